@@ -13,6 +13,10 @@ The body of an upload is the sealed seed, followed by y as little-endian uint32.
 (RFC 9180: X25519, HKDF-SHA256, AES-128-GCM). Its ``info`` holds the task's digest and the report's ID, so it opens for no
 other task, round or ID.
 
+If the task asks for a proof, y is replaced by the leader's share and the public share of :mod:`~hansa.crypto.zk.pine`, which
+proves that |x| <= s. The leader's share begins with x minus a mask, modulo PINE's prime. The helper's share is the seed's
+keystream. The ``info`` then ends with the public share, because a gateway that could change it could test guesses of x.
+
 Source: Huba et al., "Papaya: Practical, Private, and Scalable Federated Learning", MLSys 2022 (masks whose seeds go to a
 second party). That party is a helper of another organisation here, as in the IETF's Distributed Aggregation Protocol, and
 not an enclave.
@@ -32,7 +36,9 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 
 from hansa.aggregation.secure.fixed_point import FixedPoint
 from hansa.core.tensor import Array
-from hansa.crypto.primitives.prg import add_keystream, subkey
+from hansa.crypto.primitives.prg import add_keystream, keystream, subkey
+from hansa.crypto.zk.field32 import MODULUS
+from hansa.crypto.zk.pine import HELPER_SHARE_BYTES, PUBLIC_SHARE_BYTES, RANDOM_BYTES, Pine, expand_helper_vector
 from hansa.device.norm import compute_norm
 from hansa.device.statistics import Measurements, encode_statistic
 from hansa.device.task import Task, Work
@@ -49,7 +55,7 @@ _BITS: Final = 32
 
 
 class Report(NamedTuple):
-    """A report's random ID, its sealed seed, and its masked vector of ``uint32``."""
+    """A report's random ID, its sealed seed, and its masked vector with any proof, as ``uint32``."""
 
     id: bytes
     sealed_seed: bytes
@@ -67,8 +73,26 @@ def digest_task(payload: bytes) -> bytes:
 
 
 def count_body_bytes(size: int) -> int:
-    """Return the length of an upload whose vector has ``size`` elements."""
+    """Return the length of an upload that has ``size`` words after its sealed seed."""
     return SEALED_SEED_BYTES + 4 * size
+
+
+def count_words(task: Task) -> int:
+    """Return the number of ``uint32`` that follow the sealed seed in a task's uploads."""
+    pine = get_pine(task)
+    return task.work.size if pine is None else (pine.leader_share_bytes + PUBLIC_SHARE_BYTES) // 4
+
+
+def get_pine(task: Task, kind: type[Pine] = Pine) -> Pine | None:
+    """Return the proof system of a task's reports; None if they have no proofs."""
+    if task.proof is None:
+        return None
+    return kind(task.work.size, get_scale(task.summands), task.proof.chunk_length, task.proof.norm_chunk_length)
+
+
+def get_modulus(task: Task) -> int:
+    """Return the modulus of a task's masked vectors and of their sums."""
+    return 2**_BITS if task.proof is None else MODULUS
 
 
 def get_scale(summands: int) -> int:
@@ -128,9 +152,10 @@ def encode_vector(vector: Array, summands: int, rounding_seed: bytes) -> Array:
     return FixedPoint(_BITS, summands).encode(bounded, rounding_seed)
 
 
-def decode_sum(total: Array, summands: int) -> Array:
-    """Return the sum of the devices' vectors, given the unmasked sum of their integers modulo 2^32."""
-    return FixedPoint(_BITS, summands).decode(total) / get_rounding_margin(summands, total.size)
+def decode_sum(total: Array, summands: int, modulus: int = 2**_BITS) -> Array:
+    """Return the sum of the devices' vectors, given the unmasked sum of their integers, up to multiples of the modulus."""
+    signed = (total.astype(np.int64) + modulus // 2) % modulus - modulus // 2
+    return signed / get_scale(summands) / get_rounding_margin(summands, total.size)
 
 
 def make_report(
@@ -140,6 +165,7 @@ def make_report(
     secret: bytes,
     *,
     encrypt: Callable[[bytes, X25519PublicKey, bytes], bytes] = _SUITE.encrypt,
+    pine: Pine | None = None,
 ) -> Report:
     """Encode, mask and seal a vector.
 
@@ -148,35 +174,54 @@ def make_report(
         vector: from :func:`assemble_vector`.
         secret: 32 fresh random bytes, from which the ID, the seed and the rounding derive.
         encrypt: HPKE's encryption of (plaintext, public key, info). A simulation passes a deterministic one.
+        pine: a simulation's stand-in for the task's proof system.
     """
     report_id = subkey(secret, "id")[:ID_BYTES]
     seed = subkey(secret, "mask")
 
     masked = encode_vector(vector, task.summands, subkey(secret, "rounding"))
-    add_keystream([masked], seed)
+    public_share = b""
+    pine = pine or get_pine(task)
+    if pine is None:
+        add_keystream([masked], seed)
+    else:
+        random = expand_helper_share(seed) + keystream(subkey(secret, "proof"), RANDOM_BYTES - HELPER_SHARE_BYTES)
+        leader_share, public_share = pine.shard(masked.view(np.int32), report_id, random)
+        masked = np.frombuffer(leader_share + public_share, "<u4")
 
     helper_key = X25519PublicKey.from_public_bytes(task.report_key)
-    sealed_seed = encrypt(seed, helper_key, _make_info(task_digest, report_id))
+    sealed_seed = encrypt(seed, helper_key, _make_info(task_digest, report_id) + public_share)
     return Report(report_id, sealed_seed, masked)
 
 
-def open_seed(key: X25519PrivateKey, task_digest: bytes, report_id: bytes, sealed_seed: bytes) -> bytes:
+def open_seed(
+    key: X25519PrivateKey, task_digest: bytes, report_id: bytes, sealed_seed: bytes, public_share: bytes = b""
+) -> bytes:
     """Return the seed of a report's mask.
 
     Raises:
-        SealError: it was not sealed to this key, for this task and this ID.
+        SealError: it was not sealed to this key, for this task, this ID and this public share.
     """
     if len(report_id) != ID_BYTES or len(sealed_seed) != SEALED_SEED_BYTES:
         raise SealError("the report's ID or its sealed seed has the wrong length")
 
     try:
-        return _SUITE.decrypt(sealed_seed, key, _make_info(task_digest, report_id))
+        return _SUITE.decrypt(sealed_seed, key, _make_info(task_digest, report_id) + public_share)
     except (InvalidTag, ValueError):
         raise SealError("the report's seed was not sealed for this task") from None
 
 
-def sum_masks(seeds: Iterable[bytes], size: int) -> Array:
-    """Return the sum of the seeds' masks modulo 2^32."""
+def expand_helper_share(seed: bytes) -> bytes:
+    """Return the helper's share of a report with a proof."""
+    return keystream(seed, HELPER_SHARE_BYTES)
+
+
+def sum_masks(seeds: Iterable[bytes], size: int, modulus: int = 2**_BITS) -> Array:
+    """Return the sum of the seeds' masks, which unmasks a sum of reports if it is subtracted."""
+    if modulus == MODULUS:
+        shares = (expand_helper_vector(expand_helper_share(seed), size) for seed in seeds)
+        return (-sum(shares, np.zeros(size, np.uint64)).astype(np.int64) % MODULUS).astype(np.uint32)
+
     total = np.zeros(size, np.uint32)
     for seed in seeds:
         add_keystream([total], seed)

@@ -223,6 +223,13 @@ class Privacy(msgspec.Struct, frozen=True):
         return last_round + self.min_separation
 
 
+class NormProof(msgspec.Struct, frozen=True):
+    """The parameters of :class:`~hansa.crypto.zk.pine.Pine` that do not follow from the rest of a task."""
+
+    chunk_length: Annotated[int, Meta(ge=1, le=2**12)]
+    norm_chunk_length: Annotated[int, Meta(ge=1, le=2**20)]
+
+
 class Task(msgspec.Struct, frozen=True, omit_defaults=True):
     """The invitation to one round.
 
@@ -236,6 +243,7 @@ class Task(msgspec.Struct, frozen=True, omit_defaults=True):
         report_key: the helper's X25519 public key for this round alone.
         work: what the device computes.
         protocol: the lowest protocol with which a device carries out the task correctly; at least that of its model.
+        proof: if set, a report is shared modulo a prime, with a proof that its norm is at most the scale.
     """
 
     version: Literal[1]
@@ -247,6 +255,7 @@ class Task(msgspec.Struct, frozen=True, omit_defaults=True):
     report_key: Annotated[bytes, Meta(min_length=32, max_length=32)]
     work: Work
     protocol: Positive = 1
+    proof: NormProof | None = None
 
 
 class Envelope(msgspec.Struct, frozen=True):

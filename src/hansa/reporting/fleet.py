@@ -28,6 +28,7 @@ _REJECTED: Final = "reports_rejected_"
 _CAUSES: Final = {
     "busy": "the gateway had no room for it",
     "duplicate": "it had been counted already, as after a retry",
+    "invalid_proof": "it was garbled, or its norm exceeded the bound",
     "invalid_token": "its admission token was invalid or had expired",
     "malformed": "the request did not follow the API",
     "rate_limited": "the device made too many requests",

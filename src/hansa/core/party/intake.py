@@ -15,11 +15,12 @@ import msgspec
 
 from hansa.core.tensor import Array
 
-ReportVerdict: TypeAlias = Literal["accepted", "duplicate", "late", "token_used", "undecryptable"]
+ReportVerdict: TypeAlias = Literal["accepted", "duplicate", "invalid_proof", "late", "token_used", "undecryptable"]
 """The helper's decision on a report. Only an accepted report enters the sum.
 
 ``duplicate``: another gateway has delivered the same report. ``late``: the round is full. ``token_used``: another report
-of this round came with the same admission token. ``undecryptable``: the seed does not open.
+of this round came with the same admission token. ``undecryptable``: the seed does not open. ``invalid_proof``: the
+report is garbled, or its norm exceeds the bound.
 """
 
 
@@ -42,7 +43,7 @@ class OpenRound(NamedTuple):
     Args:
         population, round: as in the task.
         task, signatures: the task's JSON, and its signatures by party.
-        size: the number of elements of a report's vector.
+        size: the number of ``uint32`` after a report's sealed seed: its vector, and any proof.
         seconds: how long the round stays open at most.
         slots: the number of tasks that this gateway hands out at first.
         refill_seconds: it hands out as many again in each such period, to make up for devices that never report.
@@ -65,7 +66,7 @@ class RoundTotal(msgspec.Struct, frozen=True):
 
     Args:
         count: the number of accepted reports.
-        masked_sum: the sum of their vectors modulo 2^32, as ``uint32``.
+        masked_sum: the sum of their vectors modulo the task's modulus, as ``uint32``.
         counters: the population's events since the run's previous round closed: ``check_ins``, ``tasks``,
             ``reports_late``, and ``reports_rejected_CAUSE`` for each cause that occurred.
     """
@@ -92,6 +93,10 @@ class DeviceIntake(Protocol):
 
     def wait_for_reports(self, round: int, seconds: float, limit: int) -> list[Arrival]:
         """Return at most ``limit`` reports that have no verdict yet, after waiting at most ``seconds`` for the first."""
+        ...
+
+    def read_report(self, round: int, report_id: bytes) -> bytes:
+        """Return what follows the sealed seed in a report that has no verdict yet; nothing if it is lost."""
         ...
 
     def record_verdicts(self, round: int, verdicts: Mapping[bytes, ReportVerdict]) -> None:

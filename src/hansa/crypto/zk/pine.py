@@ -29,7 +29,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Final, final
+from typing import Final
 
 import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
@@ -77,7 +77,6 @@ class _Usage(IntEnum):
     WRAPAROUND_PART = 10
 
 
-@final
 @dataclass(frozen=True)
 class Pine:
     """PINE for vectors of ``dimension`` integers whose L2 norm is at most ``norm_bound``, which may be up to 2^15.
@@ -246,7 +245,14 @@ class Pine:
         return norm_calls, np.concatenate(calls, axis=1)
 
     def _prepare(
-        self, party: bytes, key: bytes, nonce: bytes, public_share: bytes, measurement: Array, proofs: Array, blinds: bytes
+        self,
+        party: bytes,
+        key: bytes,
+        nonce: bytes,
+        public_share: bytes,
+        measurement: Array,
+        proofs: Array,
+        blinds: bytes,
     ) -> bytes:
         """Return an aggregator's prepare share: its shares of the verifiers, and its two parts of the joint randomness."""
         check_blind, proof_blind = _split_seeds(blinds)

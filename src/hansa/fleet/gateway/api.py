@@ -34,6 +34,7 @@ _JSON: Final = "application/json"
 _JSON_HEADERS: Final = {hdrs.CONTENT_TYPE: _JSON}
 _CHALLENGE: Final = {"WWW-Authenticate": "Bearer"}
 _REJECTED_BY_HELPER: Final = {
+    "invalid_proof": "the report is garbled, or its norm exceeds the bound; check the client against the golden vectors",
     "late": "the round was full, or has ended; check in again for a later one",
     "token_used": "this token's subject has already sent a report in this round",
     "undecryptable": "the helper cannot open the report's seed; seal it for this task's key, digest and report ID",

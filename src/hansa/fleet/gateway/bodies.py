@@ -27,6 +27,7 @@ STATUS_OF_ERROR: Final[Mapping[str, int]] = {
     "too_large": 413,
     "invalid_range": 416,
     "undecryptable": 422,
+    "invalid_proof": 422,
     "rate_limited": 429,
     "internal": 500,
     "busy": 503,

@@ -128,7 +128,9 @@ def _describe_upload() -> Json:
                 "description": "`pending`: it is stored. A retry tells more, but is not needed.",
                 "content": receipt,
             },
-            **_describe_errors((*_TOKEN_ERRORS, *_BODY_ERRORS, "unknown_task", "token_used", "late", "undecryptable")),
+            **_describe_errors(
+                (*_TOKEN_ERRORS, *_BODY_ERRORS, "unknown_task", "token_used", "late", "undecryptable", "invalid_proof")
+            ),
         },
     }
 

@@ -30,6 +30,7 @@ REPORT: Final = "report:"
 """The prefix of a report's outcome: ``accepted``, ``duplicate``, ``late``, or the cause of its rejection."""
 REJECTION_CAUSES: Final = (
     "busy",
+    "invalid_proof",
     "invalid_token",
     "malformed",
     "rate_limited",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -155,6 +156,16 @@ class DiskIntake:
             limit,
         )
         return [Arrival(*report) for report in reports]
+
+    def read_report(self, round: int, report_id: bytes) -> bytes:
+        """Return a spooled report's file."""
+        row = self._find_round(round)
+        if row is not None:
+            statement = "SELECT file FROM reports WHERE round_id = ? AND report_id = ? AND file IS NOT NULL"
+            for (file,) in self._folder.execute(statement, row["id"], report_id):
+                with contextlib.suppress(FileNotFoundError):
+                    return (self._folder.get_round_folder(row["id"]) / str(file)).read_bytes()
+        return b""
 
     def record_verdicts(self, round: int, verdicts: Mapping[bytes, ReportVerdict]) -> None:
         """Store the verdicts, delete the rejected vectors, and add the accepted ones to the sum once there are enough."""

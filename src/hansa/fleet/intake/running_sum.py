@@ -6,9 +6,12 @@ import secrets
 from pathlib import Path
 from typing import Final
 
+import msgspec
 import numpy as np
 
 from hansa.core.tensor import Array
+from hansa.device.report import get_modulus
+from hansa.device.task import Envelope, Task
 from hansa.fleet.intake.folder import IntakeFolder
 
 _ELEMENT: Final = np.dtype("<u4")
@@ -23,7 +26,7 @@ def list_unsummed(folder: IntakeFolder, round_id: int) -> list[str]:
 
 
 def update_sum(folder: IntakeFolder, round_id: int) -> tuple[int, Array]:
-    """Add the accepted reports to the round's sum, and return the number of reports in it and the sum modulo 2^32.
+    """Add the accepted reports to the round's sum, and return the number of reports in it and the sum modulo the task's modulus.
 
     The new sum goes to a new file. One transaction then switches to that file and marks the reports as added, so a crash
     at any point counts each report once. Only the round's own program may call this function.
@@ -31,7 +34,9 @@ def update_sum(folder: IntakeFolder, round_id: int) -> tuple[int, Array]:
     A file that is missing or has another length is left out of both the sum and the count. The count then differs from
     the helper's, which makes the server leave out this gateway's sum.
     """
-    ((size, old_file, count),) = folder.execute("SELECT size, sum_file, sum_count FROM rounds WHERE id = ?", round_id)
+    ((size, old_file, count, envelope),) = folder.execute(
+        "SELECT size, sum_file, sum_count, envelope FROM rounds WHERE id = ?", round_id
+    )
     round_folder = folder.get_round_folder(round_id)
 
     total = np.zeros(size, _ELEMENT)
@@ -43,11 +48,15 @@ def update_sum(folder: IntakeFolder, round_id: int) -> tuple[int, Array]:
     if not files:
         return count, total
 
+    wide_total = total.astype(np.uint64)
     vector = np.empty(size, _ELEMENT)
     for file in files:
         if _read_vector(round_folder / file, vector):
-            total += vector
+            wide_total += vector
             count += 1
+
+    task = msgspec.json.decode(msgspec.json.decode(envelope, type=Envelope).payload, type=Task)
+    total[:] = wide_total % get_modulus(task)
 
     new_file = f"sum-{secrets.token_hex(8)}"
     round_folder.mkdir(mode=0o700, exist_ok=True)

@@ -134,10 +134,13 @@ class IntakeView:
         return {report_id for (report_id,) in rows}
 
     def is_token_used(self, round: ServedRound, token_tag: bytes) -> bool:
-        """Return whether a stored report with this token counts in the round, or still may."""
+        """Return whether a stored report with this token counts in the round, or still may.
+
+        An invalid proof counts too, so that a device can neither try many forgeries nor keep both servers busy.
+        """
         rows = self.folder.execute(
             "SELECT 1 FROM reports WHERE round_id = ? AND token_tag = ?"
-            " AND (verdict IS NULL OR verdict IN ('accepted', 'duplicate'))",
+            " AND (verdict IS NULL OR verdict IN ('accepted', 'duplicate', 'invalid_proof'))",
             round.id,
             token_tag,
         )

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Final, Protocol, final
 
 import msgspec
@@ -13,13 +14,17 @@ from hansa.core.party.intake import DeviceIntake, OpenRound, ReportVerdict
 from hansa.core.protocol import Withdraw
 from hansa.core.tensor import Tensor
 from hansa.core.terms import share_of
+from hansa.crypto.zk.pine import Pine
+from hansa.device.report import count_words
 from hansa.device.task import HELPER, SERVER, Task
 from hansa.errors import DeadlineExpired
 from hansa.fleet.protocols.messages import (
     GATEWAY,
     Arrivals,
     Closing,
+    KeyedPublication,
     MaskedSum,
+    ProvenArrivals,
     Publication,
     Published,
     Verdicts,
@@ -27,6 +32,7 @@ from hansa.fleet.protocols.messages import (
 from hansa.fleet.protocols.rounds import serialize_parameters
 from hansa.fleet.protocols.settings import FleetProtocol
 from hansa.fleet.protocols.simulated_devices import SimulatedDevices
+from hansa.fleet.protocols.verification import choose_pine, count_reports_per_message, prepare_reports
 
 _MAX_ARRIVALS: Final = 256
 """The most reports in one message to the helper. The message is then small enough to be journalled before it is sent."""
@@ -51,6 +57,10 @@ class Devices(Protocol):
 
     async def wait_for_reports(self, round: int, seconds: float, limit: int) -> Arrivals | Withdraw:
         """Return reports that have no verdict yet, or a withdrawal if the round's reports are lost."""
+        ...
+
+    def read_report(self, round: int, report_id: bytes) -> bytes:
+        """Return what follows the sealed seed in a report that has no verdict yet. It may block."""
         ...
 
     async def record_verdicts(self, round: int, verdicts: Mapping[bytes, ReportVerdict]) -> None:
@@ -80,24 +90,27 @@ async def run_gateway(protocol: FleetProtocol, me: Party) -> None:
             await me.send(SERVER, Published(publication.round))
             return
 
-        opened = _describe_round(protocol, publication, n_gateways=len(me.roster[GATEWAY]))
+        task = msgspec.json.decode(publication.task, type=Task)
+        opened = _describe_round(protocol, publication, task, n_gateways=len(me.roster[GATEWAY]))
+        relay = _Relay(me, devices, choose_pine(me, task), publication)
         await devices.open_round(publication, opened)
-        next_publication = await _relay_reports(me, devices, opened, protocol.get_closing_timeout(me))
+        next_publication = await _relay_reports(me, devices, relay, opened, protocol.get_closing_timeout(me))
 
-        await me.send(SERVER, await devices.close_round(opened.round))
+        # The proofs have been added up with the vectors, and their sum means nothing.
+        masked = await devices.close_round(opened.round)
+        await me.send(SERVER, msgspec.structs.replace(masked, total=Tensor(masked.total.array[: task.work.size])))
         publication = next_publication
 
 
-def _describe_round(protocol: FleetProtocol, publication: Publication, n_gateways: int) -> OpenRound:
+def _describe_round(protocol: FleetProtocol, publication: Publication, task: Task, n_gateways: int) -> OpenRound:
     """Return the round of a publication, with this gateway's share of the invitations."""
-    task = msgspec.json.decode(publication.task, type=Task)
     n_invited = share_of(protocol.cohort, protocol.over_selection)
     return OpenRound(
         population=protocol.population,
         round=publication.round,
         task=publication.task,
         signatures=publication.signatures,
-        size=task.work.size,
+        size=count_words(task),
         seconds=protocol.deadline,
         slots=math.ceil(n_invited / n_gateways),
         refill_seconds=protocol.deadline / _REFILLS_PER_ROUND,
@@ -105,7 +118,9 @@ def _describe_round(protocol: FleetProtocol, publication: Publication, n_gateway
     )
 
 
-async def _relay_reports(me: Party, devices: Devices, opened: OpenRound, seconds: float) -> Publication | None:
+async def _relay_reports(
+    me: Party, devices: Devices, relay: _Relay, opened: OpenRound, seconds: float
+) -> Publication | None:
     """Have the helper decide on the reports until the round ends. Return the next publication if that is what ends it."""
     round = opened.round
     start = me.now()
@@ -125,10 +140,10 @@ async def _relay_reports(me: Party, devices: Devices, opened: OpenRound, seconds
             longest = _OVERDUE_WAIT_SECONDS if is_overdue else _MAX_WAIT_SECONDS
             wait = min(max((me.now() - last_verdicts) / 2, _MIN_WAIT_SECONDS), longest)
 
-            found = await devices.wait_for_reports(round, wait, _MAX_ARRIVALS)
+            found = await devices.wait_for_reports(round, wait, relay.max_reports)
             awaits_helper = isinstance(found, Withdraw) or bool(found.reports)
             if isinstance(found, Arrivals) and found.reports:
-                await me.send(HELPER, found)
+                await relay.send(found)
             elif isinstance(found, Withdraw) and holds_round:
                 await me.send(HELPER, Arrivals(round, []))
 
@@ -149,6 +164,24 @@ async def _relay_reports(me: Party, devices: Devices, opened: OpenRound, seconds
             awaits_helper = False
 
     return None
+
+
+@final
+class _Relay:
+    """Sends a round's arrivals to the helper, with this gateway's prepare shares if the task asks for proofs."""
+
+    def __init__(self, me: Party, devices: Devices, pine: Pine | None, publication: Publication) -> None:
+        self._me = me
+        self._prepare: Callable[[Arrivals], ProvenArrivals] | None = None
+        self.max_reports = _MAX_ARRIVALS
+        if pine is not None and isinstance(publication, KeyedPublication):
+            self._prepare = partial(prepare_reports, pine, publication.verify_key, devices.read_report)
+            self.max_reports = count_reports_per_message(pine)
+
+    async def send(self, arrivals: Arrivals) -> None:
+        """Ask the helper to decide on at most ``max_reports`` reports."""
+        message = arrivals if self._prepare is None else await self._me.compute(self._prepare, arrivals)
+        await self._me.send(HELPER, message)
 
 
 @final
@@ -179,6 +212,9 @@ class _RealDevices:
             return Arrivals(round, self._intake.wait_for_reports(round, seconds, limit))
 
         return await self._me.compute(wait)
+
+    def read_report(self, round: int, report_id: bytes) -> bytes:
+        return self._intake.read_report(round, report_id)
 
     async def record_verdicts(self, round: int, verdicts: Mapping[bytes, ReportVerdict]) -> None:
         await self._me.compute(self._intake.record_verdicts, round, verdicts)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from hashlib import sha256
-from typing import Final, final
+from typing import Any, Final, final
 
 import msgspec
 import numpy as np
@@ -23,7 +23,8 @@ from hansa.core.pipeline.context import make_stage_context
 from hansa.core.protocol import RoundContext, Withdraw
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Bounded, Mean
-from hansa.device.report import digest_task, get_scale, open_seed, sum_masks
+from hansa.crypto.zk.pine import Pine
+from hansa.device.report import digest_task, expand_helper_share, get_modulus, get_scale, open_seed, sum_masks
 from hansa.device.task import SERVER, TASK_LABEL, Task, Work
 from hansa.errors import ConfigError, DeadlineExpired, RunError, SealError
 from hansa.fleet.protocols.messages import (
@@ -32,6 +33,9 @@ from hansa.fleet.protocols.messages import (
     Arrivals,
     Closing,
     MaskRelease,
+    ProofVerdicts,
+    ProvenArrival,
+    ProvenArrivals,
     ReleaseRequest,
     Selection,
     SignedTask,
@@ -40,6 +44,7 @@ from hansa.fleet.protocols.messages import (
     Verdicts,
 )
 from hansa.fleet.protocols.settings import FleetTerms
+from hansa.fleet.protocols.verification import choose_pine
 
 _NO_MASKS: Final = Tensor(np.zeros(0, np.uint32))
 
@@ -138,6 +143,9 @@ def _digest_graphs(work: Work) -> bytes:
 
 async def _run_round(terms: FleetTerms, me: Party, state: HelperState, round: int, work: Work) -> HelperState:
     """Issue a round's task, take its reports, and return the state with its release."""
+    proof = terms.describe_proof(work.size)
+    model_protocol = 1 if work.model is None else work.model.protocol
+
     # The key dies with this program, so nobody can open the round's seeds later.
     key = X25519PrivateKey.from_private_bytes(me.secret("report key", round))
     task = Task(
@@ -149,12 +157,13 @@ async def _run_round(terms: FleetTerms, me: Party, state: HelperState, round: in
         summands=terms.summands,
         report_key=key.public_key().public_bytes_raw(),
         work=work,
-        protocol=1 if work.model is None else work.model.protocol,
+        protocol=max(model_protocol, 1 if proof is None else 2),
+        proof=proof,
     )
     payload = msgspec.json.encode(task)
     await me.send(SERVER, SignedTask(round, payload, await me.sign(TASK_LABEL, payload)))
 
-    batch = _Batch(key, digest_task(payload), capacity=terms.protocol.cohort)
+    batch = _Batch(key, digest_task(payload), choose_pine(me, task), capacity=terms.protocol.cohort)
     await _take_reports(me, round, batch, me.now() + task.seconds, terms.protocol.min_reports)
 
     accepted = {gateway: batch.list_ids(gateway) for gateway in me.roster[GATEWAY]}
@@ -166,9 +175,10 @@ async def _run_round(terms: FleetTerms, me: Party, state: HelperState, round: in
     release = MaskRelease(round, len(seeds), _NO_MASKS)
     noise_state = state.noise
     if len(seeds) >= terms.protocol.min_reports:
-        masks = await me.compute(sum_masks, seeds, work.size)
+        modulus = get_modulus(task)
+        masks = await me.compute(sum_masks, seeds, work.size, modulus)
         noise, noise_state = _draw_noise(terms, me, round, work.size, state)
-        release = MaskRelease(round, len(seeds), Tensor(masks - noise))
+        release = MaskRelease(round, len(seeds), Tensor(((masks - noise) % modulus).astype(np.uint32)))
 
     return HelperState(me.agreement, work.size, _digest_graphs(work), noise_state, release)
 
@@ -186,7 +196,8 @@ async def _take_reports(me: Party, round: int, batch: _Batch, deadline: float, m
             return
 
         try:
-            gateway, arrivals = await me.recv(Arrivals, within=math.inf if is_short else deadline - me.now())
+            patience = math.inf if is_short else deadline - me.now()
+            gateway, arrivals = await me.recv((Arrivals, ProvenArrivals), within=patience)
         except DeadlineExpired:
             return
 
@@ -199,9 +210,7 @@ async def _take_reports(me: Party, round: int, batch: _Batch, deadline: float, m
             holding = (holding | {gateway}) & counted
             continue
 
-        report_ids = [arrival.report_id for arrival in arrivals.reports]
-        verdicts = [batch.decide(gateway, arrival) for arrival in arrivals.reports]
-        await me.send(gateway, Verdicts(round, report_ids, verdicts))
+        await me.send(gateway, await batch.decide(me, gateway, arrivals))
 
 
 async def _receive_selection(me: Party, round: int) -> list[str]:
@@ -210,7 +219,7 @@ async def _receive_selection(me: Party, round: int) -> list[str]:
     deadline = me.now() + 2 * RECOVERY_SECONDS
     while True:
         try:
-            _, message = await me.recv((Selection, Arrivals), within=deadline - me.now())
+            _, message = await me.recv((Selection, Arrivals, ProvenArrivals), within=deadline - me.now())
         except DeadlineExpired:
             return []
 
@@ -222,20 +231,20 @@ async def _receive_selection(me: Party, round: int) -> list[str]:
 def _draw_noise(
     terms: FleetTerms, me: Party, round: int, size: int, state: HelperState
 ) -> tuple[Array, dict[str, Tensor]]:
-    """Return a round's noise as integers modulo 2^32, and the noise stage's next state.
+    """Return a round's noise as ``int64``, and the noise stage's next state.
 
     The reports' sum is an integer, so adding rounded noise equals rounding the noised sum. That is post-processing of the
     Gaussian mechanism, and so is a wrap-around.
     """
     if terms.noise is None:
-        return np.zeros(size, np.uint32), {}
+        return np.zeros(size, np.int64), {}
 
     # The stage adds its noise to a sum of zeros, whose sensitivity is the norm of an encoded report.
     zeros: Mean[Bounded] = Mean(np.zeros(size), weight=1, count=1, scalars={}, bound=get_scale(terms.summands), share=1)
     context = make_stage_context(me, RoundContext(round, me.agreement, Params.of({}), seconds=0), index=0)
     noised, noise_state = terms.noise.on_server(zeros, context, state.noise)
 
-    noise = np.rint(noised.mean.delta).astype(np.int64).astype(np.uint32)
+    noise = np.rint(noised.mean.delta).astype(np.int64)
     return noise, dict(noise_state)
 
 
@@ -245,12 +254,14 @@ class _Batch:
 
     Args:
         key, task_digest: open the reports' seeds.
+        pine: verifies their norms, if they have proofs.
         capacity: the number of reports that fills the batch.
     """
 
-    def __init__(self, key: X25519PrivateKey, task_digest: bytes, capacity: int) -> None:
+    def __init__(self, key: X25519PrivateKey, task_digest: bytes, pine: Pine | None, capacity: int) -> None:
         self._key = key
         self._task_digest = task_digest
+        self._pine = pine
         self._capacity = capacity
         self._gateways: dict[bytes, str] = {}  # by report ID
         self._seeds: dict[bytes, bytes] = {}  # by report ID
@@ -261,8 +272,14 @@ class _Batch:
         """Whether further reports are late."""
         return len(self._seeds) >= self._capacity
 
-    def decide(self, gateway: str, arrival: Arrival) -> ReportVerdict:
-        """Return the verdict on a report, and add it if it is accepted."""
+    async def decide(self, me: Party, gateway: str, arrivals: Arrivals | ProvenArrivals) -> Verdicts:
+        """Return the verdicts on a gateway's reports, and add those that are accepted."""
+        kind = Verdicts if self._pine is None else ProofVerdicts
+        verify_key = arrivals.verify_key if isinstance(arrivals, ProvenArrivals) else b""
+        verdicts: list[Any] = [await self._decide(me, gateway, arrival, verify_key) for arrival in arrivals.reports]
+        return kind(arrivals.round, [arrival.report_id for arrival in arrivals.reports], verdicts)
+
+    async def _decide(self, me: Party, gateway: str, arrival: Arrival, verify_key: bytes) -> ReportVerdict:
         report_id = arrival.report_id
         if report_id in self._gateways:
             # A gateway that has restarted asks again for its own reports.
@@ -272,10 +289,19 @@ class _Batch:
         if arrival.token_tag in self._token_tags:
             return "token_used"
 
+        public_share = prepare_share = b""
+        if isinstance(arrival, ProvenArrival):
+            public_share, prepare_share = arrival.public_share, arrival.prepare_share
+
         try:
-            seed = open_seed(self._key, self._task_digest, report_id, arrival.sealed_seed)
+            seed = open_seed(self._key, self._task_digest, report_id, arrival.sealed_seed, public_share)
         except SealError:
             return "undecryptable"
+
+        if self._pine is not None:
+            shares = (public_share, expand_helper_share(seed), prepare_share)
+            if not await me.compute(self._pine.decide, verify_key, report_id, *shares):
+                return "invalid_proof"
 
         self._gateways[report_id] = gateway
         self._seeds[report_id] = seed

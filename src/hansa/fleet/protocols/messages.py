@@ -8,11 +8,13 @@ helper  -> gateway   Closing          helper  -> server    Tally
 gateway -> server    MaskedSum
 server  -> helper    Selection, ReleaseRequest
 helper  -> server    MaskRelease
+
+A plan that verifies norms has KeyedPublication, ProvenArrivals and ProofVerdicts in place of the plain messages.
 """
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, Literal
 
 from hansa.core.params import Params
 from hansa.core.party.intake import Arrival, ReportVerdict
@@ -73,6 +75,15 @@ class Publication(Numbered, frozen=True):
     params: Params
 
 
+class KeyedPublication(Publication, frozen=True):
+    """A publication whose task asks for proofs, with the round's verification key, which no device may learn."""
+
+    tag = "hansa.fleet.keyed-publication/1"
+    discloses = "the round's public task, the current model, and the random key under which proofs are verified"
+
+    verify_key: bytes
+
+
 class Published(Numbered, frozen=True):
     """A gateway's confirmation that it serves the final model."""
 
@@ -115,6 +126,23 @@ class Arrivals(Numbered, frozen=True):
     reports: list[Arrival]
 
 
+class ProvenArrival(Arrival, frozen=True):
+    """An arrival with its report's public share, and the gateway's prepare share."""
+
+    public_share: bytes
+    prepare_share: bytes
+
+
+class ProvenArrivals(Numbered, frozen=True):
+    """The reports on which a gateway asks the helper to decide, with what it needs to verify their proofs."""
+
+    tag = "hansa.fleet.proven-arrivals/1"
+    discloses = "the seed of each report's mask, when it arrived, and whether its norm is in bounds, but not the norm"
+
+    reports: list[ProvenArrival]
+    verify_key: bytes
+
+
 class Verdicts(Numbered, frozen=True):
     """The helper's decision on each report of an :class:`Arrivals`."""
 
@@ -122,7 +150,16 @@ class Verdicts(Numbered, frozen=True):
     discloses = "which reports enter the sum"
 
     report_ids: list[bytes]
-    verdicts: list[ReportVerdict]
+    verdicts: list[Literal["accepted", "duplicate", "late", "token_used", "undecryptable"]]
+
+
+class ProofVerdicts(Verdicts, frozen=True):
+    """The helper's decision on each report of a :class:`ProvenArrivals`."""
+
+    tag = "hansa.fleet.proof-verdicts/1"
+    discloses = "which reports enter the sum, and which have an invalid proof"
+
+    verdicts: list[ReportVerdict]  # type: ignore[assignment]
 
 
 class Closing(Numbered, frozen=True):
@@ -171,7 +208,7 @@ class ReleaseRequest(Numbered, frozen=True):
 
 
 class MaskRelease(Numbered, frozen=True):
-    """The sum of ``count`` masks minus the noise, modulo 2^32. It is empty if the batch was too small."""
+    """The sum of ``count`` masks minus the noise, modulo the task's modulus. It is empty if the batch was too small."""
 
     tag = "hansa.fleet.mask-release/1"
     discloses = "the sum of the masks with any noise, which unmasks the noised sum of the reports but no single one"

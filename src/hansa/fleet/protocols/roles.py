@@ -25,14 +25,22 @@ def make_roles(terms: FleetTerms, learner: Learner, server: Role) -> dict[str, R
         Withdraw: (HELPER, GATEWAY),
     }
 
+    publications: tuple[type[Message], ...] = (messages.Publication,)
+    arrivals: tuple[type[Message], ...] = (messages.Arrivals,)
+    verdicts: type[Message] = messages.Verdicts
+    if terms.protocol.verify_norms:
+        publications += (messages.KeyedPublication,)
+        arrivals += (messages.ProvenArrivals,)
+        verdicts = messages.ProofVerdicts
+
     gateway = Role(
         partial(run_gateway, terms.protocol),
         receives={
-            messages.Publication: (SERVER,),
+            **sent_by(SERVER, kinds=publications),
             messages.DeviceReport: (DEVICE,),
-            **sent_by(HELPER, kinds=(messages.Verdicts, messages.Closing)),
+            **sent_by(HELPER, kinds=(verdicts, messages.Closing)),
         },
-        invitations=(messages.Publication,),
+        invitations=publications,
         multi_party=True,
     )
 
@@ -40,7 +48,7 @@ def make_roles(terms: FleetTerms, learner: Learner, server: Role) -> dict[str, R
         partial(run_helper, terms),
         receives={
             **sent_by(SERVER, kinds=(messages.TaskRequest, messages.Selection, messages.ReleaseRequest)),
-            messages.Arrivals: (GATEWAY,),
+            **sent_by(GATEWAY, kinds=arrivals),
         },
         invitations=(messages.TaskRequest, messages.ReleaseRequest),
         separate_from=(SERVER, GATEWAY) if terms.secure_sum.independent_helper else (),

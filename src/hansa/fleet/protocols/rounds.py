@@ -16,12 +16,13 @@ from hansa.core.protocol import Numbered
 from hansa.core.tensor import Array, Tensor
 from hansa.device.graph_files import GraphFiles
 from hansa.device.norm import compute_norm
-from hansa.device.report import decode_sum
+from hansa.device.report import decode_sum, get_modulus
 from hansa.device.task import HELPER, MODEL_LABEL, SERVER, TASK_LABEL, Model, Task, Work
 from hansa.errors import RunError
 from hansa.fleet.protocols.messages import (
     GATEWAY,
     RECOVERY_SECONDS,
+    KeyedPublication,
     MaskedSum,
     MaskRelease,
     Publication,
@@ -95,10 +96,11 @@ async def run_round(
     start = me.now()
     await me.send(HELPER, TaskRequest(round, msgspec.json.encode(work), previous_round))
     signed = await _receive_from_helper(me, SignedTask, round, RECOVERY_SECONDS)
-    _check_task(terms, me, signed, work)
+    task = _check_task(terms, me, signed, work)
 
     signatures = {HELPER: signed.signature, SERVER: await me.sign(TASK_LABEL, signed.task)}
-    await _publish(me, round, served, signed.task, signatures)
+    verify_key = b"" if task.proof is None else me.secret("verify key", round)
+    await _publish(me, round, served, signed.task, signatures, verify_key)
 
     tally = await _receive_from_helper(me, Tally, round, terms.protocol.get_closing_timeout(me))
     patience = min(max(terms.protocol.deadline, _MIN_GATEWAY_PATIENCE), RECOVERY_SECONDS)
@@ -118,7 +120,7 @@ async def run_round(
     if release.count != count or not _is_sum(masks, work.size):
         raise RunError(f"the helper's release does not fit the round's {count} reports", party=HELPER, round=round)
 
-    total = decode_sum(sums.total - masks, terms.summands)
+    total = decode_sum(sums.total - masks, terms.summands, get_modulus(task))
     norm = compute_norm(total)
     max_norm = bound_sum_norm(terms, count, work.size, round, last_release)
     if norm > max_norm:
@@ -146,7 +148,12 @@ async def publish_final_model(me: Party, served: ServedModel) -> None:
 
 
 async def _publish(
-    me: Party, round: int, served: ServedModel | None, task: bytes, signatures: dict[str, bytes]
+    me: Party,
+    round: int,
+    served: ServedModel | None,
+    task: bytes,
+    signatures: dict[str, bytes],
+    verify_key: bytes = b"",
 ) -> None:
     """Sign the model, and send it to the gateways with the task."""
     model = b""
@@ -162,20 +169,23 @@ async def _publish(
             graphs = [Tensor(np.frombuffer(content, np.uint8)) for content in contents]
 
     publication = Publication(round, task, signatures, model, model_signature, graphs, params)
+    if verify_key:
+        publication = KeyedPublication(**msgspec.structs.asdict(publication), verify_key=verify_key)
     await broadcast(me, me.roster[GATEWAY], publication)
 
 
-def _check_task(terms: FleetTerms, me: Party, signed: SignedTask, work: Work) -> None:
-    """Check that the helper's task is the one that the server has asked for, before the server signs it too."""
+def _check_task(terms: FleetTerms, me: Party, signed: SignedTask, work: Work) -> Task:
+    """Return the helper's task if it is the one that the server has asked for, so that the server may sign it too."""
     me.verify(HELPER, TASK_LABEL, signed.task, signed.signature)
     try:
         task = msgspec.json.decode(signed.task, type=Task)
     except msgspec.DecodeError as error:
         raise RunError(f"the helper's task is invalid: {error}", party=HELPER, round=signed.round) from None
 
-    expected = (terms.protocol.population, signed.round, terms.summands, work)
-    if (task.population, task.round, task.summands, task.work) != expected:
+    expected = (terms.protocol.population, signed.round, terms.summands, work, terms.describe_proof(work.size))
+    if (task.population, task.round, task.summands, task.work, task.proof) != expected:
         raise RunError("the helper's task differs from the plan's", party=HELPER, round=signed.round)
+    return task
 
 
 async def _receive_from_helper(me: Party, kind: type[M], round: int, seconds: float) -> M:
@@ -212,7 +222,7 @@ class _GatewaySums(NamedTuple):
 
 async def _add_gateways(me: Party, tally: Tally, size: int, until: float) -> _GatewaySums:
     """Add the gateways' masked sums. A gateway without accepted reports is not waited for."""
-    total = np.zeros(size, np.uint32)
+    total = np.zeros(size, np.int64)
     counters = Counter[str]()
     missing = {gateway for gateway in me.roster[GATEWAY] if tally.counts.get(gateway, 0) > 0}
     is_round_empty = not missing

@@ -27,8 +27,10 @@ from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.events import is_mechanism
 from hansa.core.protocol import Aggregation, Protocol
 from hansa.core.terms import Terms, share_of
+from hansa.crypto.zk.field32 import MODULUS
+from hansa.crypto.zk.pine import choose_chunk_lengths
 from hansa.device.report import get_rounding_margin
-from hansa.device.task import Privacy, Work
+from hansa.device.task import NormProof, Privacy, Work
 from hansa.errors import ConfigError
 from hansa.fleet.protocols.messages import DEVICE, RECOVERY_SECONDS
 from hansa.privacy.accountant import account
@@ -44,6 +46,8 @@ _DELTA_WITHOUT_BUDGET: Final = 1e-5
 _NOISE_HEADROOM: Final = 50
 """The room in a fixed-point sum for the noise, in standard deviations of a round's fresh noise."""
 _MIN_ROUNDING_MARGIN: Final = 0.5
+_MIN_SUMMANDS_WITH_PROOFS: Final = 2**16 - 1
+"""These give the scale 2^15."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,6 +63,8 @@ class FleetProtocol(Protocol):
         quorum: the minimum batch size, as a fraction of the cohort. The helper releases no smaller sum.
         differential_privacy: whether a plan without ``[privacy]`` and without a noise stage gets the budget ε = 8, δ = 1e-8.
             Devices join a run without DP only if their app allows it.
+        verify_norms: whether each report carries a proof (PINE) that its norm is in bounds, without which one faulty device
+            can outweigh its cohort. It is on with ``defaults = "0.5"``. Apps with an SDK of 0.4.0 cannot join such a run.
         allowance: the privacy budget. It is set from the plan's budget and never appears here in a plan file.
     """
 
@@ -68,6 +74,7 @@ class FleetProtocol(Protocol):
     deadline: float = 600.0
     quorum: float = 0.8
     differential_privacy: bool = True
+    verify_norms: bool = False
     allowance: Allowance | None = field(default=None, repr=False, metadata={ASIDE: True})
 
     def __post_init__(self) -> None:
@@ -225,8 +232,17 @@ class FleetTerms:
 
     @property
     def summands(self) -> int:
-        """The number of unit vectors for which a fixed-point sum has room: the cohort's, and those for the noise."""
-        return self.protocol.cohort + math.ceil(_NOISE_HEADROOM * self.noise_multiplier)
+        """The number of unit vectors for which a 32-bit sum has room: the cohort's, and those for the noise."""
+        needed = self.protocol.cohort + math.ceil(_NOISE_HEADROOM * self.noise_multiplier)
+        if not self.protocol.verify_norms:
+            return needed
+
+        # The proofs' prime is a little below 2^32, and must exceed three times the squared scale.
+        return max(needed * 2**32 // MODULUS + 1, _MIN_SUMMANDS_WITH_PROOFS)
+
+    def describe_proof(self, size: int) -> NormProof | None:
+        """Return the proof that a report of ``size`` elements must carry, if any."""
+        return NormProof(*choose_chunk_lengths(size)) if self.protocol.verify_norms else None
 
     @cached_property
     def allowance(self) -> Allowance | None:

@@ -19,13 +19,14 @@ from hansa.core.party import Party, broadcast, fit_key
 from hansa.core.party.intake import Arrival, OpenRound, ReportVerdict
 from hansa.core.protocol import Aggregation
 from hansa.core.tensor import Array, Tensor
-from hansa.device.report import assemble_vector, digest_task, make_report
+from hansa.device.report import assemble_vector, digest_task, get_modulus, make_report
 from hansa.device.statistics import Categories, Mean, Statistic
 from hansa.device.task import HELPER, SERVER, TASK_LABEL, Task
 from hansa.errors import ConfigError, DeadlineExpired, nearest
 from hansa.fleet.protocols import seeded_hpke
 from hansa.fleet.protocols.messages import DEVICE, Arrivals, DeviceReport, DeviceTask, MaskedSum, Publication
 from hansa.fleet.protocols.settings import FleetProtocol
+from hansa.fleet.protocols.verification import choose_pine
 from hansa.horizontal.engine.sampling import RoundRobin
 
 TARGET: Final = "target"
@@ -70,7 +71,8 @@ async def run_device(learner: Learner, aggregation: Aggregation[Any, Any], me: P
 
     vector = assemble_vector(work, update, measure_columns(me.data, work.statistics), model_metrics)
     encrypt = partial(seeded_hpke.encrypt, me.secret("ephemeral key", task.round))
-    report = make_report(task, task_digest, vector, me.secret("report", task.round), encrypt=encrypt)
+    secret = me.secret("report", task.round)
+    report = make_report(task, task_digest, vector, secret, encrypt=encrypt, pine=choose_pine(me, task))
     await me.send(gateway, DeviceReport(task.round, report.id, report.sealed_seed, Tensor(report.masked)))
 
 
@@ -142,7 +144,8 @@ class SimulatedDevices:
         self._protocol = protocol
         self._me = me
         self._pending: dict[bytes, Array] = {}  # the masked vectors without a verdict, by report ID
-        self._total = np.zeros(0, np.uint32)
+        self._total = np.zeros(0, np.uint64)
+        self._modulus = 0
         self._count = 0
         self._counters = Counter[str]()
 
@@ -157,7 +160,8 @@ class SimulatedDevices:
         invited = RoundRobin().draw(self._me.rng("cohort", opened.round), devices, n_invited, opened.round)
 
         self._pending = {}
-        self._total = np.zeros(opened.size, np.uint32)
+        self._total = np.zeros(opened.size, np.uint64)
+        self._modulus = get_modulus(_read_task(opened.task)[0])
         self._count = 0
         self._counters = Counter(check_ins=len(invited), tasks=len(invited), reports_late=0)
 
@@ -185,6 +189,10 @@ class SimulatedDevices:
 
         return Arrivals(round, arrivals)
 
+    def read_report(self, round: int, report_id: bytes) -> bytes:
+        """Return a pending report's vector and proof."""
+        return self._pending[report_id].astype("<u4", copy=False).tobytes()
+
     async def record_verdicts(self, round: int, verdicts: Mapping[bytes, ReportVerdict]) -> None:
         """Add the accepted reports to the sum, and count the others."""
         for report_id, verdict in verdicts.items():
@@ -204,4 +212,5 @@ class SimulatedDevices:
         """Count the reports that have arrived without a verdict as late, and return the sum."""
         await self.wait_for_reports(round, seconds=0.0, limit=len(self._me.roster[DEVICE]))
         self._counters["reports_late"] += len(self._pending)
-        return MaskedSum(round, self._count, Tensor(self._total), dict(self._counters))
+        total = (self._total % self._modulus).astype(np.uint32)
+        return MaskedSum(round, self._count, Tensor(total), dict(self._counters))
