@@ -7,7 +7,7 @@ import { Downloads } from "./downloads.js";
 import { type ErrorCode, GatewayError, HansaError, Refusal } from "./errors.js";
 import type { Outcome, Result } from "./events.js";
 import { Gateway, isTransient } from "./gateway.js";
-import { findNextRound, Ledger, type PrivacySpent } from "./ledger.js";
+import { findNextRound, Ledger, type PrivacySpent, type StoredReport } from "./ledger.js";
 import { collectData, computeVector } from "./local-work.js";
 import { Model } from "./model.js";
 import { checkCallbacks, type CommonOptions, readGatewayUrl, readRetry, readTrust } from "./options.js";
@@ -25,6 +25,7 @@ const NEVER = 2 ** 31 - 1;
 const MAX_LISTED_RUNS = 32;
 
 const CONDITION_POLL_SECONDS = 5;
+const AFTER_RESENDING_SECONDS = 1;
 const MAX_BACKOFF_SECONDS = 900;
 
 /** The errors that waiting does not cure. They reach the caller, whereas the others become an outcome. */
@@ -91,7 +92,7 @@ export class BaseDevice {
   }
 
   /**
-   * Check in once, and carry out the task if there is one.
+   * Send the stored report if there is one. Otherwise check in once, and carry out any task.
    * It rejects for examples of the wrong shape, for storage that cannot be used, and if the signal aborts.
    */
   async participate(options: Cancellable = {}): Promise<Outcome> {
@@ -132,7 +133,7 @@ export class BaseDevice {
     return new Model(new ModelRunner(files, this.engine, this.lifetime.signal), toFloats(files.parameters));
   }
 
-  /** Return the runs that this installation has joined, and the sums of their epsilon and delta. */
+  /** Return the runs that this installation has joined, and their composed epsilon and delta. */
   getPrivacySpent(): Promise<PrivacySpent> {
     return this.ledger.read();
   }
@@ -153,9 +154,21 @@ export class BaseDevice {
       return { type: "waiting", reason: "condition", retryAfter: CONDITION_POLL_SECONDS };
     }
 
+    await this.ledger.addMissingTimes();
+    const stored = await this.ledger.readUnsent();
+    if (stored !== null) {
+      return { ...(await this.upload(stored, true, signal)), retryAfter: AFTER_RESENDING_SECONDS };
+    }
+
     const answer = await this.gateway.checkIn(await this.listEligibility(), signal);
     const result: Result =
       answer.status === "task" ? await this.consider(answer.task, signal) : { type: "waiting", reason: answer.reason };
+
+    if (result.type === "refused") {
+      await this.gateway.decline(result.code, signal);
+    } else if (result.type === "skipped" && result.reason !== "round_closed") {
+      await this.gateway.decline(result.reason, signal);
+    }
     return { ...result, retryAfter: answer.retry_after };
   }
 
@@ -208,9 +221,14 @@ export class BaseDevice {
     }
     const report = await makeReport(verified, vector);
 
+    // A participation cannot be refunded, so it is not spent on a round that has ended during the training.
+    if (await this.gateway.hasRoundClosed(verified.digest, signal)) {
+      return { type: "skipped", ...round, reason: "round_closed" };
+    }
+
     // The record comes first and is never undone: a gateway could count a report and still answer with an error.
     signal.throwIfAborted();
-    await this.ledger.record(verified);
+    await this.ledger.record(verified, report);
 
     const statistics = work.statistics.map(({ name }) => name);
     this.app.onEvent?.({
@@ -222,13 +240,32 @@ export class BaseDevice {
       privacy,
     });
 
+    return this.upload({ ...round, taskDigest: verified.digest, report }, false, signal);
+  }
+
+  /** Send a stored report, and forget it unless a later attempt could still count. */
+  private async upload(stored: StoredReport, isResent: boolean, signal: AbortSignal): Promise<Result> {
+    const { taskDigest, report, ...round } = stored;
+
+    let result: Result;
     try {
-      return { type: "reported", ...round, status: await this.gateway.upload(verified.digest, report, signal) };
+      result = { type: "reported", ...round, status: await this.gateway.upload(taskDigest, report, signal) };
     } catch (error) {
-      if (error instanceof GatewayError && !isTransient(error)) {
-        return { type: "rejected", ...round, code: error.reason, message: error.message };
+      if (!(error instanceof HansaError)) {
+        throw error;
       }
-      throw error;
+
+      // A report that never gets through must not keep the device from later rounds.
+      const code = error instanceof GatewayError ? error.reason : error.code;
+      const isOutdated =
+        isResent && (code === "unknown_task" || (await this.gateway.hasRoundClosed(taskDigest, signal)));
+      if ((isTransient(error) || code === "invalid_token") && !isOutdated) {
+        throw error;
+      }
+      result = { type: "rejected", ...round, code, message: error.message };
     }
+
+    await this.ledger.forgetReport();
+    return result;
   }
 }

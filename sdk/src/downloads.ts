@@ -6,7 +6,7 @@ import { type Gateway, isTransient, matchesBlob } from "./gateway.js";
 import { checkDownload, type Policy } from "./policy.js";
 import { type BlobReference, envelopeSchema, type ModelDocument, parseDocument } from "./protocol/documents.js";
 import { openModel, type Trust } from "./protocol/signatures.js";
-import type { Storage } from "./storage.js";
+import { REPORT_ENTRY, type Storage } from "./storage.js";
 
 const MODEL_ENTRY = "model";
 
@@ -130,7 +130,7 @@ export class Downloads {
 
   private async prune(needed: readonly (SignedModel | null)[]): Promise<void> {
     const blobs = needed.flatMap((model) => (model === null ? [] : listBlobs(model)));
-    await this.storage.keepCached(new Set([MODEL_ENTRY, ...blobs.map((blob) => blob.sha256)]));
+    await this.storage.keepCached(new Set([MODEL_ENTRY, REPORT_ENTRY, ...blobs.map((blob) => blob.sha256)]));
   }
 }
 

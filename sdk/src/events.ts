@@ -15,8 +15,8 @@ export type Result =
   | { type: "waiting"; reason: string }
   /** The task is not authentic, or the policy or the participation limits exclude it. */
   | { type: "refused"; code: RefusalCode; message: string }
-  /** The device lacks the data for the task. */
-  | ({ type: "skipped"; reason: "no_examples" | "no_measurements" } & RoundReference)
+  /** The device lacks the data for the task, or the round ended during the training. Nothing is spent. */
+  | ({ type: "skipped"; reason: "no_examples" | "no_measurements" | "round_closed" } & RoundReference)
   /** The gateway has the report. */
   | ({ type: "reported"; status: Receipt } & RoundReference)
   /** The gateway did not count the report, for example because it came "late". The participation is spent nevertheless. */

@@ -101,7 +101,7 @@ export class Gateway {
   }
 
   /** Upload a report. Every attempt sends the same bytes, so the report counts at most once. */
-  async upload(taskDigest: Bytes, report: Report, signal: AbortSignal): Promise<Receipt> {
+  async upload(taskDigest: Bytes, report: Pick<Report, "id" | "body">, signal: AbortSignal): Promise<Receipt> {
     const path = `tasks/${toHex(taskDigest)}/reports/${toHex(report.id)}`;
 
     const answer = await this.repeat(signal, async () => {
@@ -110,6 +110,27 @@ export class Gateway {
       return this.send({ method: "PUT", path, headers, body: report.body }, signal);
     });
     return parseAnswer(receiptSchema, answer).status;
+  }
+
+  /** Return whether the gateway says that a task's round is over. One that does not answer says no such thing. */
+  async hasRoundClosed(taskDigest: Bytes, signal: AbortSignal): Promise<boolean> {
+    try {
+      await this.send({ method: "GET", path: `rounds/${toHex(taskDigest)}` }, signal);
+      return false;
+    } catch (error) {
+      signal.throwIfAborted();
+      return error instanceof GatewayError && error.reason === "late";
+    }
+  }
+
+  /** Tell the gateway why the device drops a task. That is only counted, so a failure is ignored. */
+  async decline(code: string, signal: AbortSignal): Promise<void> {
+    try {
+      const path = `${this.populationPath}/declines/${code}`;
+      await this.send({ method: "POST", path, headers: await this.authorize() }, signal);
+    } catch {
+      signal.throwIfAborted();
+    }
   }
 
   private async authorize(): Promise<Record<string, string>> {

@@ -5,18 +5,39 @@
 
 import * as v from "valibot";
 
+import { type Bytes, concatenate, sha256, toHex } from "./bytes.js";
+import { compose } from "./composition.js";
 import { HansaError, Refusal } from "./errors.js";
 import type { Policy } from "./policy.js";
 import { type Privacy, privacySchema } from "./protocol/documents.js";
+import type { Report } from "./protocol/report.js";
 import type { VerifiedTask } from "./protocol/signatures.js";
-import type { Storage } from "./storage.js";
+import { REPORT_ENTRY, type Storage } from "./storage.js";
 
 /** Lets runs of 0.1 and 0.2 fit a budget of 0.3, although their floating-point sum is larger. */
 const SUM_TOLERANCE = 1 + 1e-9;
+const DAY = 86_400;
+const DIGEST_BYTES = 32;
+const ID_BYTES = 16;
 
+/** `time` is in POSIX seconds, and `report` is the SHA-256 of the stored report. The SDK of 0.4.0 wrote neither. */
 const recordsSchema = v.array(
-  v.object({ run: v.string(), round: v.pipe(v.number(), v.safeInteger()), privacy: privacySchema }),
+  v.object({
+    run: v.string(),
+    round: v.pipe(v.number(), v.safeInteger()),
+    privacy: privacySchema,
+    time: v.optional(v.number()),
+    report: v.optional(v.string()),
+  }),
 );
+
+/** A sealed report whose participation is recorded, and which the gateway may not have yet. */
+export interface StoredReport {
+  run: string;
+  round: number;
+  taskDigest: Bytes;
+  report: Pick<Report, "id" | "body">;
+}
 
 /** The installation's participation in one run. */
 export interface Participation {
@@ -24,9 +45,11 @@ export interface Participation {
   privacy: Privacy;
   /** The rounds for which a report was made, in ascending order. */
   rounds: number[];
+  /** The time of the last report, in POSIX seconds. */
+  time?: number;
 }
 
-/** What the installation has spent. Both sums are infinite once it has joined a run without differential privacy. */
+/** What all runs together have spent, however old. Both are infinite after a run without differential privacy. */
 export interface PrivacySpent {
   epsilon: number;
   delta: number;
@@ -52,8 +75,16 @@ export class Ledger {
 
   async read(): Promise<PrivacySpent> {
     const runs = groupByRun(await this.storage.readRecords());
-    const terms = runs.map(({ privacy }) => privacy);
-    return { epsilon: sumTerm(terms, "epsilon", Infinity), delta: sumTerm(terms, "delta", Infinity), runs };
+    return { ...compose(runs.map(({ privacy }) => privacy)), runs };
+  }
+
+  /** Give the current time to the runs that have none, so that their period can end. A repeated round counts once. */
+  async addMissingTimes(): Promise<void> {
+    for (const { run, privacy, rounds, time } of groupByRun(await this.storage.readRecords())) {
+      if (time === undefined) {
+        await this.storage.appendRecord(() => ({ run, round: rounds[0], privacy, time: Date.now() / 1000 }));
+      }
+    }
   }
 
   /** Throw a {@link Refusal} unless the device may join the task now. This saves needless training; {@link record} decides. */
@@ -61,77 +92,116 @@ export class Ledger {
     this.checkAgainst(await this.storage.readRecords(), verified);
   }
 
-  /** Record a participation for good, or throw a {@link Refusal}. */
-  async record(verified: VerifiedTask): Promise<void> {
+  /** Record a participation for good and store its report, or throw a {@link Refusal}. */
+  async record(verified: VerifiedTask, { id, body }: StoredReport["report"]): Promise<void> {
+    // Records never change, so the report waits in the cache. It is valid only once a record holds its digest.
+    const entry = concatenate([verified.digest, id, body]);
+    const report = toHex(await sha256(entry));
+    await this.check(verified);
+    await this.storage.writeCached(REPORT_ENTRY, entry);
+
+    const { round, privacy } = verified.task;
     await this.storage.appendRecord((records) => {
       this.checkAgainst(records, verified);
-      return { run: verified.run, round: verified.task.round, privacy: verified.task.privacy };
+      return { run: verified.run, round, privacy, time: Date.now() / 1000, report };
     });
+  }
+
+  /** Return the population's report to send again, if there is one. */
+  async readUnsent(): Promise<StoredReport | null> {
+    const entry = await this.storage.readCached(REPORT_ENTRY);
+    if (entry === undefined || entry.length === 0) {
+      return null;
+    }
+
+    const digest = toHex(await sha256(entry));
+    const record = parseRecords(await this.storage.readRecords()).find(({ report }) => report === digest);
+    if (record === undefined) {
+      return null;
+    }
+
+    const report = {
+      id: entry.slice(DIGEST_BYTES, DIGEST_BYTES + ID_BYTES),
+      body: entry.slice(DIGEST_BYTES + ID_BYTES),
+    };
+    return { run: record.run, round: record.round, taskDigest: entry.slice(0, DIGEST_BYTES), report };
+  }
+
+  /** Delete the stored report, which needs no further attempt. */
+  forgetReport(): Promise<void> {
+    return this.storage.writeCached(REPORT_ENTRY, new Uint8Array(0));
   }
 
   private checkAgainst(records: unknown[], { run, task }: VerifiedTask): void {
     const runs = groupByRun(records);
     const earlier = runs.find((participation) => participation.run === run);
-    if (earlier === undefined) {
-      this.checkBudget(runs, task.privacy);
-      return;
-    }
 
-    // The schema writes the fields in its own order, so equal terms have equal JSON.
-    if (JSON.stringify(earlier.privacy) !== JSON.stringify(task.privacy)) {
+    if (earlier !== undefined && !haveSameTerms(earlier.privacy, task.privacy)) {
       throw new Refusal(
         "terms_changed",
         `the privacy terms of the run ${run} differ from those under which this device joined it`,
       );
     }
-    if (task.round < findNextRound(earlier.privacy, earlier.rounds)) {
+    if (earlier !== undefined && task.round < findNextRound(earlier.privacy, earlier.rounds)) {
       throw new Refusal(
         "resting",
         `the run's participation limits exclude round ${task.round} after the rounds ${earlier.rounds.join(", ")}`,
       );
     }
+
+    // A run that the device has joined may have left the period since, and then counts anew.
+    if (task.privacy.epsilon !== null && (earlier === undefined || this.policy.budgetPeriodDays !== undefined)) {
+      const others = runs.filter((participation) => participation !== earlier);
+      this.checkBudget(others, earlier?.privacy ?? task.privacy);
+    }
   }
 
-  /** Check a new run against the total budget, by basic composition. The budget covers only the runs with DP. */
-  private checkBudget(runs: readonly Participation[], added: Privacy): void {
-    if (added.epsilon === null) {
-      return;
-    }
+  /** Check a run against the total budget, which covers only the runs with DP. */
+  private checkBudget(others: readonly Participation[], added: Privacy): void {
+    const days = this.policy.budgetPeriodDays;
+    const start = Date.now() / 1000 - (days ?? Infinity) * DAY;
+    const counted = others.filter(({ privacy, time }) => privacy.epsilon !== null && (time ?? Infinity) > start);
+    const terms = [...counted.map(({ privacy }) => privacy), added];
 
-    const terms = [...runs.map(({ privacy }) => privacy), added];
+    // Without their mu, the runs add up.
+    const totals = compose(days === undefined ? terms.map((privacy) => ({ ...privacy, mu: undefined })) : terms);
     const limits = [
       ["epsilon", "maxTotalEpsilon"],
       ["delta", "maxDelta"],
     ] as const;
 
     for (const [term, setting] of limits) {
-      const total = sumTerm(terms, term, 0);
       const limit = this.policy[setting];
-      if (total > limit * SUM_TOLERANCE) {
+      if (totals[term] > limit * SUM_TOLERANCE) {
         throw new Refusal(
           "budget_exhausted",
-          `the run would raise this device's total ${term} to ${total}, and policy.${setting} is ${limit}`,
+          `the run would raise this device's total ${term} to ${totals[term]}, and policy.${setting} is ${limit}`,
         );
       }
     }
   }
 }
 
-function sumTerm(terms: readonly Privacy[], term: "epsilon" | "delta", withoutPrivacy: number): number {
-  return terms.reduce((total, privacy) => total + (privacy[term] ?? withoutPrivacy), 0);
+/** Only one of the two has a mu if the app or the helper was upgraded from 0.4.0 during the run. */
+function haveSameTerms({ mu, ...earlier }: Privacy, { mu: laterMu, ...later }: Privacy): boolean {
+  // The schema writes the fields in its own order, so equal terms have equal JSON.
+  return JSON.stringify(earlier) === JSON.stringify(later) && (mu ?? laterMu) === (laterMu ?? mu);
 }
 
-function groupByRun(records: unknown[]): Participation[] {
+function parseRecords(records: unknown[]): v.InferOutput<typeof recordsSchema> {
   const parsed = v.safeParse(recordsSchema, records);
   if (!parsed.success) {
     throw makeDamageError("a record is malformed");
   }
+  return parsed.output;
+}
 
+function groupByRun(records: unknown[]): Participation[] {
   const runs = new Map<string, Participation>();
-  for (const { run, round, privacy } of parsed.output) {
-    const participation = runs.get(run) ?? { run, privacy, rounds: [] };
-    participation.rounds.push(round);
-    runs.set(run, participation);
+  for (const { run, round, privacy, time } of parseRecords(records)) {
+    const earlier = runs.get(run);
+    const rounds = [...new Set([...(earlier?.rounds ?? []), round])];
+    runs.set(run, { run, privacy: earlier?.privacy ?? privacy, rounds, time });
   }
   return [...runs.values()];
 }

@@ -1,5 +1,6 @@
 /** The app's privacy policy, and the checks of a task that need no stored state. */
 
+import { understatesEpsilon } from "./composition.js";
 import { HansaError, Refusal } from "./errors.js";
 import type { ModelDocument, Task } from "./protocol/documents.js";
 
@@ -7,9 +8,9 @@ import type { ModelDocument, Task } from "./protocol/documents.js";
 export interface Policy {
   /** The largest epsilon of one run. The default is 8. */
   maxEpsilon: number;
-  /** The largest sum of epsilon over all runs that this installation ever joins. The default is `maxEpsilon`. */
+  /** The largest epsilon of all runs together. The default is 16, or `maxEpsilon` if the app sets that or `maxDelta`. */
   maxTotalEpsilon: number;
-  /** The largest delta of one run, and the largest sum over all runs. The default is 1e-5. */
+  /** The largest delta of one run, and of all runs together. The default is 1e-5. */
   maxDelta: number;
   /** The smallest batch of reports whose sum the helper may release. The default is 100. */
   minReports: number;
@@ -19,19 +20,27 @@ export interface Policy {
   allowSingleOperator: boolean;
   /** Whether to join runs without differential privacy. The default is false. */
   allowNoPrivacy: boolean;
+  /**
+   * The totals cover the runs for which the device has reported in this many days, composed as Gaussian mechanisms. It may
+   * be infinite, and is 90 if the app sets no limit on epsilon or delta. If the app sets one but no period, the totals are
+   * the plain sums over all runs that the installation ever joins.
+   */
+  budgetPeriodDays?: number;
 }
 
 /** Fill in the defaults. A misspelt name or a NaN would switch a limit off silently, so both are errors. */
 export function completePolicy(given: Partial<Policy> = {}): Policy {
   const maxEpsilon = given.maxEpsilon ?? 8;
+  const hasDefaultBudget = (given.maxEpsilon ?? given.maxTotalEpsilon ?? given.maxDelta ?? null) === null;
   const policy: Policy = {
     maxEpsilon,
-    maxTotalEpsilon: given.maxTotalEpsilon ?? maxEpsilon,
+    maxTotalEpsilon: given.maxTotalEpsilon ?? (hasDefaultBudget ? 16 : maxEpsilon),
     maxDelta: given.maxDelta ?? 1e-5,
     minReports: given.minReports ?? 100,
     maxDownloadBytes: given.maxDownloadBytes ?? 50_000_000,
     allowSingleOperator: given.allowSingleOperator ?? false,
     allowNoPrivacy: given.allowNoPrivacy ?? false,
+    budgetPeriodDays: given.budgetPeriodDays ?? (hasDefaultBudget ? 90 : undefined),
   };
 
   for (const name of Object.keys(given)) {
@@ -46,12 +55,16 @@ export function completePolicy(given: Partial<Policy> = {}): Policy {
   for (const [name, value] of Object.entries(policy)) {
     const isSwitch = name.startsWith("allow");
     const isValid = isSwitch ? typeof value === "boolean" : typeof value === "number" && value >= 0;
-    if (!isValid) {
+    if (!isValid && value !== undefined) {
       throw new HansaError(
         "bad_options",
         `policy.${name} must be ${isSwitch ? "true or false" : "a number of at least 0"}`,
       );
     }
+  }
+
+  if (policy.budgetPeriodDays === 0) {
+    throw new HansaError("bad_options", "policy.budgetPeriodDays must be above 0, or no earlier run would count");
   }
   return policy;
 }
@@ -71,6 +84,8 @@ export function checkTask(task: Task, policy: Policy): void {
     );
   } else if (delta > policy.maxDelta) {
     throw new Refusal("delta_too_large", `the run's delta is ${delta}, and policy.maxDelta is ${policy.maxDelta}`);
+  } else if (understatesEpsilon(task.privacy)) {
+    throw new Refusal("malformed", `the run's mu exceeds its epsilon of ${epsilon}`);
   }
 
   if (minReports < policy.minReports) {

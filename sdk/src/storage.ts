@@ -1,5 +1,8 @@
 import type { Bytes } from "./bytes.js";
 
+/** The entry of the cache that holds a report until the gateway has it. */
+export const REPORT_ENTRY = "report";
+
 /** What a device keeps across restarts: IndexedDB in a browser, and a folder in Node.js. */
 export interface Storage {
   /** Return the installation's participation records, for all populations, oldest first. */

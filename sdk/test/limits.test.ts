@@ -37,6 +37,7 @@ for (const [code, changes, permissivePolicy] of REFUSED) {
     await device.participate();
     assert.deepEqual(readEligibility(gateway), { "run-1": NEVER });
     assert.deepEqual(gateway.seen("reports"), []);
+    assert.equal(gateway.seen("declines")[0].path, `/v1/populations/testers/declines/${code}`);
 
     if (permissivePolicy !== undefined) {
       assert.equal(summarize(await makeDevice({ policy: permissivePolicy }).participate()), "reported accepted");
@@ -128,7 +129,7 @@ for (const privacy of [{ epsilon: 4 }, { epsilon: 1, delta: 5e-6 }]) {
       ["a", 4],
     ] as const) {
       gateway.offerTask({ run, round, privacy, work: ANALYTICS });
-      outcomes.push(summarize(await makeDevice().participate()));
+      outcomes.push(summarize(await makeDevice({ policy: { maxEpsilon: 8 } }).participate()));
     }
 
     assert.deepEqual(outcomes, [

@@ -17,7 +17,7 @@ const reportKey = Buffer.from(await suite.kem.serializePublicKey(reportKeys.publ
 const signers = { server: generateKeyPairSync("ed25519"), helper: generateKeyPairSync("ed25519") };
 
 export interface SeenRequest {
-  kind: "check-in" | "model" | "blobs" | "reports";
+  kind: "check-in" | "model" | "blobs" | "reports" | "rounds" | "declines";
   path: string;
   headers: IncomingMessage["headers"];
   body: Buffer;
@@ -53,7 +53,14 @@ export class MockGateway {
   readonly requests: SeenRequest[] = [];
   readonly blobs = new Map<string, Uint8Array>();
   /** Answers that replace the next regular ones of their kind. */
-  readonly scripted: Record<SeenRequest["kind"], Answer[]> = { "check-in": [], model: [], blobs: [], reports: [] };
+  readonly scripted: Record<SeenRequest["kind"], Answer[]> = {
+    "check-in": [],
+    model: [],
+    blobs: [],
+    reports: [],
+    rounds: [],
+    declines: [],
+  };
 
   task: SignedEnvelope | null = null;
   model: SignedEnvelope | null = null;
@@ -164,7 +171,7 @@ export class MockGateway {
     }
 
     const path = request.url ?? "";
-    const kind = /check-in|model|blobs|reports/.exec(path)?.[0] as SeenRequest["kind"];
+    const kind = /check-in|model|blobs|reports|rounds|declines/.exec(path)?.[0] as SeenRequest["kind"];
     const seen = { kind, path, headers: request.headers, body: await buffer(request) };
     this.requests.push(seen);
 
@@ -181,6 +188,9 @@ export class MockGateway {
       }
       case "model":
         return this.model === null ? answerError(404, "no_model") : answerJson(200, this.model);
+      case "rounds":
+      case "declines":
+        return (response) => response.writeHead(204).end();
       case "reports":
         return answerJson(200, { status: "accepted" });
       case "blobs": {

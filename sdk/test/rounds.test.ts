@@ -88,7 +88,7 @@ test("a device without the data skips a task", async (context) => {
 
   gateway.offerTask({ work: ANALYTICS });
   assert.equal(summarize(await makeDevice({ measurements: () => null }).participate()), "skipped no_measurements");
-  assert.ok(gateway.requests.every(({ kind }) => kind === "check-in"));
+  assert.ok(gateway.requests.every(({ kind }) => kind === "check-in" || kind === "declines"));
 });
 
 test("a missing measurement is reported as zeros", async (context) => {

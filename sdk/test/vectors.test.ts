@@ -108,7 +108,10 @@ test("participation", async (context) => {
       const offered = { ...task, round, privacy };
       const code = await findRefusal(async () => {
         checkTask(offered, policy);
-        await ledger.record({ run, digest: new Uint8Array(32), task: offered });
+        await ledger.record(
+          { run, digest: new Uint8Array(32), task: offered },
+          { id: new Uint8Array(16), body: new Uint8Array(0) },
+        );
       });
 
       const joined = (await ledger.read()).runs.find((participation) => participation.run === run);

@@ -119,6 +119,7 @@ def list_participation() -> dict[str, Any]:
         return {"run": run, "round": round, "privacy": privacy, "refusal": refusal, "eligible_from": eligible_from}
 
     no_privacy = {"epsilon": None, "delta": None}
+    gaussian = {"epsilon": 8.0, "mu": 1.336}
     cases = [
         ("the minimum separation and the limit", {}, [
             offer(2, None, 5), offer(2, "resting", 5), offer(1, "resting", 5), offer(4, "resting", 5),
@@ -132,13 +133,36 @@ def list_participation() -> dict[str, Any]:
             offer(1, "no_privacy", None, **no_privacy), offer(1, "batch_too_small", None, min_reports=99),
             offer(1, "single_operator", None, has_independent_helper=False), offer(1, None, 4, epsilon=8.0, delta=1e-5),
         ]),
-        ("the total epsilon counts each run once", {}, [
+        ("the total epsilon counts each run once", {"max_epsilon": 8}, [
             offer(1, None, 4, "a"), offer(1, None, 4, "b"), offer(1, "budget_exhausted", None, "c", epsilon=0.001),
             offer(4, None, NEVER, "a"),
         ]),
         ("a total above one run's limit", {"max_epsilon": 0.2, "max_total_epsilon": 0.3}, [
             offer(1, "epsilon_too_large", None, "a", epsilon=0.3), offer(1, None, 4, "a", epsilon=0.1),
             offer(1, None, 4, "b", epsilon=0.2), offer(1, "budget_exhausted", None, "c", epsilon=0.1),
+        ]),
+        ("the default budget holds three Gaussian runs at epsilon 8", {}, [
+            offer(1, None, 4, "a", **gaussian), offer(1, None, 4, "b", **gaussian), offer(1, None, 4, "c", **gaussian),
+            offer(1, "budget_exhausted", None, "d", **gaussian), offer(4, None, NEVER, "a", **gaussian),
+        ]),
+        ("a run without a mu adds its epsilon", {}, [
+            offer(1, None, 4, "a", epsilon=8.0), offer(1, None, 4, "b", **gaussian),
+            offer(1, "budget_exhausted", None, "c", **gaussian),
+        ]),
+        ("a mu that is too small counts as none, and one that is too large is malformed", {}, [
+            offer(1, "malformed", None, "a", epsilon=8.0, mu=1.34), offer(1, None, 4, "a", epsilon=8.0, mu=1.3),
+            offer(1, None, 4, "b", epsilon=8.0, mu=0.01), offer(1, "budget_exhausted", None, "c", epsilon=8.0, mu=0.01),
+        ]),
+        ("a mu may appear during a run, but not change", {}, [
+            offer(1, None, 4, "a", epsilon=8.0), offer(4, None, NEVER, "a", **gaussian),
+            offer(1, None, 4, "b", **gaussian), offer(4, "terms_changed", 4, "b", epsilon=8.0, mu=1.0),
+        ]),
+        ("an explicit total is a sum", {"max_total_epsilon": 15}, [
+            offer(1, None, 4, "a", **gaussian), offer(1, "budget_exhausted", None, "b", **gaussian),
+        ]),
+        ("with a period it is composed", {"max_total_epsilon": 15, "budget_period_days": 30}, [
+            offer(1, None, 4, "a", **gaussian), offer(1, None, 4, "b", **gaussian),
+            offer(1, "budget_exhausted", None, "c", **gaussian),
         ]),
         ("the total delta", {}, [
             offer(1, None, 4, "a", delta=6e-6), offer(1, "budget_exhausted", None, "b", delta=6e-6),

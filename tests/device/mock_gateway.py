@@ -120,7 +120,7 @@ def serve(tls: Any = None) -> Iterator[MockGateway]:
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             parts = self.path.partition("?")[0].split("/")
-            kind = parts[-1] if parts[2] == "populations" else parts[2]
+            kind = parts[4] if parts[2] == "populations" else parts[2]
             body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
             answer = gateway.answer(Request(kind, self.path, dict(self.headers), body))
 

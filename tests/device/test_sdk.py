@@ -131,7 +131,7 @@ def test_nothing_is_downloaded_spent_or_sent(
     device = gateway.make_device(tmp_path, **arguments)
 
     assert get_result(device.run_once()) == result
-    assert {request.kind for request in gateway.requests} <= {"check-in"}
+    assert {request.kind for request in gateway.requests} <= {"check-in", "declines"}
     assert not device.privacy_spent().runs
 
 
@@ -154,7 +154,7 @@ def test_only_an_authentic_task_marks_its_run_as_refused(gateway: MockGateway, t
 def test_limits_hold_across_restarts(gateway: MockGateway, tmp_path: Path) -> None:
     def restart_and_check_in(round: int, **changes: Any) -> str:
         gateway.offer(round, **changes)
-        return gateway.make_device(tmp_path).run_once().code
+        return gateway.make_device(tmp_path, policy=Policy(max_epsilon=8)).run_once().code
 
     assert [restart_and_check_in(round) for round in (1, 1, 3)] == ["accepted", "resting", "resting"]
     assert get_eligibility(gateway) == {RUN: 4}

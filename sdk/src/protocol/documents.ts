@@ -72,6 +72,7 @@ export const privacySchema = v.object({
   max_participations: positive,
   min_reports: positive,
   has_independent_helper: v.boolean(),
+  mu: v.optional(v.pipe(real, v.gtValue(0))),
 });
 
 export const workSchema = v.object({

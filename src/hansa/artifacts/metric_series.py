@@ -47,7 +47,7 @@ def is_counter(metric: str) -> bool:
     >>> is_counter("reports_late"), is_counter("device_loss")
     (True, False)
     """
-    return metric in ("check_ins", "tasks") or metric.startswith("reports_")
+    return metric in ("check_ins", "tasks") or metric.startswith(("reports_", "declined_"))
 
 
 def format_value(metric: str, value: float) -> str:

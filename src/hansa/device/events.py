@@ -21,7 +21,8 @@ class Outcome:
             - ``reported``: the gateway has the report. The code is ``accepted``, ``duplicate`` or ``pending``.
             - ``rejected``: the gateway has not counted it, for example with the code ``late``. The participation is spent.
             - ``waiting``: there is no task (``no_round``, ``full``, ``resting``), or the app wants none (``condition``).
-            - ``skipped``: the task was dropped, with the code ``no_examples``, ``no_measurements`` or ``stopped``.
+            - ``skipped``: the task was dropped, with the code ``no_examples``, ``no_measurements``, ``round_closed``
+              or ``stopped``.
             - ``refused``: the task is not authentic, or the policy or the participation limits exclude it.
             - ``failed``: the network, the gateway or the runtime has failed. A later check-in may succeed.
         code: the cause, on which a program may branch.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal, TypeAlias, get_args
 
 from hansa.errors import DataError, HansaError, LinkError, PolicyRefused
 
@@ -21,6 +21,8 @@ RefusalCode: TypeAlias = Literal[
     "terms_changed",
     "resting",
 ]
+DECLINE_CODES: Final[tuple[str, ...]] = (*get_args(RefusalCode), "no_examples", "no_measurements")
+"""The reasons for dropping a task that a device tells the gateway."""
 
 _TRANSIENT_STATUSES: Final = (408, 429)
 _TRANSIENT_CODES: Final = ("unreachable", "token_unavailable", "unknown_task", "unknown_blob")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import http.client
 import ssl
 import time
@@ -120,6 +121,19 @@ class GatewayClient:
             return _parse_answer(self._send(request), _Receipt).status
 
         return self._repeat(attempt)
+
+    def has_round_closed(self, task_digest: bytes) -> bool:
+        """Return whether the gateway says that a task's round is over. One that does not answer says no such thing."""
+        try:
+            self._send(self._make_request("GET", f"rounds/{task_digest.hex()}"))
+        except RequestFailed as error:
+            return error.code == "late"
+        return False
+
+    def decline(self, token: TokenSource, code: str) -> None:
+        """Tell the gateway why the device drops a task. That is only counted, so a failure is ignored."""
+        with contextlib.suppress(RequestFailed):
+            self._send(self._make_request("POST", f"{self._population_path}/declines/{code}", token))
 
     def _repeat(self, attempt: Callable[[], A]) -> A:
         failures = 0

@@ -6,26 +6,33 @@ anonymous, so only the device itself can keep these limits.
 
 from __future__ import annotations
 
-import math
+import time
 from collections.abc import Callable
 from typing import Final, Protocol
 
 import msgspec
+from msgspec.structs import replace
 
+from hansa.device.composition import compose
 from hansa.device.failures import Refusal
 from hansa.device.policy import Policy
 from hansa.device.task import Positive, Privacy
 
 _SUM_TOLERANCE: Final = 1 + 1e-9
 """Lets runs of 0.1 and 0.2 fit a budget of 0.3, although their floating-point sum is larger."""
+_DAY: Final = 86_400.0
 
 
 class Participation(msgspec.Struct, frozen=True):
-    """An installation's part in one run: the run's terms, the last round for which it made a report, and their number."""
+    """An installation's part in one run: the run's terms, the last round for which it made a report, and their number.
+
+    ``time`` is that of the last report, in POSIX seconds. The SDK of 0.4.0 stored none.
+    """
 
     privacy: Privacy
     last_round: Positive
     count: Positive
+    time: float | None = None
 
     @property
     def next_round(self) -> float:
@@ -33,26 +40,46 @@ class Participation(msgspec.Struct, frozen=True):
         return self.privacy.find_next_round(self.last_round, self.count)
 
 
+class StoredReport(msgspec.Struct, frozen=True):
+    """A sealed report whose participation is recorded, and which the gateway may not have yet."""
+
+    run: str
+    round: Positive
+    task_digest: bytes
+    id: bytes
+    body: bytes
+
+
 class Ledger(msgspec.Struct, frozen=True):
     """The runs that an installation has joined.
 
     Args:
         runs: its participation by run ID, the oldest run first.
+        unsent: by population, the report to send again.
     """
 
     runs: dict[str, Participation]
+    unsent: dict[str, StoredReport] = {}
 
     @property
     def epsilon(self) -> float:
-        """The sum of the runs' ε; infinite if one had no differential privacy."""
-        terms = [entry.privacy.epsilon for entry in self.runs.values()]
-        return sum(math.inf if term is None else term for term in terms)
+        """The ε of all runs together, however old; infinite if one had no differential privacy."""
+        return compose(entry.privacy for entry in self.runs.values())[0]
 
     @property
     def delta(self) -> float:
-        """The sum of the runs' δ; infinite if one had no differential privacy."""
-        terms = [entry.privacy.delta for entry in self.runs.values()]
-        return sum(math.inf if term is None else term for term in terms)
+        """The δ at which :attr:`epsilon` holds."""
+        return compose(entry.privacy for entry in self.runs.values())[1]
+
+    def add_missing_times(self) -> Ledger:
+        """Return the ledger with the current time in entries that have none, so that their period can end."""
+        now = time.time()
+        runs = {run: replace(entry, time=entry.time or now) for run, entry in self.runs.items()}
+        return replace(self, runs=runs)
+
+    def forget_report(self, report: StoredReport) -> Ledger:
+        """Return the ledger without a report that needs no further attempt."""
+        return replace(self, unsent={name: other for name, other in self.unsent.items() if other.id != report.id})
 
     def add(self, run: str, round: int, privacy: Privacy, policy: Policy) -> Ledger:
         """Return the ledger with one more participation.
@@ -61,30 +88,42 @@ class Ledger(msgspec.Struct, frozen=True):
             Refusal: the run's limits or the policy's total budget exclude it.
         """
         earlier = self.runs.get(run)
-        if earlier is None:
-            self._check_budget(privacy, policy)
-            return Ledger({**self.runs, run: Participation(privacy, round, count=1)})
+        if earlier is not None:
+            # Only one of them has a mu if the app or the helper was upgraded from 0.4.0 during the run.
+            mu = earlier.privacy.mu if earlier.privacy.mu is None or privacy.mu is None else privacy.mu
+            if earlier.privacy != replace(privacy, mu=mu):
+                message = f"the privacy terms of the run {run} differ from those under which this device joined it"
+                raise Refusal("terms_changed", message)
+            if round < earlier.next_round:
+                message = (
+                    f"the run's participation limits exclude round {round} after a report in round {earlier.last_round}"
+                )
+                raise Refusal("resting", message)
 
-        if earlier.privacy != privacy:
-            message = f"the privacy terms of the run {run} differ from those under which this device joined it"
-            raise Refusal("terms_changed", message)
-        if round < earlier.next_round:
-            message = (
-                f"the run's participation limits exclude round {round} after a report in round {earlier.last_round}"
-            )
-            raise Refusal("resting", message)
+        now = time.time()
+        entry = Participation(privacy, round, 1, now)
+        if earlier is not None:
+            entry = Participation(earlier.privacy, round, earlier.count + 1, now)
+        added = replace(self, runs={**self.runs, run: entry})
 
-        return Ledger({**self.runs, run: Participation(privacy, round, earlier.count + 1)})
+        # A run that the device has joined may have left the period since, and then counts anew.
+        if privacy.epsilon is not None and (earlier is None or policy.period_days is not None):
+            added._check_budget(policy, now)
+        return added
 
-    def _check_budget(self, added: Privacy, policy: Policy) -> None:
-        """Check a new run against the total budget, by basic composition. The budget covers only the runs with DP."""
-        if added.epsilon is None:
-            return
+    def _check_budget(self, policy: Policy, now: float) -> None:
+        """Check the totals against the policy. They cover only the runs with DP."""
+        entries = [entry for entry in self.runs.values() if entry.privacy.epsilon is not None]
+        if policy.period_days is None:
+            epsilon = sum(entry.privacy.epsilon or 0.0 for entry in entries)
+            delta = sum(entry.privacy.delta or 0.0 for entry in entries)
+        else:
+            start = now - policy.period_days * _DAY
+            epsilon, delta = compose(entry.privacy for entry in entries if (entry.time or now) > start)
 
-        terms = [*(entry.privacy for entry in self.runs.values()), added]
         totals = [
-            ("epsilon", sum(term.epsilon or 0.0 for term in terms), "max_total_epsilon", policy.total_epsilon),
-            ("delta", sum(term.delta or 0.0 for term in terms), "max_delta", policy.max_delta),
+            ("epsilon", epsilon, "max_total_epsilon", policy.total_epsilon),
+            ("delta", delta, "max_delta", policy.max_delta),
         ]
         for name, total, setting, limit in totals:
             if total > limit * _SUM_TOLERANCE:

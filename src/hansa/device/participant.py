@@ -7,18 +7,21 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple, final
 
+from msgspec import structs
+
 from hansa.core.tensor import Array
 from hansa.device.backoff import Backoff
 from hansa.device.envelopes import Trust, VerifiedTask
 from hansa.device.events import Event, Outcome, Uploading
-from hansa.device.failures import Refusal, RequestFailed, RuntimeUnavailable, TaskSkipped
+from hansa.device.failures import DECLINE_CODES, Refusal, RequestFailed, RuntimeUnavailable, TaskSkipped
 from hansa.device.gateway_client import MAX_WAIT_SECONDS, GatewayClient, TokenSource
-from hansa.device.ledger import Ledger, LedgerStore
+from hansa.device.ledger import Ledger, LedgerStore, StoredReport
 from hansa.device.policy import Policy
 from hansa.device.report import SEED_BYTES, make_report
 from hansa.device.task import NEVER, Envelope
 
 _MAX_BACKOFF_SECONDS: Final = 900.0
+_AFTER_RESENDING_SECONDS: Final = 1.0
 _MAX_LISTED_RUNS: Final = 16
 """A check-in names only this many joined runs and as many refused ones, so that its size is bounded."""
 
@@ -56,7 +59,7 @@ class Participant:
     failures: int = 0
 
     def check_in(self) -> Outcome:
-        """Check in once, and carry out the task if there is one.
+        """Send the stored report if there is one. Otherwise check in once, and carry out any task.
 
         Raises:
             ConfigError: the app's examples or token have the wrong form.
@@ -78,15 +81,28 @@ class Participant:
         return Outcome("failed", code, delay, message)
 
     def _ask_for_task(self) -> Outcome:
-        answer = self.membership.gateway.check_in(self.token, self._list_eligibility())
+        ledger = self.ledger.read()
+        if any(entry.time is None for entry in ledger.runs.values()):
+            self.ledger.update(Ledger.add_missing_times)
+
+        stored = ledger.unsent.get(self.membership.trust.population)
+        if stored is not None:
+            outcome = Outcome("reported", "", _AFTER_RESENDING_SECONDS, run=stored.run, round=stored.round)
+            return self._upload(stored, outcome, is_resent=True)
+
+        answer = self.membership.gateway.check_in(self.token, self._list_eligibility(ledger))
         waiting = Outcome("waiting", answer.reason, min(answer.retry_after, MAX_WAIT_SECONDS))
         if answer.task is None:
             return waiting
-        return self._consider(answer.task, waiting)
 
-    def _list_eligibility(self) -> dict[str, int]:
+        outcome = self._consider(answer.task, waiting)
+        if outcome.kind in ("refused", "skipped") and outcome.code in DECLINE_CODES:
+            self.membership.gateway.decline(self.token, outcome.code)
+        return outcome
+
+    def _list_eligibility(self, ledger: Ledger) -> dict[str, int]:
         """Return the first round that the device may join in each run that it knows, so that no slot is wasted on it."""
-        joined = list(self.ledger.read().runs.items())[-_MAX_LISTED_RUNS:]
+        joined = list(ledger.runs.items())[-_MAX_LISTED_RUNS:]
         eligible_from = {run: int(min(entry.next_round, NEVER)) for run, entry in joined}
         return eligible_from | dict.fromkeys(self.refused_runs, NEVER)
 
@@ -108,26 +124,40 @@ class Participant:
         task = verified.task
         policy = self.membership.policy
 
-        def add_participation(ledger: Ledger) -> Ledger:
-            return ledger.add(verified.run, task.round, task.privacy, policy)
-
         # This trial saves needless training. The update below decides, since another process may share the ledger.
         policy.check_task(task)
-        add_participation(self.ledger.read())
+        self.ledger.read().add(verified.run, task.round, task.privacy, policy)
 
         report = make_report(task, verified.digest, self.compute(verified), secrets.token_bytes(SEED_BYTES))
-        body = report.body
+        stored = StoredReport(verified.run, task.round, verified.digest, report.id, report.body)
+
+        # A participation cannot be refunded, so it is not spent on a round that has ended during the training.
+        if self.membership.gateway.has_round_closed(verified.digest):
+            raise TaskSkipped("round_closed")
+
+        def add_participation(ledger: Ledger) -> Ledger:
+            added = ledger.add(verified.run, task.round, task.privacy, policy)
+            return structs.replace(added, unsent={**added.unsent, task.population: stored})
 
         # The record comes first and is never undone, because a gateway could count a report and still answer with an error.
         self.ledger.update(add_participation)
 
         statistics = tuple(statistic.name for statistic in task.work.statistics)
-        self.notify(Uploading(verified.run, task.round, body, task.work.update_size, statistics, task.privacy))
+        self.notify(Uploading(verified.run, task.round, stored.body, task.work.update_size, statistics, task.privacy))
+        return self._upload(stored, outcome, is_resent=False)
 
+    def _upload(self, report: StoredReport, outcome: Outcome, *, is_resent: bool) -> Outcome:
+        """Send a stored report, and forget it unless a later attempt could still count."""
+        gateway = self.membership.gateway
         try:
-            status = self.membership.gateway.upload(self.token, verified.digest, report.id, body)
+            status = gateway.upload(self.token, report.task_digest, report.id, report.body)
+            outcome = replace(outcome, kind="reported", code=status)
         except RequestFailed as error:
-            if error.is_transient:
+            # A report that never gets through must not keep the device from later rounds.
+            is_outdated = is_resent and (error.code == "unknown_task" or gateway.has_round_closed(report.task_digest))
+            if (error.is_transient or error.code == "invalid_token") and not is_outdated:
                 raise
-            return replace(outcome, kind="rejected", code=error.code, message=str(error))
-        return replace(outcome, kind="reported", code=status)
+            outcome = replace(outcome, kind="rejected", code=error.code, message=str(error))
+
+        self.ledger.update(lambda ledger: ledger.forget_report(report))
+        return outcome

@@ -3,11 +3,20 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, fields
-from typing import final
+from typing import Final, final
 
+from hansa.device.composition import understates_epsilon
 from hansa.device.failures import Refusal
 from hansa.device.task import Model, Task
 from hansa.errors import ConfigError
+
+DEFAULT_TOTAL_EPSILON: Final = 16.0
+DEFAULT_PERIOD_DAYS: Final = 90.0
+"""The budget of an app that sets none. It holds three runs at the default epsilon of 8 and delta of 1e-8."""
+
+
+class _Default(float):
+    """A default that is not the same as the app's choice of that number."""
 
 
 @final
@@ -17,21 +26,26 @@ class Policy:
 
     Args:
         max_epsilon: the largest ε of one run.
-        max_total_epsilon: the largest sum of ε over all runs that this installation ever joins; by default ``max_epsilon``.
-        max_delta: the largest δ of one run, and the largest sum over all runs.
+        max_total_epsilon: the largest ε of all runs together. If the app sets neither ``max_epsilon`` nor ``max_delta``, the
+            default is 16, and otherwise it is ``max_epsilon``.
+        max_delta: the largest δ of one run, and of all runs together.
+        budget_period_days: the totals cover the runs for which the device has reported in this many days, composed as Gaussian
+            mechanisms. It may be infinite, and is 90 if the app sets none of the three limits above. If the app sets one of
+            them but no period, the totals are the plain sums over all runs that the installation ever joins.
         min_reports: the smallest batch of reports whose sum the helper may release.
         max_download_bytes: the largest size of a model with its graphs.
         allow_single_operator: whether the server's operator may also run the helper, and so could read single reports.
         allow_no_privacy: whether to join runs without differential privacy.
     """
 
-    max_epsilon: float = 8.0
+    max_epsilon: float = _Default(8.0)
     max_total_epsilon: float | None = None
-    max_delta: float = 1e-5
+    max_delta: float = _Default(1e-5)
     min_reports: int = 100
     max_download_bytes: int = 50_000_000
     allow_single_operator: bool = False
     allow_no_privacy: bool = False
+    budget_period_days: float | None = None
 
     def __post_init__(self) -> None:
         # A NaN, or a string such as "false", would switch a limit off silently.
@@ -43,10 +57,25 @@ class Policy:
             elif value is not field.default and not (isinstance(value, int | float) and value >= 0):
                 raise ConfigError(f"Policy.{field.name} must be a number of at least 0, not {value!r}")
 
+        if self.budget_period_days == 0:
+            raise ConfigError("Policy.budget_period_days must be above 0, or no earlier run would count")
+
     @property
     def total_epsilon(self) -> float:
-        """The limit on the sum of ε that is in effect."""
-        return self.max_epsilon if self.max_total_epsilon is None else self.max_total_epsilon
+        """The limit on the total ε that is in effect."""
+        if self.max_total_epsilon is not None:
+            return self.max_total_epsilon
+        return DEFAULT_TOTAL_EPSILON if self._has_default_budget else self.max_epsilon
+
+    @property
+    def period_days(self) -> float | None:
+        """The period that is in effect; None if the totals are sums over the installation's life."""
+        return self.budget_period_days or (DEFAULT_PERIOD_DAYS if self._has_default_budget else None)
+
+    @property
+    def _has_default_budget(self) -> bool:
+        has_default_limits = isinstance(self.max_epsilon, _Default) and isinstance(self.max_delta, _Default)
+        return has_default_limits and self.max_total_epsilon is None
 
     def check_task(self, task: Task) -> None:
         """Check that the policy allows a task.
@@ -64,6 +93,8 @@ class Policy:
         elif privacy.delta > self.max_delta:
             message = f"the run's delta is {privacy.delta:g}, and Policy.max_delta is {self.max_delta:g}"
             raise Refusal("delta_too_large", message)
+        elif understates_epsilon(privacy):
+            raise Refusal("malformed", f"the run's mu of {privacy.mu:g} exceeds its epsilon of {privacy.epsilon:g}")
 
         if privacy.min_reports < self.min_reports:
             message = (

@@ -149,7 +149,7 @@ class Device:
         return self._downloads.fetch_newest(self._participant.token)
 
     def privacy_spent(self) -> Ledger:
-        """Return the runs that this installation has joined, with the sums of their ``epsilon`` and ``delta``."""
+        """Return the runs that this installation has joined, with their composed ``epsilon`` and ``delta``."""
         return self._participant.ledger.read()
 
     def _compute(self, verified: VerifiedTask) -> Array:

@@ -191,7 +191,7 @@ class Work(msgspec.Struct, frozen=True):
         return self.update_size + count_elements(self.statistics)
 
 
-class Privacy(msgspec.Struct, frozen=True):
+class Privacy(msgspec.Struct, frozen=True, omit_defaults=True):
     """The terms that the helper guarantees for a whole run, to a device that keeps the participation limits.
 
     Args:
@@ -200,6 +200,7 @@ class Privacy(msgspec.Struct, frozen=True):
         max_participations: the number of rounds in which a device may take part.
         min_reports: the smallest batch whose sum the helper releases.
         has_independent_helper: False if the server's operator may run the helper, and so could read single reports.
+        mu: the whole run's sensitivity, in standard deviations of its Gaussian noise. Runs that state it compose tightly.
     """
 
     epsilon: Annotated[float, Meta(ge=0)] | None
@@ -208,6 +209,7 @@ class Privacy(msgspec.Struct, frozen=True):
     max_participations: Positive
     min_reports: Positive
     has_independent_helper: bool
+    mu: Annotated[float, Meta(gt=0)] | None = None
 
     def find_next_round(self, last_round: int, participations: int) -> float:
         """Return the first round that a device may join after its earlier ones; infinity if it may join no more.

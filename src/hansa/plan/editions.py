@@ -40,10 +40,14 @@ class Default(NamedTuple):
 
 
 class Edition(NamedTuple):
-    """The defaults of a plan's ``[preparation]`` table, and of its components. Of two for one setting, the later applies."""
+    """The defaults of a plan's ``[preparation]`` table, and of its components. Of two for one setting, the later applies.
+
+    ``budgets`` has the ``[privacy]`` table of a plan that leaves its DP to the protocol, by the protocol's name.
+    """
 
     preparation: Mapping[str, Any]
     components: tuple[Default, ...]
+    budgets: Mapping[str, Mapping[str, Any]]
 
 
 def _reads_table(fields: Mapping[str, Any]) -> bool:
@@ -123,6 +127,8 @@ LATEST: Final = "0.5"
 EDITIONS: Final[Mapping[str, Edition]] = {
     "0.5": Edition(
         preparation={"missing": AUTO, "standardize": AUTO},
+        # One statistic needs far less than a training, and should leave a device's budget to those.
+        budgets={"fleet_statistics": {"epsilon": 1.0, "delta": 1e-8}},
         components=(
             # Rounds and their participants. A quorum of two thirds is never one site of several, which a node refuses.
             # Boosting, queries and drivers already wait for every site.
@@ -199,6 +205,15 @@ def apply_edition(name: str, fields: Mapping[str, Any], document: Mapping[str, A
     edition = EDITIONS[name]
     is_private = fields.get("privacy") is not None
     changes: dict[str, Any] = {"preparation": {**edition.preparation, **fields.get("preparation", {})}}
+
+    protocol = fields.get("protocol")
+    budget = edition.budgets.get(schema.display_name(type(protocol)))
+    if budget is not None and not is_private and getattr(protocol, "differential_privacy", False):
+        aggregation = fields.get("aggregation")
+        if aggregation is None or not any(map(is_mechanism, stages(aggregation))):
+            from hansa.privacy.budget import PrivacyBudget  # it imports this package
+
+            changes["privacy"] = PrivacyBudget(**budget)
 
     for default in edition.components:
         original = fields.get(default.part)

@@ -93,6 +93,10 @@ def render_fleet(run: SavedRun, *, with_charts: bool) -> Markup:
     causes = [[cause, f"{n:,}", _CAUSES.get(cause, "")] for cause, n in rejected.most_common()]
 
     html = figures(tiles) + table(["cause of rejection", "reports", "meaning"], causes, kind="words")
+    declined = [
+        [name.removeprefix("declined_"), f"{n:,}"] for name, n in totals.items() if name.startswith("declined_")
+    ]
+    html += table(["reason for declining", "devices"], declined, kind="words")
     if with_charts and len(rounds) > 1:
         html += _draw_rounds(rounds)
     return html

@@ -165,6 +165,28 @@ def test_waiting_and_arriving_uploads_are_late_when_the_round_closes(gateway: Ga
     assert not list_spool(gateway)
 
 
+def test_a_round_is_confirmed_only_while_it_is_open(gateway: Gateway) -> None:
+    path = f"/v1/rounds/{sha256(gateway.open_round().task).hexdigest()}"
+    assert gateway.request("GET", path).status == 204
+    assert gateway.request("GET", "/v1/rounds/other").outcome == (404, "unknown_task")
+
+    gateway.intake.close_round(1)
+    wait_until(lambda: gateway.request("GET", path).status != 204)
+    assert gateway.request("GET", path).outcome == (410, "late")
+
+
+def test_declines_show_while_the_round_is_open_and_in_its_record(gateway: Gateway) -> None:
+    gateway.open_round()
+    path = f"/v1/populations/{POPULATION}/declines/"
+    assert gateway.request("POST", path + "budget_exhausted").status == 401
+    assert gateway.request("POST", path + "invented", headers=authorize("a")).outcome == (400, "malformed")
+    assert gateway.request("POST", path + "budget_exhausted", headers=authorize("a")).status == 204
+
+    series = f'hansa_gateway_declines_total{{population="{POPULATION}",reason="budget_exhausted"}} 1.0'
+    wait_until(lambda: series in scrape_gateway(gateway.home, 0))
+    assert gateway.intake.close_round(1).counters["declined_budget_exhausted"] == 1
+
+
 def test_pending_reports_survive_a_restart_and_are_bounded(tmp_path: Path) -> None:
     with run_gateway(tmp_path, verdict_timeout=0.01) as gateway:
         opened = gateway.open_round(max_pending=2)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeAlias, final
 
@@ -14,6 +15,7 @@ from aiohttp import hdrs, web
 from hansa.deployment.machine.gateway_settings import GatewaySettings
 from hansa.deployment.process.logs import Log
 from hansa.deployment.process.rate_limit import Rates
+from hansa.device.failures import DECLINE_CODES
 from hansa.errors import StoreError
 from hansa.fleet.gateway import bodies
 from hansa.fleet.gateway.bodies import CheckIn, Error, Receipt, Rejection, WaitAnswer
@@ -63,12 +65,15 @@ class DeviceApi:
         self._log = log
         self._selector = Selector(view, settings, started=time.time())
         self._rates = Rates(settings.requests_per_minute, time.monotonic)
+        self._declines = Counter[tuple[str, str]]()  # by population and code, since this process started
 
     def build_application(self) -> web.Application:
         """Return the aiohttp application with all routes."""
         routes: dict[str, tuple[str, Handler]] = {
             "/v1/populations/{population}/check-in": (hdrs.METH_POST, self._check_in),
             "/v1/populations/{population}/model": (hdrs.METH_GET, self._get_model),
+            "/v1/populations/{population}/declines/{code}": (hdrs.METH_POST, self._count_decline),
+            "/v1/rounds/{task}": (hdrs.METH_GET, self._confirm_round),
             "/v1/blobs/{sha256}": (hdrs.METH_GET, self._get_blob),
             "/v1/tasks/{task}/reports/{report}": (hdrs.METH_PUT, self._put_report),
             "/healthz": (hdrs.METH_GET, _get_health),
@@ -128,6 +133,31 @@ class DeviceApi:
         body = bytearray()
         await receive_body(request, self._settings, bodies.MAX_CHECK_IN_BYTES, body.extend)
         return bodies.decode_check_in(body)
+
+    async def _count_decline(self, request: web.Request) -> web.Response:
+        population = request.match_info["population"]
+        self._admit(request, population)
+
+        code = request.match_info["code"]
+        if code not in DECLINE_CODES:
+            raise Rejection("malformed", "this gateway does not know that reason")
+        self._view.count(population, counters.DECLINED + code)
+
+        # A round that every device declines never ends, so its record cannot be the only place that says why.
+        key = (self._view.resolve_population(population), code)
+        self._declines[key] += 1
+        if self._declines[key].bit_count() == 1:
+            self._log.warning("devices decline tasks", population=key[0], reason=code, devices=self._declines[key])
+        return web.Response(status=204)
+
+    async def _confirm_round(self, request: web.Request) -> web.Response:
+        task = request.match_info["task"]
+        round = self._view.rounds.get(bytes.fromhex(task)) if _DIGEST.fullmatch(task) else None
+        if round is None:
+            raise Rejection("unknown_task", "this gateway does not know the task, or not yet")
+        if round.closed is not None:
+            raise Rejection("late", _REJECTED_BY_HELPER["late"])
+        return web.Response(status=204, headers={"Cache-Control": "no-store"})
 
     async def _get_model(self, request: web.Request) -> web.Response:
         population = request.match_info["population"]

@@ -10,6 +10,7 @@ from typing import Final, final
 import prometheus_client
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric, SummaryMetricFamily
 
+from hansa.device.failures import DECLINE_CODES
 from hansa.fleet.intake import counters
 from hansa.fleet.intake.folder import LEASE_SECONDS, IntakeFolder
 
@@ -43,6 +44,9 @@ class _Collector:
             "Reports by outcome (accepted, duplicate, late or rejected), and the cause of a rejection.",
             labels=(_POPULATION, "outcome", "cause"),
         )
+        declines = CounterMetricFamily(
+            "hansa_gateway_declines", "Tasks that devices have dropped, by reason.", labels=(_POPULATION, "reason")
+        )
         round_seconds = SummaryMetricFamily(
             "hansa_gateway_round_seconds", "Time for which rounds were open, in seconds.", labels=(_POPULATION,)
         )
@@ -57,11 +61,13 @@ class _Collector:
                 reports.add_metric((population, outcome, ""), values.get(counters.REPORT + outcome, 0))
             for cause in counters.REJECTION_CAUSES:
                 reports.add_metric((population, "rejected", cause), values.get(counters.REPORT + cause, 0))
+            for code in DECLINE_CODES:
+                declines.add_metric((population, code), values.get(counters.DECLINED + code, 0))
 
             n_rounds = int(values.get(counters.ROUNDS, 0))
             round_seconds.add_metric((population,), n_rounds, values.get(counters.ROUND_SECONDS, 0))
 
-        return check_ins, reports, round_seconds
+        return check_ins, reports, declines, round_seconds
 
     def _collect_rounds(self) -> Iterable[Metric]:
         def make_gauge(name: str, description: str) -> GaugeMetricFamily:

@@ -16,6 +16,7 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
+from hansa.device.failures import DECLINE_CODES
 from hansa.device.task import Envelope, Model, Task
 from hansa.fleet.gateway.bodies import STATUS_OF_ERROR, CheckIn, Error, Receipt, TaskAnswer, WaitAnswer
 
@@ -42,6 +43,8 @@ def encode_description() -> bytes:
         "paths": {
             "/v1/populations/{population}/check-in": {"post": _describe_check_in()},
             "/v1/populations/{population}/model": {"get": _describe_model()},
+            "/v1/populations/{population}/declines/{code}": {"post": _describe_decline()},
+            "/v1/rounds/{task}": {"get": _describe_round()},
             "/v1/blobs/{sha256}": {"get": _describe_blob()},
             "/v1/tasks/{task}/reports/{report}": {"put": _describe_upload()},
             "/healthz": {"get": _describe_health()},
@@ -84,6 +87,26 @@ def _describe_model() -> Json:
             "304": {"description": "The cached copy is the newest."},
             **_describe_errors((*_TOKEN_ERRORS, "malformed", "no_model")),
         },
+    }
+
+
+def _describe_decline() -> Json:
+    code = {"name": "code", "in": "path", "required": True, "schema": {"type": "string", "enum": DECLINE_CODES}}
+    return {
+        "operationId": "declineTask",
+        "summary": "Say why the device drops its task, so that the operator can see why a round does not fill.",
+        "security": _TOKEN,
+        "parameters": [_describe_population(), code],
+        "responses": {"204": {"description": "It is counted."}, **_describe_errors((*_TOKEN_ERRORS, "malformed"))},
+    }
+
+
+def _describe_round() -> Json:
+    return {
+        "operationId": "confirmRound",
+        "summary": "Check that a task's round is still open, before spending a participation on it.",
+        "parameters": [_describe_segment("task", "The SHA-256 of the task's payload.", "^[0-9a-f]{64}$")],
+        "responses": {"204": {"description": "It is open."}, **_describe_errors(("unknown_task", "late"))},
     }
 
 

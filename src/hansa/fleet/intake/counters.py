@@ -26,6 +26,9 @@ CHECK_IN_OUTCOMES: Final = (
     "rate_limited",
 )
 
+DECLINED: Final = "declined_"
+"""The prefix of the reason for which a device has dropped its task."""
+
 REPORT: Final = "report:"
 """The prefix of a report's outcome: ``accepted``, ``duplicate``, ``late``, or the cause of its rejection."""
 REJECTION_CAUSES: Final = (
@@ -60,6 +63,7 @@ def summarize_round(before: Mapping[str, float], after: Mapping[str, float]) -> 
         "reports_late": events[REPORT + "late"],
     }
 
+    summary |= {name: count for name, count in events.items() if name.startswith(DECLINED) and count}
     if events[CHECK_IN + "unfit"]:
         summary["declined_unfit"] = events[CHECK_IN + "unfit"]
     for cause in ("duplicate", *REJECTION_CAUSES):

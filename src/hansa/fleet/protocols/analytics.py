@@ -26,14 +26,14 @@ from hansa.fleet.protocols.estimates import Estimate, estimate_statistics
 from hansa.fleet.protocols.messages import DEVICE
 from hansa.fleet.protocols.roles import make_roles
 from hansa.fleet.protocols.rounds import ALERT, run_round
-from hansa.fleet.protocols.settings import FleetProtocol, FleetTerms
+from hansa.fleet.protocols.settings import DEVICE_LIMITS, FleetProtocol, FleetTerms
 from hansa.fleet.protocols.simulated_devices import check_columns
 from hansa.privacy.budget import spent
 
 THREAT_MODEL: Final = ThreatModel(
     "A task can ask only for the measurements that the app gives its SDK, and the SDK bounds and encrypts them itself. A"
     " gateway sees each request's address, token and timing, and which recent runs the device has joined. Whoever serves an"
-    " app's code can replace its SDK, which no protocol prevents."
+    " app's code can replace its SDK, which no protocol prevents." + DEVICE_LIMITS
 )
 
 

@@ -29,15 +29,22 @@ from hansa.core.protocol import Aggregation, Protocol
 from hansa.core.terms import Terms, share_of
 from hansa.crypto.zk.field32 import MODULUS
 from hansa.crypto.zk.pine import choose_chunk_lengths
+from hansa.device.policy import DEFAULT_PERIOD_DAYS, DEFAULT_TOTAL_EPSILON
 from hansa.device.report import get_rounding_margin
 from hansa.device.task import NormProof, Privacy, Work
 from hansa.errors import ConfigError
 from hansa.fleet.protocols.messages import DEVICE, RECOVERY_SECONDS
-from hansa.privacy.accountant import account
+from hansa.privacy.accountant import account, reduce_to_gaussian
 from hansa.privacy.budget import PrivacyBudget
 
 DEFAULT_BUDGET: Final = PrivacyBudget(epsilon=8.0, delta=1e-8)
 """The budget of a plan that sets neither one nor a noise stage. Its delta is small enough for millions of devices."""
+DEVICE_LIMITS: Final = (
+    f" ε covers one run. Unless the app sets other limits, its SDK allows ε = {DEFAULT_TOTAL_EPSILON:g} for all runs in any"
+    f" {DEFAULT_PERIOD_DAYS:g} days, so **the budget renews**, and data that stays on a device for longer is revealed further."
+    " A device that declines a task tells the gateway why, for example that it has no data or no budget left."
+)
+"""What the threat model of every fleet protocol says about a device's budget."""
 
 _POPULATION_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,62}")
 _DEFAULT_CLIP_NORM: Final = 1.0
@@ -272,13 +279,19 @@ class FleetTerms:
         protocol = self.protocol
         epsilon = None
         delta = None
+        mu = None
         if self.allowance is not None:
             delta = self.allowance.delta
-            epsilon = account(self.allowance.after(protocol.most_rounds), delta).epsilon
+            whole_run = self.allowance.after(protocol.most_rounds)
+            epsilon = account(whole_run, delta).epsilon
 
             # The bound is rounded up, so that a helper that restarts on another machine writes the same task. Rounding
             # must not take it past the budget, or an app whose limit equals the budget would refuse the run.
             epsilon = min(math.ceil(epsilon * 1000) / 1000, self.allowance.epsilon)
+
+            gaussian = reduce_to_gaussian(whole_run)
+            if gaussian is not None:
+                mu = math.ceil(1e6 * math.sqrt(gaussian.count) / gaussian.multiplier) / 1e6
 
         return Privacy(
             epsilon=epsilon,
@@ -287,6 +300,7 @@ class FleetTerms:
             max_participations=math.ceil(protocol.most_rounds / protocol.separation),
             min_reports=protocol.min_reports,
             has_independent_helper=self.secure_sum.independent_helper,
+            mu=mu,
         )
 
     def check_size(self, size: int) -> None:

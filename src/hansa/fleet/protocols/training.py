@@ -48,7 +48,7 @@ from hansa.fleet.protocols.rounds import (
     run_round,
     serialize_parameters,
 )
-from hansa.fleet.protocols.settings import FleetProtocol, FleetTerms
+from hansa.fleet.protocols.settings import DEVICE_LIMITS, FleetProtocol, FleetTerms
 from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
 from hansa.horizontal.engine.evaluation import Evaluation, make_best_model_getter, report
 from hansa.horizontal.engine.round import RoundState, apply_step
@@ -62,6 +62,7 @@ THREAT_MODEL: Final = ThreatModel(
     " A gateway sees each request's address, token and timing, and which recent runs the device has joined. **ε does not"
     " cover timing**: the time that training takes shows how many examples a device has, and a graph written for that purpose"
     " can make it depend on their values. Whoever serves an app's code can replace its SDK, which no protocol prevents."
+    + DEVICE_LIMITS
 )
 
 # Other protocols keep each party's last round in ``RoundState.counted``. A fleet has no such parties, and keeps these two.

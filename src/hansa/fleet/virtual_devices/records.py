@@ -10,16 +10,17 @@ from typing import NamedTuple, final
 import numpy as np
 
 from hansa.core.tensor import Array
-from hansa.device.ledger import Ledger, Participation
+from hansa.device.ledger import Ledger, Participation, StoredReport
 from hansa.device.task import Privacy
 
 
 @dataclass(frozen=True)
 class _Columns:
-    """Each device's last round and number of participations, in one run under one set of terms."""
+    """Each device's last round, its time, and the number of participations, in one run under one set of terms."""
 
     last_round: Array
     participations: Array
+    time: Array
 
 
 @final
@@ -34,6 +35,7 @@ class Records:
         self._n_devices = n_devices
         self._joined: dict[tuple[str, Privacy], _Columns] = {}
         self._refused: dict[str, Array] = {}
+        self._unsent: dict[int, dict[str, StoredReport]] = {}
         self._lock = threading.Lock()
         self.failures = np.zeros(n_devices, np.uint32)
 
@@ -44,8 +46,10 @@ class Records:
             for (run, privacy), columns in self._joined.items():
                 count = int(columns.participations[device])
                 if count:
-                    runs[run] = Participation(privacy, int(columns.last_round[device]), count)
-        return Ledger(runs)
+                    runs[run] = Participation(
+                        privacy, int(columns.last_round[device]), count, int(columns.time[device])
+                    )
+            return Ledger(runs, self._unsent.get(device, {}))
 
     def write_ledger(self, device: int, ledger: Ledger) -> None:
         """Store a device's ledger."""
@@ -53,10 +57,15 @@ class Records:
             for run, entry in ledger.runs.items():
                 key = (run, entry.privacy)
                 if key not in self._joined:
-                    self._joined[key] = _Columns(*np.zeros((2, self._n_devices), np.uint32))
+                    self._joined[key] = _Columns(*np.zeros((3, self._n_devices), np.uint32))
 
                 self._joined[key].last_round[device] = entry.last_round
                 self._joined[key].participations[device] = entry.count
+                self._joined[key].time[device] = entry.time
+
+            self._unsent.pop(device, None)
+            if ledger.unsent:
+                self._unsent[device] = ledger.unsent
 
     def list_refused_runs(self, device: int) -> list[str]:
         """Return the runs that a device has refused."""
