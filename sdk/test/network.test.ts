@@ -22,13 +22,14 @@ test("each retry sends the identical report", async (context) => {
   assert.equal(new Set(uploads).size, 1);
 });
 
-test("retries end, and the participation stays spent", async (context) => {
+test("retries end, and the next check-in sends the report again", async (context) => {
   const { gateway, makeDevice } = await setUp(context);
   gateway.offerTask({ work: ANALYTICS });
   gateway.scripted.reports.push(hangUp, hangUp, hangUp, hangUp);
   const device = makeDevice();
 
   assert.equal(summarize(await device.participate()), "failed unreachable");
+  assert.equal(summarize(await device.participate()), "reported accepted");
   assert.equal(summarize(await device.participate()), "refused resting");
 });
 
