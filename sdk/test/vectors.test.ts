@@ -7,7 +7,7 @@ import { test } from "node:test";
 import { Aes128Gcm, CipherSuite, DhkemX25519HkdfSha256, HkdfSha256 } from "@hpke/core";
 import * as v from "valibot";
 
-import { fromHex, toHex } from "../src/bytes.js";
+import { fromHex, sha256, toHex } from "../src/bytes.js";
 import { useCryptography } from "../src/cryptography.js";
 import { Refusal } from "../src/errors.js";
 import { findNextRound, Ledger } from "../src/ledger.js";
@@ -21,6 +21,8 @@ import {
   taskSchema,
   workSchema,
 } from "../src/protocol/documents.js";
+import { MODULUS, multiply } from "../src/protocol/field32.js";
+import { shard } from "../src/protocol/pine.js";
 import { assembleVector, encodeVector, expandSeed, makeReport } from "../src/protocol/report.js";
 import { openModel, openTask } from "../src/protocol/signatures.js";
 import { encodeStatistic, type Measurements } from "../src/protocol/statistics.js";
@@ -210,8 +212,46 @@ test("mask", async () => {
   }
 });
 
-test("report", async () => {
-  const given = read("report", {
+test("proofs", async () => {
+  const cases = listOf({
+    name,
+    norm_bound: number,
+    chunk_length: number,
+    norm_chunk_length: number,
+    integers: numbers,
+    nonce: hex,
+    random: hex,
+    leader_share_sha256: name,
+    public_share: hex,
+  });
+
+  for (const given of read("proofs", { cases }).cases) {
+    const parameters = {
+      normBound: given.norm_bound,
+      chunkLength: given.chunk_length,
+      normChunkLength: given.norm_chunk_length,
+    };
+    const shares = await shard(parameters, Int32Array.from(given.integers), given.nonce, given.random);
+    assert.deepEqual(shares.publicShare, given.public_share, given.name);
+    assert.equal(toHex(await sha256(shares.leaderShare)), given.leader_share_sha256, given.name);
+  }
+});
+
+test("the field's products equal those of BigInt", () => {
+  const edges = [0, 1, 2, 2 ** 31 - 1, 2 ** 31, (MODULUS - 1) / 2, (MODULUS + 1) / 2, MODULUS - 2, MODULUS - 1];
+  const elements = [...edges, ...Array.from({ length: 200 }, (_, index) => (index * 2654435761) % MODULUS)];
+  for (const left of elements) {
+    for (const right of elements) {
+      assert.equal(multiply(left, right), Number((BigInt(left) * BigInt(right)) % BigInt(MODULUS)));
+    }
+  }
+});
+
+test("report", () => checkReport("report"));
+test("report with a proof", () => checkReport("proven-report"));
+
+async function checkReport(file: string): Promise<void> {
+  const given = read(file, {
     envelope: envelopeSchema,
     task_digest: name,
     report_private_key: hex,
@@ -219,6 +259,7 @@ test("report", async () => {
     report_id: hex,
     rounding_seed: hex,
     mask_seed: hex,
+    proof_random: v.optional(hex, ""),
     info: hex,
     body: hex,
   });
@@ -226,7 +267,12 @@ test("report", async () => {
   const verified = await openTask(given.envelope, trust);
   assert.equal(toHex(verified.digest), given.task_digest);
 
-  const secrets = { id: given.report_id, maskSeed: given.mask_seed, roundingSeed: given.rounding_seed };
+  const secrets = {
+    id: given.report_id,
+    maskSeed: given.mask_seed,
+    roundingSeed: given.rounding_seed,
+    proofRandom: given.proof_random,
+  };
   const { body } = await makeReport(verified, Float64Array.from(given.vector), secrets);
   assert.deepEqual(body.subarray(80), given.body.subarray(80));
 
@@ -237,4 +283,4 @@ test("report", async () => {
     const seed = await suite.open({ recipientKey, enc: upload.slice(0, 32), info: given.info }, upload.slice(32, 80));
     assert.deepEqual(new Uint8Array(seed), given.mask_seed);
   }
-});
+}

@@ -6,7 +6,9 @@ that test compares them with other implementations.
 
 import json
 import math
+from dataclasses import asdict
 from functools import partial
+from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +18,7 @@ from msgspec.structs import replace
 
 from hansa.core.rng import Key
 from hansa.crypto.primitives.prg import keystream, subkey
+from hansa.crypto.zk.pine import MAX_NORM_BOUND, PUBLIC_SHARE_BYTES, RANDOM_BYTES, Pine, choose_chunk_lengths
 from hansa.device.optimizer import Optimizer, iterate_steps
 from hansa.device.report import assemble_vector, digest_task, encode_vector, get_scale, make_report
 from hansa.device.statistics import Categories, Histogram, Mean
@@ -31,6 +34,7 @@ from hansa.device.task import (
     Graphs,
     LocalTraining,
     Model,
+    NormProof,
     RateScale,
     Work,
 )
@@ -309,8 +313,47 @@ def list_masks() -> dict[str, Any]:
     return {"cases": cases}
 
 
-def list_reports() -> dict[str, Any]:
-    task = make_task(WORK)
+def list_proofs() -> dict[str, Any]:
+    dense = (_expand(make_bytes("dense"), 1001) % 195).astype(int) - 97
+    cases = []
+    for name, integers, norm_bound, chunk_lengths, is_valid in [
+        ("zero", [0], MAX_NORM_BOUND, choose_chunk_lengths(1), True),
+        ("on the bound", [0, -MAX_NORM_BOUND, 0], MAX_NORM_BOUND, choose_chunk_lengths(3), True),
+        ("just beyond the bound", [0, -MAX_NORM_BOUND, 1], MAX_NORM_BOUND, choose_chunk_lengths(3), False),
+        ("dense, in no multiple of four", dense, MAX_NORM_BOUND, choose_chunk_lengths(1001), True),
+        ("a squared norm that wraps around to 2^20 - 1", [2**16, 0], MAX_NORM_BOUND, choose_chunk_lengths(2), False),
+        ("another bound and other chunks", [120, -90, 7, 0, -1], 214, (100, 2), True),
+    ]:
+        pine = Pine(len(integers), norm_bound, *chunk_lengths)
+        nonce = make_bytes(f"nonce of {name}")[:16]
+        random = keystream(make_bytes(name), RANDOM_BYTES)
+        leader_share, public_share = pine.shard(np.array(integers), nonce, random)
+        cases.append(
+            {
+                "name": name,
+                **asdict(pine),
+                "integers": integers,
+                "nonce": nonce.hex(),
+                "random": random.hex(),
+                "leader_share_sha256": sha256(leader_share).hexdigest(),
+                "public_share": public_share.hex(),
+                "is_valid": is_valid,
+            }
+        )
+
+    return {"cases": cases}
+
+
+def list_proven_reports() -> dict[str, Any]:
+    case = list_reports(
+        summands=(2**31 - 1) // MAX_NORM_BOUND, protocol=2, proof=NormProof(*choose_chunk_lengths(WORK.size))
+    )
+    case["info"] += case["body"][-2 * PUBLIC_SHARE_BYTES :]
+    return case | {"proof_random": keystream(subkey(make_bytes("report"), "proof"), 96).hex()}
+
+
+def list_reports(**changes: Any) -> dict[str, Any]:
+    task = make_task(WORK, **changes)
     envelope = sign_task(task)
     digest = digest_task(envelope.payload)
     vector = np.array([0.25, -0.25, 0.125, 0.0, 0.5, -0.0625, 0.15, -0.1, 0.15, 0.0])
@@ -329,7 +372,9 @@ def list_reports() -> dict[str, Any]:
         "mask_seed": subkey(secret, "mask").hex(),
         "ephemeral_private_key": ephemeral_key.hex(),
         "info": (b"hansa device report v1\0" + digest + report.id).hex(),
-        "integers": encode_vector(vector, task.summands, subkey(secret, "rounding")).view(np.int32),
+        "integers": encode_vector(vector, task.summands, subkey(secret, "rounding"), task.proof is not None).view(
+            np.int32
+        ),
         "sealed_seed": report.sealed_seed.hex(),
         "body": report.body.hex(),
         "path": f"/v1/tasks/{digest.hex()}/reports/{report.id.hex()}",
@@ -350,6 +395,8 @@ GENERATORS = {
     "rounding.json": list_roundings,
     "mask.json": list_masks,
     "report.json": list_reports,
+    "proofs.json": list_proofs,
+    "proven-report.json": list_proven_reports,
 }
 
 

@@ -1,13 +1,15 @@
 """A report is bounded whatever a device has computed, and its parts add up."""
 
 import math
+from itertools import repeat
 
 import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hansa.device.report import assemble_vector, decode_sum, encode_vector, get_scale
+from hansa.aggregation.secure import fixed_point
+from hansa.device.report import assemble_vector, decode_sum, encode_vector, get_rounding_margin, get_scale
 from hansa.device.statistics import Categories, Histogram, Mean
 from hansa.device.task import Blob, LocalTraining, Model, Work
 
@@ -45,3 +47,25 @@ def test_rounding_is_unbiased_and_the_margin_is_undone():
     summands = 10**8  # the scale is 21, and the margin 0.6
     total = sum(encode_vector(vector, summands, index.to_bytes(32)) for index in range(2000))
     np.testing.assert_allclose(decode_sum(total, summands) / 2000, vector, atol=0.004)
+
+
+PROVEN_SUMMANDS = (2**31 - 1) // 1883
+
+
+@pytest.mark.parametrize(("size", "least_margin"), [(1, 0.997), (100_000, 0.994), (1_000_000, 0.96)])
+def test_rounding_for_a_proof_is_unbiased_and_within_the_bound(size, least_margin):
+    vector = np.full(size, size**-0.5)
+    codes = encode_vector(vector, PROVEN_SUMMANDS, bytes(32), True).view(np.int32)
+
+    assert least_margin < get_rounding_margin(PROVEN_SUMMANDS, size, True) < np.linalg.norm(codes + 0.5) / 1883
+    assert np.linalg.norm(codes) <= 1883
+    assert decode_sum(codes, PROVEN_SUMMANDS, True) @ vector == pytest.approx(1, abs=2e-3)
+
+
+def test_the_bound_holds_even_if_every_element_is_rounded_up(monkeypatch):
+    def draw_largest(seed, count):
+        return repeat(np.full(count, 2**32 - 1, np.uint32))
+
+    monkeypatch.setattr(fixed_point, "iterate_words", draw_largest)
+    codes = encode_vector(np.full(10_000, 0.01), PROVEN_SUMMANDS, bytes(32), True).view(np.int32)
+    assert 1700 < np.linalg.norm(codes) <= 1883

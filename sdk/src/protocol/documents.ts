@@ -92,6 +92,13 @@ export const taskSchema = v.object({
   summands: positive,
   report_key: v.pipe(bytes, v.length(32)),
   work: workSchema,
+  proof: v.nullish(
+    v.object({
+      chunk_length: v.pipe(positive, v.maxValue(2 ** 12)),
+      norm_chunk_length: v.pipe(positive, v.maxValue(2 ** 20)),
+    }),
+    null,
+  ),
 });
 
 export const envelopeSchema = v.object({ run: v.string(), payload: bytes, signatures: v.record(v.string(), bytes) });

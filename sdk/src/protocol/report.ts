@@ -8,13 +8,15 @@
  *     y = x + AES-256-CTR(seed)                       modulo 2^32
  *
  * The helper's noise is calibrated to s, so the guarantee rests on this file, and not on anything that a device downloads.
+ * If the task asks for a proof of |x| <= s, the shares of `pine.ts` take the place of y.
  * The seed is sealed with HPKE in base mode (RFC 9180). `hansa.device.report` is the reference implementation.
  */
 
 import { type Bytes, concatenate, fromText, randomBytes } from "../bytes.js";
 import { cryptography } from "../cryptography.js";
 import { computeNorm, isFiniteVector, scaleInPlace, type Vector } from "../vectors.js";
-import type { Work } from "./documents.js";
+import type { Task, Work } from "./documents.js";
+import { HELPER_SHARE_BYTES, RANDOM_BYTES, shard, type Shares } from "./pine.js";
 import type { VerifiedTask } from "./signatures.js";
 import { encodeStatistic, isModelMetric, listValues, type Measurements } from "./statistics.js";
 
@@ -22,7 +24,7 @@ const INFO_PREFIX = "hansa device report v1\0";
 
 export interface Report {
   id: Bytes;
-  /** The sealed seed, followed by the masked vector as little-endian uint32. */
+  /** The sealed seed, followed by the masked vector as little-endian uint32, with any proof. */
   body: Bytes;
 }
 
@@ -31,6 +33,8 @@ export interface ReportSecrets {
   id: Bytes;
   maskSeed: Bytes;
   roundingSeed: Bytes;
+  /** The random bytes of a proof that the helper must not know. */
+  proofRandom: Bytes;
 }
 
 /** Return the number of elements of the model update; 0 if the device does not train. */
@@ -74,9 +78,10 @@ export async function encodeVector(
   vector: Float64Array,
   summands: number,
   roundingSeed: Bytes,
+  hasProof = false,
 ): Promise<Int32Array<ArrayBuffer>> {
-  const scale = Math.floor((2 ** 31 - 1) / summands);
-  const margin = Math.max(1 - (Math.sqrt(vector.length) + 1) / scale, 0);
+  const scale = getScale(summands);
+  const margin = getRoundingMargin(scale, vector.length, hasProof);
 
   const bounded = isFiniteVector(vector) ? vector.slice() : new Float64Array(vector.length);
   clipInPlace(bounded, 1);
@@ -86,7 +91,22 @@ export async function encodeVector(
   for (let index = 0; index < codes.length; index++) {
     codes[index] = Math.floor(bounded[index] * margin * scale + words[index] * 2 ** -32);
   }
+
+  // The sensitivity must hold for every draw, also for the rare one that the margin of a proof does not cover.
+  if (hasProof && computeNorm(Float64Array.from(codes)) > scale) {
+    return Int32Array.from(bounded, (value) => Math.trunc(value * margin * scale));
+  }
   return codes;
+}
+
+/** Return the factor that leaves room for the rounding. Proofs need a coarse scale, so theirs does not cover the worst case. */
+function getRoundingMargin(scale: number, size: number, hasProof: boolean): number {
+  if (!hasProof) {
+    return Math.max(1 - (Math.sqrt(size) + 1) / scale, 0);
+  }
+
+  const growth = size / 4 + 8 * scale + 4 * Math.sqrt(size);
+  return Math.sqrt(Math.max(scale ** 2 - growth, 0)) / scale;
 }
 
 /** Encode, mask and seal a vector from {@link assembleVector}. */
@@ -95,15 +115,36 @@ export async function makeReport(
   vector: Float64Array,
   secrets = drawSecrets(),
 ): Promise<Report> {
-  const codes = await encodeVector(vector, task.summands, secrets.roundingSeed);
-  const masked = await expandSeed(secrets.maskSeed, vector.length);
+  const codes = await encodeVector(vector, task.summands, secrets.roundingSeed, task.proof !== null);
+  const { leaderShare, publicShare } = await splitIntoShares(task, codes, secrets);
+
+  // The seal covers the public share, because a gateway that could change it could test guesses of the vector.
+  const info = concatenate([fromText(INFO_PREFIX), digest, secrets.id, publicShare]);
+  const sealed = await cryptography.seal(task.report_key, info, secrets.maskSeed);
+  return { id: secrets.id, body: concatenate([sealed, leaderShare, publicShare]) };
+}
+
+/** Return the gateway's share of the integers. The helper's share derives from the mask's seed. */
+async function splitIntoShares(task: Task, codes: Int32Array, secrets: ReportSecrets): Promise<Shares> {
+  if (task.proof !== null) {
+    const helperShare = await expandSeed(secrets.maskSeed, HELPER_SHARE_BYTES / 4);
+    const parameters = {
+      normBound: getScale(task.summands),
+      chunkLength: task.proof.chunk_length,
+      normChunkLength: task.proof.norm_chunk_length,
+    };
+    return shard(parameters, codes, secrets.id, concatenate([new Uint8Array(helperShare.buffer), secrets.proofRandom]));
+  }
+
+  const masked = await expandSeed(secrets.maskSeed, codes.length);
   for (let index = 0; index < masked.length; index++) {
     masked[index] += codes[index]; // a Uint32Array wraps modulo 2^32
   }
+  return { leaderShare: new Uint8Array(masked.buffer), publicShare: new Uint8Array(0) };
+}
 
-  const info = concatenate([fromText(INFO_PREFIX), digest, secrets.id]);
-  const sealed = await cryptography.seal(task.report_key, info, secrets.maskSeed);
-  return { id: secrets.id, body: concatenate([sealed, new Uint8Array(masked.buffer)]) };
+function getScale(summands: number): number {
+  return Math.floor((2 ** 31 - 1) / summands);
 }
 
 /** Return the first `size` words of the AES-256-CTR keystream of a seed. */
@@ -113,7 +154,8 @@ export async function expandSeed(seed: Bytes, size: number): Promise<Uint32Array
 }
 
 function drawSecrets(): ReportSecrets {
-  return { id: randomBytes(16), maskSeed: randomBytes(32), roundingSeed: randomBytes(32) };
+  const proofRandom = randomBytes(RANDOM_BYTES - HELPER_SHARE_BYTES);
+  return { id: randomBytes(16), maskSeed: randomBytes(32), roundingSeed: randomBytes(32), proofRandom };
 }
 
 function clipInPlace(vector: Float64Array, bound: number): void {

@@ -13,7 +13,7 @@ The body of an upload is the sealed seed, followed by y as little-endian uint32.
 (RFC 9180: X25519, HKDF-SHA256, AES-128-GCM). Its ``info`` holds the task's digest and the report's ID, so it opens for no
 other task, round or ID.
 
-If the task asks for a proof, y is replaced by the leader's share and the public share of :mod:`~hansa.crypto.zk.pine`, which
+If the task asks for a proof, the margin is smaller, and y is replaced by the leader's share and the public share of :mod:`~hansa.crypto.zk.pine`, which
 proves that |x| <= s. The leader's share begins with x minus a mask, modulo PINE's prime. The helper's share is the seed's
 keystream. The ``info`` then ends with the public share, because a gateway that could change it could test guesses of x.
 
@@ -100,9 +100,19 @@ def get_scale(summands: int) -> int:
     return FixedPoint(_BITS, summands).steps
 
 
-def get_rounding_margin(summands: int, size: int) -> float:
-    """Return the factor that keeps a unit vector of ``size`` elements within the bound after it is rounded."""
-    return 1 - (math.sqrt(size) + 1) / get_scale(summands)
+def get_rounding_margin(summands: int, size: int, has_proof: bool = False) -> float:
+    """Return the factor that keeps a unit vector of ``size`` elements within the bound after it is rounded.
+
+    Proofs need a coarse scale, at which a margin for the worst rounding would take most of the norm. Theirs suffices except
+    with probability exp(-32) (Kairouz, Liu and Steinke, "The Distributed Discrete Gaussian Mechanism for Federated Learning
+    with Secure Aggregation", ICML 2021).
+    """
+    scale = get_scale(summands)
+    if not has_proof:
+        return 1 - (math.sqrt(size) + 1) / scale
+
+    growth = size / 4 + 8 * scale + 4 * math.sqrt(size)
+    return math.sqrt(max(scale**2 - growth, 0.0)) / scale
 
 
 def get_statistics_weight(work: Work) -> float:
@@ -142,20 +152,27 @@ def assemble_vector(
     return np.concatenate(parts)
 
 
-def encode_vector(vector: Array, summands: int, rounding_seed: bytes) -> Array:
+def encode_vector(vector: Array, summands: int, rounding_seed: bytes, has_proof: bool = False) -> Array:
     """Return the integers x of a vector, as ``uint32``. Their L2 norm is at most the scale, whatever the vector holds."""
     if not np.isfinite(vector).all():
         vector = np.zeros(vector.size)
 
-    margin = max(get_rounding_margin(summands, vector.size), 0.0)
+    margin = max(get_rounding_margin(summands, vector.size, has_proof), 0.0)
     bounded = _clip(vector, 1.0) * margin
-    return FixedPoint(_BITS, summands).encode(bounded, rounding_seed)
+    codes = FixedPoint(_BITS, summands).encode(bounded, rounding_seed)
+
+    # The sensitivity must hold for every draw, also for the rare one that the margin of a proof does not cover.
+    scale = get_scale(summands)
+    if has_proof and compute_norm(codes.view(np.int32)) > scale:
+        return np.trunc(bounded * scale).astype(np.int32).view(np.uint32)
+    return codes
 
 
-def decode_sum(total: Array, summands: int, modulus: int = 2**_BITS) -> Array:
+def decode_sum(total: Array, summands: int, has_proof: bool = False) -> Array:
     """Return the sum of the devices' vectors, given the unmasked sum of their integers, up to multiples of the modulus."""
+    modulus = MODULUS if has_proof else 2**_BITS
     signed = (total.astype(np.int64) + modulus // 2) % modulus - modulus // 2
-    return signed / get_scale(summands) / get_rounding_margin(summands, total.size)
+    return signed / get_scale(summands) / get_rounding_margin(summands, total.size, has_proof)
 
 
 def make_report(
@@ -179,7 +196,7 @@ def make_report(
     report_id = subkey(secret, "id")[:ID_BYTES]
     seed = subkey(secret, "mask")
 
-    masked = encode_vector(vector, task.summands, subkey(secret, "rounding"))
+    masked = encode_vector(vector, task.summands, subkey(secret, "rounding"), task.proof is not None)
     public_share = b""
     pine = pine or get_pine(task)
     if pine is None:

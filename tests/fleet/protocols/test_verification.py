@@ -43,11 +43,11 @@ def run(tamper=lambda sender, to, message: message, **settings):
 def test_the_model_is_that_of_unverified_reports_up_to_rounding():
     verified = run(differential_privacy=False)
     plain = run(differential_privacy=False, verify_norms=False)
-    np.testing.assert_allclose(verified.params.flat, plain.params.flat, atol=2e-4)
+    np.testing.assert_allclose(verified.params.flat, plain.params.flat, atol=2e-3)
 
 
 def test_the_noise_is_that_of_unverified_reports_up_to_the_margin():
-    np.testing.assert_allclose(run().params.flat, run(verify_norms=False).params.flat, rtol=2e-3, atol=2e-3)
+    np.testing.assert_allclose(run().params.flat, run(verify_norms=False).params.flat, rtol=5e-3, atol=5e-3)
 
 
 @pytest.mark.parametrize(
@@ -68,11 +68,11 @@ def test_a_garbled_report_is_left_out_and_counted_with_or_without_real_proofs(ch
 
     assert simulated.metrics[f"reports_rejected_{cause}"] == real.metrics[f"reports_rejected_{cause}"] == 1
     assert simulated.params.equals(real.params)
-    np.testing.assert_allclose(real.params.flat, run(lose_report).params.flat, atol=1e-4)
+    np.testing.assert_allclose(real.params.flat, run(lose_report).params.flat, atol=1e-6)
 
 
 @pytest.mark.parametrize("pine", [verification.SimulatedPine, Pine])
-@pytest.mark.parametrize("factor", [-25, 2**16])
+@pytest.mark.parametrize("factor", [3, -25, 35, 2**16])
 def test_a_report_that_is_too_long_is_rejected(pine, factor, monkeypatch):
     encode = report.encode_vector
     factors = iter([factor, 1, 1, 1])
@@ -102,13 +102,13 @@ def test_each_round_has_its_own_key_and_no_device_gets_it():
         assert task.protocol == 2 and not {task.report_key, *message.signatures.values()} & set(keys)
 
 
-@pytest.mark.parametrize("cohort", [2, 60_000, 65_500, 65_520, 1_000_000])
+@pytest.mark.parametrize("cohort", [2, 1_000_000, 1_140_200, 5_000_000])
 def test_the_field_has_room_for_the_cohort_and_its_noise(cohort):
     plan = hs.Plan(make_fleet(cohort=cohort, verify_norms=True), LEARNER)
     terms = FleetTerms.of(plan.protocol, plan.aggregation)
     scale = report.get_scale(terms.summands)
 
-    assert scale == 2**15 if cohort <= 60_000 else scale < 2**15
+    assert scale == 1883 if cohort <= 1_000_000 else scale < 1883
     assert (cohort + 50 * terms.noise_multiplier) * scale <= MODULUS // 2
 
 

@@ -4,7 +4,7 @@ The client splits its vector x into a long share for the leader and a seed for t
 
 - the bits of |x|^2 and of bound^2 - |x|^2, modulo the field's prime;
 - the bits of <r, x> for 100 random vectors r in {-1, 0, 1}^d. If |x|^2 has wrapped around the prime, each of these is too
-  large for its bits with probability at least 1/2.
+  large for its bits with probability above 1/4, provided that the bound is at most :data:`MAX_NORM_BOUND`.
 
 One fully linear proof shows that the claimed |x|^2 is right, and five more that the bits are bits and fit together. All
 challenges that the client may know are hashes of the two shares. The query points derive from the *verification key*,
@@ -38,6 +38,14 @@ from hansa.core.tensor import Array
 from hansa.crypto.zk.field32 import MODULUS, dot, list_powers, reduce, subtract
 from hansa.crypto.zk.fully_linear_proof import Gadget
 
+MAX_NORM_BOUND: Final = 1883
+"""The largest bound at which a wraparound check allows projections of at most 2^14, a quarter of the prime's square root.
+
+A vector whose squared norm wraps around then has projections with a variance of at least 8 (2^14)^2. By the Paley-Zygmund
+inequality it passes one check with probability at most 0.73, and all of them with at most 2^-45. The draft's reference code
+allows bounds up to 2^15 in this field, but those are not sound: with 2^15 it accepts the vector (2^16, 0).
+"""
+
 SEED_BYTES: Final = 32
 HELPER_SHARE_BYTES: Final = 4 * SEED_BYTES
 """The seeds of its shares of the measurement and of the proofs, and its two blinds."""
@@ -58,8 +66,10 @@ _PROOF_COUNTS: Final = bytes([_N_NORM_PROOFS, _N_PROOFS])
 
 _SIGNS: Final = np.array([-1.0, 0.0, 0.0, 1.0])[(np.arange(256)[:, None] >> np.arange(0, 8, 2)) & 3]
 """The four entries of a random vector that each byte stands for."""
-_BLOCK_BYTES: Final = 256
-"""The wraparound checks go through their random vectors in blocks that fit the cache, and whose sums are exact in float64."""
+_BLOCK_CHECKS: Final = 5
+_BLOCK_BYTES: Final = 2048
+"""The wraparound checks go through their random vectors in blocks that fit the cache. A block's sums are exact in float64,
+and too short for BLAS to start threads."""
 
 
 class _Usage(IntEnum):
@@ -79,9 +89,9 @@ class _Usage(IntEnum):
 
 @dataclass(frozen=True)
 class Pine:
-    """PINE for vectors of ``dimension`` integers whose L2 norm is at most ``norm_bound``, which may be up to 2^15.
+    """PINE for vectors of ``dimension`` integers whose L2 norm is at most ``norm_bound``.
 
-    >>> pine = Pine(dimension=2, norm_bound=5, chunk_length=37, norm_chunk_length=2)
+    >>> pine = Pine(dimension=2, norm_bound=5, chunk_length=57, norm_chunk_length=2)
     >>> nonce, random, key = bytes(16), bytes(range(RANDOM_BYTES)), bytes(32)
     >>> def is_accepted(vector):
     ...     leader_share, public_share = pine.shard(np.array(vector), nonce, random)
@@ -289,13 +299,13 @@ class Pine:
 
 
 def choose_chunk_lengths(dimension: int) -> tuple[int, int]:
-    """Return the ``chunk_length`` and the ``norm_chunk_length`` that give the shortest proofs at a norm bound of 2^15.
+    """Return the ``chunk_length`` and the ``norm_chunk_length`` that give the shortest proofs at the largest norm bound.
 
     >>> choose_chunk_lengths(100_000)
-    (37, 393)
+    (57, 393)
     """
     n_points = min((2**exponent for exponent in range(1, 20)), key=lambda points: dimension / (points - 1) + 2 * points)
-    return 37, math.ceil(dimension / (n_points - 1))
+    return 57, math.ceil(dimension / (n_points - 1))
 
 
 def expand_helper_vector(helper_share: bytes, length: int) -> Array:
@@ -340,14 +350,15 @@ def _project(elements: Array, parts: bytes) -> Array:
     """Return the inner products of a vector with the random vectors of the wraparound checks."""
     seed = _open_stream(bytes(SEED_BYTES), _Usage.WRAPAROUND_SEED, parts)(SEED_BYTES)
     quadruples = _split_into_calls(elements[None], 4)[0].astype(np.float64)
-    stream = _open_stream(seed, _Usage.WRAPAROUND_RANDOMNESS, b"")(_N_CHECKS * len(quadruples))
-    random_bytes = np.frombuffer(stream, np.uint8).reshape(_N_CHECKS, -1)
+    read = _open_stream(seed, _Usage.WRAPAROUND_RANDOMNESS, b"")
 
     projections = np.zeros(_N_CHECKS, np.int64)
-    for start in range(0, len(quadruples), _BLOCK_BYTES):
-        block = slice(start, start + _BLOCK_BYTES)
-        signs = _SIGNS.take(random_bytes[:, block], axis=0).reshape(_N_CHECKS, -1)
-        projections += np.vecdot(signs, quadruples[block].ravel()).astype(np.int64)
+    for group in projections.reshape(-1, _BLOCK_CHECKS):
+        random_bytes = np.frombuffer(read(_BLOCK_CHECKS * len(quadruples)), np.uint8).reshape(_BLOCK_CHECKS, -1)
+        for start in range(0, len(quadruples), _BLOCK_BYTES):
+            block = slice(start, start + _BLOCK_BYTES)
+            signs = _SIGNS.take(random_bytes[:, block], axis=0).reshape(_BLOCK_CHECKS, -1)
+            group += np.vecdot(signs, quadruples[block].ravel()).astype(np.int64)
     return reduce(projections)
 
 

@@ -16,7 +16,7 @@ from hansa.core.protocol import Numbered
 from hansa.core.tensor import Array, Tensor
 from hansa.device.graph_files import GraphFiles
 from hansa.device.norm import compute_norm
-from hansa.device.report import decode_sum, get_modulus
+from hansa.device.report import decode_sum
 from hansa.device.task import HELPER, MODEL_LABEL, SERVER, TASK_LABEL, Model, Task, Work
 from hansa.errors import RunError
 from hansa.fleet.protocols.messages import (
@@ -120,7 +120,7 @@ async def run_round(
     if release.count != count or not _is_sum(masks, work.size):
         raise RunError(f"the helper's release does not fit the round's {count} reports", party=HELPER, round=round)
 
-    total = decode_sum(sums.total - masks, terms.summands, get_modulus(task))
+    total = decode_sum(sums.total - masks, terms.summands, task.proof is not None)
     norm = compute_norm(total)
     max_norm = bound_sum_norm(terms, count, work.size, round, last_release)
     if norm > max_norm:

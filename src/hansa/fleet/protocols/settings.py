@@ -28,7 +28,7 @@ from hansa.core.privacy.events import is_mechanism
 from hansa.core.protocol import Aggregation, Protocol
 from hansa.core.terms import Terms, share_of
 from hansa.crypto.zk.field32 import MODULUS
-from hansa.crypto.zk.pine import choose_chunk_lengths
+from hansa.crypto.zk.pine import MAX_NORM_BOUND, choose_chunk_lengths
 from hansa.device.policy import DEFAULT_PERIOD_DAYS, DEFAULT_TOTAL_EPSILON
 from hansa.device.report import get_rounding_margin
 from hansa.device.task import NormProof, Privacy, Work
@@ -53,8 +53,6 @@ _DELTA_WITHOUT_BUDGET: Final = 1e-5
 _NOISE_HEADROOM: Final = 50
 """The room in a fixed-point sum for the noise, in standard deviations of a round's fresh noise."""
 _MIN_ROUNDING_MARGIN: Final = 0.5
-_MIN_SUMMANDS_WITH_PROOFS: Final = 2**16 - 1
-"""These give the scale 2^15."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -244,8 +242,8 @@ class FleetTerms:
         if not self.protocol.verify_norms:
             return needed
 
-        # The proofs' prime is a little below 2^32, and must exceed three times the squared scale.
-        return max(needed * 2**32 // MODULUS + 1, _MIN_SUMMANDS_WITH_PROOFS)
+        # The proofs' prime is a little below 2^32, and the scale is their norm bound.
+        return max(needed * 2**32 // MODULUS + 1, (2**31 - 1) // MAX_NORM_BOUND)
 
     def describe_proof(self, size: int) -> NormProof | None:
         """Return the proof that a report of ``size`` elements must carry, if any."""
@@ -309,8 +307,9 @@ class FleetTerms:
         Raises:
             ConfigError: they cannot.
         """
-        if get_rounding_margin(self.summands, size) < _MIN_ROUNDING_MARGIN:
+        if get_rounding_margin(self.summands, size, self.protocol.verify_norms) < _MIN_ROUNDING_MARGIN:
+            remedy = "set verify_norms = false" if self.protocol.verify_norms else "lower the cohort"
             raise ConfigError(
                 f"{type(self.protocol).__name__}: a 32-bit sum is too coarse for {self.protocol.cohort:,} reports of"
-                f" {size:,} numbers; lower the cohort, or freeze a part of the model"
+                f" {size:,} numbers; {remedy}, or freeze a part of the model"
             )

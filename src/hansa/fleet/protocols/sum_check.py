@@ -43,7 +43,8 @@ def bound_sum_norm(terms: FleetTerms, n_reports: int, size: int, round: int, las
         deviation *= _SAMPLING_MARGIN * math.sqrt(variances.max())
 
     # Decoding divides the whole sum by the margin that devices leave for their rounding.
-    return (n_reports + deviation * (math.sqrt(size) + _TAIL)) / get_rounding_margin(terms.summands, size)
+    margin = get_rounding_margin(terms.summands, size, terms.protocol.verify_norms)
+    return (n_reports + deviation * (math.sqrt(size) + _TAIL)) / margin
 
 
 @lru_cache(maxsize=1)

@@ -23,8 +23,8 @@ from hansa.device.report import get_pine
 from hansa.device.task import Task
 from hansa.fleet.protocols.messages import DEVICE, Arrivals, ProvenArrival, ProvenArrivals
 
-_MAX_REPORTS: Final = 16
-_MAX_ELEMENTS: Final = 1_600_000
+_MAX_REPORTS: Final = 12
+_MAX_ELEMENTS: Final = 1_200_000
 """A message's reports are verified in a fraction of a second, and their prepare shares are journalled before they are sent."""
 
 
