@@ -3,11 +3,12 @@
 import { computeBackoff, type RetrySettings, sleep } from "./backoff.js";
 import { toFloats } from "./bytes.js";
 import { type Cryptography, useCryptography } from "./cryptography.js";
-import { Downloads } from "./downloads.js";
+import { Downloads, type ModelFiles } from "./downloads.js";
 import { type ErrorCode, GatewayError, HansaError, Refusal } from "./errors.js";
 import type { Outcome, Result } from "./events.js";
 import { Gateway, isTransient } from "./gateway.js";
 import { findNextRound, Ledger, type PrivacySpent, type StoredReport } from "./ledger.js";
+import { readInterface } from "./interface.js";
 import { collectData, computeVector } from "./local-work.js";
 import { Model } from "./model.js";
 import { checkCallbacks, type CommonOptions, readGatewayUrl, readRetry, readTrust } from "./options.js";
@@ -63,11 +64,11 @@ export class BaseDevice {
   ) {
     useCryptography(cryptography);
     checkCallbacks(app);
-    this.trust = readTrust(app);
+    this.trust = { ...readTrust(app), interface: readInterface(app.interface) };
     this.policy = completePolicy(app.policy);
     this.retry = readRetry(app);
 
-    this.gateway = new Gateway(readGatewayUrl(app), app.population, app.token, this.retry);
+    this.gateway = new Gateway(readGatewayUrl(app), app.population, app.token, this.retry, app.interface);
     this.ledger = new Ledger(storage, this.policy);
     this.downloads = new Downloads(storage, this.gateway, this.trust, this.policy);
     this.engine = new Engine(workerHost);
@@ -119,18 +120,24 @@ export class BaseDevice {
   }
 
   /**
-   * Return the newest model, or null if none has been published. If the gateway cannot be reached, this is the stored one.
-   * With `offline`, the gateway is not asked.
+   * Return the newest release that fits the app, or null if there is none. If a newer one cannot be had, for whatever
+   * reason, this is the stored one. With `offline`, the gateway is not asked.
    */
   async getModel(options: Cancellable & { offline?: boolean } = {}): Promise<Model | null> {
     const signal = this.combineSignal(options);
     signal.throwIfAborted();
 
-    const files = options.offline ? await this.downloads.readStored() : await this.downloads.fetchNewest(signal);
-    if (files === null) {
-      return null;
-    }
-    return new Model(new ModelRunner(files, this.engine, this.lifetime.signal), toFloats(files.parameters));
+    const open = (files: ModelFiles) =>
+      new Model(new ModelRunner(files, this.engine, this.lifetime.signal), toFloats(files.parameters));
+    const tryOut = (files: ModelFiles) => {
+      const size = files.document.graphs.interface.x.shape.reduce((product, length) => product * length, 1);
+      return open(files).predict(new Float32Array(size));
+    };
+
+    const files = options.offline
+      ? await this.downloads.readStored()
+      : await this.downloads.fetchNewest(tryOut, signal);
+    return files === null ? null : open(files);
   }
 
   /** Return the runs that this installation has joined, and their composed epsilon and delta. */

@@ -1,7 +1,7 @@
 /** The cache of a population's newest model, and of the blobs that it and the last task need. */
 
 import type { Bytes } from "./bytes.js";
-import { Refusal } from "./errors.js";
+import { describeError, Refusal } from "./errors.js";
 import { type Gateway, isTransient, matchesBlob } from "./gateway.js";
 import { checkDownload, type Policy } from "./policy.js";
 import { type BlobReference, envelopeSchema, type ModelDocument, parseDocument } from "./protocol/documents.js";
@@ -20,6 +20,8 @@ export interface ModelFiles {
 }
 
 type SignedModel = Pick<ModelFiles, "run" | "document">;
+/** Rejects if this device cannot run a model. */
+type TryOut = (files: ModelFiles) => Promise<unknown>;
 
 export class Downloads {
   constructor(
@@ -36,17 +38,20 @@ export class Downloads {
     return files;
   }
 
-  /** Return the newest model: the gateway's, or the stored one if the gateway is unreachable or lags. */
-  async fetchNewest(signal: AbortSignal): Promise<ModelFiles | null> {
+  /** Return the gateway's newest release, or the stored one if that is newer or anything fails. */
+  async fetchNewest(tryOut: TryOut, signal: AbortSignal): Promise<ModelFiles | null> {
     try {
       const envelope = await this.gateway.fetchModel(signal);
       if (envelope !== null) {
-        return await this.adopt(envelope, signal);
+        return await this.adopt(envelope, tryOut, signal);
       }
     } catch (error) {
-      const stored = isTransient(error) ? await this.readStored() : null;
+      const stored = signal.aborted ? null : await this.readStored();
       if (stored === null) {
         throw error;
+      }
+      if (!isTransient(error)) {
+        console.warn(`Hansa keeps the stored model, because the gateway's cannot be used: ${describeError(error)}`);
       }
       return stored;
     }
@@ -69,23 +74,28 @@ export class Downloads {
     return { ...model, parameters, trainingGraph, inferenceGraph };
   }
 
-  /** Store a model in place of the stored one, unless that is a later round of the same run. */
-  private async adopt(envelope: Bytes, signal: AbortSignal): Promise<ModelFiles> {
+  /** Store a release in place of the stored one, unless that has a higher sequence number. */
+  private async adopt(envelope: Bytes, tryOut: TryOut, signal: AbortSignal): Promise<ModelFiles> {
     const offered = await this.open(envelope);
-    checkDownload(offered.document, this.policy);
-
     const stored = await this.readStoredModel();
-    if (stored !== null && isLater(stored, offered)) {
+    if (stored !== null && supersedes(stored, offered)) {
       return this.fetchFiles(stored, signal);
     }
 
-    // The envelope is written last, so that the stored model stays whole if the download fails.
+    checkDownload(offered.document, this.policy);
     const files = await this.fetchFiles(offered, signal);
+    if (stored !== null && !isEqual(stored.document.graphs, offered.document.graphs)) {
+      await tryOut(files); // new graphs may need an operator that this device's runtime lacks
+    }
+
     const storedMeanwhile = await this.readStoredModel();
-    if (storedMeanwhile !== null && isLater(storedMeanwhile, offered)) {
+    if (storedMeanwhile !== null && supersedes(storedMeanwhile, offered)) {
       return this.fetchFiles(storedMeanwhile, signal);
     }
 
+    // The envelope is written last, so that the stored model stays whole if anything fails. A round that has begun during
+    // the download may have pruned the new blobs, so they are checked once more.
+    await this.fetchFiles(offered, signal);
     await this.storage.writeCached(MODEL_ENTRY, envelope);
     await this.prune([offered]);
     return files;
@@ -102,7 +112,7 @@ export class Downloads {
       return envelope === undefined ? null : await this.open(envelope);
     } catch (error) {
       if (error instanceof Refusal) {
-        return null; // the entry is damaged, or the app now ships another key
+        return null; // the entry is damaged, or the app now has another key or interface
       }
       throw error;
     }
@@ -138,6 +148,10 @@ function listBlobs({ document }: SignedModel): BlobReference[] {
   return [document.parameters, document.graphs.training, document.graphs.inference];
 }
 
-function isLater(model: SignedModel, other: SignedModel): boolean {
-  return model.run === other.run && model.document.round > other.document.round;
+function supersedes(stored: SignedModel, offered: SignedModel): boolean {
+  return stored.document.sequence > offered.document.sequence || isEqual(stored, offered);
+}
+
+function isEqual(first: object, second: object): boolean {
+  return JSON.stringify(first) === JSON.stringify(second);
 }

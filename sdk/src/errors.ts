@@ -4,6 +4,7 @@ export type RefusalCode =
   | "malformed"
   | "unsupported_version"
   | "wrong_population"
+  | "unfit"
   | "no_privacy"
   | "epsilon_too_large"
   | "delta_too_large"

@@ -5,6 +5,7 @@ import type { GenericSchema } from "valibot";
 import { computeBackoff, type RetrySettings, sleep } from "./backoff.js";
 import { type Bytes, concatenate, sha256, toHex } from "./bytes.js";
 import { describeError, GatewayError, HansaError } from "./errors.js";
+import { type AppInterface, summarizeInterface } from "./interface.js";
 import {
   type BlobReference,
   type CheckIn,
@@ -48,6 +49,7 @@ export class Gateway {
     population: string,
     private readonly getToken: () => string | Promise<string>,
     private readonly retry: RetrySettings,
+    private readonly declared: AppInterface = {},
   ) {
     this.populationPath = `populations/${encodeURIComponent(population)}`;
   }
@@ -58,16 +60,23 @@ export class Gateway {
       method: "POST",
       path: `${this.populationPath}/check-in`,
       headers: { ...(await this.authorize()), "Content-Type": "application/json" },
-      body: JSON.stringify({ sdk: SDK_NAME, protocol: PROTOCOL, eligible_from: eligibleFrom }),
+      body: JSON.stringify({
+        sdk: SDK_NAME,
+        protocol: PROTOCOL,
+        interface: await summarizeInterface(this.declared),
+        eligible_from: eligibleFrom,
+      }),
     };
     return parseAnswer(checkInSchema, await this.send(request, signal));
   }
 
-  /** Return the JSON of the newest model's envelope, or null if no model has been published. */
+  /** Return the JSON of the envelope of the newest release that fits the app, or null if there is none. */
   async fetchModel(signal: AbortSignal): Promise<Bytes | null> {
+    const parts = Object.entries({ protocol: PROTOCOL, ...(await summarizeInterface(this.declared)) });
+    const query = parts.map(([key, value]) => `${key}=${value}`).join("&");
     try {
       return await this.send(
-        { method: "GET", path: `${this.populationPath}/model?protocol=${PROTOCOL}`, headers: await this.authorize() },
+        { method: "GET", path: `${this.populationPath}/model?${query}`, headers: await this.authorize() },
         signal,
       );
     } catch (error) {

@@ -5,6 +5,7 @@ import { type Bytes, fromHex } from "./bytes.js";
 import { HansaError } from "./errors.js";
 import type { DeviceEvent, RoundReference } from "./events.js";
 import type { DeviceExamples } from "./examples.js";
+import type { AppInterface } from "./interface.js";
 import type { Policy } from "./policy.js";
 import type { GraphInterface } from "./protocol/documents.js";
 import type { Trust } from "./protocol/signatures.js";
@@ -24,6 +25,8 @@ export interface CommonOptions {
   helperKey: string;
   /** Returns an admission token from the app's backend. It is called for each request that needs one. */
   token: () => Awaitable<string>;
+  /** The shapes and names of this app version's examples. The device then gets only models that fit them. */
+  interface?: AppInterface;
   /** Returns the device's examples, or null if it has none. It is called for each task with a model. */
   examples?: (model: GraphInterface) => Awaitable<DeviceExamples | null | undefined>;
   /** Returns the device's values for means and histograms. It is called with the names that a task asks for. */

@@ -123,8 +123,8 @@ export class MockGateway {
     return this.task;
   }
 
-  publishModel(round: number, parameters: number[], run = "run-1"): SignedEnvelope {
-    this.model = seal(run, "fleet/model/1", this.describeModel(round, parameters), ["server"]);
+  publishModel(round: number, parameters: number[], run = "run-1", fields: object = {}): SignedEnvelope {
+    this.model = seal(run, "fleet/model/1", { ...this.describeModel(round, parameters), ...fields }, ["server"]);
     return this.model;
   }
 

@@ -31,18 +31,18 @@ test("a model predicts, evaluates and fine-tunes without an upload", async (cont
   assert.deepEqual(gateway.seen("reports"), []);
 });
 
-test("the model never goes back within a run, and stays available offline", async (context) => {
+test("the model never goes back to an earlier release, and stays available offline", async (context) => {
   const { gateway, makeDevice } = await setUp(context);
   assert.equal(await makeDevice().getModel(), null);
 
   const rounds = [];
-  for (const [round, run] of [
-    [5, "a"],
-    [4, "a"],
-    [6, "a"],
-    [1, "b"],
+  for (const [round, run, sequence] of [
+    [5, "a", 2],
+    [4, "c", 1],
+    [6, "a", 3],
+    [1, "b", 4],
   ] as const) {
-    gateway.publishModel(round, [round, 0], run);
+    gateway.publishModel(round, [round, 0], run, { sequence });
     rounds.push((await makeDevice().getModel())?.round);
   }
   assert.deepEqual(rounds, [5, 5, 6, 1]);
@@ -50,6 +50,41 @@ test("the model never goes back within a run, and stays available offline", asyn
   gateway.stop();
   assert.deepEqual((await makeDevice().getModel())?.parameters, Float32Array.of(1, 0));
   assert.equal((await makeDevice().getModel({ offline: true }))?.run, "b");
+});
+
+test("a stored model outlasts every failure to get a newer one", async (context) => {
+  const { gateway, makeDevice } = await setUp(context);
+  const warn = context.mock.method(console, "warn", () => undefined);
+  const device = makeDevice({ interface: { xShape: [2] } });
+  gateway.publishModel(1, [1, 0], "good", { sequence: 1 });
+  await device.getModel();
+
+  const { graphs } = gateway.describeModel(0, []);
+  const wider = { ...graphs.interface, x: { dtype: "float32", shape: [3] } };
+  const faults = [
+    { protocol: 3 },
+    { population: "others" },
+    { parameters: { ...graphs.training, size: 8 } },
+    { parameters: { ...graphs.training, size: 4e9 } },
+    { graphs: { ...graphs, interface: wider } },
+    { graphs: { ...graphs, inference: gateway.describeModel(0, [7]).parameters } },
+  ];
+  for (const fault of faults) {
+    gateway.publishModel(2, [2, 0], "bad", { sequence: 2, ...fault });
+    assert.equal((await device.getModel())?.run, "good");
+    assert.equal((await device.getModel({ offline: true }))?.run, "good");
+  }
+  assert.equal(warn.mock.callCount(), faults.length);
+  assert.match(gateway.seen("model")[0].path, /\?protocol=2&x_shape=2$/);
+});
+
+test("an app refuses a task that does not fit its interface", async (context) => {
+  const { gateway, makeDevice } = await setUp(context);
+  gateway.offerTask();
+
+  const outcome = await makeDevice({ interface: { xShape: [3] } }).participate();
+  assert.equal(outcome.type === "refused" && outcome.code, "unfit");
+  assert.throws(() => makeDevice({ interface: { shape: [3] } as object }), { code: "bad_options" });
 });
 
 test("a model needs the server's signature", async (context) => {

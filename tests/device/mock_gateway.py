@@ -57,13 +57,14 @@ class MockGateway:
         self.retry_after = RETRY_AFTER
 
     def publish(
-        self, round: int = 0, parameters: Any = (0, 0), run: str = RUN, graphs: GraphFiles | None = None
+        self, round: int = 0, parameters: Any = (0, 0), run: str = RUN, graphs: GraphFiles | None = None, **changes: Any
     ) -> Model:
         graphs = graphs or make_graphs()
         contents = [np.array(parameters, "<f4").tobytes(), graphs.training, graphs.inference]
         self.blobs |= {Blob.of(content).sha256: content for content in contents}
 
         model = Model(POPULATION, round, Blob.of(contents[0]), graphs.describe(), LocalTraining("sgd", (0.1,)))
+        model = msgspec.structs.replace(model, **changes)
         self.model = sign_model(model, run)
         return model
 

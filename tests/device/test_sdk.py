@@ -8,17 +8,18 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from hansa.device import Outcome, Policy, Refusal, RequestFailed, Trained, TrainingFailed, Uploading
+from hansa.device import Interface, Outcome, Policy, Refusal, RequestFailed, Trained, TrainingFailed, Uploading
 from hansa.device.graph_files import GraphFiles
 from hansa.device.statistics import Categories, Mean
-from hansa.device.task import NEVER, ExampleTensor, Work
+from hansa.device.task import NEVER, Blob, ExampleTensor, Work
 from hansa.errors import ConfigError, DataError, StoreError
-from tests.device.documents import RUN, TRUST, make_privacy
+from tests.device.documents import RUN, TRUST, make_privacy, sign_model
 from tests.device.linear_model import X, Y, make_graphs
 from tests.device.mock_gateway import CLIP_NORM, LOSS, RETRY_AFTER, Answer, MockGateway, make_error
 
@@ -285,20 +286,62 @@ def test_latest_model_works_offline_and_never_goes_back(gateway: MockGateway, tm
     with pytest.raises(RequestFailed):
         device.latest_model()
 
-    gateway.publish(5, (2, -1))
+    gateway.publish(5, (2, -1), sequence=2)
     assert device.latest_model().round == 5
-    gateway.publish(4)
+    gateway.publish(9, run="former run", sequence=1)
     assert device.latest_model().round == 5
 
     gateway.faults["model"] = [make_error(503, "busy")]
     assert gateway.make_device(tmp_path).latest_model().predict(X).tolist() == Y.tolist()
 
-    gateway.publish(0, run="next run")
-    assert device.latest_model().run == "next run"
+    gateway.publish(9, run="former run", sequence=3)
+    assert device.latest_model().run == "former run"
 
     gateway.model = replace(gateway.model, run="forged")
     with pytest.raises(Refusal):
-        device.latest_model()
+        gateway.make_device(tmp_path / "new").latest_model()
+
+
+@pytest.mark.parametrize("fault", ["forged", "protocol", "bad_blob", "too_large", "unfit", "bad_graph", "token"])
+def test_stored_model_outlasts_every_failure(
+    gateway: MockGateway, tmp_path: Path, monkeypatch: Any, fault: str
+) -> None:
+    log = Mock()
+    monkeypatch.setattr("hansa.device.downloads._LOG", log)
+    device = gateway.make_device(tmp_path, interface=Interface(x_shape=(2,)))
+    gateway.publish(1, (2, -1), sequence=1)
+    device.latest_model()
+
+    graphs = make_graphs().describe()
+    wider = replace(graphs.interface, x=replace(graphs.interface.x, shape=(3,)))
+    gateway.blobs[Blob.of(b"no graph").sha256] = b"no graph"
+    changes = {
+        "protocol": {"protocol": 3},
+        "bad_blob": {"parameters": replace(graphs.training, size=8)},
+        "too_large": {"parameters": replace(graphs.training, size=4 * 10**9)},
+        "unfit": {"graphs": replace(graphs, interface=wider)},
+        "bad_graph": {"graphs": replace(graphs, inference=Blob.of(b"no graph"))},
+    }
+    gateway.model = sign_model(replace(gateway.publish(2, sequence=2), **changes.get(fault, {})), RUN)
+    if fault == "forged":
+        gateway.model = replace(gateway.model, run="forged")
+    if fault == "token":
+        gateway.faults["model"] = [make_error(401, "invalid_token")]
+
+    for offline in (False, True):
+        assert device.latest_model(offline=offline).predict(X).tolist() == Y.tolist()
+    assert log.warning.call_count == 1
+
+
+def test_updated_app_ignores_the_model_and_the_tasks_of_its_former_interface(
+    gateway: MockGateway, tmp_path: Path
+) -> None:
+    gateway.offer()
+    assert gateway.make_device(tmp_path).latest_model() is not None
+
+    updated = gateway.make_device(tmp_path, interface=Interface(x_shape=(3,)))
+    assert updated.latest_model(offline=True) is None
+    assert get_result(updated.run_once()) == ("refused", "unfit")
 
 
 def test_fine_tuning_stays_on_the_device(gateway: MockGateway, tmp_path: Path) -> None:

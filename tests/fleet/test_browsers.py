@@ -38,6 +38,7 @@ seed = 5
 name = "fleet"
 population = "words"
 rounds = 3
+release = "every_round"
 cohort = 2
 quorum = 1.0
 over_selection = 4.0
@@ -59,6 +60,7 @@ PRIVATE_PLAN = """
 name = "fleet"
 population = "{population}"
 rounds = {rounds}
+release = "every_round"
 cohort = {cohort}
 quorum = 1.0
 over_selection = 4.0
@@ -107,7 +109,7 @@ const device = new Device({{ ...options, token: () => token, examples: () => exa
 const outcome = await ({REPORT})();
 
 let model = await device.getModel();
-while (model.round === 0) {{
+while (!model?.round) {{
     await new Promise((resolve) => setTimeout(resolve, 100));
     model = await device.getModel();
 }}

@@ -51,6 +51,7 @@ export const modelSchema = v.object({
   parameters: v.object({ ...blob.entries, size: v.pipe(count, v.multipleOf(4)) }),
   graphs: v.object({ training: blob, inference: blob, interface: graphInterface }),
   training: localTrainingSchema,
+  sequence: v.optional(count, 0),
 });
 
 export const statisticSchema = v.variant("kind", [

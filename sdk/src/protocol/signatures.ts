@@ -3,6 +3,7 @@
 import { type Bytes, concatenate, fromText, sha256 } from "../bytes.js";
 import { cryptography } from "../cryptography.js";
 import { Refusal } from "../errors.js";
+import { type AppInterface, checkFit } from "../interface.js";
 import {
   type Envelope,
   type ModelDocument,
@@ -24,6 +25,8 @@ export interface Trust {
   population: string;
   server: Bytes;
   helper: Bytes;
+  /** What every model must fit. */
+  interface?: AppInterface;
 }
 
 export interface VerifiedTask {
@@ -46,6 +49,7 @@ export async function openTask(envelope: Envelope, trust: Trust): Promise<Verifi
   const { work } = task;
   if (work.model !== null) {
     checkPopulation(work.model.population, trust);
+    await checkFit(work.model.graphs.interface, trust.interface);
   }
   if (getUpdateSize(work) === 0 && work.statistics.length === 0) {
     throw new Refusal("malformed", "the task asks for neither an update nor a statistic");
@@ -60,6 +64,7 @@ export async function openModel(envelope: Envelope, trust: Trust): Promise<Model
 
   const model = parseDocument(modelSchema, envelope.payload, "the model");
   checkPopulation(model.population, trust);
+  await checkFit(model.graphs.interface, trust.interface);
   return model;
 }
 

@@ -7,6 +7,7 @@ from hansa.device.events import Uploading as Uploading
 from hansa.device.failures import ComputationFailed as ComputationFailed
 from hansa.device.failures import Refusal as Refusal
 from hansa.device.failures import RequestFailed as RequestFailed
+from hansa.device.interface import Interface as Interface
 from hansa.device.ledger import Ledger as Ledger
 from hansa.device.local_model import LocalModel as LocalModel
 from hansa.device.policy import Policy as Policy

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Collection
 from typing import Final, Protocol, final
@@ -16,7 +17,9 @@ from hansa.device.graph_files import GraphFiles
 from hansa.device.local_model import LocalModel, ModelGraphs
 from hansa.device.policy import Policy
 from hansa.device.task import Blob, Envelope
+from hansa.errors import HansaError
 
+_LOG: Final = logging.getLogger("hansa.device")
 _MODEL_ENTRY: Final = "model.json"
 
 
@@ -71,20 +74,21 @@ class Downloads:
             return model
 
     def fetch_newest(self, token: TokenSource) -> LocalModel | None:
-        """Return the gateway's newest model, or the stored one if the gateway is unreachable, lags or has none.
+        """Return the gateway's newest release, or the stored one if that is newer or anything fails.
 
         Raises:
-            Refusal: the gateway's model is not authentic, or too large.
-            RequestFailed: the gateway rejects the request, or it is unreachable and no model is stored.
+            HansaError: it has failed, and no model is stored.
         """
         try:
             envelope = self._gateway.fetch_model(token)
             if envelope is not None:
                 return self._adopt(envelope)
-        except RequestFailed as error:
-            stored = self.read_stored() if error.is_transient else None
+        except HansaError as error:
+            stored = self.read_stored()
             if stored is None:
                 raise
+            if not (isinstance(error, RequestFailed) and error.is_transient):
+                _LOG.warning("keeping the stored model, because the gateway's cannot be used: %s", error)
             return stored
 
         return self.read_stored()
@@ -105,17 +109,21 @@ class Downloads:
         return self._assemble(stored, contents)
 
     def _adopt(self, envelope: Envelope) -> LocalModel:
-        """Store a model in place of the stored one, unless that is a later round of the same run."""
+        """Store a release in place of the stored one, unless that has a higher sequence number."""
         offered = self._trust.open_model(envelope)
-        self._policy.check_download(offered.model)
 
         with self._lock:
             stored = self._read_stored_document()
-            if stored is not None and stored.run == offered.run and stored.model.round >= offered.model.round:
+            if stored is not None and (stored == offered or stored.model.sequence > offered.model.sequence):
                 return self._fetch(stored)
 
-            # The envelope is written last, so that the stored model stays whole if the download fails.
+            self._policy.check_download(offered.model)
             model = self._fetch(offered)
+            if stored is not None and stored.model.graphs != offered.model.graphs:
+                # New graphs may need an operator that this device's runtime lacks.
+                model.predict(np.zeros((1, *model.interface.x.shape), model.interface.x.dtype))
+
+            # The envelope is written last, so that the stored model stays whole if anything fails.
             self._cache.write(_MODEL_ENTRY, msgspec.json.encode(envelope))
             self._prune(offered)
             return model
@@ -127,7 +135,7 @@ class Downloads:
 
         try:
             return self._trust.open_model(parse_document(content, Envelope, "the stored model"))
-        except Refusal:  # the entry is damaged, or the app now ships another key
+        except Refusal:  # the entry is damaged, or the app now has another key or interface
             return None
 
     def _fetch(self, verified: VerifiedModel) -> LocalModel:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
 from hansa.crypto.primitives.signed_statements import verify_statement
 from hansa.device.failures import Refusal
+from hansa.device.interface import check_fit
 from hansa.device.report import digest_task
 from hansa.device.task import HELPER, MODEL_LABEL, PROTOCOL, SERVER, TASK_LABEL, Envelope, Model, Task
 from hansa.errors import ConfigError, IdentityError
@@ -39,11 +41,15 @@ class _Versioned(msgspec.Struct):
 
 
 class Trust(NamedTuple):
-    """What an app ships in order to recognize its federation: the population's name and two raw Ed25519 public keys."""
+    """What an app ships in order to recognize its federation: the population's name and two raw Ed25519 public keys.
+
+    ``interface`` is the summary of the app's :class:`~hansa.device.Interface`, which every model must fit.
+    """
 
     population: str
     federation_key: bytes
     helper_key: bytes
+    interface: Mapping[str, str] = {}
 
     @staticmethod
     def from_hex(population: str, federation_key: str, helper_key: str) -> Trust:
@@ -88,6 +94,7 @@ class Trust(NamedTuple):
 
     def _check_model(self, model: Model) -> None:
         self._check_population(model.population)
+        check_fit(self.interface, model)
         if model.graphs is None:
             raise Refusal("malformed", "the model has no graphs; submit its plan with hansa submit, which exports them")
         if model.parameters.size % 4:

@@ -11,6 +11,7 @@ RefusalCode: TypeAlias = Literal[
     "malformed",
     "unsupported_version",
     "wrong_population",
+    "unfit",
     "no_privacy",
     "epsilon_too_large",
     "delta_too_large",

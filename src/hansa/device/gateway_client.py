@@ -13,7 +13,7 @@ from email.utils import parsedate_to_datetime
 from importlib.metadata import version
 from pathlib import Path
 from typing import Annotated, Final, Literal, TypeAlias, TypeVar, final
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote, urlencode, urlsplit
 
 import msgspec
 
@@ -64,14 +64,23 @@ class GatewayClient:
         backoff: how downloads and uploads are repeated.
         wait: sleeps for some seconds, and returns True if the device was stopped meanwhile.
         ca_file: the certificate of a private CA in PEM, which is then trusted in place of the system's.
+        interface: the summary of the app's interface, by which the gateway selects tasks and releases.
 
     Raises:
         ConfigError: the URL or the certificate is invalid.
     """
 
     def __init__(
-        self, url: str, population: str, backoff: Backoff, wait: Callable[[float], bool], ca_file: Path | None = None
+        self,
+        url: str,
+        population: str,
+        backoff: Backoff,
+        wait: Callable[[float], bool],
+        ca_file: Path | None = None,
+        *,
+        interface: Mapping[str, str] | None = None,
     ) -> None:
+        self._interface = dict(interface or {})
         self._url = url.rstrip("/")
         self._population_path = f"populations/{quote(population, safe='')}"
         self._backoff = backoff
@@ -81,14 +90,17 @@ class GatewayClient:
 
     def check_in(self, token: TokenSource, eligible_from: Mapping[str, int]) -> CheckInAnswer:
         """Ask for a task. A failure is not repeated here, because the caller's schedule decides when to return."""
-        body = msgspec.json.encode({"sdk": self._sdk_name, "protocol": PROTOCOL, "eligible_from": eligible_from})
+        body = msgspec.json.encode(
+            {"sdk": self._sdk_name, "protocol": PROTOCOL, "interface": self._interface, "eligible_from": eligible_from}
+        )
         request = self._make_request("POST", f"{self._population_path}/check-in", token, body, "application/json")
         return _parse_answer(self._send(request), CheckInAnswer)
 
     def fetch_model(self, token: TokenSource) -> Envelope | None:
-        """Return the envelope of the newest model; None if none has been published."""
+        """Return the envelope of the newest release that fits the app; None if there is none."""
+        query = urlencode({"protocol": PROTOCOL, **self._interface})
         try:
-            answer = self._send(self._make_request("GET", f"{self._population_path}/model?protocol={PROTOCOL}", token))
+            answer = self._send(self._make_request("GET", f"{self._population_path}/model?{query}", token))
         except RequestFailed as error:
             if error.code == "no_model":
                 return None

@@ -18,6 +18,7 @@ from hansa.device.envelopes import Trust, VerifiedTask
 from hansa.device.events import Event, Outcome
 from hansa.device.failures import TaskSkipped
 from hansa.device.gateway_client import GatewayClient, TokenSource
+from hansa.device.interface import Interface
 from hansa.device.ledger import Ledger
 from hansa.device.local_model import LocalModel
 from hansa.device.local_work import AppData, ExampleSource, MeasurementSource, ShuffleKeySource, compute_vector
@@ -40,6 +41,7 @@ class Device:
         federation_key, helper_key: what ``hansa fleet key`` prints on the hub and on the helper.
         token: returns a fresh admission token from the app's backend. It is called for each request.
         state: the folder for the participation record and the cached model. It must survive restarts and updates.
+        interface: the shapes and names of this app version's examples. The device then gets only models that fit them.
         examples: given the model's :class:`GraphInterface`, returns ``(x, y)``, ``(x, y, test_x, test_y)`` or None. Loss and
             accuracy are measured on the test examples if there are any, and else on the training examples.
         measurements: given the statistics that a task asks for, returns values by name, such as ``{"pm25": [31, 48]}``.
@@ -65,6 +67,7 @@ class Device:
         helper_key: str,
         token: TokenSource,
         state: str | os.PathLike[str],
+        interface: Interface | None = None,
         examples: ExampleSource | None = None,
         measurements: MeasurementSource | None = None,
         condition: Callable[[], bool] | None = None,
@@ -96,8 +99,13 @@ class Device:
 
         policy = policy or Policy()
         backoff = backoff or Backoff()
-        trust = Trust.from_hex(population, federation_key, helper_key)
-        client = GatewayClient(gateway, population, backoff, self._stopped.wait, Path(ca_file) if ca_file else None)
+        if not isinstance(interface, Interface | None):
+            raise ConfigError(f"Device.interface must be a hansa.device.Interface, not a {type(interface).__name__}")
+        declared = (interface or Interface()).summarize()
+        trust = Trust.from_hex(population, federation_key, helper_key)._replace(interface=declared)
+        client = GatewayClient(
+            gateway, population, backoff, self._stopped.wait, Path(ca_file) if ca_file else None, interface=declared
+        )
 
         # An installation in several populations has one privacy budget, but a model for each.
         folder = Path(state).absolute()
@@ -135,14 +143,17 @@ class Device:
         self._stopped.set()
 
     def latest_model(self, *, offline: bool = False) -> LocalModel | None:
-        """Return the newest model; None if none has been published. It never goes back to an earlier round of a run.
+        """Return the newest release that fits the app; None if there is none. It never goes back to an earlier release.
+
+        If a newer one cannot be had, for whatever reason, this returns the stored model, and logs a warning unless the gateway
+        is merely unreachable. It raises only if no model is stored.
 
         Args:
-            offline: return the stored model without asking the gateway. That one is also returned if the gateway is down.
+            offline: return the stored model without asking the gateway.
 
         Raises:
             Refusal: the gateway's model is not authentic, or is larger than the policy allows.
-            RequestFailed: the gateway rejects the request, or it is unreachable and no model is stored.
+            RequestFailed: the gateway rejects the request, or is unreachable.
         """
         if offline:
             return self._downloads.read_stored()

@@ -1,4 +1,4 @@
-"""The documents that a device receives: the task of a round, and the newest model.
+"""The documents that a device receives: the task of a round, and the released model.
 
 Both are JSON, and travel in an :class:`Envelope` with the signatures of their exact bytes. The server signs a model. A
 task is written by the helper from its own copy of the plan, and signed by both. Its :class:`Privacy` terms therefore
@@ -136,11 +136,12 @@ class Model(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Args:
         population: the name of the devices for which it is meant.
-        round: the number of rounds after which it was published; 0 for the initial model.
+        round: the number of rounds for which it was trained; 0 for the initial model.
         parameters: the trainable parameters, as little-endian float32.
         graphs: None only in a simulation, whose devices call the plan's learner.
         training: the settings for the next round, and for local fine-tuning.
         protocol: the lowest protocol with which a device runs the model correctly.
+        sequence: the number of its release, above that of every earlier one; 0 in a task, and from a hub of 0.4.0.
     """
 
     population: str
@@ -149,6 +150,7 @@ class Model(msgspec.Struct, frozen=True, omit_defaults=True):
     graphs: Graphs | None
     training: LocalTraining
     protocol: Positive = 1
+    sequence: Count = 0
 
     @property
     def size(self) -> int:

@@ -12,7 +12,6 @@ import pytest
 
 from hansa.core.party.intake import Arrival
 from hansa.deployment.machine.gateway_settings import GatewaySettings
-from hansa.device.task import Envelope, Model
 from hansa.fleet.gateway.bodies import CheckIn
 from hansa.fleet.gateway.selection import Selector
 from hansa.fleet.intake import cleanup
@@ -62,8 +61,7 @@ class Machine:
 
     def get_model_round(self) -> int:
         self.view.synchronize()
-        envelope = msgspec.json.decode(self.view.models[POPULATION].envelope, type=Envelope)
-        return msgspec.json.decode(envelope.payload, type=Model).round
+        return self.view.models[POPULATION][0].model.round
 
     def list_vectors(self) -> list[Path]:
         return list(self.folder.rounds.glob("*/*"))
@@ -220,16 +218,18 @@ def test_resumed_run_starts_its_round_afresh(machine: Machine) -> None:
 
 def test_folder_does_not_grow_with_the_rounds(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cleanup, "KEPT_ROUNDS", 4)
+    machine.publish(0)
     for round in range(1, 9):
-        machine.publish(round - 1)
+        model, parameters = make_model(round - 1)
+        machine.program.store_task_model(msgspec.json.encode(model), [parameters, b"graph"])
         machine.program.open_round(make_round(round))
         machine.upload(round)
         machine.accept(round, round)
         machine.program.close_round(round)
 
-    machine.publish(2)  # a recovering program repeats itself
-    assert machine.get_model_round() == 7
-    newest_blobs = {make_model(round)[0].parameters.sha256 for round in (5, 6, 7)} | {sha256(b"graph").hexdigest()}
+    machine.publish(0)  # a recovering program repeats itself
+    assert machine.get_model_round() == 0
+    newest_blobs = {make_model(round)[0].parameters.sha256 for round in (0, 5, 6, 7)} | {sha256(b"graph").hexdigest()}
     assert {path.name for path in machine.folder.blobs.iterdir()} == newest_blobs
     assert len(machine.view.rounds) == 5
     assert len(machine.list_vectors()) == len(machine.folder.execute("SELECT 1 FROM reports")) == 3
@@ -238,7 +238,7 @@ def test_folder_does_not_grow_with_the_rounds(machine: Machine, monkeypatch: pyt
     machine.program.open_round(make_round(9))
     machine.upload(9)
     machine.view.delete_old_rounds(machine.now + 86400)
-    assert machine.get_model_round() == 7
+    assert machine.get_model_round() == 0
     assert not machine.view.open_rounds
     assert not machine.list_vectors() and not machine.folder.execute("SELECT 1 FROM reports")
 

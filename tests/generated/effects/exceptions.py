@@ -15,6 +15,7 @@ EXCEPTIONS = {
     "torch:fedbn:buffers": "FedBN keeps the whole normalization layers local either way",
     "torch:rolora|fedex_lora|flora|hetlora:buffers": "the adapted model of these scenarios has no running statistics",
     "torch:fedmd|fedgkt:buffers": "they cannot train a model with running statistics",
+    "protocols:fleet:release": "a simulation has no apps; tests/fleet/test_model_releases.py has real ones",
     "learners:script:nvflare": "it acts only on a script that imports nvflare",
     "mlp:cross_site:dtype": "its result is a table of metrics, which agree up to rounding",
     "stages:secure_sum:dropout_rate|complete_graph": (

@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 from typing import Annotated
 
+import msgspec
 import typer
 
 from hansa.cli.groups import build_group
@@ -17,7 +18,7 @@ from hansa.cli.home import Home, home_of
 from hansa.cli.output import Json, emit, show
 from hansa.config import validation
 from hansa.config.extras import Need, from_site, require
-from hansa.errors import ConfigError
+from hansa.errors import ConfigError, VersionMismatch
 
 
 def print_key(home: Home = None, json: Json = False) -> None:
@@ -67,6 +68,37 @@ def print_token(
         emit({"token": token})
     else:
         show(token)
+
+
+def release(
+    run: Annotated[str, typer.Argument(metavar="[RUN]", help="A run ID, or a unique prefix of it.")] = "",
+    home: Home = None,
+    json: Json = False,
+) -> None:
+    """Give apps the model of a run, as the operator: to promote it, or to roll back to it.
+
+    Without RUN, only list the models that the hub keeps. Each app gets the newest release that fits its interface.
+    """
+    home_dir = home_of(home, "hansa fleet release")
+    from hansa.deployment import client
+    from hansa.deployment.wire import api, packets, versions
+    from hansa.deployment.wire.fleet_releases import FleetModels, ReleaseModel
+
+    credentials = client.credentials_at(home_dir)
+    greeting = client.ask(credentials, api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
+    if versions.Peer(greeting.software, greeting.protocol).predates_0_5:
+        raise VersionMismatch(f"the hub runs Hansa {greeting.software[:40]}, and releases need 0.5.0: upgrade the hub")
+
+    models = client.ask(credentials, ReleaseModel(run), FleetModels).models
+    if json:
+        emit(msgspec.to_builtins(models))
+        return
+
+    if not models:
+        show("no run has completed a model for devices")
+    for model in models:
+        state = "served" if model.is_current else "replaced" if model.sequence else "not released"
+        show(f"{model.population}  {model.run}  {state:<12}  {model.name}, round {model.round}")
 
 
 def simulate(
@@ -137,6 +169,6 @@ def simulate(
 
 fleet = build_group(
     "fleet",
-    "Get keys and tokens for devices, or run virtual devices.",
-    {"For an app": {"key": print_key, "token": print_token}, "For testing": {"simulate": simulate}},
+    "Get keys and tokens for devices, release models, or run virtual devices.",
+    {"For an app": {"key": print_key, "token": print_token, "release": release}, "For testing": {"simulate": simulate}},
 )

@@ -13,7 +13,8 @@ from typing import Literal, NamedTuple, Protocol, TypeAlias
 
 import msgspec
 
-from hansa.core.tensor import Array
+from hansa.core.message import Message
+from hansa.core.tensor import Array, Tensor
 
 ReportVerdict: TypeAlias = Literal["accepted", "duplicate", "invalid_proof", "late", "token_used", "undecryptable"]
 """The helper's decision on a report. Only an accepted report enters the sum.
@@ -76,11 +77,32 @@ class RoundTotal(msgspec.Struct, frozen=True):
     counters: Mapping[str, int]
 
 
+class ModelOffer(Message, frozen=True):
+    """A model for devices, which a fleet's server sends to the observer. The hub keeps the latest one of each run.
+
+    Args:
+        model: the JSON of a :class:`~hansa.device.task.Model`.
+        blobs: the bytes of its files, in its order.
+        is_released: whether the hub releases it at once, or leaves that to the operator.
+    """
+
+    tag = "hansa.fleet.model-offer/1"
+    discloses = "the model, which every admitted device may download once it is released"
+
+    model: bytes
+    blobs: list[Tensor]
+    is_released: bool
+
+
 class DeviceIntake(Protocol):
     """One run's access to the gateway on this machine."""
 
     def publish_model(self, population: str, model: bytes, signature: bytes, blobs: Sequence[bytes]) -> None:
-        """Serve the signed JSON of ``model`` as the population's newest, and the files that it refers to."""
+        """Wait a while until this gateway serves a run's final model, which its hub has released."""
+        ...
+
+    def store_task_model(self, model: bytes, blobs: Sequence[bytes]) -> None:
+        """Serve the files of a task's model, given its JSON. Apps do not get it as their model."""
         ...
 
     def open_round(self, opened: OpenRound) -> None:

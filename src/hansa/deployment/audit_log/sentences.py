@@ -75,6 +75,7 @@ _TEMPLATES: Final[Mapping[str, tuple[str, ...]]] = {
         "{by} signed the release of the result {sha256:.12} with the key {key}",
     ),
     "result-released": ("{by} released the result {sha256:.12}", "{by} released the result"),
+    "model-released": ("The model {sha256:.12} was released to the devices of {population} by {by}",),
     "result-withheld": ("{by} withheld the result {sha256:.12}", "{by} withheld the result"),
     "log-released": ("{by} released the log {sha256:.12} of the run's program",),
     "ledger-repaired": ("A damaged entry of the privacy ledger was repaired from this log",),

@@ -143,6 +143,7 @@ async def _serve_node(
     is_gateway = settings.gateway.listen is not None
     if is_gateway:
         from hansa.fleet.gateway.metrics import scrape_gateway
+        from hansa.fleet.gateway.releases import follow_releases
         from hansa.fleet.gateway.supervision import supervise_gateway
 
     reloader = SettingsReloader(home / NODE_FILE, settings, log)
@@ -185,6 +186,7 @@ async def _serve_node(
                 table_cache.delete_idle_periodically(),
                 reloader.watch(reload),
                 notifier.run(),
+                *([follow_releases(node, home)] if is_gateway else []),
             )
 
     after_workers = contextlib.ExitStack()

@@ -23,10 +23,12 @@ from pathlib import Path
 from typing import Final, final
 
 from hansa.core.message import Message, decode
+from hansa.core.party.intake import ModelOffer
 from hansa.deployment.audit_log.writer import AuditLog, detach
 from hansa.deployment.catalogue.directory import Directory
 from hansa.deployment.hub import coordinators, membership
 from hansa.deployment.hub.cosigning import Cosigning
+from hansa.deployment.hub.fleet_releases import FleetReleases
 from hansa.deployment.hub.grace_period import GracePeriod
 from hansa.deployment.hub.leader_election import open_database, open_spool
 from hansa.deployment.hub.operator_renewal import OperatorRenewal
@@ -69,6 +71,7 @@ from hansa.deployment.transport.send_slots import SendSlots
 from hansa.deployment.wire import api, packets, translation, versions
 from hansa.deployment.wire.catalogue import Catalogue
 from hansa.deployment.wire.packets import Cosignature, Farewell, Hello, ReadHead, Refused, Sending
+from hansa.deployment.wire.worker_messages import Body
 from hansa.errors import AuditError, ConfigError, IdentityError, LinkError, MessageError, MessageRefused, StoreError
 from hansa.monitoring.spans import AddSpan
 
@@ -203,6 +206,8 @@ class Hub:
             rounds=self.round_records,
             clock=self.clock,
         )
+        signatures = Signatures(lambda: self.credentials, self._signing_key)
+        self.fleet_releases = FleetReleases(self.database, signatures, self.audit, self.clock)
         self.supervisor = Supervisor(
             name=HUB,
             database=self.database,
@@ -213,7 +218,7 @@ class Hub:
             spool=self.spool,
             log=self.log,
             metrics=self.metrics,
-            signatures=Signatures(lambda: self.credentials, self._signing_key),
+            signatures=signatures,
             memory=limits.memory,
             cpu=limits.max_cpu_time,
             largest=limits.max_message_size,
@@ -222,6 +227,7 @@ class Hub:
 
         # The runs and the supervisor refer to each other, so one of the two references is set afterwards.
         self.runs.running.supervisor = self.supervisor
+        self.runs.running.on_model = self._take_model
         self.runs.on_end = self._run_ended
         self.supervisor.data_guard = DataGuard(
             self.runs.run_events.data_versions,
@@ -237,7 +243,7 @@ class Hub:
             log=self.log,
             keep=limits.retention,
             due=self._list_expired_runs,
-            erase=self.runs.forget,
+            erase=self._erase_run,
             exists=lambda run: self.runs.table.get(run) is not None,
             clock=self.clock,
             folder=self.home / "runs",
@@ -352,6 +358,13 @@ class Hub:
             ConfigError: the run has not ended.
         """
         self.retention.forget(run, _deletion_fields(self.runs.require_over(run), by))
+
+    def _erase_run(self, run: str) -> None:
+        self.runs.forget(run)
+        self.fleet_releases.forget(run)
+
+    def _take_model(self, record: Record, body: Body) -> None:
+        self.fleet_releases.take(record, decode(self.mailbox.frame(body), ModelOffer))
 
     def _list_expired_runs(self, until: float, limit: int) -> list[tuple[str, Mapping[str, str]]]:
         """Return up to ``limit`` runs that ended before ``until``, each with the audit log fields for its deletion."""

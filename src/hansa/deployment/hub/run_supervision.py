@@ -28,6 +28,7 @@ import msgspec
 from hansa.artifacts.round_timing import RoundClock
 from hansa.core.codes import decode_code
 from hansa.core.message import encode
+from hansa.core.party.intake import ModelOffer
 from hansa.core.patterns.progress import MAX_SUMS, decode_progress, read_coalition, unpack_sums
 from hansa.core.protocol import OWNER, Progress, Release, Withdraw
 from hansa.deployment.hub import data_lineage
@@ -174,6 +175,7 @@ class Running:
         self._failures = Failures(run_events, end)
         self._cleanups: set[asyncio.Future[list[None]]] = set()
         self.supervisor: Supervisor | None = None
+        self.on_model: Callable[[Record, Body], None] = lambda *_: None
 
     def begin(self, record: Record) -> None:
         """Load a run's in-memory state, and start the hub's own programs."""
@@ -599,9 +601,13 @@ class Running:
         self._mailbox.put(spec.hosts[receiver], spec.run, sender, receiver, body)
 
     def report(self, spec: RunSpec, party: str, body: Body) -> None:
-        """Record a progress report from one of the hub's own programs."""
+        """Record a progress report from one of the hub's own programs, or pass on a fleet's model."""
         record = self._table.get(spec.run)
         if record is not None and spec.run in self._states:
+            if body.tag == ModelOffer.tag:
+                self.on_model(record, body)
+                return
+
             frame = self._mailbox.frame(body)
             try:
                 self._charge_quota(record, party, len(frame))

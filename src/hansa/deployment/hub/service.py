@@ -51,6 +51,7 @@ from hansa.deployment.transport.tunnel import FILES_PER_TUNNEL, serve_tunnel
 from hansa.deployment.wire import api, events, packets, translation, versions
 from hansa.deployment.wire.catalogue import ListNodes
 from hansa.deployment.wire.charges import ReadHistory
+from hansa.deployment.wire.fleet_releases import NextModel, ReadModelBlob, ReleaseModel
 from hansa.deployment.wire.health import HealthList, ListHealth, ReportHealth
 from hansa.deployment.wire.releases import DecideRelease, ListHeld, ReleaseLog
 from hansa.deployment.wire.results import ListResults
@@ -289,6 +290,8 @@ class Service:
                 return self._read_members(who, request)
             case ReportHealth() | ListHealth():
                 return self._answer_about_health(who, request)
+            case ReleaseModel() | NextModel() | ReadModelBlob():
+                return await self._answer_about_fleets(who, request)
         raise ConfigError(f"{type(request).__name__} is not a unary request")
 
     def _enrol_coordinator(self, caller: Certificate, request: api.EnrolCoordinator) -> api.Certified:
@@ -321,6 +324,23 @@ class Service:
         outcome = "result-released" if request.release else "result-withheld"
         self._hub.record(outcome, who, run=result.run, sha256=result.digest, reason=request.reason or None)
         return api.Done()
+
+    async def _answer_about_fleets(self, who: Actor, request: ReleaseModel | NextModel | ReadModelBlob) -> Message:
+        """Release a model for an operator, or give a node a release. Any node may be a gateway, and releases are public."""
+        kind = who.identity.kind
+        name = who.identity.name
+        releases = self._hub.fleet_releases
+
+        if isinstance(request, ReleaseModel):
+            allow(kind, name, "release", Resource("run"))
+            if request.run:
+                releases.release(request.run, describe_actor(who))
+            return releases.list_models()
+
+        allow(kind, name, "link", Resource("link", (kind, name)))
+        if isinstance(request, NextModel):
+            return await releases.wait_for_next(request.after)
+        return releases.read_blob(request.sha256, request.part)
 
     def _answer_about_health(self, who: Actor, request: ReportHealth | ListHealth) -> Message:
         """Store a node's health report, or list the reports of all nodes."""

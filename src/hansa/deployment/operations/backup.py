@@ -4,7 +4,7 @@ The archive is a tar file. Its first member is the manifest, which lists the oth
 SHA-256 digests: the identity, a hub's CA and operator identity, the settings, the audit log, a database snapshot,
 the results of finished runs, the final states of completed runs, and the signatures of a node's training data.
 It contains private keys and is as sensitive as the home itself. Of a gateway's
-files it has the token secret, but not the spooled reports and models, which a run's next round replaces.
+files it has the token secret, but not the spooled reports and models, which the hub sends again.
 
 :func:`take` first *stages* a copy of every file that may change, in an order that keeps the copies consistent with each
 other. It verifies the copies and the results, because rotating backups of a damaged home would in time replace the last

@@ -16,6 +16,7 @@ from hansa.core.message import Message
 from hansa.deployment.wire.catalogue import ListNodes, NodeList
 from hansa.deployment.wire.charges import History, ReadHistory
 from hansa.deployment.wire.events import EVENT_CODES, EventCode
+from hansa.deployment.wire.fleet_releases import FleetModels, NextModel, ReadModelBlob, ReleaseModel, SignedModel
 from hansa.deployment.wire.health import HealthList, ListHealth, ReportHealth
 from hansa.deployment.wire.packets import Count, Name, RunName
 from hansa.deployment.wire.reasons import ANSWER_CODES, PROBLEM_CODES
@@ -690,6 +691,9 @@ REQUESTS: Final[tuple[type[Message], ...]] = (
     DecideRelease,
     ReleaseLog,
     EnrolCoordinator,
+    ReleaseModel,
+    NextModel,
+    ReadModelBlob,
 )
 DELEGABLE: Final = (
     Greet,
@@ -729,4 +733,6 @@ ANSWERS: Final[tuple[type[Message], ...]] = (
     RunSummaries,
     History,
     HeldList,
+    FleetModels,
+    SignedModel,
 )

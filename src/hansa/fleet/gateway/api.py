@@ -163,12 +163,15 @@ class DeviceApi:
         population = request.match_info["population"]
         self._admit(request, population)
 
-        model = self._view.models.get(population)
         protocol = request.query.get("protocol", "1")
         if not re.fullmatch(r"[1-9][0-9]{0,8}", protocol):
             raise Rejection("malformed", "protocol must be a positive integer")
-        if model is None or model.protocol > int(protocol):
-            raise Rejection("no_model", "no run has published a model for this population at this gateway")
+
+        app = CheckIn(sdk="", protocol=int(protocol), interface=dict(request.query))
+        releases = self._view.models.get(population, ())
+        model = next((release for release in releases if app.fits(release.model.protocol, release.interface)), None)
+        if model is None:
+            raise Rejection("no_model", "this gateway has no release for this population that fits the app")
 
         headers = {"ETag": f'"{model.digest}"', "Cache-Control": "private, no-cache"}
         if is_cached(request, model.digest):

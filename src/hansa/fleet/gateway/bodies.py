@@ -8,6 +8,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 import msgspec
 from msgspec import Meta
 
+from hansa.device.interface import list_differences
 from hansa.device.task import NEVER, Envelope, Positive
 
 MAX_CHECK_IN_BYTES: Final = 64 * 1024
@@ -45,11 +46,17 @@ class CheckIn(msgspec.Struct, frozen=True, gc=False):
         sdk: the SDK's name and version, such as ``typescript/0.5.0``.
         eligible_from: by run ID, the first round that the device may join; 2147483647 for never. Other runs are open to it.
         protocol: the highest protocol that the device carries out. It gets no task of a higher one.
+        interface: the summary of the app's interface. It gets no task whose model differs in one of these parts.
     """
 
     sdk: Annotated[str, Meta(max_length=100)]
     eligible_from: dict[str, Annotated[int, Meta(ge=0, le=NEVER)]] = {}
     protocol: Positive = 1
+    interface: dict[str, str] = {}
+
+    def fits(self, protocol: int, interface: Mapping[str, str]) -> bool:
+        """Return whether the device can use a task or a release with this protocol and summary."""
+        return protocol <= self.protocol and not list_differences(self.interface, interface)
 
 
 class TaskAnswer(msgspec.Struct, frozen=True, gc=False, tag_field="status", tag="task"):

@@ -17,6 +17,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 from hansa.device.failures import DECLINE_CODES
+from hansa.device.interface import SUMMARY_KEYS
 from hansa.device.task import Envelope, Model, Task
 from hansa.fleet.gateway.bodies import STATUS_OF_ERROR, CheckIn, Error, Receipt, TaskAnswer, WaitAnswer
 
@@ -75,9 +76,14 @@ def _describe_check_in() -> Json:
 def _describe_model() -> Json:
     return {
         "operationId": "getModel",
-        "summary": "Get the population's newest model.",
+        "summary": "Get the population's newest release that fits the app.",
         "security": _TOKEN,
-        "parameters": [_describe_population(), _describe_header("If-None-Match", "The ETag of a cached copy.")],
+        "parameters": [
+            _describe_population(),
+            _describe_header("If-None-Match", "The ETag of a cached copy."),
+            {"name": "protocol", "in": "query", "schema": {"type": "integer", "minimum": 1, "maximum": 999_999_999}},
+            *({"name": key, "in": "query", "schema": {"type": "string"}} for key in SUMMARY_KEYS),
+        ],
         "responses": {
             "200": {
                 "description": "An envelope with a `Model`.",

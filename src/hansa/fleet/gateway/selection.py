@@ -85,7 +85,7 @@ class Selector:
         if not rounds:
             return Selection("no_round", self._schedule_without_round(pacer, recent_rounds, now))
 
-        rounds = [round for round in rounds if round.protocol <= check_in.protocol]
+        rounds = [round for round in rounds if check_in.fits(round.protocol, round.interface)]
         if not rounds:
             return Selection("unfit", pacer.schedule(now, _IDLE_RATE, useless_for=_MAX_IDLE_SECONDS))
 

@@ -14,11 +14,10 @@ from hansa.core.platforms import fsync
 from hansa.errors import StoreError
 from hansa.fleet.intake import counters
 from hansa.fleet.intake.folder import DATABASE, FOLDER, IntakeFolder, find_damage
+from hansa.fleet.intake.models import delete_old_models
 
 KEPT_ROUNDS: Final = 200
 """The number of closed rounds whose tasks are remembered, so that a straggler hears "late" rather than "unknown task"."""
-KEPT_MODELS: Final = 3
-"""The number of a population's models whose blobs are served, since a download may outlast its round."""
 _ROUNDS_WITH_RESULTS: Final = 2
 """The number of a run's closed rounds that keep their sum and verdicts, for a recovering program and a retrying device."""
 _SETTLED: Final = "settled"
@@ -78,32 +77,6 @@ def _forget_results(folder: IntakeFolder, round_id: int) -> None:
     folder.execute("UPDATE rounds SET envelope = x'', sum_file = NULL, sum_count = 0 WHERE id = ?", round_id)
 
 
-def delete_old_models(folder: IntakeFolder) -> None:
-    """Delete all but each population's newest models and those of open rounds, and the blobs that no model refers to."""
-    # A publisher inserts its row before it writes its blobs. Under the lock, a blob without a row is therefore unused.
-    with folder.transaction():
-        folder.execute(
-            """
-            DELETE FROM models WHERE id IN (
-                SELECT id FROM (
-                    SELECT id, run,
-                        row_number() OVER (PARTITION BY population ORDER BY id DESC) AS age,
-                        row_number() OVER (PARTITION BY run ORDER BY id DESC) AS age_in_run
-                    FROM models
-                )
-                WHERE age > ? AND NOT (age_in_run <= 2 AND run IN (SELECT run FROM rounds WHERE closed IS NULL))
-            )
-            """,
-            KEPT_MODELS,
-        )
-
-        needed = {digest for row in folder.execute("SELECT blobs FROM models") for digest in row["blobs"].split()}
-        for path in folder.blobs.iterdir():
-            digest, _, _ = path.name.removeprefix(".").partition(".")  # a blob that is being written is .DIGEST.RANDOM
-            if digest not in needed:
-                path.unlink(missing_ok=True)
-
-
 def settle(home: Path) -> None:
     """Write the intake to disk once no process uses it, so that its open rounds outlast a reboot."""
     # After a failure the mark is missing, so a reboot discards the rounds.
@@ -121,7 +94,7 @@ def settle(home: Path) -> None:
 def recover(home: Path, boot: str, now: float) -> str:
     """Make the intake usable when the gateway starts, before any other process opens it.
 
-    Everything in the folder is either in flight or is published again in the next round, so a damaged database is replaced.
+    Everything in the folder is either in flight or is sent again by the hub, so a damaged database is replaced.
     After a reboot, an unsynced vector may hold other bytes than were received, and would turn its round's sum into noise.
     Without :func:`settle`, the spooled rounds are therefore given up, and the server does without this gateway's share.
 
@@ -136,7 +109,7 @@ def recover(home: Path, boot: str, now: float) -> str:
     loss = ""
     if find_damage(home):
         shutil.rmtree(home / FOLDER, ignore_errors=True)
-        loss = f"{home / FOLDER / DATABASE} was damaged, and is replaced; the next round publishes a model again"
+        loss = f"{home / FOLDER / DATABASE} was damaged, and is replaced; the hub sends its releases again"
 
     with contextlib.closing(IntakeFolder(home)) as folder:
         with folder.transaction():

@@ -65,7 +65,7 @@ def summarize_round(before: Mapping[str, float], after: Mapping[str, float]) -> 
 
     summary |= {name: count for name, count in events.items() if name.startswith(DECLINED) and count}
     if events[CHECK_IN + "unfit"]:
-        summary["declined_unfit"] = events[CHECK_IN + "unfit"]
+        summary[DECLINED + "unfit"] = events[DECLINED + "unfit"] + events[CHECK_IN + "unfit"]
     for cause in ("duplicate", *REJECTION_CAUSES):
         if events[REPORT + cause]:
             summary[f"reports_rejected_{cause}"] = events[REPORT + cause]

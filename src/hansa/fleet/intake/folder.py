@@ -68,7 +68,7 @@ CREATE TABLE IF NOT EXISTS models (
     population TEXT NOT NULL,
     envelope BLOB NOT NULL,
     blobs TEXT NOT NULL,  -- the digests, separated by spaces
-    is_served INTEGER NOT NULL DEFAULT 0  -- set once the blobs are written
+    is_served INTEGER NOT NULL DEFAULT 0  -- set for a release, once its blobs are written
 );
 CREATE TABLE IF NOT EXISTS counters (
     population TEXT NOT NULL,

@@ -13,9 +13,8 @@ import msgspec
 import numpy as np
 
 from hansa.core.party.intake import Arrival, OpenRound, ReportVerdict, RoundTotal
-from hansa.deployment.identity.files import write_private
 from hansa.device.task import SERVER, Envelope, Model, Task
-from hansa.fleet.intake import cleanup, counters, running_sum
+from hansa.fleet.intake import cleanup, counters, models, running_sum
 from hansa.fleet.intake.folder import POLL_SECONDS, IntakeFolder
 
 _QUIET_SECONDS: Final = 1.5 * POLL_SECONDS
@@ -26,6 +25,8 @@ _REPORTS_PER_ADDITION: Final = 16
 _KEPT_REJECTIONS: Final = 10_000
 """The number of a round's rejected reports that keep their row. The helper would reject the others again."""
 _LEASE_RENEWAL_SECONDS: Final = 1.0
+_RELEASE_SECONDS: Final = 30.0
+"""How long a run's end waits for its release to arrive, so that an app that asks afterwards gets it."""
 
 
 @final
@@ -57,42 +58,20 @@ class DiskIntake:
         self._lease_renewed = 0.0
 
     def publish_model(self, population: str, model: bytes, signature: bytes, blobs: Sequence[bytes]) -> None:
-        """Write the blobs, and then serve the model, unless this attempt has already served a later one."""
-        folder = self._folder
-        round = msgspec.json.decode(model, type=Model).round
+        """Wait for the release of a model. A hub of 0.4.0 sends none, so the model is also stored, below all numbered ones."""
         envelope = msgspec.json.encode(Envelope(self._run, model, {SERVER: signature}))
-        contents = {sha256(blob).hexdigest(): blob for blob in blobs}
+        models.add_model(self._folder, envelope, blobs, is_release=True)
 
-        with folder.transaction():
-            is_outdated = folder.execute(
-                "SELECT 1 FROM models WHERE run = ? AND attempt = ? AND is_served AND (round > ? OR envelope = ?)",
-                self._run,
-                self._attempt,
-                round,
-                envelope,
-            )
-            if is_outdated:
+        round = msgspec.json.decode(model, type=Model).round
+        for _ in range(int(_RELEASE_SECONDS / POLL_SECONDS)):
+            newest = next(item for item in models.list_releases(self._folder) if item.model.population == population)
+            if newest.run == self._run and newest.model.round >= round:
                 return
+            self._sleep(POLL_SECONDS)
 
-            folder.execute("DELETE FROM models WHERE run = ? AND NOT is_served", self._run)  # left by a crash
-            ((model_id,),) = folder.execute(
-                "INSERT INTO models (run, attempt, round, population, envelope, blobs) VALUES (?, ?, ?, ?, ?, ?)"
-                " RETURNING id",
-                self._run,
-                self._attempt,
-                round,
-                population,
-                envelope,
-                " ".join(contents),
-            )
-
-        for digest, content in contents.items():
-            path = folder.blobs / digest
-            if not path.exists() or path.read_bytes() != content:
-                write_private(path, content, replace=True)
-
-        folder.execute("UPDATE models SET is_served = 1 WHERE id = ?", model_id)
-        cleanup.delete_old_models(folder)
+    def store_task_model(self, model: bytes, blobs: Sequence[bytes]) -> None:
+        """Write the blobs of a task's model."""
+        models.add_model(self._folder, msgspec.json.encode(Envelope(self._run, model, {})), blobs, is_release=False)
 
     def open_round(self, opened: OpenRound) -> None:
         """Begin to hand out a task, unless this attempt has already opened this round or a later one."""

@@ -8,17 +8,18 @@ from __future__ import annotations
 
 import secrets
 from collections import Counter, defaultdict
-from dataclasses import dataclass
-from hashlib import sha256
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NamedTuple, final
 
 import msgspec
 
 from hansa.core.party.intake import Arrival, ReportVerdict
-from hansa.device.task import Envelope, Model, Task
+from hansa.device.interface import summarize_model
+from hansa.device.task import Envelope, Task
 from hansa.fleet.intake import cleanup, counters
 from hansa.fleet.intake.folder import LEASE_SECONDS, IntakeFolder
+from hansa.fleet.intake.models import ServedModel, list_releases
 
 _RECENT_ROUNDS: Final = 5
 """The number of a population's rounds whose durations pace steering considers."""
@@ -35,7 +36,7 @@ class ServedRound:
         opened, closed: when the round began and ended; ``closed`` is None while it is open.
         last_call: when its program last showed that it is alive.
         n_pending: the number of spooled reports that wait for a verdict.
-        protocol: the protocol that a device needs for the task.
+        protocol, interface: the protocol that a device needs for the task, and the summary of its model's interface.
 
     :class:`~hansa.core.party.intake.OpenRound` describes the other fields.
     """
@@ -55,18 +56,11 @@ class ServedRound:
     closed: float | None
     n_pending: int = 0
     protocol: int = 1
+    interface: dict[str, str] = field(default_factory=dict)
 
     def has_lease(self, now: float) -> bool:
         """Return whether the round's program is still calling, so that a new report would get a verdict."""
         return now - self.last_call < LEASE_SECONDS
-
-
-class ServedModel(NamedTuple):
-    """The JSON of a signed model, and its hex SHA-256."""
-
-    envelope: bytes
-    digest: str
-    protocol: int
 
 
 class SpooledReport(NamedTuple):
@@ -85,7 +79,7 @@ class IntakeView:
         rounds: the open and the remembered rounds, by their task's digest.
         open_rounds: each population's open rounds, oldest first.
         recent_rounds: each population's latest closed rounds, newest first.
-        models: each population's newest model.
+        models: each population's releases, newest first.
     """
 
     def __init__(self, folder: IntakeFolder) -> None:
@@ -93,7 +87,7 @@ class IntakeView:
         self.rounds: dict[bytes, ServedRound] = {}
         self.open_rounds: dict[str, list[ServedRound]] = {}
         self.recent_rounds: dict[str, list[ServedRound]] = {}
-        self.models: dict[str, ServedModel] = {}
+        self.models: dict[str, list[ServedModel]] = {}
 
         self._populations: set[str] = set()
         self._events: defaultdict[str, Counter[str]] = defaultdict(Counter)  # by population; not stored yet
@@ -207,7 +201,7 @@ class IntakeView:
         # Most commits change only verdicts and leases, so the rounds and models are read again only if these differ.
         ((newest_round, open_rounds, newest_model),) = self.folder.execute(
             "SELECT max(id), (SELECT group_concat(id) FROM rounds WHERE closed IS NULL),"
-            " (SELECT max(id) FROM models WHERE is_served) FROM rounds"
+            " (SELECT group_concat(id) FROM models WHERE is_served) FROM rounds"
         )
         versions = (newest_round, open_rounds, newest_model)
         if versions != self._table_versions:
@@ -242,7 +236,8 @@ class IntakeView:
             round.closed = row["closed"]
             self.rounds[round.digest] = round
             if round.closed is None:
-                round.protocol = msgspec.json.decode(_read_payload(round.envelope), type=Task).protocol
+                task = msgspec.json.decode(msgspec.json.decode(round.envelope, type=Envelope).payload, type=Task)
+                round.protocol, round.interface = task.protocol, summarize_model(task.work.model)
                 self.open_rounds.setdefault(round.population, []).append(round)
             else:
                 round.envelope = b""
@@ -254,15 +249,6 @@ class IntakeView:
             deleted.closed = deleted.last_call
 
     def _read_models(self) -> None:
-        rows = self.folder.execute(
-            "SELECT population, envelope FROM models"
-            " WHERE id IN (SELECT max(id) FROM models WHERE is_served GROUP BY population)"
-        )
         self.models = {}
-        for population, envelope in rows:
-            protocol = msgspec.json.decode(_read_payload(envelope), type=Model).protocol
-            self.models[population] = ServedModel(envelope, sha256(envelope).hexdigest(), protocol)
-
-
-def _read_payload(envelope: bytes) -> bytes:
-    return msgspec.json.decode(envelope, type=Envelope).payload
+        for release in list_releases(self.folder):
+            self.models.setdefault(release.model.population, []).append(release)

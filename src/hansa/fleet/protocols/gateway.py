@@ -48,7 +48,7 @@ class Devices(Protocol):
     """A gateway's devices, simulated or real. The methods correspond to those of :class:`DeviceIntake`."""
 
     async def publish_model(self, publication: Publication) -> None:
-        """Serve the publication's model."""
+        """Serve the files of a task's model, or await the release of the final one."""
         ...
 
     async def open_round(self, publication: Publication, opened: OpenRound) -> None:
@@ -198,6 +198,10 @@ class _RealDevices:
 
     async def publish_model(self, publication: Publication) -> None:
         blobs = [serialize_parameters(publication.params), *(graph.array.tobytes() for graph in publication.graphs)]
+        if publication.task:
+            await self._me.compute(self._intake.store_task_model, publication.model, blobs)
+            return
+
         await self._me.compute(
             self._intake.publish_model, self._population, publication.model, publication.model_signature, blobs
         )

@@ -11,8 +11,9 @@ import numpy as np
 
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast
+from hansa.core.party.intake import ModelOffer
 from hansa.core.patterns.phase import gather
-from hansa.core.protocol import Numbered
+from hansa.core.protocol import OBSERVER, Numbered
 from hansa.core.tensor import Array, Tensor
 from hansa.device.graph_files import GraphFiles
 from hansa.device.norm import compute_norm
@@ -132,8 +133,16 @@ async def run_round(
     return RoundSum(total, count, metrics, sums.notes)
 
 
+async def offer_model(me: Party, served: ServedModel, *, is_released: bool) -> None:
+    """Give the hub a model to keep, and perhaps to release. A simulation has neither a hub nor apps."""
+    if served.graphs is not None:
+        contents = (serialize_parameters(served.params), served.graphs.training, served.graphs.inference)
+        blobs = [Tensor(np.frombuffer(content, np.uint8)) for content in contents]
+        await me.send(OBSERVER, ModelOffer(msgspec.json.encode(served.model), blobs, is_released))
+
+
 async def publish_final_model(me: Party, served: ServedModel) -> None:
-    """Give the gateways the run's final model, and wait for those that are online, since the run ends with the server."""
+    """Wait until the gateways that are online serve the run's released model, so that apps have it when the run ends."""
     round = served.model.round + 1
     await _publish(me, round, served, task=b"", signatures={})
     await gather(

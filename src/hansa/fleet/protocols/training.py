@@ -44,6 +44,7 @@ from hansa.fleet.protocols.rounds import (
     ALERT,
     RoundSum,
     ServedModel,
+    offer_model,
     publish_final_model,
     run_round,
     serialize_parameters,
@@ -57,7 +58,8 @@ from hansa.learners.server_optimizers import ServerAdagrad, ServerAdam, ServerSG
 from hansa.privacy.budget import spent
 
 THREAT_MODEL: Final = ThreatModel(
-    "Every device that the app admits can download each model, and a CDN may cache it, so **the models are public**. A"
+    "Every device that the app admits can download each model, and a CDN may cache it, so **the models are public**,"
+    " and every node of the federation can read the released ones. A"
     " device runs the server's ONNX graph on its examples, but clips and encrypts the result itself, and sends nothing else."
     " A gateway sees each request's address, token and timing, and which recent runs the device has joined. **ε does not"
     " cover timing**: the time that training takes shows how many examples a device has, and a graph written for that purpose"
@@ -102,6 +104,8 @@ class Fleet(FleetProtocol):
         missed_quorum: with ``"stop"``, a round with too few reports at its deadline stops the run. With ``"skip"`` it stays
             open, and is skipped only if a gateway loses its reports, or in a simulation. It still counts against ``rounds``.
         evaluate_every: the interval, in rounds, at which the server evaluates the model on its own test set; 0 for never.
+        release: when apps get the model: ``"on_completion"``, after ``"every_round"`` from the initial model on, or, if it is
+            ``"manual"``, only through ``hansa fleet release``. A run that only evaluates releases nothing by itself.
 
     The other arguments are those of :class:`~hansa.fleet.protocols.settings.FleetProtocol`.
     """
@@ -114,6 +118,7 @@ class Fleet(FleetProtocol):
     max_loss: float = 10.0
     missed_quorum: Literal["skip", "stop"] = "skip"
     evaluate_every: int = 1
+    release: Literal["on_completion", "every_round", "manual"] = "on_completion"
 
     def __post_init__(self) -> None:
         FleetProtocol.__post_init__(self)
@@ -123,6 +128,9 @@ class Fleet(FleetProtocol):
         validation.positive("Fleet.max_loss", self.max_loss)
         validation.not_negative("Fleet.evaluate_every", self.evaluate_every)
         validation.choice("Fleet.missed_quorum", self.missed_quorum, ("skip", "stop"))
+        validation.choice("Fleet.release", self.release, ("on_completion", "every_round", "manual"))
+        if not self.train and self.release == "every_round":
+            raise ConfigError("Fleet: with train = false, no round changes the model; remove release")
         if not self.train and (self.server_optimizer != ServerSGD() or self.metrics_share != Fleet.metrics_share):
             raise ConfigError(
                 "Fleet: with train = false, reports hold only metrics; remove server_optimizer and metrics_share"
@@ -199,6 +207,9 @@ async def _serve(protocol: Fleet, terms: FleetTerms, plan_learner: Learner, me: 
     while state.round < protocol.most_rounds:
         round = state.round + 1
         served = _describe_model(protocol, model, state)
+        if protocol.release == "every_round":
+            await offer_model(me, served, is_released=True)
+
         work = _describe_work(protocol, terms.clip.clip_norm, served.model, is_classifier)
         previous_round = state.counted.get(_LAST_HELPER_ROUND, 0)
         outcome = await run_round(terms, me, round, previous_round, work, served, state.counted.get(_LAST_RELEASE, 0))
@@ -211,8 +222,13 @@ async def _serve(protocol: Fleet, terms: FleetTerms, plan_learner: Learner, me: 
     if _LAST_RELEASE not in state.counted:
         raise _make_quorum_error(protocol, me, state.round, "no round had")
 
-    await publish_final_model(me, _describe_model(protocol, model, state))
-    return get_full_model(learner, state.params, me.data.test)
+    result = get_full_model(learner, state.params, me.data.test)
+    served = _describe_model(protocol, model, state)
+    is_released = protocol.train and protocol.release != "manual"
+    await offer_model(me, served, is_released=is_released)
+    if is_released:
+        await publish_final_model(me, served)
+    return result
 
 
 def _init_state(protocol: Fleet, learner: Learner, me: Party) -> RoundState:

@@ -194,6 +194,12 @@ MIGRATIONS: Final[Sequence[str]] = (
     """
     CREATE TABLE standing_approvals (run TEXT PRIMARY KEY, approval BLOB NOT NULL);
     """,
+    """
+    CREATE TABLE fleet_models (
+        run TEXT PRIMARY KEY, name TEXT NOT NULL, population TEXT NOT NULL, interface TEXT NOT NULL, round INTEGER NOT NULL,
+        sequence INTEGER NOT NULL, model BLOB NOT NULL, blobs TEXT NOT NULL);
+    CREATE TABLE fleet_blobs (sha256 TEXT NOT NULL, part INTEGER NOT NULL, content BLOB NOT NULL, PRIMARY KEY (sha256, part));
+    """,
 )
 """``MIGRATIONS[i]`` upgrades the schema from version i to version i + 1."""
 

@@ -1,0 +1,166 @@
+"""A fleet of 0.4.0 is upgraded piece by piece: its servers first, and its apps, on the real former SDKs, last."""
+
+import json
+import shutil
+import subprocess
+import sys
+import tarfile
+
+import pytest
+
+import hansa as hs
+from hansa.fleet.gateway.tokens import issue_token
+from tests.deployment.faults.process_cluster import free_port
+from tests.releases.harness import ROOT, TIMEOUT, wait_for, write_text
+from tests.releases.live import CURRENT, Federation, extract_release
+
+SDK = ROOT / "sdk"
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not (shutil.which("node") and (SDK / "dist").exists()), reason="needs Node.js and: make sdk"),
+]
+
+HELPER = "east"
+GATEWAY = "north"
+HELPER_POLICY = """[policy]
+approval = "automatic"
+submitters = ["*"]
+data = ["*"]
+protocols = ["fleet"]
+learners = ["*"]
+allowed_models = ["sha256:*"]
+aggregators = ["*"]
+"""
+PLAN = f"""name = "phones"
+protocol = {{ name = "fleet", population = "phones", rounds = 1, cohort = 2, quorum = 1.0 }}
+learner = {{ name = "softmax", optimizer = {{ name = "sgd", learning_rate = 0.5 }} }}
+privacy = {{ epsilon = 3.0, delta = 1e-8 }}
+data = {{ source = "csv:rows.csv?target=ill", partition = {{ name = "iid" }}, parties = 2 }}
+deployment.roles.helper.nodes = ["{HELPER}"]
+"""
+
+# Each app reports once, or fetches its model, or reads it offline; it then prints what it has stored.
+PYTHON_APP = """
+import json, sys, time
+from hansa.device import Device, Policy
+
+step, gateway, federation_key, helper_key, token, state = sys.argv[1:]
+device = Device(
+    gateway=gateway, population="phones", federation_key=federation_key, helper_key=helper_key, token=lambda: token,
+    state=state, examples=lambda _: ([[1, 1, 0], [-1, -1, 0]], [1, 0]), policy=Policy(min_reports=2, max_total_epsilon=10),
+)
+outcome = None
+while step == "report" and (outcome := device.run_once()).kind in ("waiting", "failed"):
+    time.sleep(0.6)
+
+model = device.latest_model(offline=step != "fetch")
+print(json.dumps({
+    "outcome": outcome and [outcome.kind, outcome.code],
+    "model": model and [model.run, model.parameters.tolist(), len(model.predict([[1, 1, 0]]))],
+    "runs": list(device.privacy_spent().runs),
+}))
+"""
+NODE_APP = """
+import { Device } from "@hansa/device";
+
+const [step, gateway, federationKey, helperKey, token, storage] = process.argv.slice(1);
+const device = new Device({
+    gateway, population: "phones", federationKey, helperKey, token: () => token, storage,
+    examples: () => ({ x: [[1, 1, 0], [-1, -1, 0]], y: [1, 0] }), policy: { minReports: 2, maxTotalEpsilon: 10 },
+});
+let outcome = null;
+while (step === "report" && ["waiting", "failed"].includes((outcome = await device.participate()).type)) {
+    await new Promise((resolve) => setTimeout(resolve, 600));
+}
+
+const model = await device.getModel({ offline: step !== "fetch" });
+console.log(JSON.stringify({
+    outcome: outcome && [outcome.type, outcome.code ?? outcome.status],
+    model: model && [model.run, [...model.parameters], (await model.predict([[1, 1, 0]])).length],
+    runs: (await device.getPrivacySpent()).runs.map(({ run }) => run),
+}));
+"""
+
+
+def build_former_sdk(folder):
+    archive = folder / "sdk.tar"
+    subprocess.run(["git", "archive", "--output", archive, "ebc13814", "sdk"], cwd=ROOT, check=True)
+    with tarfile.open(archive) as files:
+        files.extractall(folder, filter="data")
+
+    (folder / "sdk" / "node_modules").symlink_to(SDK / "node_modules")
+    subprocess.run(["node", "scripts/build.js"], cwd=folder / "sdk", check=True, timeout=TIMEOUT)
+    return folder / "sdk"
+
+
+class Fleet(Federation):
+    def __init__(self, folder, former):
+        super().__init__(folder)
+        self.address = f"127.0.0.1:{free_port()}"
+        self.sdks = {CURRENT: SDK, former: build_former_sdk(folder)}
+
+    def set_up(self, former):
+        self.enrol(former, former, {HELPER: former, GATEWAY: former})
+        write_text(self.folder / HELPER / "node.toml", HELPER_POLICY)
+        (self.folder / GATEWAY / "node.toml").unlink()
+        write_text(self.folder / "plan.toml", PLAN)
+        self.keys = [self.output(former, home, "fleet", "key").strip() for home in ("hub", HELPER)]
+
+    def start_gateway(self, release):
+        self._spawn(release, "gateway", GATEWAY, "--listen", self.address)
+        wait_for(lambda: "connected" in self.read_log(GATEWAY))
+
+    def run_apps(self, release, step, installation="user"):
+        """Run both apps on a release's SDKs, and return what each prints."""
+        secret = (self.folder / GATEWAY / "token-secret").read_bytes().strip()
+        programs = {
+            "python": [sys.executable, "-c", PYTHON_APP],
+            "node": ["node", "--input-type=module", "-e", NODE_APP],
+        }
+
+        printed = []
+        for language, program in programs.items():
+            name = f"{installation}-{language}"
+            arguments = [step, f"http://{self.address}", *self.keys, issue_token(secret, "phones", name, 3600)]
+            command = [*program, *arguments, self.folder / name]
+            output = subprocess.check_output(command, cwd=self.sdks[release], env=release.env, timeout=TIMEOUT)
+            printed.append(json.loads(output))
+        return printed
+
+    def train(self, commands, apps):
+        """Run the plan on the apps, and return what they must then print as their model."""
+        run = self.output(commands, "ada", "submit", "plan.toml").strip()
+        assert [app["outcome"][0] for app in self.run_apps(apps, "report")] == ["reported"] * 2
+
+        result = hs.connect(self.folder / "ada").job(run).result(progress=False)
+        return [run, result.params.flat.tolist(), 1]
+
+    def wait_for_model(self, release, model, installation="user"):
+        wait_for(lambda: [app["model"] for app in self.run_apps(release, "fetch", installation)] == [model] * 2)
+
+
+def test_fleet_and_apps_of_0_4_survive_the_upgrade(tmp_path):
+    former = extract_release("ebc13814", tmp_path / "former", version="0.4.0")
+    with Fleet(tmp_path, former) as fleet:
+        fleet.set_up(former)
+        fleet.start_nodes({HELPER: former})
+        fleet.start_gateway(former)
+        first = fleet.train(commands=former, apps=former)
+        fleet.wait_for_model(former, first)
+
+        # The upgraded servers still serve the model, although their hub has never released it.
+        fleet.stop("hub", GATEWAY)
+        fleet.start_hub(CURRENT)
+        fleet.start_gateway(CURRENT)
+        fleet.wait_for_model(CURRENT, first, installation="new")
+
+        # The helper's organisation and the users have not upgraded yet.
+        second = fleet.train(commands=CURRENT, apps=former)
+        fleet.wait_for_model(former, second)
+        stored = fleet.run_apps(former, "offline")
+        assert [app["runs"] for app in stored] == [[first[0], second[0]]] * 2
+
+        # Today's SDKs find the model and both participations, and go on from there.
+        assert fleet.run_apps(CURRENT, "offline") == stored
+        third = fleet.train(commands=CURRENT, apps=CURRENT)
+        fleet.wait_for_model(CURRENT, third)
