@@ -4,7 +4,13 @@ import type { Bytes } from "./bytes.js";
 import { describeError, Refusal } from "./errors.js";
 import { type Gateway, isTransient, matchesBlob } from "./gateway.js";
 import { checkDownload, type Policy } from "./policy.js";
-import { type BlobReference, envelopeSchema, type ModelDocument, parseDocument } from "./protocol/documents.js";
+import {
+  type BlobReference,
+  envelopeSchema,
+  listBlobs,
+  type ModelDocument,
+  parseDocument,
+} from "./protocol/documents.js";
 import { openModel, type Trust } from "./protocol/signatures.js";
 import { REPORT_ENTRY, type Storage } from "./storage.js";
 
@@ -15,8 +21,8 @@ export interface ModelFiles {
   run: string;
   document: ModelDocument;
   parameters: Bytes;
-  trainingGraph: Bytes;
-  inferenceGraph: Bytes;
+  /** The content of each blob, by its digest. */
+  contents: Record<string, Bytes>;
 }
 
 type SignedModel = Pick<ModelFiles, "run" | "document">;
@@ -65,13 +71,15 @@ export class Downloads {
       return null;
     }
 
-    const [parameters, trainingGraph, inferenceGraph] = await Promise.all(
-      listBlobs(model).map((blob) => this.readBlob(blob)),
-    );
-    if (parameters === null || trainingGraph === null || inferenceGraph === null) {
-      return null;
+    const contents: ModelFiles["contents"] = {};
+    for (const blob of listBlobs(model.document)) {
+      const content = await this.readBlob(blob);
+      if (content === null) {
+        return null;
+      }
+      contents[blob.sha256] = content;
     }
-    return { ...model, parameters, trainingGraph, inferenceGraph };
+    return { ...model, parameters: contents[model.document.parameters.sha256], contents };
   }
 
   /** Store a release in place of the stored one, unless that has a higher sequence number. */
@@ -119,18 +127,16 @@ export class Downloads {
   }
 
   private async fetchFiles(model: SignedModel, signal: AbortSignal): Promise<ModelFiles> {
-    const contents = [];
-    for (const blob of listBlobs(model)) {
+    const contents: ModelFiles["contents"] = {};
+    for (const blob of listBlobs(model.document)) {
       let content = await this.readBlob(blob);
       if (content === null) {
         content = await this.gateway.download(blob, signal);
         await this.storage.writeCached(blob.sha256, content);
       }
-      contents.push(content);
+      contents[blob.sha256] = content;
     }
-
-    const [parameters, trainingGraph, inferenceGraph] = contents;
-    return { ...model, parameters, trainingGraph, inferenceGraph };
+    return { ...model, parameters: contents[model.document.parameters.sha256], contents };
   }
 
   private async readBlob(blob: BlobReference): Promise<Bytes | null> {
@@ -139,13 +145,9 @@ export class Downloads {
   }
 
   private async prune(needed: readonly (SignedModel | null)[]): Promise<void> {
-    const blobs = needed.flatMap((model) => (model === null ? [] : listBlobs(model)));
+    const blobs = needed.flatMap((model) => (model === null ? [] : listBlobs(model.document)));
     await this.storage.keepCached(new Set([MODEL_ENTRY, REPORT_ENTRY, ...blobs.map((blob) => blob.sha256)]));
   }
-}
-
-function listBlobs({ document }: SignedModel): BlobReference[] {
-  return [document.parameters, document.graphs.training, document.graphs.inference];
 }
 
 function supersedes(stored: SignedModel, offered: SignedModel): boolean {

@@ -20,7 +20,7 @@ export interface DeviceExamples extends Examples {
   test?: Examples;
 }
 
-export type TensorData = Float32Array | BigInt64Array;
+export type TensorData = Float32Array | Float64Array | BigInt64Array;
 
 /** Examples whose shapes and types have been checked. */
 export interface PackedExamples {
@@ -35,7 +35,7 @@ export function countElements(tensor: ExampleTensor): number {
 
 export function allocate(tensor: ExampleTensor, count: number): TensorData {
   const length = count * countElements(tensor);
-  return tensor.dtype === "int64" ? new BigInt64Array(length) : new Float32Array(length);
+  return new { float32: Float32Array, float64: Float64Array, int64: BigInt64Array }[tensor.dtype](length);
 }
 
 export function packExamples(examples: Examples, graph: GraphInterface): PackedExamples {
@@ -94,7 +94,7 @@ function packRows(rows: Rows, tensor: ExampleTensor, name: string): TensorData {
       }
     } else if (typeof value !== "number" && typeof value !== "bigint") {
       reject(`has ${isArray(value) ? "an array" : `a value of type ${typeof value}`} in place of a number`);
-    } else if (packed instanceof Float32Array) {
+    } else if (!(packed instanceof BigInt64Array)) {
       packed[offset++] = Number(value);
     } else if (Number.isInteger(Number(value))) {
       packed[offset++] = BigInt(value);

@@ -2,7 +2,7 @@
 
 import { understatesEpsilon } from "./composition.js";
 import { HansaError, Refusal } from "./errors.js";
-import type { ModelDocument, Task } from "./protocol/documents.js";
+import { listBlobs, type ModelDocument, type Task } from "./protocol/documents.js";
 
 /** The tasks that the app allows. The device refuses all others, even if they are correctly signed. */
 export interface Policy {
@@ -103,8 +103,8 @@ export function checkTask(task: Task, policy: Policy): void {
 }
 
 /** Throw a {@link Refusal} if a model with its graphs is larger than the policy allows. */
-export function checkDownload({ parameters, graphs }: ModelDocument, policy: Policy): void {
-  const size = parameters.size + graphs.training.size + graphs.inference.size;
+export function checkDownload(model: ModelDocument, policy: Policy): void {
+  const size = listBlobs(model).reduce((total, blob) => total + blob.size, 0);
   if (size > policy.maxDownloadBytes) {
     throw new Refusal(
       "download_too_large",

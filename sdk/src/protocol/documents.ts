@@ -16,7 +16,8 @@ const bytes = v.pipe(v.string(), v.base64(), v.transform(fromBase64));
 const names = v.optional(v.array(v.string()), []);
 
 const blob = v.object({ sha256: v.pipe(v.string(), v.regex(/^[0-9a-f]{64}$/)), size: count });
-const exampleTensor = v.object({ dtype: v.picklist(["float32", "int64"]), shape: v.array(positive) });
+const floatBlob = v.object({ ...blob.entries, size: v.pipe(count, v.multipleOf(4)) });
+const exampleTensor = v.object({ dtype: v.picklist(["float32", "int64", "float64"]), shape: v.array(positive) });
 
 const graphInterface = v.object({
   rows: positive,
@@ -26,6 +27,7 @@ const graphInterface = v.object({
   is_classifier: v.optional(v.boolean(), false),
   features: names,
   classes: names,
+  applies_scaling: v.optional(v.boolean()),
 });
 
 export const localTrainingSchema = v.object({
@@ -48,8 +50,14 @@ export const localTrainingSchema = v.object({
 export const modelSchema = v.object({
   population: v.string(),
   round: count,
-  parameters: v.object({ ...blob.entries, size: v.pipe(count, v.multipleOf(4)) }),
-  graphs: v.object({ training: blob, inference: blob, interface: graphInterface }),
+  parameters: floatBlob,
+  graphs: v.object({
+    training: blob,
+    inference: blob,
+    interface: graphInterface,
+    prefix: v.nullish(blob),
+    frozen: v.nullish(floatBlob),
+  }),
   training: localTrainingSchema,
   sequence: v.optional(count, 0),
 });
@@ -124,6 +132,11 @@ export type Task = v.InferOutput<typeof taskSchema>;
 export type Envelope = v.InferOutput<typeof envelopeSchema>;
 export type CheckIn = v.InferOutput<typeof checkInSchema>;
 export type Receipt = v.InferOutput<typeof receiptSchema>["status"];
+
+/** Return the files that a device downloads for a model. */
+export function listBlobs({ parameters, graphs }: ModelDocument): BlobReference[] {
+  return [parameters, graphs.training, graphs.inference, graphs.prefix, graphs.frozen].filter((file) => file != null);
+}
 
 /** Parse JSON that must follow a schema. `what` names the document in the refusal. */
 export function parseDocument<Output>(schema: v.GenericSchema<unknown, Output>, json: Bytes, what: string): Output {

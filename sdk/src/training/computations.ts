@@ -12,6 +12,25 @@ export type Feeds = Record<string, { data: TensorData; shape: number[] }>;
 /** Run a graph on one batch, and return its outputs by name. */
 export type RunGraph = (feeds: Feeds) => Promise<Record<string, Float32Array>>;
 
+/** The number of examples in one run of the prefix, which bounds the memory of an encoder's activations. */
+const PREFIX_ROWS = 8;
+
+/** Return the prefix's output for all examples, in row-major order. */
+export async function encode(
+  run: RunGraph,
+  { examples, interface: graph }: Jobs["encode"]["input"],
+): Promise<Float32Array> {
+  let all: Float32Array | undefined;
+
+  for (const indices of iterateInOrder(examples.count, PREFIX_ROWS)) {
+    const { encoded } = await run({ x: gather(examples.x, graph.x, indices) });
+    const width = encoded.length / indices.length;
+    all ??= new Float32Array(examples.count * width);
+    all.set(encoded, indices[0] * width);
+  }
+  return all ?? new Float32Array();
+}
+
 /** Train the job's parameters in place, and return them. */
 export async function train(run: RunGraph, job: Jobs["train"]["input"]): Promise<Float32Array> {
   const optimizer = new Optimizer(job.parameters, job.training);
@@ -45,7 +64,7 @@ export async function evaluate(run: RunGraph, job: Computation): Promise<Metrics
   let loss = 0;
   let accuracy = 0;
 
-  for (const indices of iterateInOrder(job)) {
+  for (const indices of iterateInOrder(job.examples.count, job.interface.rows)) {
     const outputs = await run(makeFeeds(job, indices));
     const share = indices.length / job.examples.count;
 
@@ -61,7 +80,7 @@ export async function evaluate(run: RunGraph, job: Computation): Promise<Metrics
 export async function predict(run: RunGraph, job: Computation): Promise<Float32Array[]> {
   const predictions = [];
 
-  for (const indices of iterateInOrder(job)) {
+  for (const indices of iterateInOrder(job.examples.count, job.interface.rows)) {
     const { output } = await run(makeFeeds(job, indices));
     const width = output.length / job.interface.rows;
     for (let row = 0; row < indices.length; row++) {
@@ -71,23 +90,31 @@ export async function predict(run: RunGraph, job: Computation): Promise<Float32A
   return predictions;
 }
 
-function* iterateInOrder({ examples, interface: { rows } }: Computation): Generator<number[]> {
-  for (let start = 0; start < examples.count; start += rows) {
-    yield Array.from({ length: Math.min(rows, examples.count - start) }, (_, row) => start + row);
+function* iterateInOrder(count: number, rows: number): Generator<number[]> {
+  for (let start = 0; start < count; start += rows) {
+    yield Array.from({ length: Math.min(rows, count - start) }, (_, row) => start + row);
   }
 }
 
 /** Return the inputs for a batch. The graphs take a fixed number of rows, so a short batch repeats its first with weight 0. */
-function makeFeeds({ parameters, examples, interface: graph }: Computation, indices: readonly number[]): Feeds {
+function makeFeeds(job: Computation, indices: readonly number[]): Feeds {
+  const { parameters, examples, encoded, frozen, interface: graph } = job;
   const padded = Array.from({ length: graph.rows }, (_, row) => indices[row < indices.length ? row : 0]);
   const weight = new Float32Array(graph.rows).fill(1, 0, indices.length);
 
-  return {
+  const feeds: Feeds = {
     parameters: { data: parameters, shape: [parameters.length] },
     x: gather(examples.x, graph.x, padded),
     y: gather(examples.y, graph.y, padded),
     weight: { data: weight, shape: [graph.rows] },
   };
+  if (encoded !== undefined) {
+    feeds.encoded = gather(encoded, { dtype: "float32", shape: [encoded.length / examples.count] }, padded);
+  }
+  if (frozen !== undefined) {
+    feeds.frozen = { data: frozen, shape: [frozen.length] };
+  }
+  return feeds;
 }
 
 function gather(source: TensorData, tensor: ExampleTensor, indices: readonly number[]): Feeds[string] {

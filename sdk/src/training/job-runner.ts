@@ -3,7 +3,7 @@
 import type * as Ort from "onnxruntime-web";
 
 import { describeError } from "../errors.js";
-import { evaluate, type Feeds, predict, type RunGraph, train } from "./computations.js";
+import { encode, evaluate, type Feeds, predict, type RunGraph, train } from "./computations.js";
 import type { Job, JobMessage, Jobs, Reply } from "./jobs.js";
 
 /** How long a job computes before the worker reads its messages, so that a prediction need not wait for a training. */
@@ -40,6 +40,8 @@ export class JobRunner {
     switch (job.kind) {
       case "load":
         return this.load(job.input);
+      case "encode":
+        return encode(this.getGraph(id, job.input.graph), job.input);
       case "train":
         return train(this.getGraph(id, job.input.graph), job.input);
       case "evaluate":
@@ -90,7 +92,8 @@ async function runSession(ort: typeof Ort, session: Ort.InferenceSession, feeds:
   const inputs: Record<string, Ort.Tensor> = {};
   for (const name of session.inputNames) {
     const { data, shape } = feeds[name];
-    inputs[name] = new ort.Tensor(data instanceof Float32Array ? "float32" : "int64", data, shape);
+    const type = data instanceof Float32Array ? "float32" : data instanceof Float64Array ? "float64" : "int64";
+    inputs[name] = new ort.Tensor(type, data, shape);
   }
 
   const outputs = await session.run(inputs);

@@ -10,6 +10,9 @@ export interface Computation {
   interface: GraphInterface;
   parameters: Float32Array;
   examples: PackedExamples;
+  /** The prefix's output for the examples, and the frozen weights, if the model has them. */
+  encoded?: Float32Array;
+  frozen?: Float32Array;
 }
 
 /** A model's mean loss on some examples and, for a classifier, its accuracy. */
@@ -21,6 +24,7 @@ export interface Metrics {
 /** Each kind of job, with its input and its result. */
 export interface Jobs {
   load: { input: { graph: string; content: Bytes; runtimeUrl: string; wasmUrl: string }; result: null };
+  encode: { input: Pick<Computation, "graph" | "interface" | "examples">; result: Float32Array };
   train: { input: Computation & { training: LocalTraining; shuffleKey: Uint8Array }; result: Float32Array };
   evaluate: { input: Computation; result: Metrics };
   predict: { input: Computation; result: Float32Array[] };

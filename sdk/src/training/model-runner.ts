@@ -1,16 +1,20 @@
-import { type Bytes, randomBytes } from "../bytes.js";
+import { randomBytes, toFloats } from "../bytes.js";
 import type { ModelFiles } from "../downloads.js";
 import { HansaError } from "../errors.js";
 import type { PackedExamples } from "../examples.js";
-import type { LocalTraining } from "../protocol/documents.js";
+import type { BlobReference, LocalTraining } from "../protocol/documents.js";
 import type { Engine } from "./engine.js";
 import type { Computation, Metrics } from "./jobs.js";
 import { SHUFFLE_KEY_BYTES } from "./minibatches.js";
 
 type GraphName = "training" | "inference";
 
-/** Runs one model's two graphs in the worker, on any parameters. */
+/** Runs one model's graphs in the worker, on any parameters. */
 export class ModelRunner {
+  /** The prefix's output for some examples. A task evaluates and then trains on the same ones. */
+  private readonly encoded = new WeakMap<PackedExamples, Float32Array>();
+  private frozen: Float32Array | undefined;
+
   constructor(
     readonly files: ModelFiles,
     private readonly engine: Engine,
@@ -18,8 +22,7 @@ export class ModelRunner {
   ) {}
 
   async load(name: GraphName): Promise<void> {
-    const content: Bytes = name === "training" ? this.files.trainingGraph : this.files.inferenceGraph;
-    await this.engine.load(this.files.document.graphs[name].sha256, content, this.signal);
+    await this.loadBlob(this.files.document.graphs[name]);
   }
 
   /** Return the trained parameters. The worker trains a copy, so the given ones do not change. */
@@ -44,9 +47,23 @@ export class ModelRunner {
   }
 
   private async prepare(name: GraphName, parameters: Float32Array, examples: PackedExamples): Promise<Computation> {
-    await this.load(name);
     const { graphs } = this.files.document;
-    return { graph: graphs[name].sha256, interface: graphs.interface, parameters, examples };
+    if (graphs.prefix != null && !this.encoded.has(examples)) {
+      await this.loadBlob(graphs.prefix);
+      const job = { graph: graphs.prefix.sha256, interface: graphs.interface, examples };
+      this.encoded.set(examples, await this.engine.run("encode", job, this.signal));
+    }
+    if (graphs.frozen != null) {
+      this.frozen ??= toFloats(this.files.contents[graphs.frozen.sha256]);
+    }
+
+    await this.load(name);
+    const shared = { encoded: this.encoded.get(examples), frozen: this.frozen };
+    return { graph: graphs[name].sha256, interface: graphs.interface, parameters, examples, ...shared };
+  }
+
+  private loadBlob({ sha256 }: BlobReference): Promise<void> {
+    return this.engine.load(sha256, this.files.contents[sha256], this.signal);
   }
 }
 

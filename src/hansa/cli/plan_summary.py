@@ -304,16 +304,22 @@ def _check_device_export(plan: Plan, data: FederatedData | None) -> list[str]:
     if data is None:
         return ["the export for devices is not checked, because it needs sample data from the plan's [data] table"]
 
-    from hansa.remote.fleet_export import export_model  # it imports the fleet's protocol and its cryptography
+    from hansa.remote.fleet_export import (
+        export_model,
+        list_warnings,
+    )  # it imports the fleet's protocol and its cryptography
 
     try:
-        graphs = export_model(plan, "the plan").graphs
+        export = export_model(plan, "the plan")
     except MissingExtra as error:
         return [f"the export for devices is not checked: {error}"]
     except ConfigError as error:
         return [f"warning: hansa submit will reject this plan: {error}"]
 
-    return [f"devices can train this model; its training graph takes {_format_bytes(len(graphs.training))}"]
+    outcome = f"devices can train this model; its training graph takes {_format_bytes(len(export.graphs.training))}"
+    if export.graphs.prefix:
+        outcome += f", and its prefix {_format_bytes(len(export.graphs.prefix))}"
+    return [outcome, *(f"warning: {warning}" for warning in list_warnings(export))]
 
 
 def _list_plan_warnings(plan: Plan) -> list[str]:

@@ -158,8 +158,8 @@ class Downloads:
         """Return a model from the contents of its blobs. Loading a graph is slow, so those of the last model are reused."""
         document = verified.model
         assert document.graphs is not None
-        parameters, training_graph, inference_graph = contents
-        files = GraphFiles(training_graph, inference_graph, document.graphs.interface)
+        parameters = contents[0]
+        files = GraphFiles.assemble(document.graphs, dict(zip(document.blobs, contents, strict=True)))
 
         last = self._last
         if last is not None and last[1].graphs.files == files:

@@ -1,4 +1,4 @@
-"""A model's two ONNX graphs on their way from the submitter to the server, as the plan's input ``graphs``."""
+"""A model's ONNX graphs on their way from the submitter to the server, as the plan's input ``graphs``."""
 
 from __future__ import annotations
 
@@ -15,24 +15,41 @@ from hansa.errors import ConfigError
 
 
 class GraphFiles(NamedTuple):
-    """The serialized training and inference graphs of a model, and how to call them."""
+    """The files of a model that no round changes, and how to call its graphs. A file that it does not need is empty.
+
+    Args:
+        training, inference, interface, prefix, frozen: see :class:`~hansa.device.task.Graphs`.
+        data_scaling: the JSON of the means and deviations of the plan's data. Devices do not get it. The server's test set
+            has been scaled by them, which it must undo before the prefix scales it.
+    """
 
     training: bytes
     inference: bytes
     interface: GraphInterface
+    prefix: bytes = b""
+    frozen: bytes = b""
+    data_scaling: bytes = b""
+
+    @property
+    def contents(self) -> list[bytes]:
+        """The files that a device downloads."""
+        return [content for content in (self.training, self.inference, self.prefix, self.frozen) if content]
+
+    @staticmethod
+    def assemble(graphs: Graphs, contents: Mapping[Blob, bytes]) -> GraphFiles:
+        """Invert :meth:`describe`, given the content of each blob."""
+        prefix, frozen = (b"" if blob is None else contents[blob] for blob in (graphs.prefix, graphs.frozen))
+        return GraphFiles(contents[graphs.training], contents[graphs.inference], graphs.interface, prefix, frozen)
 
     def describe(self) -> Graphs:
         """Return the references by which a device downloads the graphs."""
-        return Graphs(Blob.of(self.training), Blob.of(self.inference), self.interface)
+        prefix, frozen = (Blob.of(content) if content else None for content in (self.prefix, self.frozen))
+        return Graphs(Blob.of(self.training), Blob.of(self.inference), self.interface, prefix, frozen)
 
     def to_tensors(self) -> dict[str, Array]:
         """Return the graphs as tensors of bytes. A hub accepts only safetensors files as a plan's inputs."""
-        contents = {
-            "training": self.training,
-            "inference": self.inference,
-            "interface": msgspec.json.encode(self.interface),
-        }
-        return {name: np.frombuffer(content, np.uint8) for name, content in contents.items()}
+        contents = {**self._asdict(), "interface": msgspec.json.encode(self.interface)}
+        return {name: np.frombuffer(content, np.uint8) for name, content in contents.items() if content}
 
     @staticmethod
     def from_tensors(tensors: Mapping[str, Array]) -> GraphFiles:
@@ -43,9 +60,9 @@ class GraphFiles(NamedTuple):
         """
         contents = {name: tensor.astype(np.uint8).tobytes() for name, tensor in tensors.items()}
         try:
-            interface = msgspec.json.decode(contents["interface"], type=GraphInterface)
-            return GraphFiles(contents["training"], contents["inference"], interface)
-        except (KeyError, msgspec.DecodeError):
+            interface = msgspec.json.decode(contents.pop("interface"), type=GraphInterface)
+            return GraphFiles(interface=interface, **contents)
+        except (KeyError, TypeError, msgspec.DecodeError):
             raise ConfigError(
                 f"[inputs] {GRAPHS}: the file holds no graphs for devices; remove the input, which hansa submit adds"
             ) from None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 import threading
 from collections.abc import Iterator
+from hashlib import sha256
 from typing import Final, Literal, final
 
 import numpy as np
@@ -24,19 +25,22 @@ from hansa.device.task import GraphInterface, LocalTraining
 from hansa.errors import ConfigError, DataError
 
 SHUFFLE_KEY_BYTES: Final = 16
+_PREFIX_ROWS: Final = 8
+"""The number of examples in one run of the prefix, which bounds the memory of an encoder's activations."""
 
 
 @final
 class ModelGraphs:
-    """A model's two graphs, which all its rounds share. Each is loaded on first use, since many apps need only one."""
+    """A model's graphs, which all its rounds share. Each is loaded on first use, since many apps need only some."""
 
     def __init__(self, files: GraphFiles, threads: int = 1) -> None:
         self.files = files
         self._threads = threads
         self._loaded: dict[str, Graph] = {}
         self._lock = threading.Lock()
+        self._last_encoded: tuple[bytes, Array] | None = None
 
-    def load(self, name: Literal["training", "inference"]) -> Graph:
+    def load(self, name: Literal["training", "inference", "prefix"]) -> Graph:
         """Return a graph.
 
         Raises:
@@ -46,6 +50,26 @@ class ModelGraphs:
             if name not in self._loaded:
                 self._loaded[name] = Graph(getattr(self.files, name), self._threads)
             return self._loaded[name]
+
+    def encode(self, x: Array) -> Array:
+        """Return the prefix's output for each input. The last result is kept, since a task evaluates and then trains."""
+        digest = sha256(np.ascontiguousarray(x)).digest()
+        last = self._last_encoded
+        if last is not None and last[0] == digest:
+            return last[1]
+
+        prefix = self.load("prefix")
+        parts = []
+        for start in range(0, len(x), _PREFIX_ROWS):
+            batch = x[start : start + _PREFIX_ROWS]
+            (part,) = prefix.run(["encoded"], {"x": batch})
+            if part.ndim != 2 or len(part) != len(batch) or (parts and part.shape[1] != parts[0].shape[1]):
+                raise ComputationFailed(f"the prefix's output for {len(batch)} examples has the shape {part.shape}")
+            parts.append(part)
+
+        encoded = np.concatenate(parts)
+        self._last_encoded = (digest, encoded)
+        return encoded
 
 
 @final
@@ -141,9 +165,10 @@ class LocalModel:
         parameters = self.parameters.copy()
         optimizer = Optimizer(parameters, training)
         dropout_rng = key.child("dropout").generator()
+        columns = self._list_columns(examples)
 
         for indices, learning_rate in iterate_steps(training, len(examples), self.interface.rows, key):
-            inputs = self._make_inputs(parameters, examples, indices)
+            inputs = self._make_inputs(parameters, columns, indices)
             if self.interface.noise_size:
                 inputs["noise"] = dropout_rng.random(self.interface.noise_size, np.float32)
 
@@ -158,19 +183,35 @@ class LocalModel:
         """Yield the number of examples in each batch, with the inference graph's outputs for it."""
         graph = self.graphs.load("inference")
         rows = self.interface.rows
+        columns = self._list_columns(examples)
 
         for start in range(0, len(examples), rows):
             indices = np.arange(start, min(start + rows, len(examples)))
-            yield len(indices), graph.run(outputs, self._make_inputs(self.parameters, examples, indices))
+            yield len(indices), graph.run(outputs, self._make_inputs(self.parameters, columns, indices))
 
-    def _make_inputs(self, parameters: Array, examples: Examples, indices: Array) -> dict[str, Array]:
+    def _list_columns(self, examples: Examples) -> dict[str, Array]:
+        """Return the graphs' inputs that have a row per example."""
+        columns = {"x": examples.x, "y": examples.y}
+        if self.graphs.files.prefix:
+            columns["encoded"] = self.graphs.encode(examples.x)
+        return columns
+
+    def _make_inputs(self, parameters: Array, columns: dict[str, Array], indices: Array) -> dict[str, Array]:
         """Return a batch. The graphs take a fixed number of rows, so a short batch repeats its first with the weight 0."""
         padded = np.full(self.interface.rows, indices[0])
         padded[: len(indices)] = indices
 
         weight = np.zeros(self.interface.rows, np.float32)
         weight[: len(indices)] = 1
-        return {"parameters": parameters, "x": examples.x[padded], "y": examples.y[padded], "weight": weight}
+
+        frozen = self.graphs.files.frozen
+        batch = {name: column[padded] for name, column in columns.items()}
+        return {
+            **batch,
+            "parameters": parameters,
+            "weight": weight,
+            "frozen": np.frombuffer(frozen, "<f4", len(frozen) // 4),
+        }
 
 
 def _require_some(examples: Examples) -> Examples:

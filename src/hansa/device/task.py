@@ -44,31 +44,38 @@ class Blob(msgspec.Struct, frozen=True):
 
 
 class ExampleTensor(msgspec.Struct, frozen=True):
-    """The type and shape of one example's input or target. A class index has the shape ``()``."""
+    """The type and shape of one example's input or target. A class index has the shape ``()``.
 
-    dtype: Literal["float32", "int64"]
+    Only a prefix takes float64, for a column whose variation float32 would lose.
+    """
+
+    dtype: Literal["float32", "int64", "float64"]
     shape: tuple[Positive, ...]
 
 
 class GraphInterface(msgspec.Struct, frozen=True):
-    """How to call a model's two ONNX graphs.
+    """How to call a model's ONNX graphs.
 
-    Both graphs take a batch of exactly ``rows`` examples, in these inputs:
+    The training and inference graphs take a batch of exactly ``rows`` examples, in those of these inputs that they declare:
 
     ==============  ====================  ===================================================================
-    ``parameters``  float32 (size,)       the trainable parameters. Frozen ones are constants of the graphs
+    ``parameters``  float32 (size,)       the trainable parameters
+    ``frozen``      float32 (any,)        the content of :attr:`Graphs.frozen`
     ``x``, ``y``    (rows, ...)           the inputs and targets. A short batch is padded with its first row
+    ``encoded``     float32 (rows, any)   the prefix's output for each row of ``x``
     ``weight``      float32 (rows,)       1 for an example, and 0 for padding
     ``noise``       float32 (noise_size)  uniform in [0, 1), for dropout. Only a training graph with dropout has it
     ==============  ====================  ===================================================================
 
     The training graph returns the batch's ``loss`` and its ``gradient``, of shape (size,). The inference graph returns the
-    model's ``output`` for each row, the batch's ``loss`` and, for a classifier, its ``accuracy``.
+    model's ``output`` for each row, the batch's ``loss`` and, for a classifier, its ``accuracy``. The prefix maps any
+    number of rows of ``x`` to ``encoded``, whatever the parameters are.
 
     Args:
         rows, x, y, noise_size: as above.
         is_classifier: whether the inference graph returns ``accuracy``.
         features, classes: the names of the input's columns and of the classes, if they are known.
+        applies_scaling: true if the model imputes and scales ``x`` as the plan does, so that it takes raw values; else absent.
     """
 
     rows: Positive
@@ -78,14 +85,28 @@ class GraphInterface(msgspec.Struct, frozen=True):
     is_classifier: bool = False
     features: tuple[str, ...] = ()
     classes: tuple[str, ...] = ()
+    applies_scaling: bool | msgspec.UnsetType = msgspec.UNSET
 
 
-class Graphs(msgspec.Struct, frozen=True):
-    """A model's training and inference graphs."""
+class Graphs(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The files of a model that no round changes.
+
+    Args:
+        training, inference, interface: its two graphs, and how to call them.
+        prefix: a forward-only graph with its preprocessing and its frozen encoder. It needs protocol 2.
+        frozen: the frozen weights that both graphs read, as little-endian float32. They need protocol 2.
+    """
 
     training: Blob
     inference: Blob
     interface: GraphInterface
+    prefix: Blob | None = None
+    frozen: Blob | None = None
+
+    @property
+    def protocol(self) -> int:
+        """The lowest protocol with which a device runs them."""
+        return 1 if self.prefix is None and self.frozen is None else 2
 
 
 class RateScale(msgspec.Struct, frozen=True):
@@ -159,10 +180,11 @@ class Model(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def blobs(self) -> tuple[Blob, ...]:
-        """The files that a device downloads: the parameters, the training graph and the inference graph."""
+        """The files that a device downloads: the parameters, and those of :class:`Graphs`."""
         if self.graphs is None:
             return (self.parameters,)
-        return (self.parameters, self.graphs.training, self.graphs.inference)
+        blobs = (self.parameters, self.graphs.training, self.graphs.inference, self.graphs.prefix, self.graphs.frozen)
+        return tuple(blob for blob in blobs if blob is not None)
 
 
 class Work(msgspec.Struct, frozen=True):

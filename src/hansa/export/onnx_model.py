@@ -90,7 +90,7 @@ def to_onnx(
     del model.metadata_props[:]
     onnx.helper.set_model_props(model, dict(sorted((facts or {}).items())))
     if recipe:
-        _prepend_preprocessing(model, Affine.of(recipe))
+        prepend_preprocessing(model, Affine.of(recipe))
 
     onnx.checker.check_model(model, full_check=True)
     return model.SerializeToString(deterministic=True)
@@ -282,7 +282,7 @@ def _probabilities(output: Array) -> Array:
     return probs if output.ndim == 2 and np.allclose(probs.sum(axis=1), 1.0) else output
 
 
-def _prepend_preprocessing(model: Any, affine: Affine) -> None:
+def prepend_preprocessing(model: Any, affine: Affine, input_name: str = "") -> None:
     """Prepend imputation and scaling to the graph, in place. They are computed in float64, as in training."""
     from onnx import TensorProto, helper, numpy_helper
 
@@ -291,7 +291,7 @@ def _prepend_preprocessing(model: Any, affine: Affine) -> None:
 
     graph = model.graph
     graph_input = graph.input[0]
-    input_name = "table" if affine.scales else "features"
+    input_name = input_name or ("table" if affine.scales else "features")
     nodes: list[Any] = []
 
     def append(operator: str, *inputs: str, **attributes: Any) -> str:

@@ -128,25 +128,32 @@ def convert(module: torch.nn.Module, shape: tuple[int, ...], are_integers: bool)
         MissingExtra: the ``export`` extra is not installed.
         ConfigError: PyTorch cannot export the module.
     """
+    inputs = make_inputs(module, shape, _TRACED_ROWS, are_integers)
+
+    axes = {0: torch.export.Dim.DYNAMIC}
+    is_token_sequence = len(shape) == 1 and all(values.dtype.kind != "f" for values in inputs.values())
+    if is_token_sequence and _takes_shorter(module, inputs):
+        axes[1] = torch.export.Dim.AUTO
+
+    return trace(_wrap(module), {name: torch.from_numpy(values) for name, values in inputs.items()}, axes)
+
+
+def trace(module: torch.nn.Module, inputs: dict[str, torch.Tensor], axes: dict[int, Any]) -> Any:
+    """Return the ONNX model of a module on these inputs, which all have the dynamic ``axes``. It raises as :func:`convert`."""
     try:
         import onnxscript as _  # noqa: F401
     except ImportError:
         raise MissingExtra("ONNX export of a PyTorch module", "export") from None
 
     logging.getLogger("torch.onnx").setLevel(logging.ERROR)  # silence warnings about missing vision packages
-    inputs = make_inputs(module, shape, _TRACED_ROWS, are_integers)
-    examples = tuple(map(torch.from_numpy, inputs.values()))
-
-    axes = {0: torch.export.Dim.DYNAMIC}
-    is_token_sequence = not examples[0].is_floating_point() and len(shape) == 1
-    if is_token_sequence and _takes_shorter(module, inputs):
-        axes[1] = torch.export.Dim.AUTO
+    examples = tuple(inputs.values())
+    shape = tuple(examples[0].shape[1:])
 
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # warnings about PyTorch internals
             program = torch.onnx.export(
-                _wrap(module),
+                module,
                 examples,
                 dynamo=True,
                 dynamic_shapes=(axes,) * len(examples),

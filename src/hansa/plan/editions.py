@@ -142,6 +142,8 @@ EDITIONS: Final[Mapping[str, Edition]] = {
             Default("protocol", ("analysis",), {"query.analyses.*.median_method": "midpoint"}),
             # New nodes allow only the published scheme of homomorphic aggregation.
             Default("aggregation", ("encrypted_sum",), {"scheme": "paillier"}),
+            # Fleets. An app of 0.4.0 scales its own inputs, which a prefix would do a second time.
+            Default("protocol", ("fleet",), {"prefix": True}),
             # Evaluation
             Default("protocol", (), {"evaluation.compare.early_stopping": True}),
             Default("learner", ("boosted_trees", "xgboost", "lightgbm"), {"metrics": [AUTO]}, when=_is_evaluated),

@@ -22,8 +22,10 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.data import FederatedData
 from hansa.data.forms import check_support
+from hansa.data.signature.affine import Affine
 from hansa.data.signature.signature import Signature, describe
 from hansa.device.graph_files import GraphFiles
+from hansa.device.policy import Policy
 from hansa.errors import ConfigError
 from hansa.fleet.device_graphs import export_graphs
 from hansa.fleet.protocols.exported import Exported
@@ -47,6 +49,8 @@ _TRAINING_SETTINGS: Final = (
 _MODEL_INPUTS: Final = ("model", "layers")
 _MAX_NAME_BYTES: Final = 32_000
 """Every task carries the names of the features and of the classes, and no cache holds a task. Longer lists are left out."""
+_LARGE_BYTES: Final = 2_000_000
+_USE_PREFIX: Final = 'set defaults = "0.5" or [protocol] prefix = true, once the apps have the SDKs of 0.5.0'
 
 
 @final
@@ -59,6 +63,7 @@ class FleetExport:
         signature: its columns, classes and preprocessor.
         graphs: its graphs for devices.
         omitted_names: which of ``"features"`` and ``"classes"`` have names that tasks do not carry.
+        warnings: those of the exporter.
     """
 
     params: Params
@@ -66,6 +71,7 @@ class FleetExport:
     signature: Signature
     graphs: GraphFiles
     omitted_names: tuple[str, ...]
+    warnings: tuple[str, ...]
 
 
 def export_model(plan: Plan, label: str) -> FleetExport:
@@ -89,8 +95,51 @@ def export_model(plan: Plan, label: str) -> FleetExport:
     kept = {kind: values for kind, values in names.items() if len(json.dumps(values)) <= _MAX_NAME_BYTES}
     omitted = tuple(kind for kind, values in names.items() if kind not in kept and not _are_positions(values))
 
-    graphs = export_graphs(plan.learner, params, example, **kept)
-    return FleetExport(params, example, describe(data), graphs, omitted)
+    warnings: list[str] = []
+    signature = describe(data)
+    recipe = {} if "parties" in signature.recipe else signature.recipe
+    graphs = export_graphs(
+        plan.learner,
+        params,
+        example,
+        features=kept.get("features", ()),
+        classes=kept.get("classes", ()),
+        prefix=plan.protocol.prefix,
+        recipe=recipe,
+        warn=warnings.append,
+    )
+    return FleetExport(params, example, signature, graphs, omitted, tuple(warnings))
+
+
+def list_warnings(export: FleetExport) -> list[str]:
+    """Return what an app's developer must know before devices get the model."""
+    graphs = export.graphs
+    warnings = list(export.warnings)
+    warnings += [
+        f"the names of the {kind} are too many to send with every task; ship them with the app"
+        for kind in export.omitted_names
+    ]
+
+    if "parties" in export.signature.recipe:
+        warnings.append('with standardize = "party", each app must standardize its own examples, also for predict')
+    elif not graphs.interface.applies_scaling and Affine.of(export.signature.recipe).to_recipe():
+        warnings.append(f"each app must impute and scale its inputs as [data] does; for raw inputs, {_USE_PREFIX}")
+
+    if not (graphs.prefix or graphs.frozen) and min(len(graphs.training), len(graphs.inference)) > _LARGE_BYTES:
+        warnings.append(f"both graphs hold all frozen weights; to send them once, {_USE_PREFIX}")
+    if len(graphs.frozen) > _LARGE_BYTES and not export.warnings:
+        warnings.append(
+            f"{len(graphs.frozen) / 1e6:.0f} MB of frozen weights are outside the prefix, so devices run them in every step;"
+            " if they are an encoder, keep it in a layer of its own, and call its eval() to turn off its dropout"
+        )
+
+    size = 4 * export.params.layout.trained + sum(map(len, graphs.contents))
+    if size > Policy.max_download_bytes:
+        warnings.append(
+            f"the model has {size:,} bytes, more than the SDKs allow by default; raise Policy.max_download_bytes, or"
+            " policy.maxDownloadBytes, in the app"
+        )
+    return warnings
 
 
 def _are_positions(names: Sequence[str]) -> bool:
@@ -131,8 +180,8 @@ def write_export(
     export = export_model(plan, label)
     full_model = get_full_model(plan.learner, export.params, export.example)
     constants, tied_weights = _split_unshared(plan.learner, full_model)
-    for kind in export.omitted_names:
-        notify(f"warning: the names of the {kind} are too many to send with every task; ship them with the app")
+    for warning in list_warnings(export):
+        notify(f"warning: {warning}")
     if getattr(plan.learner, "metrics", None):
         notify(
             "warning: devices and the hub measure only the loss and the accuracy, and not the learner's other metrics"
@@ -146,7 +195,7 @@ def write_export(
         full_model,
         lineage=_read_lineage(earlier),
         unshared=constants,
-        metadata=model_file.serialize_signature(_prepare_for_upload(export.signature, notify)),
+        metadata=model_file.serialize_signature(_prepare_for_upload(export, notify)),
         with_digest=False,
     )
     model_file.save(graphs_path, export.graphs.to_tensors(), {}, with_digest=False)
@@ -217,13 +266,13 @@ def _read_lineage(path: Path | None) -> str:
         return model_file.read_lineage(file)
 
 
-def _prepare_for_upload(signature: Signature, notify: Callable[[str], None]) -> Signature:
+def _prepare_for_upload(export: FleetExport, notify: Callable[[str], None]) -> Signature:
     """Return the signature for the hub. It keeps a preprocessor that all devices share, since the model needs it."""
+    signature = export.signature
     if "parties" in signature.recipe:
         return signature.without_statistics()
 
     if signature.without_statistics() != signature:
-        notify(
-            "the model's file includes the means and deviations with which [data] is preprocessed; no DP covers them"
-        )
+        holder = "the model that every device gets" if export.graphs.interface.applies_scaling else "the model's file"
+        notify(f"{holder} includes the means and deviations with which [data] is preprocessed; no DP covers them")
     return signature

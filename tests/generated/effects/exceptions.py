@@ -16,6 +16,7 @@ EXCEPTIONS = {
     "torch:rolora|fedex_lora|flora|hetlora:buffers": "the adapted model of these scenarios has no running statistics",
     "torch:fedmd|fedgkt:buffers": "they cannot train a model with running statistics",
     "protocols:fleet:release": "a simulation has no apps; tests/fleet/test_model_releases.py has real ones",
+    "protocols:fleet:prefix": "it chooses the files that real devices download, and simulated ones call the learner",
     "learners:script:nvflare": "it acts only on a script that imports nvflare",
     "mlp:cross_site:dtype": "its result is a table of metrics, which agree up to rounding",
     "stages:secure_sum:dropout_rate|complete_graph": (

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import fields
 from functools import partial
 from pathlib import Path
@@ -15,6 +15,7 @@ from hansa.cli.plan_file import load_plan
 from hansa.core.examples import Shard
 from hansa.core.party.keys import public_rng
 from hansa.core.tensor import Array
+from hansa.data.signature.affine import Affine
 from hansa.device.local_work import AppData
 from hansa.device.policy import Policy
 from hansa.device.statistics import Measurements, Statistic
@@ -81,16 +82,18 @@ class PlanDevices:
             name = self._data.names[party]
 
         return AppData(
-            examples=partial(_list_arrays, shard),
+            examples=partial(_list_arrays, shard, self._data.recipe),
             measurements=partial(_measure, shard),
             shuffle_key=lambda _run, round: public_rng(self._seed, name, "fit", round).digest,
         )
 
 
-def _list_arrays(shard: Shard, interface: GraphInterface) -> tuple[Array, ...]:
+def _list_arrays(shard: Shard, recipe: Mapping[str, Any], interface: GraphInterface) -> tuple[Array, ...]:
+    """Return a party's examples. They have been scaled, which is undone for a model that takes raw values."""
+    invert = Affine.of(recipe if interface.applies_scaling else {}).invert
     if not len(shard.test):
-        return shard.train.x, shard.train.y
-    return shard.train.x, shard.train.y, shard.test.x, shard.test.y
+        return invert(shard.train.x), shard.train.y
+    return invert(shard.train.x), shard.train.y, invert(shard.test.x), shard.test.y
 
 
 def _measure(shard: Shard, statistics: Sequence[Statistic]) -> Measurements:

@@ -118,6 +118,10 @@ class Affine:
         """Whether a column has so large an offset that float32 inputs would lose its variation."""
         return bool((np.abs(self.mean) > MAX_OFFSET * self.deviation).any())
 
+    def invert(self, features: Array) -> Array:
+        """Return the table's numbers that the map turns into ``features``."""
+        return features * self.deviation + self.mean if self.scales else features
+
     def to_recipe(self) -> dict[str, Any]:
         """Return the map as a recipe with ``mean``, ``deviation`` and ``fill`` per feature, where they apply."""
         recipe = {}

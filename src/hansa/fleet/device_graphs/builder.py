@@ -6,8 +6,10 @@ are counters, and no metadata is written, so a file depends only on the computat
 
 from __future__ import annotations
 
+import math
 from collections import ChainMap
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Any, Final, NamedTuple, final
 
@@ -24,15 +26,40 @@ _OPSET: Final = 18
 _IR_VERSION: Final = 9
 _MAX_CONSTANT_BYTES: Final = 2**31 - 2**26
 """An ONNX file is one protobuf message of at most 2 GiB; the rest is room for the nodes."""
+_MIN_SHARED_SIZE: Final = 1024
+"""A constant with fewer elements stays in each graph that needs it."""
+
+ENCODED: Final = "encoded"
+FROZEN: Final = "frozen"
+"""The inputs that hold the prefix's output, and the large constants."""
 
 Shape = tuple[int, ...]
+Outputs = Mapping[str, tuple[str, tuple[int | None, ...]]]
+"""The value and the shape of each float32 output of a graph, by its name."""
 
 
 class TensorType(NamedTuple):
-    """The NumPy dtype and the shape of a graph's input or output."""
+    """The NumPy dtype and the shape of a graph's input or output. An axis of any length is None."""
 
     dtype: str
-    shape: Shape
+    shape: tuple[int | None, ...]
+
+
+@dataclass
+class SharedInputs:
+    """The parts of the inputs that a model's graphs have in common. A part is added when the first graph that needs it is serialized.
+
+    Args:
+        encoded: the number of elements per example of each part of ``encoded``, by the exporter's key for it.
+        frozen: the parts of ``frozen``, by their digests.
+    """
+
+    encoded: dict[Hashable, int] = field(default_factory=dict)
+    frozen: dict[Hashable, Array] = field(default_factory=dict)
+
+    def serialize_frozen(self) -> bytes:
+        """Return the input ``frozen`` as a device downloads it."""
+        return b"".join(array.astype("<f4").tobytes() for array in self.frozen.values())
 
 
 class _Node(NamedTuple):
@@ -51,13 +78,15 @@ class _Branch(NamedTuple):
 
 @final
 class GraphBuilder:
-    """Collects the nodes and constants of one graph."""
+    """Collects the nodes and constants of one graph. Without ``shared``, it needs neither ``encoded`` nor ``frozen``."""
 
-    def __init__(self) -> None:
+    def __init__(self, shared: SharedInputs | None = None) -> None:
+        self._shared = shared
+        self._encoded: dict[str, tuple[Hashable, Shape]] = {}
         self._nodes: list[_Node] = []
         self._results: ChainMap[object, tuple[str, ...]] = ChainMap()  # one map for each open branch
         self._constants: dict[str, Array] = {}
-        self._constant_names: dict[object, str] = {}
+        self._constant_names: dict[Hashable, str] = {}
         self._shapes: dict[str, Shape] = {}
         self._reshaped_from: dict[str, str] = {}
         self._name_count = 0
@@ -90,6 +119,20 @@ class GraphBuilder:
     def integers(self, values: Sequence[int] | int) -> str:
         """Return an int64 constant, such as a shape or a list of axes."""
         return self.constant(values, "int64")
+
+    def take_encoded(self, key: Hashable, shape: Sequence[int]) -> str:
+        """Return the part of the prefix's output that ``key`` names, for the batch's first ``shape[0]`` rows."""
+        name = self._make_name()
+        self._encoded[name] = (key, tuple(shape))
+        return name
+
+    def is_encoded(self, value: str) -> bool:
+        """Return whether a value is a part of the prefix's output, in any shape."""
+        return self._reshaped_from.get(value, value) in self._encoded
+
+    def take_rows(self, name: str, rows: int, interface: GraphInterface) -> str:
+        """Return the first rows of the input ``x``, ``y`` or ``weight``."""
+        return name if rows == interface.rows else self.slice(name, [0], [rows])
 
     def declare_shape(self, value: str, shape: Sequence[int]) -> None:
         """Record a value's shape, so that :meth:`reshape` can skip a node that changes nothing."""
@@ -144,29 +187,60 @@ class GraphBuilder:
             return tuple(build_case(cases[0]))
 
         def build_branch(part: range) -> _Branch:
-            outer_nodes, outer_results = self._nodes, self._results
-            self._nodes, self._results = [], outer_results.new_child()
-
-            # A branch's outputs must be its own nodes' results, and all different.
-            outputs = {}
-            for result, tensor_type in zip(self.switch(selector, part, build_case, types), types, strict=True):
-                name = self._make_name()
-                self._nodes.append(_Node("Identity", (result,), (name,), {}))
-                outputs[name] = tensor_type
-
-            branch = _Branch(self._nodes, outputs)
-            self._nodes, self._results = outer_nodes, outer_results
-            return branch
+            return self._build_branch(
+                lambda: list(zip(self.switch(selector, part, build_case, types), types, strict=True))
+            )
 
         middle = len(cases) // 2
         is_lower = self.add("Less", selector, self.integers(cases[middle]))
-        branches = {"then_branch": build_branch(cases[:middle]), "else_branch": build_branch(cases[middle:])}
-        results = tuple(self._make_name() for _ in types)
-        self._nodes.append(_Node("If", (is_lower,), results, branches))
+        return self._add_if(is_lower, build_branch(cases[:middle]), build_branch(cases[middle:]))
+
+    def branch_on_single_example(self, rows: int, add_inference: Callable[[int], Outputs]) -> Outputs:
+        """Return the outputs of an inference graph that computes only the first row if the others are padding.
+
+        Args:
+            rows: the number of rows of a batch.
+            add_inference: adds the computation for a number of rows.
+        """
+        if rows == 1:
+            return add_inference(1)
+
+        shapes: dict[str, Any] = {}
+
+        def add_case(count: int) -> list[tuple[str, TensorType]]:
+            results = []
+            for name, (value, shape) in add_inference(count).items():
+                full_shape = shapes.setdefault(name, shape)
+                results.append((self.expand(value, full_shape), TensorType("float32", full_shape)))
+            return results
+
+        whole_batch = self._build_branch(lambda: add_case(rows))
+        first_row = self._build_branch(lambda: add_case(1))
+        results = self._add_if(self.add("Less", self.sum("weight"), self.constant(2.0)), first_row, whole_batch)
+        return {name: (result, shapes[name]) for name, result in zip(shapes, results, strict=True)}
+
+    def _build_branch(self, add_results: Callable[[], list[tuple[str, TensorType]]]) -> _Branch:
+        outer_nodes, outer_results = self._nodes, self._results
+        self._nodes, self._results = [], outer_results.new_child()
+
+        # A branch's outputs must be its own nodes' results, and all different.
+        outputs = {}
+        for result, tensor_type in add_results():
+            name = self._make_name()
+            self._nodes.append(_Node("Identity", (result,), (name,), {}))
+            outputs[name] = tensor_type
+
+        branch = _Branch(self._nodes, outputs)
+        self._nodes, self._results = outer_nodes, outer_results
+        return branch
+
+    def _add_if(self, condition: str, then_branch: _Branch, else_branch: _Branch) -> tuple[str, ...]:
+        results = tuple(self._make_name() for _ in then_branch.outputs)
+        self._nodes.append(_Node("If", (condition,), results, {"then_branch": then_branch, "else_branch": else_branch}))
         return results
 
-    def serialize(self, inputs: Mapping[str, TensorType], outputs: Mapping[str, tuple[str, Shape]]) -> bytes:
-        """Return the ONNX file. ``outputs`` has the value and the shape of each float32 output, by its name.
+    def serialize(self, inputs: Mapping[str, TensorType], outputs: Outputs) -> bytes:
+        """Return the ONNX file.
 
         Raises:
             ConfigError: the constants do not fit into a file.
@@ -175,7 +249,12 @@ class GraphBuilder:
         output_types = {name: TensorType("float32", shape) for name, (_, shape) in outputs.items()}
 
         needed: set[str] = set()
-        graph = _make_graph(_Branch([*self._nodes, *renamings], output_types), needed)
+        nodes = [*self._nodes, *renamings]
+        graph = _make_graph(_Branch(nodes, output_types), needed)
+        if self._shared is not None:
+            graph = _make_graph(_Branch([*self._read_shared(self._shared, needed), *nodes], output_types), needed)
+            shared_types = {ENCODED: TensorType("float32", (None, None)), FROZEN: TensorType("float32", (None,))}
+            inputs = {name: kind for name, kind in {**inputs, **shared_types}.items() if name in needed}
         graph.input.extend(_describe(name, tensor_type) for name, tensor_type in inputs.items())
 
         constants = {name: array for name, array in self._constants.items() if name in needed}
@@ -188,9 +267,36 @@ class GraphBuilder:
         content: bytes = model.SerializeToString(deterministic=True)
         return content
 
+    def _read_shared(self, shared: SharedInputs, needed: set[str]) -> list[_Node]:
+        """Return the nodes that cut the needed values out of the shared inputs. Large constants move there."""
+        self._nodes = []
+
+        def define(name: str, part: str, shape: Shape) -> None:
+            self._nodes.append(_Node("Reshape", (part, self.integers(shape)), (name,), {}))
+
+        for name, (key, shape) in self._encoded.items():
+            if name in needed:
+                width = shared.encoded.setdefault(key, math.prod(shape[1:]))
+                start = _find_start(shared.encoded, key)
+                define(name, self.slice(ENCODED, [0, start], [shape[0], start + width]), shape)
+
+        for key, name in list(self._constant_names.items()):
+            array = self._constants[name]
+            if name in needed and array.dtype == np.float32 and array.size >= _MIN_SHARED_SIZE:
+                shared.frozen[key] = self._constants.pop(name)
+                start = _find_start({digest: part.size for digest, part in shared.frozen.items()}, key)
+                define(name, self.slice(FROZEN, [start], [start + array.size]), array.shape)
+
+        return self._nodes
+
     def _make_name(self) -> str:
         self._name_count += 1
         return f"v{self._name_count}"
+
+
+def _find_start(sizes: Mapping[Hashable, int], key: Hashable) -> int:
+    """Return the position of a part in the concatenation of parts of these sizes."""
+    return sum(list(sizes.values())[: list(sizes).index(key)])
 
 
 def list_inputs(interface: GraphInterface, size: int, *, training: bool) -> dict[str, TensorType]:

@@ -45,7 +45,7 @@ RunTrial = Callable[[Params, int, np.random.Generator], Trial]
 
 
 def check_graphs(files: GraphFiles, params: Params, run_trial: RunTrial) -> None:
-    """Check both graphs on a full and on a padded batch.
+    """Check the graphs on a full and on a padded batch.
 
     Raises:
         ConfigError: ONNX Runtime cannot run a graph, or its results differ from the learner's.
@@ -53,6 +53,7 @@ def check_graphs(files: GraphFiles, params: Params, run_trial: RunTrial) -> None
     rows = files.interface.rows
     training = _load(files.training)
     inference = _load(files.inference)
+    prefix = _load(files.prefix) if files.prefix else None
     rng = Key.root(0).generator()
 
     def find_mismatch(count: int) -> str | None:
@@ -64,7 +65,10 @@ def check_graphs(files: GraphFiles, params: Params, run_trial: RunTrial) -> None
             "y": pad_batch(trial.y, rows).astype(files.interface.y.dtype),
             "weight": (np.arange(rows) < count).astype(np.float32),
             "noise": trial.noise,
+            "frozen": np.frombuffer(files.frozen, "<f4"),
         }
+        if prefix is not None:
+            feeds["encoded"] = pad_batch(_run(prefix, {"x": feeds["x"][:count]})["encoded"], rows)
 
         for kind, session, expected in (
             ("training", training, trial.training),
@@ -75,6 +79,11 @@ def check_graphs(files: GraphFiles, params: Params, run_trial: RunTrial) -> None
                 results["output"] = results["output"][:count]
             for mismatch in _list_mismatches(results, expected, params.layout):
                 return f"on a batch of {count} examples, the {kind} graph's {mismatch}"
+
+        # A single example may take another branch. Only its output is compared, since a loss may need several.
+        first = _run(inference, {**feeds, "weight": (np.arange(rows) < 1).astype(np.float32)})["output"][:1]
+        for mismatch in _list_mismatches({"output": first}, {"output": trial.inference["output"][:1]}, params.layout):
+            return f"on a single example, the inference graph's {mismatch}"
         return None
 
     for count in (rows, (rows + 1) // 2):

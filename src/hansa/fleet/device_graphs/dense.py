@@ -17,8 +17,9 @@ from hansa.core.params import Params
 from hansa.device.graph_files import GraphFiles
 from hansa.device.task import ExampleTensor, GraphInterface
 from hansa.errors import ConfigError
-from hansa.fleet.device_graphs.builder import GraphBuilder, list_inputs
+from hansa.fleet.device_graphs.builder import GraphBuilder, Outputs, Shape, SharedInputs, list_inputs
 from hansa.fleet.device_graphs.check import Trial, check_graphs
+from hansa.fleet.device_graphs.prefix import make_identity_prefix
 from hansa.learners.numpy import MLP, Linear, Softmax
 from hansa.learners.numpy.network import Network
 
@@ -30,8 +31,10 @@ class _Loss(NamedTuple):
     output_gradient: str
 
 
-def export_dense(learner: Linear | Softmax | MLP, params: Params, example: Examples) -> GraphFiles:
-    """Return the checked graphs of a dense network.
+def export_dense(
+    learner: Linear | Softmax | MLP, params: Params, example: Examples, *, prefix: bool, is_scaled: bool
+) -> GraphFiles:
+    """Return the checked graphs of a dense network. With ``is_scaled``, they read its input only through the prefix.
 
     Raises:
         ConfigError: its class weights are ``"balanced"``, or the examples do not fit it.
@@ -44,26 +47,50 @@ def export_dense(learner: Linear | Softmax | MLP, params: Params, example: Examp
         )
 
     interface = _describe_interface(learner, network, example)
-    graph = GraphBuilder()
-    tensors = _split_parameters(graph, params)
-    weights = tensors[0::2]
-    biases = tensors[1::2]
 
-    *layer_inputs, output = _add_forward_pass(graph, network, weights, biases, interface.rows)
-    shares = graph.add("Div", "weight", graph.sum("weight"))
-    add_loss = _add_squared_error if network.loss == "mse" else _add_cross_entropy
-    loss = add_loss(graph, network, output, shares, interface.rows)
-    gradient = _add_backward_pass(graph, network, weights, layer_inputs, loss.output_gradient)
+    def add_passes(graph: GraphBuilder, rows: int, training: bool = False) -> Outputs:
+        tensors = _split_parameters(graph, params)
+        weights = tensors[0::2]
+        biases = tensors[1::2]
+        x, y, weight = (graph.take_rows(name, rows, interface) for name in ("x", "y", "weight"))
+        if is_scaled:
+            x = graph.take_encoded("x", (rows, network.widths[0]))
 
-    training_outputs = {"loss": (loss.value, ()), "gradient": (gradient, (params.size,))}
-    inference_outputs = {"output": (output, (interface.rows, network.widths[-1])), "loss": (loss.value, ())}
-    if interface.is_classifier:
-        inference_outputs["accuracy"] = (_add_accuracy(graph, output, shares, interface.rows), ())
+        *layer_inputs, output = _add_forward_pass(
+            graph, network, weights, biases, graph.reshape(x, (rows, network.widths[0]))
+        )
+        shares = graph.add("Div", weight, graph.sum(weight))
+        add_loss = _add_squared_error if network.loss == "mse" else _add_cross_entropy
+        loss = add_loss(graph, network, output, y, shares, rows)
+        if training:
+            gradient = _add_backward_pass(graph, network, weights, layer_inputs, loss.output_gradient)
+            return {"loss": (loss.value, ()), "gradient": (gradient, (params.size,))}
+
+        outputs: dict[str, tuple[str, Shape]] = {
+            "output": (output, (rows, network.widths[-1])),
+            "loss": (loss.value, ()),
+        }
+        if interface.is_classifier:
+            outputs["accuracy"] = (_add_accuracy(graph, output, y, shares, rows), ())
+        return outputs
+
+    shared = SharedInputs() if prefix else None
+    graph = GraphBuilder(shared)
+    outputs = add_passes(graph, interface.rows, training=True)
+    training = graph.serialize(list_inputs(interface, params.size, training=True), outputs)
+
+    if prefix:
+        graph = GraphBuilder(shared)
+        outputs = graph.branch_on_single_example(interface.rows, partial(add_passes, graph))
+    else:
+        outputs = add_passes(graph, interface.rows)
 
     files = GraphFiles(
-        training=graph.serialize(list_inputs(interface, params.size, training=True), training_outputs),
-        inference=graph.serialize(list_inputs(interface, params.size, training=False), inference_outputs),
+        training=training,
+        inference=graph.serialize(list_inputs(interface, params.size, training=False), outputs),
         interface=interface,
+        prefix=make_identity_prefix(interface.x) if is_scaled else b"",
+        frozen=shared.serialize_frozen() if shared else b"",
     )
     check_graphs(files, params, partial(_run_trial, replace(learner, metrics=None), interface))
     return files
@@ -98,10 +125,10 @@ def _split_parameters(graph: GraphBuilder, params: Params) -> list[str]:
 
 
 def _add_forward_pass(
-    graph: GraphBuilder, network: Network, weights: list[str], biases: list[str], rows: int
+    graph: GraphBuilder, network: Network, weights: list[str], biases: list[str], x: str
 ) -> list[str]:
     """Return the input of each layer, and the network's output."""
-    activations = [graph.reshape("x", (rows, network.widths[0]))]
+    activations = [x]
     for index, (weight, bias) in enumerate(zip(weights, biases, strict=True)):
         value = graph.add("Gemm", activations[-1], weight, bias, transB=1)
         if index < len(weights) - 1:
@@ -110,10 +137,10 @@ def _add_forward_pass(
     return activations
 
 
-def _add_squared_error(graph: GraphBuilder, network: Network, output: str, shares: str, rows: int) -> _Loss:
+def _add_squared_error(graph: GraphBuilder, network: Network, output: str, y: str, shares: str, rows: int) -> _Loss:
     """Add the mean squared error. ``shares`` is each row's part in the batch's mean, and 0 for padding."""
     n_outputs = network.widths[-1]
-    errors = graph.add("Sub", output, graph.reshape("y", (rows, n_outputs)))
+    errors = graph.add("Sub", output, graph.reshape(y, (rows, n_outputs)))
     factors = graph.add("Div", graph.reshape(shares, (rows, 1)), graph.constant(n_outputs))
     weighted_errors = graph.add("Mul", errors, factors)
 
@@ -121,10 +148,10 @@ def _add_squared_error(graph: GraphBuilder, network: Network, output: str, share
     return _Loss(loss, graph.add("Mul", weighted_errors, graph.constant(2.0)))
 
 
-def _add_cross_entropy(graph: GraphBuilder, network: Network, output: str, shares: str, rows: int) -> _Loss:
+def _add_cross_entropy(graph: GraphBuilder, network: Network, output: str, y: str, shares: str, rows: int) -> _Loss:
     """Add the cross-entropy, whose gradient is softmax(output) - one_hot(label)."""
     n_classes = network.widths[-1]
-    labels = graph.reject_negative(graph.reshape("y", (rows, 1)), n_classes)
+    labels = graph.reject_negative(graph.reshape(y, (rows, 1)), n_classes)
     factors = graph.reshape(shares, (rows, 1))
     if network.class_weights is not None:
         factors = graph.add("Mul", factors, graph.add("Gather", graph.constant(network.class_weights), labels))
@@ -159,9 +186,9 @@ def _add_backward_pass(
     return graph.add("Concat", *parts, axis=0)
 
 
-def _add_accuracy(graph: GraphBuilder, output: str, shares: str, rows: int) -> str:
+def _add_accuracy(graph: GraphBuilder, output: str, y: str, shares: str, rows: int) -> str:
     predictions = graph.add("ArgMax", output, axis=1, keepdims=0)
-    is_correct = graph.add("Equal", predictions, graph.reshape("y", (rows,)))
+    is_correct = graph.add("Equal", predictions, graph.reshape(y, (rows,)))
     return graph.sum(graph.add("Mul", graph.cast(is_correct, "float32"), shares))
 
 

@@ -3,21 +3,32 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 import msgspec
 
 from hansa.config.extras import Need, require
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import Learner
+from hansa.core.model.scaling import UNSCALED, Scaling
 from hansa.core.params import Params
+from hansa.data.signature.affine import Affine, add_scaling
 from hansa.device.graph_files import GraphFiles
 from hansa.errors import ConfigError
 from hansa.learners.numpy import MLP, Linear, Softmax
 
 
 def export_graphs(
-    learner: Learner, params: Params, example: Examples, *, features: Sequence[str] = (), classes: Sequence[str] = ()
+    learner: Learner,
+    params: Params,
+    example: Examples,
+    *,
+    features: Sequence[str] = (),
+    classes: Sequence[str] = (),
+    prefix: bool = False,
+    recipe: Mapping[str, Any] | None = None,
+    warn: Callable[[str], object] = lambda _: None,
 ) -> GraphFiles:
     """Return the training and inference graphs of a model.
 
@@ -33,9 +44,13 @@ def export_graphs(
 
     Args:
         learner: ``Linear``, ``Softmax``, ``MLP`` or ``Torch``.
-        params: the model. Its frozen parameters and buffers become constants of the graphs.
+        params: the model. Its frozen parameters and buffers become a part of the files.
         example: gives the shapes and types of the inputs and targets. It needs no rows.
         features, classes: the names of the input's columns and of the classes, for the app.
+        prefix: whether to move the preprocessing and a frozen encoder into a forward-only graph, and other frozen weights
+            into one file. Without it, the two graphs each hold all frozen weights, and the SDKs of 0.4.0 can run them.
+        recipe: with ``prefix``, the preprocessor of the data, as for :func:`hansa.export.to_onnx`.
+        warn: is told why a frozen encoder has to stay outside the prefix.
 
     Raises:
         MissingExtra: the ``export`` extra is not installed.
@@ -50,18 +65,30 @@ def export_graphs(
             f"devices do not run DP-SGD, since a fleet protects each device as a whole; remove {name}.dp_sgd"
         )
 
+    # A model that sites have trained may have an input layer of its own, which follows the data's preprocessing.
+    data_affine = affine = Affine.of(recipe if prefix and recipe else {})
+    if prefix and params.layout.scaling and Scaling.of(params).target == UNSCALED:
+        affine = Affine.of(add_scaling(recipe or {}, Scaling.of(params)))
+        params = params.with_scaling(b"")
+    is_scaled = affine.scales or affine.imputes
+
     # A Torch learner can only exist if its module has been imported, so the other learners need no PyTorch.
     torch_learners = sys.modules.get("hansa.learners.torch.learner")
     if isinstance(learner, Linear | Softmax | MLP):
         from hansa.fleet.device_graphs.dense import export_dense
 
-        files = export_dense(learner, params, example)
+        files = export_dense(learner, params, example, prefix=prefix, is_scaled=is_scaled)
     elif torch_learners is not None and isinstance(learner, torch_learners.Torch):
         from hansa.fleet.device_graphs.pytorch.model import export_torch
 
-        files = export_torch(learner, params, example)
+        files = export_torch(learner, params, example, prefix=prefix, is_scaled=is_scaled, warn=warn)
     else:
         raise ConfigError(f"devices cannot run the learner {name}; use torch, linear, softmax or mlp")
+
+    if is_scaled:
+        from hansa.fleet.device_graphs.prefix import prepend_scaling
+
+        files = prepend_scaling(files, affine)._replace(data_scaling=msgspec.json.encode(data_affine.to_recipe()))
 
     interface = msgspec.structs.replace(files.interface, features=tuple(features), classes=tuple(classes))
     return files._replace(interface=interface)

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, NoReturn, final
 
+import msgspec
 import numpy as np
 
 from hansa.aggregation.buffers import require_constant_buffers
@@ -23,6 +24,7 @@ from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
+from hansa.data.signature.affine import Affine
 from hansa.device.graph_files import GraphFiles
 from hansa.device.local_model import LocalModel, ModelGraphs
 from hansa.errors import ConfigError
@@ -127,11 +129,11 @@ class Exported:
 
     def evaluate(self, params: Params, data: Examples) -> Metrics:
         """Return the inference graph's loss, and a classifier's accuracy."""
-        return self._load(params).evaluate(data.x, data.y)
+        return self._load(params).evaluate(self._undo_scaling(data.x), data.y)
 
     def predict(self, params: Params, x: Array) -> Array:
         """Return the inference graph's outputs."""
-        return self._load(params).predict(x)
+        return self._load(params).predict(self._undo_scaling(x))
 
     def output_type(self, params: Params, x: Array) -> Scale:
         """Return the kind of the outputs."""
@@ -147,6 +149,11 @@ class Exported:
         upload = self.get_upload()
         aliases = {alias: params[name] for alias, name in self.tied_weights.items()}
         return {**upload.unshared, **upload.model.tensors(), **params.tensors(), **aliases}
+
+    def _undo_scaling(self, x: Array) -> Array:
+        """Return a learner's features as a device has them. The prefix scales them again."""
+        scaling = self.get_upload().graphs.files.data_scaling
+        return Affine.of(msgspec.json.decode(scaling)).invert(x) if scaling else x
 
     def _load(self, params: Params) -> LocalModel:
         parameters = params.flat[: params.layout.trained].astype(np.float32)

@@ -174,8 +174,7 @@ async def _publish(
         model_signature = await me.sign(MODEL_LABEL, model)
         params = served.params
         if served.graphs is not None:
-            contents = (served.graphs.training, served.graphs.inference)
-            graphs = [Tensor(np.frombuffer(content, np.uint8)) for content in contents]
+            graphs = [Tensor(np.frombuffer(content, np.uint8)) for content in served.graphs.contents]
 
     publication = Publication(round, task, signatures, model, model_signature, graphs, params)
     if verify_key:

@@ -106,6 +106,8 @@ class Fleet(FleetProtocol):
         evaluate_every: the interval, in rounds, at which the server evaluates the model on its own test set; 0 for never.
         release: when apps get the model: ``"on_completion"``, after ``"every_round"`` from the initial model on, or, if it is
             ``"manual"``, only through ``hansa fleet release``. A run that only evaluates releases nothing by itself.
+        prefix: whether devices get the scaling of ``[data]`` and a frozen encoder as a forward-only graph. Apps then give
+            raw values, and need the SDKs of 0.5.0. ``defaults = "0.5"`` turns it on.
 
     The other arguments are those of :class:`~hansa.fleet.protocols.settings.FleetProtocol`.
     """
@@ -119,6 +121,7 @@ class Fleet(FleetProtocol):
     missed_quorum: Literal["skip", "stop"] = "skip"
     evaluate_every: int = 1
     release: Literal["on_completion", "every_round", "manual"] = "on_completion"
+    prefix: bool = False
 
     def __post_init__(self) -> None:
         FleetProtocol.__post_init__(self)
@@ -259,12 +262,14 @@ async def _skip_interrupted_round(
 
 def _describe_model(protocol: Fleet, model: ServerModel, state: RoundState) -> ServedModel:
     """Return the current model as devices get it."""
+    graphs = None if model.graphs is None else model.graphs.describe()
     described = Model(
         population=protocol.population,
         round=state.round,
         parameters=Blob.of(serialize_parameters(state.params)),
-        graphs=None if model.graphs is None else model.graphs.describe(),
+        graphs=graphs,
         training=describe_training(model.learner, state.params.layout, state.round + 1),
+        protocol=1 if graphs is None else graphs.protocol,
     )
     return ServedModel(described, state.params, model.graphs)
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
-from typing import final
+from typing import NamedTuple, cast, final
 
 import msgspec
 import torch
@@ -19,9 +19,19 @@ from hansa.core.rng import Key
 from hansa.device.graph_files import GraphFiles
 from hansa.device.task import GraphInterface
 from hansa.errors import ConfigError
-from hansa.fleet.device_graphs.builder import GraphBuilder, TensorType, list_inputs
+from hansa.fleet.device_graphs.builder import GraphBuilder, Outputs, SharedInputs, list_inputs
 from hansa.fleet.device_graphs.check import check_graphs
+from hansa.fleet.device_graphs.prefix import make_identity_prefix
 from hansa.fleet.device_graphs.pytorch.dispatch import avoid_fused_kernels
+from hansa.fleet.device_graphs.pytorch.encoder import (
+    INPUT,
+    TRIAL_ROWS,
+    Encoder,
+    Point,
+    export_encoder,
+    find_encoder,
+    skip_encoder,
+)
 from hansa.fleet.device_graphs.pytorch.locations import Locations
 from hansa.fleet.device_graphs.pytorch.losses import PaddedBatch, compute_accuracy, trace_loss
 from hansa.fleet.device_graphs.pytorch.noise import NoiseFeeder
@@ -33,9 +43,25 @@ from hansa.learners.torch.learner import Torch
 from hansa.learners.torch.model.module import CachedModule
 from hansa.learners.training import global_rng
 
+_MODEL_ERRORS = (RuntimeError, ValueError, IndexError, TypeError)
 
-def export_torch(learner: Torch, params: Params, example: Examples) -> GraphFiles:
-    """Return the checked graphs of a PyTorch model.
+
+class _Subject(NamedTuple):
+    """A model with a batch of synthetic examples, and what its prefix computes."""
+
+    config: TrainConfig
+    cached: CachedModule
+    interface: GraphInterface
+    x: Tensor
+    y: Tensor
+    is_scaled: bool
+    encoder: Encoder | None = None
+
+
+def export_torch(
+    learner: Torch, params: Params, example: Examples, *, prefix: bool, is_scaled: bool, warn: Callable[[str], object]
+) -> GraphFiles:
+    """Return the checked graphs of a PyTorch model. With ``is_scaled``, they read its input only through the prefix.
 
     Raises:
         ConfigError: devices cannot train it, or a graph disagrees with the learner.
@@ -59,18 +85,21 @@ def export_torch(learner: Torch, params: Params, example: Examples) -> GraphFile
                 is_classifier=any(metric.name == "accuracy" for metric in learner.resolved_metrics),
             )
             x, y = reference.convert(reference.draw(interface.rows, Key.root(0).generator()))
+            subject = _Subject(config, cached, interface, x, y, is_scaled)
 
-            training, interface = _Trace(config, cached, interface, x, y).build_training_graph()
-            inference = _Trace(config, cached, interface, x, y).build_inference_graph()
-            files = GraphFiles(training, inference, interface)
+            try:
+                if prefix and (encoder := find_encoder(cached, _draw_trial_inputs(reference))):
+                    return _export(subject._replace(encoder=encoder), reference, params, SharedInputs())
+            except (ConfigError, *_MODEL_ERRORS) as error:
+                warn(f"the frozen layers cannot be split off, so devices run them in every step of training: {error}")
+                cached.load(start)
 
-            reference.check_independence(interface)
-            check_graphs(files, params, partial(reference.run_trial, interface))
+            return _export(subject, reference, params, SharedInputs() if prefix else None)
     except ConfigError:
         raise
     except MissingInternalError as error:
         raise ConfigError(f"the model cannot be exported for devices: {error}") from error
-    except (RuntimeError, ValueError, IndexError, TypeError) as error:
+    except _MODEL_ERRORS as error:
         cause = str(error).strip().partition("\n")[0]
         raise ConfigError(
             f"the export for devices ran the model and the loss on synthetic examples, and they failed ({cause}); check that"
@@ -79,7 +108,46 @@ def export_torch(learner: Torch, params: Params, example: Examples) -> GraphFile
     finally:
         cached.load(start)  # the learner goes on using this module
 
+
+def _export(subject: _Subject, reference: Reference, params: Params, shared: SharedInputs | None) -> GraphFiles:
+    size = subject.cached.trained_size
+    graph = GraphBuilder(shared)
+    outputs, noise_size = _Trace(subject, graph, subject.interface.rows).add_training()
+    interface = msgspec.structs.replace(subject.interface, noise_size=noise_size)
+    training = graph.serialize(list_inputs(interface, size, training=True), outputs)
+
+    graph, outputs = _trace_inference(subject, shared)
+    files = GraphFiles(training, graph.serialize(list_inputs(interface, size, training=False), outputs), interface)
+    reference.check_independence(interface)
+
+    if shared is not None:
+        files = files._replace(frozen=shared.serialize_frozen())
+        if subject.encoder is not None:
+            points = cast("list[Point]", list(shared.encoded))
+            files = files._replace(prefix=export_encoder(subject.cached, points, _draw_trial_inputs(reference)))
+        elif subject.is_scaled:
+            files = files._replace(prefix=make_identity_prefix(interface.x))
+
+    check_graphs(files, params, partial(reference.run_trial, interface))
     return files
+
+
+def _draw_trial_inputs(reference: Reference) -> Tensor:
+    x, _ = reference.convert(reference.draw(TRIAL_ROWS, Key.root(0).generator()))
+    return x
+
+
+def _trace_inference(subject: _Subject, shared: SharedInputs | None) -> tuple[GraphBuilder, Outputs]:
+    rows = subject.interface.rows
+    if shared is not None:
+        with suppress(ConfigError, *_MODEL_ERRORS):  # the model or the loss may need several examples
+            graph = GraphBuilder(shared)
+            return graph, graph.branch_on_single_example(
+                rows, lambda count: _Trace(subject, graph, count).add_inference()
+            )
+
+    graph = GraphBuilder(shared)
+    return graph, _Trace(subject, graph, rows).add_inference()
 
 
 def _reject_running_statistics(learner: Torch, params: Params, example: Examples) -> None:
@@ -97,24 +165,28 @@ def _describe_changing_buffers(names: list[str]) -> ConfigError:
 
 @final
 class _Trace:
-    """One run of the model on the batch ``x``, ``y``, which yields one graph."""
+    """One run of the model on the first ``rows`` examples of a batch, which is added to ``graph``."""
 
-    def __init__(
-        self, config: TrainConfig, cached: CachedModule, interface: GraphInterface, x: Tensor, y: Tensor
-    ) -> None:
-        self._config = config
-        self._cached = cached
-        self._interface = interface
+    def __init__(self, subject: _Subject, graph: GraphBuilder, rows: int) -> None:
+        self._config = subject.config
+        self._cached = subject.cached
+        self._encoder = subject.encoder
+        self._interface = msgspec.structs.replace(subject.interface, rows=rows)
 
-        self._graph = GraphBuilder()
+        self._graph = graph
         self._locations = Locations()
-        self._tracer = Tracer(self._graph, self._locations)
-        self._x = self._tracer.bind(x, "x")
-        self._y = self._tracer.bind(y, self._graph.reshape("y", y.shape))
-        self._weight = self._tracer.bind(torch.ones(interface.rows), "weight")
+        self._tracer = Tracer(graph, self._locations)
 
-    def build_training_graph(self) -> tuple[bytes, GraphInterface]:
-        """Return the training graph, and the interface with the amount of noise that it takes."""
+        x, y = subject.x[:rows], subject.y[:rows]
+        x_value, y_value, weight = (graph.take_rows(name, rows, subject.interface) for name in ("x", "y", "weight"))
+        if subject.is_scaled:
+            x_value = graph.cast(graph.take_encoded(INPUT, x.shape), subject.interface.x.dtype)
+        self._x = self._tracer.bind(x, x_value)
+        self._y = self._tracer.bind(y, graph.reshape(y_value, y.shape))
+        self._weight = self._tracer.bind(torch.ones(rows), weight)
+
+    def add_training(self) -> tuple[Outputs, int]:
+        """Return the outputs of the training graph, and the amount of noise that it takes."""
         cached = self._cached
         noise = NoiseFeeder(self._take_noise)
         with self._record(training=True):
@@ -127,12 +199,10 @@ class _Trace:
             gradients = torch.autograd.grad(batch.output, cached.trained, output_gradient, materialize_grads=True)
             gradient = torch.cat([part.reshape(-1) for part in gradients])
 
-        interface = msgspec.structs.replace(self._interface, noise_size=noise.size)
-        inputs = list_inputs(interface, cached.trained_size, training=True)
-        return self._serialize(inputs, {"loss": loss, "gradient": gradient}), interface
+        return self._read({"loss": loss, "gradient": gradient}), noise.size
 
-    def build_inference_graph(self) -> bytes:
-        """Return the inference graph."""
+    def add_inference(self) -> Outputs:
+        """Return the outputs of the inference graph."""
         loss = self._config.loss
         with self._record(training=False):
             batch = self._run_model()
@@ -144,10 +214,12 @@ class _Trace:
             with self._tracer.record():
                 outputs["accuracy"] = compute_accuracy(loss, kind, batch)
 
-        return self._serialize(list_inputs(self._interface, self._cached.trained_size, training=False), outputs)
+        return self._read(outputs)
 
     def _run_model(self) -> PaddedBatch:
-        output = self._cached.module(self._x).to(self._cached.loss_dtype)
+        module = self._cached.module
+        with skip_encoder(self._encoder, module, self._tracer, len(self._x)) if self._encoder else nullcontext():
+            output = module(self._x).to(self._cached.loss_dtype)
         if output.shape[:1] != (self._interface.rows,):
             raise ConfigError(
                 f"devices cannot run this model: it returns the shape {tuple(output.shape)} for a batch of"
@@ -158,9 +230,8 @@ class _Trace:
     def _take_noise(self, start: int, stop: int) -> Tensor:
         return self._tracer.bind(torch.zeros(stop - start), self._graph.slice("noise", [start], [stop]))
 
-    def _serialize(self, inputs: dict[str, TensorType], outputs: dict[str, Tensor]) -> bytes:
-        values = {name: (self._tracer.read(tensor), tuple(tensor.shape)) for name, tensor in outputs.items()}
-        return self._graph.serialize(inputs, values)
+    def _read(self, outputs: dict[str, Tensor]) -> Outputs:
+        return {name: (self._tracer.read(tensor), tuple(tensor.shape)) for name, tensor in outputs.items()}
 
     @contextmanager
     def _record(self, training: bool) -> Iterator[None]:

@@ -6,7 +6,7 @@ arguments are all constants just runs, whether or not it has a translation.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Final, final
 
@@ -18,6 +18,7 @@ from torch.overrides import TorchFunctionMode
 from hansa.client.torch_internals import (
     EagerMode,
     OpOverload,
+    announce_tracing,
     decomposition_table,
     disable_dispatch_modes,
     get_schema,
@@ -59,11 +60,12 @@ class _Untranslatable(Exception):
 
 @final
 class Tracer(EagerMode):  # type: ignore[no-untyped-call]
-    """Adds the operators that run within :meth:`record` to ``graph``."""
+    """Adds the operators that run within :meth:`record` to ``graph``, unless ``is_paused`` is set."""
 
     def __init__(self, graph: GraphBuilder, locations: Locations) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.graph = graph
+        self.is_paused = False
         self._memory = Memory(graph)
         self._locations = locations
         self._open_decompositions: list[OpOverload] = []
@@ -75,7 +77,7 @@ class Tracer(EagerMode):  # type: ignore[no-untyped-call]
     @contextmanager
     def record(self) -> Iterator[None]:
         """Trace the code within the context."""
-        with _FunctionInterceptor(self._reject_conversion), self:
+        with announce_tracing(), _FunctionInterceptor(self._reject_conversion), self:
             yield
 
     @contextmanager
@@ -99,6 +101,13 @@ class Tracer(EagerMode):  # type: ignore[no-untyped-call]
             self._read_only.append(bound)
         return bound
 
+    def take_from_prefix(self, tensor: Tensor, key: Hashable) -> None:
+        """Let a tensor stand for the part of the prefix's output that ``key`` names, unless it is such a part already."""
+        with disable_dispatch_modes(), torch.no_grad():
+            if not (self._memory.is_tracked(tensor) and self.graph.is_encoded(self._memory.read(tensor))):
+                self._memory.write(tensor, self.graph.take_encoded(key, tensor.shape))
+                self._created[identify_storage(tensor)] = tensor.untyped_storage()
+
     def read(self, tensor: Tensor) -> str:
         """Return a tensor's value in the graph."""
         with disable_dispatch_modes(), torch.no_grad():
@@ -107,6 +116,9 @@ class Tracer(EagerMode):  # type: ignore[no-untyped-call]
     def __torch_dispatch__(
         self, func: OpOverload, types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
+        if self.is_paused:
+            return func(*args, **(kwargs or {}))
+
         try:
             return self._dispatch(func, args, kwargs or {})
         except _Untranslatable:
@@ -225,7 +237,7 @@ class Tracer(EagerMode):  # type: ignore[no-untyped-call]
         return translated
 
     def _reject_conversion(self, tensor: Tensor, method: str) -> None:
-        if self._memory.is_tracked(tensor):
+        if self._memory.is_tracked(tensor) and not self.is_paused:
             raise self._make_error(f"takes values that depend on the data out of PyTorch (Tensor.{method})", _USE_WHERE)
 
     def _make_error(self, fault: str, remedy: str) -> ConfigError:
