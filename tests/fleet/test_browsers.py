@@ -20,6 +20,7 @@ from bench.deployment.ingress import NGINX
 from bench.fleet.browser import SDK, find_obstacle, launch_chromium, serve_folder, write_app
 from hansa.artifacts.saved_run import read_run
 from hansa.core.party.keys import public_rng
+from hansa.core.rng import Key
 from hansa.horizontal import RoundRobin
 from hansa.simulation.plan_data import load_data
 from tests.fleet.federation import federation, report
@@ -342,3 +343,84 @@ def test_node_js_reports_and_gets_the_trained_model(tmp_path, fed, monkeypatch):
     assert printed["metrics"]["loss"] == pytest.approx(
         plan.learner.evaluate(params, data.shard(0).train)["loss"], rel=1e-4
     )
+
+
+PREFIX_PLAN = """
+[protocol]
+name = "fleet"
+population = "{population}"
+rounds = 1
+cohort = 2
+quorum = 1.0
+differential_privacy = false
+prefix = true
+[learner]
+name = "torch"
+model = "tests.fleet.device_graphs.encoders:{model}"
+batch_size = 4
+epochs = 2
+[data]
+source = "python:tests.fleet.device_graphs.encoders:make_devices"
+"""
+
+
+def train_one_round(fed, open_tab, file, plan, data, **options):
+    """Let each party report from a tab, and compare the update with that of the simulation, in which PyTorch trains."""
+    run = fed.submit(file)
+    for index, name in enumerate(data.names):
+        keys = [list(get_shuffle_key(plan, name, round)) for round in (0, 1)]
+        tab = open_tab(describe_device(fed, plan, data, index, shuffleKeys=keys, **options))
+        assert report_from(tab)["run"] == run
+
+    simulated = hs.simulate(plan, progress=False, workers=1).raise_if_failed().params
+    initial = plan.learner.init(Key.root(plan.seed).child("server/init"), data.example)
+    size = initial.layout.trained
+    expected = simulated.flat[:size] - initial.flat[:size]
+    update = load_result(fed, run).params.flat[:size] - initial.flat[:size]
+
+    error = np.linalg.norm(update - expected) / np.linalg.norm(expected)
+    print(f"relative error of the update: {error:.2g}")
+    assert error < 1e-3
+
+
+def test_chromium_trains_behind_a_prefix_and_between_frozen_layers(fed, open_tab, tmp_path):
+    text = PREFIX_PLAN.format(population="prefix", model="WordClassifier")
+    train_one_round(fed, open_tab, *write_plan(tmp_path, text))
+
+
+@pytest.mark.extended
+def test_chromium_trains_a_head_on_minilm(fed, open_tab, tmp_path):
+    from tests.fleet.device_graphs.encoders import MINILM
+
+    if not isinstance(pytest.importorskip("huggingface_hub").try_to_load_from_cache(MINILM, "model.safetensors"), str):
+        pytest.skip("the encoder is not cached; `make install` downloads it")
+
+    file, plan, data = write_plan(tmp_path, PREFIX_PLAN.format(population="minilm", model="make_minilm_classifier"))
+    policy = {"minReports": 2, "allowNoPrivacy": True, "maxDownloadBytes": 95_000_000}
+    train_one_round(fed, open_tab, file, plan, data, policy=policy)
+
+    tab = open_tab(describe_device(fed, plan, data, 0))
+    assert "policy.maxDownloadBytes is 50000000" in tab.evaluate("() => device.getModel().catch(String)")
+
+
+def test_chromium_scales_timestamps_in_float64(fed, open_tab, tmp_path):
+    seconds = 1.7e9 + np.arange(40.0)
+    rows = "".join(f"{value},{int(index >= 20)}\n" for index, value in enumerate(seconds))
+    (tmp_path / "times.csv").write_text(f"seconds,is_late\n{rows}")
+    text = f"""
+        defaults = "0.5"
+        protocol = {{ name = "fleet", population = "times", rounds = 1, cohort = 2, differential_privacy = false }}
+        learner = {{ name = "softmax" }}
+        data = {{ source = "csv:{tmp_path}/times.csv?target=is_late&standardize=global", partition = "iid", parties = 2 }}
+    """
+    file, plan, data = write_plan(tmp_path, text)
+    examples = {"x": seconds[:, None].tolist(), "y": [0] * 20 + [1] * 20}
+
+    run = fed.submit(file)
+    for index in range(2):
+        tab = open_tab(describe_device(fed, plan, data, index) | {"examples": examples})
+        report_from(tab)
+    fed.wait(run)
+
+    evaluate = "async (examples) => { const model = await device.getModel(); return model?.round && model.evaluate(examples); }"
+    assert until(lambda: tab.evaluate(evaluate, examples), "the model is released")["accuracy"] > 0.9

@@ -5,14 +5,20 @@ import pytest
 
 import hansa as hs
 from hansa.artifacts import model_file
+from hansa.cli.fleet.plan_devices import PlanDevices
 from hansa.config.toml import tables_of
+from hansa.core.params import Params
 from hansa.deployment.wire import versions
 from hansa.deployment.worker.setup import describe
+from hansa.device.local_model import LocalModel, ModelGraphs
+from hansa.device.task import LocalTraining
 from hansa.errors import ConfigError
+from hansa.fleet.protocols.exported import Exported
 from hansa.plan.exported_learner import restore_learner
 from hansa.privacy.lineage import load_lineage
-from hansa.remote.fleet_export import export_model
+from hansa.remote.fleet_export import export_model, list_warnings
 from hansa.remote.plan_source import pack, read_source
+from hansa.simulation.plan_data import load_data
 from tests.fleet.phones import WITHOUT_DP, simulate, write_plan
 
 pytestmark = pytest.mark.slow
@@ -120,3 +126,26 @@ def test_tasks_do_not_carry_thousands_of_names(prefix, omitted, tmp_path):
     assert export.graphs.interface.features == ()
     assert export.graphs.interface.classes == ("0", "1")
     assert export.omitted_names == omitted
+
+
+@pytest.mark.parametrize("defaults", [None, "0.5"])
+def test_every_party_scales_the_data_exactly_once(defaults, tmp_path):
+    """An app under an earlier plan scales its own inputs. Virtual devices and the hub's test set hold scaled ones."""
+    data = {"source": "csv:phones.csv?target=mode&party=phone&standardize=global"}
+    plan = hs.Plan.load(write_plan(tmp_path, defaults=defaults, data=data))
+    export = export_model(plan, "the plan")
+    params = export.params + np.arange(export.params.size) / 10
+    scaled = load_data(plan).shard(0).train.x
+    expected = plan.learner.predict(params, scaled)
+
+    assert export.graphs.describe().protocol == (2 if defaults else 1)
+    assert any("each app must impute and scale" in warning for warning in list_warnings(export)) == (not defaults)
+
+    inputs = {"untrained": export.params, "graphs": Params.of(export.graphs.to_tensors())}
+    at_hub = Exported(original={}, optimizer=plan.learner.optimizer, batch_size=4).with_files(inputs, {})
+    np.testing.assert_allclose(at_hub.predict(params, scaled), expected, atol=1e-5)
+
+    x, *_ = PlanDevices(plan).get_data(0).examples(export.graphs.interface)
+    on_device = LocalModel(ModelGraphs(export.graphs), params.flat, LocalTraining("sgd", (0.1,)), "run", 0)
+    np.testing.assert_allclose(on_device.predict(x), expected, atol=1e-5)
+    assert np.array_equal(x, scaled) == (not defaults)
