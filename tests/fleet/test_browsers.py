@@ -378,9 +378,7 @@ def train_one_round(fed, open_tab, file, plan, data, **options):
     expected = simulated.flat[:size] - initial.flat[:size]
     update = load_result(fed, run).params.flat[:size] - initial.flat[:size]
 
-    error = np.linalg.norm(update - expected) / np.linalg.norm(expected)
-    print(f"relative error of the update: {error:.2g}")
-    assert error < 1e-3
+    assert np.linalg.norm(update - expected) < 1e-4 * np.linalg.norm(expected)
 
 
 def test_chromium_trains_behind_a_prefix_and_between_frozen_layers(fed, open_tab, tmp_path):

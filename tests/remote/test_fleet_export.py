@@ -128,7 +128,9 @@ def test_tasks_do_not_carry_thousands_of_names(prefix, omitted, tmp_path):
     assert export.omitted_names == omitted
 
 
-@pytest.mark.parametrize("defaults", [None, "0.5"])
+@pytest.mark.parametrize(
+    "defaults", [pytest.param(None, marks=pytest.mark.filterwarnings("ignore:.*standardize=global")), "0.5"]
+)
 def test_every_party_scales_the_data_exactly_once(defaults, tmp_path):
     """An app under an earlier plan scales its own inputs. Virtual devices and the hub's test set hold scaled ones."""
     data = {"source": "csv:phones.csv?target=mode&party=phone&standardize=global"}

@@ -69,6 +69,10 @@ class _Assignment(Protocol):
     def drawn(self) -> bool: ...
 
 
+class PooledMomentsWarning(UserWarning):
+    """A table is standardized with the rows of all its parties."""
+
+
 def standardize_features(
     dataset: _Dataset, rows: Array, assignment: _Assignment, train: IntArray
 ) -> tuple[Array, Examples | None]:
@@ -87,6 +91,7 @@ def standardize_features(
         warnings.warn(
             f"{dataset.name}: standardize=global uses the rows of all parties, which no node can do in deployment; "
             "use standardize=party, or fix the means and standard deviations in a codebook",
+            PooledMomentsWarning,
             stacklevel=3,
         )
 

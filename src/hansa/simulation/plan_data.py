@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import warnings
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -45,6 +47,7 @@ from hansa.data.readers.detection.record import get_formats, require_common_unit
 from hansa.data.site.preparation import read_with_gaps, split_and_convert
 from hansa.data.site.request import DataRequest
 from hansa.data.sources import list_addresses, load_one, load_party
+from hansa.data.standardization import PooledMomentsWarning
 from hansa.errors import ConfigError, DataError, nearest
 from hansa.plan import DataSpec, Plan
 from hansa.plan.preparation import AUTO, get_stated_options, is_vertical, list_names
@@ -96,7 +99,11 @@ def load_data(plan: Plan, scratch: Path | None = None) -> FederatedData:
     Raises:
         ConfigError: the plan has no ``[data]`` table, the data is invalid, or it is specified per role.
     """
-    data = _read_data(plan, scratch)
+    with ExitStack() as stack:
+        if getattr(plan.protocol, "prefix", False):  # devices get the sample's moments with their model
+            stack.enter_context(warnings.catch_warnings(action="ignore", category=PooledMomentsWarning))
+        data = _read_data(plan, scratch)
+
     data.spec = plan.data
     return data
 
