@@ -136,7 +136,7 @@ async def run_round(
 async def offer_model(me: Party, served: ServedModel, *, is_released: bool) -> None:
     """Give the hub a model to keep, and perhaps to release. A simulation has neither a hub nor apps."""
     if served.graphs is not None:
-        contents = (serialize_parameters(served.params), served.graphs.training, served.graphs.inference)
+        contents = (serialize_parameters(served.params), *served.graphs.contents)
         blobs = [Tensor(np.frombuffer(content, np.uint8)) for content in contents]
         await me.send(OBSERVER, ModelOffer(msgspec.json.encode(served.model), blobs, is_released))
 
