@@ -18,6 +18,7 @@ from hansa.deployment.transport.hub_client import Caller, calling
 from hansa.deployment.wire import api
 from hansa.deployment.wire.catalogue import ListNodes
 from hansa.deployment.wire.charges import ReadHistory
+from hansa.deployment.wire.fleet_releases import NextModel, ReadModelBlob, ReleaseModel
 from hansa.deployment.wire.health import ListHealth, ReportHealth
 from hansa.deployment.wire.releases import DecideRelease, ListHeld, ReleaseLog
 from hansa.deployment.wire.results import ListResults
@@ -43,6 +44,9 @@ REQUESTS: dict[type[Message], Callable[[str], Message]] = {
     ListHeld: lambda _: ListHeld(),
     DecideRelease: lambda _: DecideRelease(ABSENT, release=True),
     ReleaseLog: lambda run: ReleaseLog(run, "a log"),
+    ReleaseModel: ReleaseModel,
+    NextModel: lambda _: NextModel(0, seconds=0.0),
+    ReadModelBlob: lambda _: ReadModelBlob("ab" * 32, 0),
     api.ReadEvents: api.ReadEvents,
     api.Invite: lambda _: api.Invite("somebody-new"),
     api.Revoke: lambda _: api.Revoke("nobody-known"),
@@ -66,7 +70,8 @@ REQUIRED_PERMISSIONS: dict[type[Message], tuple[str, str]] = {
     api.RecordBackup: ("record", "audit"), api.ListCredentials: ("see", "invitation"),
     api.Enrol: ("enrol", "invitation"), api.Renew: ("renew", "member"),
     ReadHistory: ("link", "link"), ListHeld: ("link", "link"), DecideRelease: ("link", "link"),
-    ReleaseLog: ("link", "link"),
+    ReleaseLog: ("link", "link"), ReleaseModel: ("release", "run"), NextModel: ("link", "link"),
+    ReadModelBlob: ("link", "link"),
     api.Attest: ("link", "link"), ListNodes: ("see", "catalogue"), api.EnrolCoordinator: ("submit", "run"),
 }  # fmt: skip
 """The permission that each request needs. Other requests are open to all identities or checked separately."""

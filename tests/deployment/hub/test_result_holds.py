@@ -68,6 +68,7 @@ CHECKED_ROUTES = {"Fetch", "ReadEvents", "SummarizeRuns", "Submit"}
 OTHER_REQUESTS = {
     "ListRuns", "StopRun", "ReleaseParty", "ResumeRun", "ResumeWithParties", "ForgetRun", "Invite", "Revoke",
     "EnrolCoordinator",
+    "ReleaseModel", "NextModel", "ReadModelBlob",  # only data owners hold results, and no node of a fleet is one
     "RecordBackup", "ListMembers", "Enrol", "Renew", "Greet", "Attest", "ReportHealth", "ListNodes", "ListCredentials",
     "ListHealth", "ListResults", "ReadHistory", "ListHeld", "DecideRelease", "ReleaseLog",
 }  # fmt: skip

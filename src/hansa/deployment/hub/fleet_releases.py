@@ -20,7 +20,7 @@ from hansa.deployment.machine.signatures import Signatures
 from hansa.deployment.store import Database, Record
 from hansa.deployment.transport.rpc import PART
 from hansa.deployment.wire.api import FilePart
-from hansa.deployment.wire.fleet_releases import LONG_POLL_SECONDS, FleetModel, FleetModels, SignedModel
+from hansa.deployment.wire.fleet_releases import FleetModel, FleetModels, SignedModel
 from hansa.device.interface import summarize_model
 from hansa.device.task import MODEL_LABEL, SERVER, Envelope, Model
 from hansa.errors import ConfigError
@@ -114,12 +114,12 @@ class FleetReleases:
         rows = self._db.read("SELECT population, run, name, round, sequence FROM fleet_models ORDER BY sequence DESC")
         return FleetModels(tuple(FleetModel(*row, is_current=row[-1] in current) for row in rows))  # type: ignore[misc]
 
-    async def wait_for_next(self, after: int) -> SignedModel:
-        """Return the first current release above a sequence number, after waiting a while if there is none."""
+    async def wait_for_next(self, after: int, seconds: float) -> SignedModel:
+        """Return the first current release above a sequence number, after waiting at most ``seconds`` if there is none."""
         query = f"SELECT run, model FROM fleet_models WHERE sequence > ? AND sequence IN ({_CURRENT}) ORDER BY sequence"  # noqa: S608
         if not self._db.read(query, after):
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._news.wait(), LONG_POLL_SECONDS)
+                await asyncio.wait_for(self._news.wait(), seconds)
 
         for run, payload in self._db.read(query, after):
             signature = self._signatures.sign(run, SERVER, MODEL_LABEL, sha256(payload).digest())

@@ -339,7 +339,7 @@ class Service:
 
         allow(kind, name, "link", Resource("link", (kind, name)))
         if isinstance(request, NextModel):
-            return await releases.wait_for_next(request.after)
+            return await releases.wait_for_next(request.after, request.seconds)
         return releases.read_blob(request.sha256, request.part)
 
     def _answer_about_health(self, who: Actor, request: ReportHealth | ListHealth) -> Message:
