@@ -7,8 +7,10 @@ The noise still changes the bytes of a release, so a second release with other n
 import json
 import os
 import signal
+import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from itertools import product
 from pathlib import Path
 
@@ -17,6 +19,7 @@ import pytest
 
 import hansa as hs
 from hansa.core.protocol import Progress
+from hansa.fleet.intake.folder import IntakeFolder
 from hansa.fleet.protocols.messages import MaskedSum, MaskRelease, Publication, Selection, SignedTask, Tally, Verdicts
 from tests.ci.seed import choose
 from tests.deployment.faults.process_cluster import children
@@ -138,6 +141,45 @@ def test_run_is_unchanged_by_a_kill(fed, expected, tmp_path, victim, phase):
     np.testing.assert_allclose(fetched.params.flat, expected, atol=TOLERANCE)
     assert [record.metrics["reports_accepted"] for record in fetched.records[1:]] == [COHORT, COHORT]
     check_single_versions(fed, run, rounds=(1, 2))
+
+
+def report_past_the_deadline(fed, folder, population):
+    """Start a run with a deadline that every round misses, and let two devices report in its first round."""
+    plan_file = write_noisy_plan(folder, population, deadline=0.5, quorum=1.0, over_selection=2.0)
+    phones = Phones(fed, plan_file, [fed.gateway_urls["gateway-1"]])
+    run = fed.submit(plan_file)
+
+    report_together(phones.get_cohort(1)[:1], run, 1)
+    time.sleep(0.5)
+    report_together(phones.get_cohort(1)[1:2], run, 1)
+    return run, phones
+
+
+@pytest.mark.parametrize("victim", choose(["gateway", "helper", "hub"], 1))
+def test_overdue_round_stays_open_across_a_restart(fed, expected, tmp_path, victim):
+    run, phones = report_past_the_deadline(fed, tmp_path, f"overdue-{victim}")
+
+    kill(fed, *VICTIMS[victim])
+    report_together(phones.get_cohort(1)[2:], run, 1)
+    phones.report(run, 2)
+    fed.wait(run)
+
+    np.testing.assert_allclose(hs.read_run(fed.fetch(run)).params.flat, expected, atol=TOLERANCE)
+
+
+@pytest.mark.extended
+def test_round_that_every_gateway_has_lost_is_skipped(fed, tmp_path):
+    run, phones = report_past_the_deadline(fed, tmp_path, "lost")
+
+    for name in fed.gateway_urls:
+        with closing(IntakeFolder(fed.folder / name)) as folder:
+            folder.execute("UPDATE boot SET id = 'before a power failure'")
+        kill(fed, name)
+
+    until(lambda: any(sent["round"] == 2 for sent in fed.list_sent(run, Publication)), "the second round opens")
+    phones.report(run, 2)
+    fed.wait(run)
+    assert ["contributors" in record.metrics for record in hs.read_run(fed.fetch(run)).records] == [False, False, True]
 
 
 @pytest.mark.extended

@@ -81,7 +81,11 @@ function showStep(event) {
       );
       break;
     case "skipped":
-      tell("There was no text to train on, so no report was sent.");
+      tell(
+        event.reason === "round_closed"
+          ? "The round ended during the training, so this browser waits for the next one."
+          : "There was no text to train on, so no report was sent.",
+      );
       break;
     case "refused":
     case "rejected":
@@ -114,7 +118,7 @@ async function join() {
   while (progress.status === "running" && !hasTakenPart) {
     const outcome = await device.participate();
     hasTakenPart = ["reported", "rejected", "refused"].includes(outcome.type);
-    if (outcome.type === "skipped") {
+    if (outcome.type === "skipped" && outcome.reason !== "round_closed") {
       break;
     }
     await sleep(outcome.retryAfter);
