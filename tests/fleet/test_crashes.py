@@ -161,6 +161,7 @@ def test_overdue_round_stays_open_across_a_restart(fed, expected, tmp_path, vict
 
     kill(fed, *VICTIMS[victim])
     report_together(phones.get_cohort(1)[2:], run, 1)
+    fed.wait_until_closed(run, 1)
     phones.report(run, 2)
     fed.wait(run)
 

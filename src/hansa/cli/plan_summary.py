@@ -356,7 +356,12 @@ def _describe_round(
     """Describe a round: the protocol's forecast, the timeout, the quorum and the total size of the updates."""
     lines = []
     if population is not None:
-        forecast = plan.protocol.forecast(population)
+        try:
+            forecast = plan.protocol.forecast(population)
+        except ConfigError as error:
+            if not terms.has_devices:
+                raise
+            forecast = f"warning: the data is enough to submit the plan, but not to simulate it: {error}"
         if forecast:
             lines.append(forecast)
     if terms.has_devices:

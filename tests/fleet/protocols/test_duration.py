@@ -2,9 +2,12 @@
 
 import pytest
 
+import hansa as hs
+from hansa.cli.plan_summary import explanation
 from hansa.deployment.machine.settings import HubLimits, NodeLimits
 from hansa.fleet.protocols.duration import MAX_RUN_DAYS, describe_rounds, estimate_days
 from hansa.horizontal import Fleet
+from hansa.plan import parse, to_toml
 
 FLEET = Fleet(population="phones", rounds=10, cohort=150, min_separation=10)
 
@@ -17,6 +20,15 @@ def test_estimate_equals_the_time_of_evenly_spaced_arrivals(daily_users):
         n_reports += 1
 
     assert estimate_days(FLEET, daily_users) == pytest.approx(10 * n_reports * gap / 86_400, rel=0.01)
+
+
+@pytest.mark.slow
+def test_a_plan_with_only_sample_data_is_explained():
+    tables = {"source": "sklearn:digits", "parties": 20, "partition": "iid"}
+    plan = parse(hs.Plan(FLEET, hs.learners.Softmax()).to_toml() + to_toml({"data": tables}), {})[0]
+
+    text = explanation(plan, daily_users=100).text()
+    assert "about 12.0 days" in text and 'max_run_time = "24d"' in text and "not to simulate it" in text
 
 
 def test_a_run_beyond_the_default_time_limit_gets_a_warning():
