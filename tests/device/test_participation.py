@@ -2,6 +2,7 @@
 
 import json
 import math
+import pickle
 import time
 from dataclasses import replace
 
@@ -89,6 +90,7 @@ def test_the_edition_keeps_a_plans_own_choice_of_dp():
     ("policy", "renews"),
     [
         (Policy(), True),
+        (pickle.loads(pickle.dumps(Policy())), True),
         (replace(Policy(), min_reports=2), True),
         (Policy(max_total_epsilon=8, budget_period_days=90), True),
         (Policy(budget_period_days=math.inf), False),

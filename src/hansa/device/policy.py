@@ -14,9 +14,9 @@ DEFAULT_TOTAL_EPSILON: Final = 16.0
 DEFAULT_PERIOD_DAYS: Final = 90.0
 """The budget of an app that sets none. It holds three runs at the default epsilon of 8 and delta of 1e-8."""
 
-
-class _Default(float):
-    """A default that is not the same as the app's choice of that number."""
+_UNSET_EPSILON: Final = float("8")
+_UNSET_DELTA: Final = float("1e-5")
+"""These objects are made at run time, so their identity tells a default from an app's choice of the same number."""
 
 
 @final
@@ -38,14 +38,16 @@ class Policy:
         allow_no_privacy: whether to join runs without differential privacy.
     """
 
-    max_epsilon: float = _Default(8.0)
+    max_epsilon: float = _UNSET_EPSILON
     max_total_epsilon: float | None = None
-    max_delta: float = _Default(1e-5)
+    max_delta: float = _UNSET_DELTA
     min_reports: int = 100
     max_download_bytes: int = 50_000_000
     allow_single_operator: bool = False
     allow_no_privacy: bool = False
     budget_period_days: float | None = None
+
+    _has_default_budget = False  # no field; see __post_init__
 
     def __post_init__(self) -> None:
         # A NaN, or a string such as "false", would switch a limit off silently.
@@ -60,6 +62,10 @@ class Policy:
         if self.budget_period_days == 0:
             raise ConfigError("Policy.budget_period_days must be above 0, or no earlier run would count")
 
+        # The answer is stored, because a pickled copy has other objects.
+        has_unset_limits = self.max_epsilon is _UNSET_EPSILON and self.max_delta is _UNSET_DELTA
+        object.__setattr__(self, "_has_default_budget", has_unset_limits and self.max_total_epsilon is None)
+
     @property
     def total_epsilon(self) -> float:
         """The limit on the total ε that is in effect."""
@@ -71,11 +77,6 @@ class Policy:
     def period_days(self) -> float | None:
         """The period that is in effect; None if the totals are sums over the installation's life."""
         return self.budget_period_days or (DEFAULT_PERIOD_DAYS if self._has_default_budget else None)
-
-    @property
-    def _has_default_budget(self) -> bool:
-        has_default_limits = isinstance(self.max_epsilon, _Default) and isinstance(self.max_delta, _Default)
-        return has_default_limits and self.max_total_epsilon is None
 
     def check_task(self, task: Task) -> None:
         """Check that the policy allows a task.

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
-from hansa.config import schema
+from hansa.config import registry, schema
 from hansa.config.spellings import renames_of
 from hansa.core.pipeline import stages
 from hansa.core.pipeline_typing import compose
@@ -213,9 +213,7 @@ def apply_edition(name: str, fields: Mapping[str, Any], document: Mapping[str, A
     if budget is not None and not is_private and getattr(protocol, "differential_privacy", False):
         aggregation = fields.get("aggregation")
         if aggregation is None or not any(map(is_mechanism, stages(aggregation))):
-            from hansa.privacy.budget import PrivacyBudget  # it imports this package
-
-            changes["privacy"] = PrivacyBudget(**budget)
+            changes["privacy"] = schema.read(registry.find("budgets", "privacy"), budget, "privacy", _raise_mistake)
 
     for default in edition.components:
         original = fields.get(default.part)
