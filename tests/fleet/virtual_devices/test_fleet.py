@@ -78,7 +78,8 @@ def test_refusals_and_failures_are_remembered_by_device(gateway: MockGateway) ->
     devices = make_devices(gateway, policy=Policy(max_epsilon=1))
     for number in (0, 1, 0):
         assert devices.check_in(number).code == "epsilon_too_large"
-    assert [json.loads(request.body)["eligible_from"] for request in gateway.requests] == [{}, {}, {RUN: NEVER}]
+    check_ins = gateway.list_requests("check-in")
+    assert [json.loads(request.body)["eligible_from"] for request in check_ins] == [{}, {}, {RUN: NEVER}]
 
     gateway.faults["check-in"] = [make_error(503, "busy")] * 4
     delays = [devices.check_in(number).retry_after for number in (0, 0, 0, 1)]
@@ -92,7 +93,7 @@ def test_dropout_sends_nothing(gateway: MockGateway) -> None:
 
 def test_load_test_reports_masked_zeros_without_a_download(gateway: MockGateway) -> None:
     assert make_devices(gateway, get_data=None).check_in(0).code == "accepted"
-    assert [request.kind for request in gateway.requests] == ["check-in", "tasks"]
+    assert [request.kind for request in gateway.requests] == ["check-in", "rounds", "tasks"]
     assert any(gateway.requests[1].body[80:]) and not gateway.open_last_report().any()
 
 

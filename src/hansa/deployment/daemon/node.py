@@ -196,10 +196,8 @@ async def _serve_node(
         table_cache.clear()  # left by a crash, and unreadable without the key of that process
         if is_gateway:
             from hansa.fleet.gateway.supervision import prepare_gateway
-            from hansa.fleet.intake.cleanup import settle
 
-            prepare_gateway(home, settings.gateway, log)
-            after_workers.callback(settle, home)
+            after_workers.callback(prepare_gateway(home, settings.gateway, log))
         notifier = Notifier(node, home)
         await node.start()
         workers.warm()

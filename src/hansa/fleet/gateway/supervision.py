@@ -8,7 +8,8 @@ import os
 import socket
 import sys
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -24,15 +25,18 @@ from hansa.deployment.process.logs import Log
 from hansa.deployment.store.power_loss import this_boot
 from hansa.errors import ConfigError
 from hansa.fleet.gateway.tls import load_tls_context
-from hansa.fleet.intake.cleanup import recover
+from hansa.fleet.intake.cleanup import recover, settle
 
 _INITIAL_BACKOFF: Final = 0.25
 _MAX_BACKOFF: Final = 30.0
 """The range of the seconds before the HTTP server is restarted."""
 
 
-def prepare_gateway(home: Path, settings: GatewaySettings, log: Log) -> None:
+def prepare_gateway(home: Path, settings: GatewaySettings, log: Log) -> Callable[[], None]:
     """Create the token secret and the intake of a gateway if they are missing. Call it before any worker starts.
+
+    Returns:
+        What to call once the workers have ended, so that the open rounds outlast a reboot.
 
     Raises:
         HansaError: the HTTP server could not start.
@@ -51,6 +55,7 @@ def prepare_gateway(home: Path, settings: GatewaySettings, log: Log) -> None:
     loss = recover(home, this_boot(), time.time())
     if loss:
         log.warning("the gateway has lost spooled data", reason=loss)
+    return partial(settle, home)
 
 
 @contextlib.asynccontextmanager
