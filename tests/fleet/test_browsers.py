@@ -286,7 +286,7 @@ def test_a_private_run_completes_while_tabs_close_and_go_offline(tmp_path, fed, 
     for tab in tabs[:4]:
         tab.wait_for_function("() => window.hasPaused", polling=200)
 
-    # Two tabs close: one with its task, and one with its finished report. The second returns, and must not report again.
+    # Two tabs close: one with its task, and one with its finished report. The second returns, and sends that report.
     tabs[0].close()
     tabs[1].close()
     tabs[1] = open_tab({**settings[1], "pauseAt": None}, tabs[1].context)
@@ -299,7 +299,7 @@ def test_a_private_run_completes_while_tabs_close_and_go_offline(tmp_path, fed, 
             tab.evaluate("() => resume()")
         tab.context.set_offline(False)
 
-    for tab in tabs[2:]:
+    for tab in tabs[1:]:
         tab.wait_for_function("() => events.some((event) => event.type === 'reported')", polling=200)
     tabs[7].context.set_offline(True)  # for good
 
@@ -312,8 +312,7 @@ def test_a_private_run_completes_while_tabs_close_and_go_offline(tmp_path, fed, 
     assert 7.9 < deployed.metrics["epsilon"] == simulated.metrics["epsilon"] <= 8
 
     accepted = [list_accepted_rounds(tab) for tab in tabs[1:]]
-    assert 1 not in accepted[0]
-    assert all(rounds[0] == 1 for rounds in accepted[1:])
+    assert all(rounds[0] == 1 for rounds in accepted)
     assert accepted[-1] == [1]
     for round in (2, 3):
         assert sum(round in rounds for rounds in accepted) >= plan.protocol.cohort - n_virtual

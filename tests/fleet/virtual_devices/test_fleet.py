@@ -94,7 +94,7 @@ def test_dropout_sends_nothing(gateway: MockGateway) -> None:
 def test_load_test_reports_masked_zeros_without_a_download(gateway: MockGateway) -> None:
     assert make_devices(gateway, get_data=None).check_in(0).code == "accepted"
     assert [request.kind for request in gateway.requests] == ["check-in", "rounds", "tasks"]
-    assert any(gateway.requests[1].body[80:]) and not gateway.open_last_report().any()
+    assert any(gateway.requests[-1].body[80:]) and not gateway.open_last_report().any()
 
 
 def test_failed_training_is_counted(gateway: MockGateway) -> None:
