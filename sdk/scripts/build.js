@@ -1,4 +1,4 @@
-/** Build dist/: the SDK and its worker for browsers and for Node.js, ONNX Runtime's two files, and the licences of all. */
+/** Build dist/: the SDK and its worker for browsers and for Node.js, the SDK for phones, ONNX Runtime's two files, and the licences of all. */
 
 import { copyFile, readdir, readFile, rm, writeFile } from "node:fs/promises";
 
@@ -21,6 +21,19 @@ async function bundle(platform) {
   return Object.keys(metafile.inputs);
 }
 
+async function bundleForPhones() {
+  const { peerDependencies } = JSON.parse(await readFile("package.json", "utf8"));
+  await build({
+    entryPoints: ["src/react-native/index.ts"],
+    inject: ["src/react-native/globals.ts"],
+    external: Object.keys(peerDependencies),
+    outdir: "dist/react-native",
+    format: "esm",
+    target: "es2020",
+    bundle: true,
+  });
+}
+
 /** Return the name, version and licence of a bundled package. */
 async function describeLicence(folder) {
   const { name, version, license } = JSON.parse(await readFile(`${folder}/package.json`, "utf8"));
@@ -35,6 +48,7 @@ async function describeLicence(folder) {
 
 await rm("dist", { recursive: true, force: true });
 const inputs = [...(await bundle("browser")), ...(await bundle("node"))];
+await bundleForPhones();
 
 // The script gets the ending .js, because many web servers send .mjs with a type that browsers refuse to run.
 await copyFile(`${RUNTIME}/dist/ort.wasm.bundle.min.mjs`, "dist/browser/onnxruntime.js");

@@ -1,4 +1,4 @@
-/** The exports that browsers and Node.js share. */
+/** The exports that all platforms share. */
 
 export type { RetrySettings } from "./backoff.js";
 export { type ErrorCode, GatewayError, HansaError, Refusal, type RefusalCode } from "./errors.js";
@@ -10,4 +10,5 @@ export type { FineTuning, Model } from "./model.js";
 export type { Policy } from "./policy.js";
 export type { GraphInterface, Privacy } from "./protocol/documents.js";
 export type { Measurements } from "./protocol/statistics.js";
+export type { LedgerStore } from "./storage.js";
 export type { Metrics } from "./training/jobs.js";

@@ -16,7 +16,7 @@ import { checkTask, completePolicy, type Policy } from "./policy.js";
 import type { Envelope } from "./protocol/documents.js";
 import { assembleVector, getUpdateSize, makeReport } from "./protocol/report.js";
 import { openTask, type Trust, type VerifiedTask } from "./protocol/signatures.js";
-import type { Storage } from "./storage.js";
+import { type Storage, withLedgerStore } from "./storage.js";
 import { Engine, type WorkerHost } from "./training/engine.js";
 import { ModelRunner } from "./training/model-runner.js";
 
@@ -35,6 +35,7 @@ const FATAL_CODES: readonly string[] = [
   "bad_examples",
   "damaged_state",
   "storage_unavailable",
+  "unsupported_browser",
 ] satisfies ErrorCode[];
 
 export interface Cancellable {
@@ -69,7 +70,7 @@ export class BaseDevice {
     this.retry = readRetry(app);
 
     this.gateway = new Gateway(readGatewayUrl(app), app.population, app.token, this.retry, app.interface);
-    this.ledger = new Ledger(storage, this.policy);
+    this.ledger = new Ledger(app.ledger ? withLedgerStore(storage, app.ledger) : storage, this.policy);
     this.downloads = new Downloads(storage, this.gateway, this.trust, this.policy);
     this.engine = new Engine(workerHost);
   }

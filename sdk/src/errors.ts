@@ -22,6 +22,7 @@ export type ErrorCode =
   | "bad_blob"
   | "damaged_state"
   | "storage_unavailable"
+  | "unsupported_browser"
   | "runtime_unavailable"
   | "computation_failed"
   | "token_unavailable"

@@ -10,19 +10,20 @@ import type { Policy } from "./policy.js";
 import type { GraphInterface } from "./protocol/documents.js";
 import type { Trust } from "./protocol/signatures.js";
 import type { Measurements } from "./protocol/statistics.js";
+import type { LedgerStore } from "./storage.js";
 
 type Awaitable<Value> = Value | Promise<Value>;
 
-/** The options that browsers and Node.js share. */
+/** The options that all platforms share. */
 export interface CommonOptions {
   /** The URL of the gateway, or of the load balancer before several. */
   gateway: string;
   /** The name of the devices that the plan invites. */
   population: string;
-  /** The hub's public key in hex, as `hansa fleet key` prints it. */
-  federationKey: string;
-  /** The helper's public key in hex. */
-  helperKey: string;
+  /** The hub's public key in hex, as `hansa fleet key` prints it. With a list, any of its keys may sign. */
+  federationKey: string | readonly string[];
+  /** The helper's public key in hex, or a list of keys. */
+  helperKey: string | readonly string[];
   /** Returns an admission token from the app's backend. It is called for each request that needs one. */
   token: () => Awaitable<string>;
   /** The shapes and names of this app version's examples. The device then gets only models that fit them. */
@@ -34,6 +35,8 @@ export interface CommonOptions {
   /** Returns whether the device may check in now. The default is always. */
   condition?: () => Awaitable<boolean>;
   policy?: Partial<Policy>;
+  /** Keeps the participation records in place of the device's storage, which a browser may clear. */
+  ledger?: LedgerStore;
   /** Receives each step of a round. If it throws, the round ends, and the error reaches the caller. */
   onEvent?: (event: DeviceEvent) => void;
   retry?: Partial<RetrySettings>;
@@ -45,7 +48,7 @@ export function readTrust({ population, federationKey, helperKey }: CommonOption
   if (typeof population !== "string" || population === "") {
     throw new HansaError("bad_options", "population must be the name that the plan gives its devices");
   }
-  return { population, server: readKey(federationKey, "federationKey"), helper: readKey(helperKey, "helperKey") };
+  return { population, server: readKeys(federationKey, "federationKey"), helper: readKeys(helperKey, "helperKey") };
 }
 
 /** Return the gateway's URL without a final slash. In a page, it may be relative. */
@@ -76,9 +79,13 @@ export function checkCallbacks(options: CommonOptions): void {
   }
 }
 
-function readKey(hex: string, option: string): Bytes {
-  if (!/^[0-9a-f]{64}$/i.test(hex)) {
-    throw new HansaError("bad_options", `${option} must be 64 hexadecimal digits, as "hansa fleet key" prints them`);
+function readKeys(given: string | readonly string[], option: string): Bytes[] {
+  const keys = [given].flat();
+  if (keys.length === 0 || !keys.every((hex) => /^[0-9a-f]{64}$/i.test(hex))) {
+    throw new HansaError(
+      "bad_options",
+      `${option} must be 64 hexadecimal digits, as "hansa fleet key" prints them, or a list of such keys`,
+    );
   }
-  return fromHex(hex);
+  return keys.map(fromHex);
 }

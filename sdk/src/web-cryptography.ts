@@ -4,6 +4,7 @@ import { Aes128Gcm, CipherSuite, DhkemX25519HkdfSha256, HkdfSha256 } from "@hpke
 
 import { concatenate } from "./bytes.js";
 import type { Cryptography } from "./cryptography.js";
+import { HansaError } from "./errors.js";
 
 export const webCryptography: Cryptography = {
   randomBytes(length) {
@@ -26,7 +27,9 @@ export const webCryptography: Cryptography = {
   },
 
   async verifyEd25519(publicKey, signature, message) {
-    const imported = await crypto.subtle.importKey("raw", publicKey, "Ed25519", false, ["verify"]);
+    const imported = await crypto.subtle
+      .importKey("raw", publicKey, "Ed25519", false, ["verify"])
+      .catch(explainMissingEd25519);
     return crypto.subtle.verify("Ed25519", imported, signature, message);
   },
 
@@ -37,3 +40,13 @@ export const webCryptography: Cryptography = {
     return concatenate([new Uint8Array(sealed.enc), new Uint8Array(sealed.ct)]);
   },
 };
+
+function explainMissingEd25519(cause: unknown): never {
+  if (!(cause instanceof Error) || cause.name !== "NotSupportedError") {
+    throw cause;
+  }
+
+  const remedy = "it needs Chrome 137, Firefox 130, Safari 17 or later";
+  const message = `this browser lacks Ed25519 in WebCrypto, so it cannot verify tasks and models; ${remedy}`;
+  throw new HansaError("unsupported_browser", message, { cause });
+}

@@ -75,7 +75,7 @@ const envelopes = read("envelopes", {
   tasks: listOf({ name, envelope: envelopeSchema, refusal }),
   models: listOf({ name, envelope: envelopeSchema, refusal }),
 });
-const trust = { population: envelopes.population, server: envelopes.federation_key, helper: envelopes.helper_key };
+const trust = { population: envelopes.population, server: [envelopes.federation_key], helper: [envelopes.helper_key] };
 
 test("envelopes", async () => {
   for (const given of envelopes.tasks) {

@@ -2,6 +2,7 @@
 
 import { JobRunner } from "../training/job-runner.js";
 import type { JobMessage } from "../training/jobs.js";
+import { useWasmRuntime } from "../training/wasm-runtime.js";
 
 async function fetchWasm(url: string): Promise<ArrayBuffer> {
   const response = await fetch(url);
@@ -13,6 +14,6 @@ async function fetchWasm(url: string): Promise<ArrayBuffer> {
 
 const runner = new JobRunner((reply) => {
   postMessage(reply);
-}, fetchWasm);
+}, useWasmRuntime(fetchWasm));
 
 onmessage = (event: MessageEvent<JobMessage>) => runner.handle(event.data);

@@ -19,6 +19,7 @@ export interface DeviceOptions extends CommonOptions {
 const workerHost: WorkerHost = {
   runtimeUrl: new URL("../browser/onnxruntime.js", import.meta.url).href,
   wasmUrl: new URL("../browser/onnxruntime.wasm", import.meta.url).href,
+  remedy: "check that the package's folder dist/ is complete, and keep the package out of your bundle",
 
   start(onReply, onCrash) {
     // The thread must not inherit flags that concern the main script, such as --input-type.

@@ -20,11 +20,11 @@ const TASK_LABEL = "fleet/task/1";
 const MODEL_LABEL = "fleet/model/1";
 const TASK_VERSION = 1;
 
-/** What the app ships: its population, and the raw Ed25519 public keys of the two signers. */
+/** What the app ships: its population, and the raw Ed25519 public keys that it accepts of each signer. */
 export interface Trust {
   population: string;
-  server: Bytes;
-  helper: Bytes;
+  server: readonly Bytes[];
+  helper: readonly Bytes[];
   /** What every model must fit. */
   interface?: AppInterface;
 }
@@ -89,7 +89,8 @@ async function verify(
   const message = concatenate([fromText("hansa statement v1\0"), ...fields, digest]);
 
   const signature = envelope.signatures[party] as Bytes | undefined;
-  if (signature === undefined || !(await cryptography.verifyEd25519(trust[party], signature, message))) {
+  const checks = signature ? trust[party].map((key) => cryptography.verifyEd25519(key, signature, message)) : [];
+  if (!(await Promise.all(checks)).includes(true)) {
     const option = party === "server" ? "federationKey" : "helperKey";
     throw new Refusal(
       "bad_signature",

@@ -19,6 +19,8 @@ export interface WorkerHandle {
 export interface WorkerHost {
   runtimeUrl: string;
   wasmUrl: string;
+  /** What to do if a graph cannot be loaded. */
+  remedy: string;
   start(onReply: (reply: Reply) => void, onCrash: (cause: string) => void): WorkerHandle;
 }
 
@@ -48,10 +50,12 @@ export class Engine {
       this.stop("it could not load a graph"); // a worker remembers a failed import, so the next attempt needs a new one
       signal.throwIfAborted();
 
-      const remedy = `check that the SDK's worker.js, ${this.host.runtimeUrl} and ${this.host.wasmUrl} are served`;
+      if (cause instanceof HansaError && cause.code === "runtime_unavailable") {
+        throw cause; // the host could not start a worker, and has said why
+      }
       throw new HansaError(
         "runtime_unavailable",
-        `the model could not be loaded (${describeError(cause)}); ${remedy}`,
+        `the model could not be loaded (${describeError(cause)}); ${this.host.remedy}`,
         { cause },
       );
     }

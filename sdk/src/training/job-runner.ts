@@ -1,6 +1,6 @@
-/** The worker's side of the jobs: it loads ONNX Runtime, keeps a session per graph, and answers messages. */
+/** The worker's side of the jobs: it keeps a session per graph, and answers messages. */
 
-import type * as Ort from "onnxruntime-web";
+import type * as Ort from "onnxruntime-common";
 
 import { describeError } from "../errors.js";
 import { encode, evaluate, type Feeds, predict, type RunGraph, train } from "./computations.js";
@@ -9,14 +9,17 @@ import type { Job, JobMessage, Jobs, Reply } from "./jobs.js";
 /** How long a job computes before the worker reads its messages, so that a prediction need not wait for a training. */
 const SLICE_MILLISECONDS = 50;
 
+/** Make a session of the platform's ONNX Runtime. */
+export type OpenGraph = (input: Jobs["load"]["input"]) => Promise<RunGraph>;
+
 export class JobRunner {
-  private runtime: Promise<typeof Ort> | undefined;
   private readonly graphs = new Map<string, RunGraph>();
   private readonly active = new Set<number>();
 
   constructor(
     private readonly reply: (reply: Reply) => void,
-    private readonly readWasm: (url: string) => Promise<ArrayBuffer | Uint8Array>,
+    private readonly openGraph: OpenGraph,
+    private readonly sliceMilliseconds = SLICE_MILLISECONDS,
   ) {}
 
   async handle(message: JobMessage): Promise<void> {
@@ -51,20 +54,9 @@ export class JobRunner {
     }
   }
 
-  private async load({ graph, content, runtimeUrl, wasmUrl }: Jobs["load"]["input"]): Promise<null> {
-    this.runtime ??= this.loadRuntime(runtimeUrl, wasmUrl);
-    const ort = await this.runtime;
-    const session = await ort.InferenceSession.create(content, { executionProviders: ["wasm"], logSeverityLevel: 3 });
-
-    this.graphs.set(graph, (feeds) => runSession(ort, session, feeds));
+  private async load(input: Jobs["load"]["input"]): Promise<null> {
+    this.graphs.set(input.graph, await this.openGraph(input));
     return null;
-  }
-
-  private async loadRuntime(runtimeUrl: string, wasmUrl: string): Promise<typeof Ort> {
-    const [ort, wasm] = await Promise.all([import(runtimeUrl) as Promise<typeof Ort>, this.readWasm(wasmUrl)]);
-    ort.env.wasm.wasmBinary = wasm;
-    ort.env.wasm.numThreads = 1; // threads would need a cross-origin isolated page, and would compete with the app
-    return ort;
   }
 
   /** Return the graph for one job. It pauses between batches now and then, and stops once the job is cancelled. */
@@ -76,7 +68,7 @@ export class JobRunner {
 
     let sliceStart = performance.now();
     return async (feeds) => {
-      if (performance.now() - sliceStart > SLICE_MILLISECONDS) {
+      if (performance.now() - sliceStart > this.sliceMilliseconds) {
         await new Promise((resolve) => setTimeout(resolve));
         sliceStart = performance.now();
       }
@@ -88,7 +80,11 @@ export class JobRunner {
   }
 }
 
-async function runSession(ort: typeof Ort, session: Ort.InferenceSession, feeds: Feeds): ReturnType<RunGraph> {
+export async function runSession(
+  ort: Pick<typeof Ort, "Tensor">,
+  session: Ort.InferenceSession,
+  feeds: Feeds,
+): ReturnType<RunGraph> {
   const inputs: Record<string, Ort.Tensor> = {};
   for (const name of session.inputNames) {
     const { data, shape } = feeds[name];
