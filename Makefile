@@ -9,7 +9,7 @@ PIP := $(BIN)/python -m pip install --quiet --quiet --disable-pip-version-check 
 SDK := sdk/dist/types/api.d.ts
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-private demo-devices install quick test slow sample mirrored generated protocols check lint types docs sdk packaging smoke bench clean
+.PHONY: help demo demo-private demo-devices install quick test slow sample mirrored generated protocols check lint types docs sdk phone packaging smoke bench clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -71,6 +71,10 @@ docs: $(VENV)/.hansa-dev ## build the documentation into site/; a warning is an 
 
 sdk: $(SDK) ## lint, type-check and test the TypeScript SDK; needs Node.js 20
 	@npm run --silent --prefix sdk check
+
+phone: $(SDK) ## bundle the Expo example for Android and iOS, and compile it with Hermes; installs React Native
+	@npm ci --silent --ignore-scripts --no-audit --prefix examples/phone_app
+	@npm run --silent --prefix examples/phone_app check
 
 packaging: $(VENV)/packaging/.linters ## lint the Dockerfile, the compose file and the systemd units
 	@packaging/check $(VENV)/packaging/bin

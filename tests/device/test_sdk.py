@@ -136,6 +136,15 @@ def test_nothing_is_downloaded_spent_or_sent(
     assert not device.privacy_spent().runs
 
 
+def test_any_key_of_a_list_may_sign_but_only_for_its_own_party(gateway: MockGateway, tmp_path: Path) -> None:
+    hub, helper, future = TRUST.federation_key.hex(), TRUST.helper_key.hex(), "ab" * 32
+    gateway.offer()
+
+    assert gateway.make_device(tmp_path, helper_key=[future, hub]).run_once().code == "bad_signature"
+    prepared = gateway.make_device(tmp_path, federation_key=[future, hub], helper_key=(helper, future))
+    assert prepared.run_once().kind == "reported"
+
+
 def test_only_an_authentic_task_marks_its_run_as_refused(gateway: MockGateway, tmp_path: Path) -> None:
     device = gateway.make_device(tmp_path)
     gateway.offer(privacy=make_privacy(epsilon=9.0))
@@ -360,6 +369,8 @@ def test_fine_tuning_stays_on_the_device(gateway: MockGateway, tmp_path: Path) -
     [
         ("gateway", "fleet.example.org"),
         ("federation_key", "abc"),
+        ("federation_key", []),
+        ("helper_key", ["ab" * 32, "abc"]),
         ("token", "a-token"),
         ("threads", 0),
         ("examples", (X, Y)),

@@ -8,7 +8,7 @@ from tests.examples.readme import EXAMPLES, read_readme
 from tests.test_documents import blocks
 
 FOLDERS = sorted(page.parent.name for page in EXAMPLES.glob("*/README.md"))
-FOR_DEVELOPERS = {"custom_protocols", "third_party", "typescript"}
+FOR_DEVELOPERS = {"custom_protocols", "phone_app", "third_party", "typescript"}
 USES = [name for name in FOLDERS if name not in FOR_DEVELOPERS]
 
 

@@ -34,7 +34,7 @@ MAKE_DEVICE = """({ token, examples, ...options }) => {
         await window.signal;
         return examples;
     };
-    window.device = new hansa.Device({ ...options, token: () => token, examples: getExamples });
+    window.device = new hansa.Device({ ...options, token: () => token, examples: getExamples, createWorker: window.createWorker });
 }"""
 PARTICIPATE = """async () => {
     const outcome = await device.participate();
@@ -198,3 +198,38 @@ def test_an_app_that_vite_has_built_trains_under_a_content_security_policy(tmp_p
     policy = f"script-src 'self' 'wasm-unsafe-eval'; connect-src 'self' http://127.0.0.1:{gateway.port}"
     with serve_folder(app / "dist", headers={"Content-Security-Policy": policy}) as origin:
         assert load_device(context.new_page(), origin, gateway).evaluate(PARTICIPATE) == "reported"
+
+
+WITH_TRUSTED_TYPES = """() => {
+    const policy = trustedTypes.createPolicy("hansa", { createScriptURL: (url) => url });
+    window.createWorker = (url) => new Worker(policy.createScriptURL(url.href), { type: "module" });
+}"""
+FROM_ANOTHER_ORIGIN = """() => {
+    window.createWorker = (url) => {
+        const script = new Blob([`import ${JSON.stringify(url)};`], { type: "text/javascript" });
+        return new Worker(URL.createObjectURL(script), { type: "module" });
+    };
+}"""
+
+
+@pytest.mark.parametrize(
+    ("headers", "script", "remedy"),
+    [
+        ({"Content-Security-Policy": "require-trusted-types-for 'script'"}, WITH_TRUSTED_TYPES, "Trusted Types"),
+        ({}, FROM_ANOTHER_ORIGIN, "blob:"),
+    ],
+    ids=["trusted_types", "cdn"],
+)
+def test_a_worker_that_cannot_start_names_the_remedy_that_works(tmp_path, context, gateway, headers, script, remedy):
+    write_app(tmp_path)
+    with (
+        serve_folder(tmp_path, headers=headers) as origin,
+        serve_folder(tmp_path, headers={"Access-Control-Allow-Origin": "*"}) as cdn,
+    ):
+        assets = f"{origin if headers else cdn}/hansa"
+        page = load_device(context.new_page(), origin, gateway, assetsUrl=assets)
+        message = page.evaluate("async () => (await device.participate()).error.message")
+        assert remedy in message and "createWorker" in message
+
+        page.add_init_script(f"({script})()")
+        assert load_device(page, origin, gateway, "other", assetsUrl=assets).evaluate(PARTICIPATE) == "reported"

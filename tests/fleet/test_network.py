@@ -1,31 +1,37 @@
 """A fleet's plan on a federation of real processes, from ``hansa submit`` to the model in the user's hands."""
 
 import csv
+import json
 import shutil
+import subprocess
 
 import numpy as np
 import pytest
 
 import hansa as hs
 from bench.deployment.ingress import NGINX
+from bench.fleet.browser import SDK
 from hansa.artifacts import model_file
 from hansa.artifacts.model_artifact import read_model
 from hansa.core.examples import Examples
-from hansa.horizontal import Fleet
+from hansa.horizontal import Fleet, RoundRobin
 from hansa.simulation.plan_data import load_data
 from tests.fleet.federation import HELPER, SUBMITTER, federation
 from tests.fleet.phones import (
     CLASSES,
+    COHORT,
+    N_PHONES,
     POPULATION,
     PROTOCOL,
     QUANTIZATION_ERROR,
+    SOFTMAX,
     WITHOUT_DP,
     Phones,
     simulate,
     write_plan,
     write_table,
 )
-from tests.generated.protocols.cluster import CommandFailed, until
+from tests.generated.protocols.cluster import PATIENCE, CommandFailed, until
 
 pytestmark = pytest.mark.slow
 
@@ -124,6 +130,32 @@ def test_devices_train_the_simulators_model_and_the_user_predicts_with_it(fed, t
     run = fetched.table("settings")["run"]
     assert "runs with 2 gateways" in "".join(fed.hansa(SUBMITTER, "watch", run))
     assert fetched.statement.model == simulated.statement.model
+
+
+@pytest.mark.skipif(not (SDK / "dist" / "react-native").is_dir(), reason="needs the built SDK: make sdk")
+def test_the_entry_point_for_react_native_trains_the_simulators_model(fed, tmp_path):
+    plan_file = write_plan(tmp_path, protocol=WITHOUT_DP | {"rounds": 1}, learner=SOFTMAX | {"batch_size": 12})
+    simulated = simulate(plan_file)
+    shards = [load_data(simulated.plan).shard(index).train for index in range(N_PHONES)]
+    cohort = RoundRobin().draw(None, shards, COHORT, 1)
+    settings = {
+        "gateway": fed.gateway_urls["gateway-1"],
+        "population": POPULATION,
+        "federationKey": fed.federation_key,
+        "helperKey": fed.helper_key,
+        "policy": {"minReports": 2, "allowNoPrivacy": True},
+    }
+    phones = [
+        {"token": fed.issue_token(POPULATION, f"native-{index}"), "x": shard.x.tolist(), "y": shard.y.tolist()}
+        for index, shard in enumerate(cohort)
+    ]
+
+    run = fed.submit(plan_file)
+    command = ["node", "--import", "tsx", "test/report-from-phones.ts", tmp_path, json.dumps([settings, phones])]
+    subprocess.run(command, cwd=SDK, check=True, timeout=PATIENCE)
+    fed.wait(run)
+
+    np.testing.assert_allclose(hs.read_run(fed.fetch(run)).params.flat, simulated.params.flat, atol=QUANTIZATION_ERROR)
 
 
 def test_epsilon_equals_the_simulators_and_composes_with_a_warm_start(fed, tmp_path):

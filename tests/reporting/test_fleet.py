@@ -71,6 +71,7 @@ def test_counters_are_printed_as_counts(simulated):
 
     metrics = {"check_ins": 26.0, "reports_accepted": 20.0, "device_loss": 0.5}
     assert format_metrics(metrics) == "device_loss 0.5000  20 reports"
+    assert format_metrics(metrics | {"device_loss_standard_error": 0.213}) == "device_loss 0.50 ± 0.21  20 reports"
 
 
 def test_statistics_are_summarized_as_an_analysis(tmp_path):

@@ -37,13 +37,25 @@ export class SqliteStorage implements Storage {
 
   /** Insert the record under the next number. That fails if another writer was first, so no transaction is needed. */
   async appendRecord(decide: (records: unknown[]) => unknown): Promise<void> {
-    const statement = "INSERT OR IGNORE INTO participations VALUES (?, ?) RETURNING number";
-
-    let inserted: unknown[] = [];
-    while (inserted.length === 0) {
+    for (;;) {
       const records = await this.readRecords();
-      const record = JSON.stringify(decide(records));
-      inserted = await this.query(statement, [records.length + 1, record]);
+      const values = [records.length + 1, JSON.stringify(decide(records))];
+
+      const isInserted = await this.use(async (database) => {
+        try {
+          await database.getAllAsync("INSERT INTO participations VALUES (?, ?)", values);
+          return true;
+        } catch (error) {
+          const rivals = await database.getAllAsync("SELECT 1 FROM participations WHERE number = ?", [values[0]]);
+          if (rivals.length === 0) {
+            throw error;
+          }
+          return false;
+        }
+      });
+      if (isInserted) {
+        return;
+      }
     }
   }
 

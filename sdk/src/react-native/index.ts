@@ -29,7 +29,10 @@ export class Device extends BaseDevice {
     const { storage = "hansa.db", condition = isChargingAndUnmetered } = options;
     const database = new SqliteStorage(storage, options.population);
 
-    super({ ...options, condition }, database, nativeRuntime, nativeCryptography);
+    // Android suspends an app's timers in the background, so a failed request is left to the next run.
+    const retry = { attempts: 1, ...options.retry };
+
+    super({ ...options, condition, retry }, database, nativeRuntime, nativeCryptography);
     this.condition = condition;
   }
 

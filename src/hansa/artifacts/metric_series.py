@@ -14,6 +14,8 @@ from hansa.learners.metrics import Better, direction
 
 RESULT_COUNTS: Final = {"common": "rows in common", "predicted": "rows predicted", "columns": "columns"}
 """The metrics with which the protocols that train no model report their result, and their labels."""
+STANDARD_ERROR: Final = "_standard_error"
+"""The suffix of the metric that holds another's standard error."""
 _OTHER_COUNTS: Final = ("contributors", "parties", "queries", "neighbours", "expired", "at_work", "staleness_max")
 
 
@@ -62,6 +64,20 @@ def format_value(metric: str, value: float) -> str:
     if abs(value) >= 1e9:
         return f"{value:.4g}"
     return f"{value:.4f}"
+
+
+def format_with_error(metric: str, metrics: Mapping[str, float]) -> str:
+    """Format one of some metrics. If they hold its standard error, add that, and drop the decimals that it makes meaningless.
+
+    >>> format_with_error("device_accuracy", {"device_accuracy": 0.4912, "device_accuracy_standard_error": 0.213})
+    '0.49 ± 0.21'
+    """
+    error = metrics.get(metric + STANDARD_ERROR)
+    if not error:
+        return format_value(metric, metrics[metric])
+
+    decimals = 2 if error >= 0.01 else 4
+    return f"{metrics[metric]:.{decimals}f} ± {error:.{decimals}f}"
 
 
 def describe_status(status: str, records: Sequence[RoundRecord]) -> str:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple, TypeVar
 
 import msgspec
@@ -41,24 +42,24 @@ class _Versioned(msgspec.Struct):
 
 
 class Trust(NamedTuple):
-    """What an app ships in order to recognize its federation: the population's name and two raw Ed25519 public keys.
+    """What an app ships in order to recognize its federation: the population's name and its signers' Ed25519 keys.
 
     ``interface`` is the summary of the app's :class:`~hansa.device.Interface`, which every model must fit.
     """
 
     population: str
-    federation_key: bytes
-    helper_key: bytes
+    federation_key: bytes | tuple[bytes, ...]
+    helper_key: bytes | tuple[bytes, ...]
     interface: Mapping[str, str] = {}
 
     @staticmethod
-    def from_hex(population: str, federation_key: str, helper_key: str) -> Trust:
-        """Return the trust for keys as ``hansa fleet key`` prints them.
+    def from_hex(population: str, federation_key: str | Sequence[str], helper_key: str | Sequence[str]) -> Trust:
+        """Return the trust for keys as ``hansa fleet key`` prints them. Of several keys, any may sign.
 
         Raises:
             ConfigError: a key is malformed.
         """
-        return Trust(population, _parse_key("federation_key", federation_key), _parse_key("helper_key", helper_key))
+        return Trust(population, _parse_keys("federation_key", federation_key), _parse_keys("helper_key", helper_key))
 
     def open_task(self, envelope: Envelope) -> VerifiedTask:
         """Return the task in an envelope.
@@ -128,12 +129,19 @@ def _check_version(envelope: Envelope, name: str) -> None:
         raise Refusal("unsupported_version", f"{name} has {needed}, and this SDK reads 1 and {PROTOCOL}; upgrade it")
 
 
-def _verify(envelope: Envelope, party: str, key: bytes, label: str) -> None:
-    try:
-        verify_statement(key, envelope.run, party, label, envelope.payload, envelope.signatures.get(party, b""))
-    except IdentityError:
-        remedy = f"check that {_KEY_SETTINGS[party]} is what hansa fleet key prints on its machine"
-        raise Refusal("bad_signature", f"the {party}'s signature is missing or invalid; {remedy}") from None
+def _verify(envelope: Envelope, party: str, keys: bytes | tuple[bytes, ...], label: str) -> None:
+    for key in [keys] if isinstance(keys, bytes) else keys:
+        with suppress(IdentityError):
+            verify_statement(key, envelope.run, party, label, envelope.payload, envelope.signatures.get(party, b""))
+            return
+
+    remedy = f"check that {_KEY_SETTINGS[party]} is what hansa fleet key prints on its machine"
+    raise Refusal("bad_signature", f"the {party}'s signature is missing or invalid; {remedy}")
+
+
+def _parse_keys(name: str, given: str | Sequence[str]) -> tuple[bytes, ...]:
+    texts = [given] if isinstance(given, str) or not isinstance(given, Sequence) else given
+    return tuple(_parse_key(name, text) for text in texts or [""])
 
 
 def _parse_key(name: str, text: str) -> bytes:
@@ -143,5 +151,7 @@ def _parse_key(name: str, text: str) -> bytes:
         key = b""
 
     if len(key) != _KEY_BYTES:
-        raise ConfigError(f"{name} must be the {2 * _KEY_BYTES} hex digits that hansa fleet key prints")
+        raise ConfigError(
+            f"{name} must be the {2 * _KEY_BYTES} hex digits that hansa fleet key prints, or a list of such keys"
+        )
     return key

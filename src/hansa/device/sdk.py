@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from hashlib import sha256
 from pathlib import Path
 from typing import Final, final
@@ -38,7 +38,8 @@ class Device:
     Args:
         gateway: the URL of the fleet's gateway or load balancer.
         population: the name under which the app's devices check in.
-        federation_key, helper_key: what ``hansa fleet key`` prints on the hub and on the helper.
+        federation_key, helper_key: what ``hansa fleet key`` prints on the hub and on the helper. Each may be a list,
+            of which any key may sign, so that an app can ship a future key.
         token: returns a fresh admission token from the app's backend. It is called for each request.
         state: the folder for the participation record and the cached model. It must survive restarts and updates.
         interface: the shapes and names of this app version's examples. The device then gets only models that fit them.
@@ -63,8 +64,8 @@ class Device:
         *,
         gateway: str,
         population: str,
-        federation_key: str,
-        helper_key: str,
+        federation_key: str | Sequence[str],
+        helper_key: str | Sequence[str],
         token: TokenSource,
         state: str | os.PathLike[str],
         interface: Interface | None = None,

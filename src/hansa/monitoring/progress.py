@@ -14,7 +14,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, TaskID, TextColumn, Tim
 from rich.progress import Progress as Bar
 from rich.table import Column
 
-from hansa.artifacts.metric_series import format_value
+from hansa.artifacts.metric_series import STANDARD_ERROR, format_with_error
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo, Tracker, plain
 from hansa.artifacts.strict_json import dumps
 from hansa.core.escaping import printable
@@ -197,9 +197,9 @@ def format_metrics(metrics: Mapping[str, float], limit: int = 3, *, epsilon: boo
     ]
 
     # The summaries of a metric over the parties say little beside the metric itself, so only the report has them.
-    names = [name for name in names if not _is_party_summary(name, metrics)]
+    names = [name for name in names if not _is_party_summary(name, metrics) and not name.endswith(STANDARD_ERROR)]
 
-    parts = [f"{printable(name)} {format_value(name, metrics[name])}" for name in names[:limit]]
+    parts = [f"{printable(name)} {format_with_error(name, metrics)}" for name in names[:limit]]
     if "reports_accepted" in metrics:
         parts.append(f"{metrics['reports_accepted']:,.0f} reports")
     if epsilon and "epsilon" in metrics:

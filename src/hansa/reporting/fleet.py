@@ -6,7 +6,7 @@ Devices are anonymous and unbounded in number, so a fleet run has counts where o
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from statistics import median
 from typing import Final
 
@@ -58,7 +58,7 @@ def render_device_metrics(run: SavedRun) -> Markup:
     """State the loss and accuracy that devices last reported; empty if they have reported none."""
     for record in reversed(run.records):
         measured = [
-            f"{stem} {format_metric(stem, record.metrics[f'device_{stem}'])}"
+            f"{stem} {_format_device_metric(stem, record.metrics)}"
             for stem in ("accuracy", "loss")
             if f"device_{stem}" in record.metrics
         ]
@@ -69,6 +69,12 @@ def render_device_metrics(run: SavedRun) -> Markup:
             caveat = "The mean over devices includes DP noise, which dominates it in a small cohort."
             return paragraph(f"{sentence} {caveat}" if "epsilon" in record.metrics else sentence)
     return EMPTY
+
+
+def _format_device_metric(stem: str, metrics: Mapping[str, float]) -> str:
+    text = format_metric(stem, metrics[f"device_{stem}"])
+    error = metrics.get(f"device_{stem}_standard_error")
+    return f"{text} (standard error {format_metric(stem, error)})" if error else text
 
 
 def render_fleet(run: SavedRun, *, with_charts: bool) -> Markup:

@@ -72,6 +72,20 @@ def test_evaluation_gives_the_mean_of_the_devices_metrics_and_keeps_the_model():
     assert run.params.equals(trained.params)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("noise", [hs.gaussian(0.01), hs.dp_ftrl(0.01, BLT(200))], ids=["gaussian", "dp_ftrl"])
+def test_the_standard_error_of_a_metric_is_its_spread_over_rounds_with_the_same_model(noise):
+    fleet = make_fleet(rounds=200, cohort=4, min_separation=1, max_participations=200)
+    still = replace(LEARNER, optimizer=SGD(1e-12))
+
+    run = simulate(hs.Plan(fleet, still, hs.clip(1e-9) | helper_sum() | noise), make_devices(4))
+
+    losses, errors = np.transpose(
+        [(record.metrics["device_loss"], record.metrics["device_loss_standard_error"]) for record in run.history[-200:]]
+    )
+    assert losses.std() == pytest.approx(errors.mean(), rel=0.15)
+
+
 def test_a_regression_reports_no_accuracy():
     rng = np.random.default_rng(0)
     data = hs.data.from_parties({f"d{i}": (rng.normal(size=(9, 2)), rng.normal(size=9)) for i in range(4)})

@@ -36,15 +36,23 @@ def bound_sum_norm(terms: FleetTerms, n_reports: int, size: int, round: int, las
         round, last_release: the round, and the last one whose sum the server has used. Under DP-FTRL, the sum may hold the
             noise of any rounds in between.
     """
-    deviation = terms.noise_multiplier
+    deviation = terms.noise_multiplier * estimate_noise_growth(terms, round, last_release)
     if isinstance(terms.noise, DPFTRL):
-        totals = _sample_total_noise(terms.noise.correlation, terms.protocol.most_rounds)
-        variances = np.square(totals[round] - totals[last_release:round]).mean(axis=1)
-        deviation *= _SAMPLING_MARGIN * math.sqrt(variances.max())
+        deviation *= _SAMPLING_MARGIN
 
     # Decoding divides the whole sum by the margin that devices leave for their rounding.
     margin = get_rounding_margin(terms.summands, size, terms.protocol.verify_norms)
     return (n_reports + deviation * (math.sqrt(size) + _TAIL)) / margin
+
+
+def estimate_noise_growth(terms: FleetTerms, round: int, last_release: int) -> float:
+    """Return the deviation of the noise on a round's sum, in noise multipliers. DP-FTRL adds to it by cancelling earlier noise."""
+    if not isinstance(terms.noise, DPFTRL):
+        return 1.0
+
+    totals = _sample_total_noise(terms.noise.correlation, terms.protocol.most_rounds)
+    variances = np.square(totals[round] - totals[last_release:round]).mean(axis=1)
+    return math.sqrt(variances.max())
 
 
 @lru_cache(maxsize=1)

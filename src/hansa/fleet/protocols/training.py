@@ -50,6 +50,7 @@ from hansa.fleet.protocols.rounds import (
     serialize_parameters,
 )
 from hansa.fleet.protocols.settings import DEVICE_LIMITS, FleetProtocol, FleetTerms
+from hansa.fleet.protocols.sum_check import estimate_noise_growth
 from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
 from hansa.horizontal.engine.evaluation import Evaluation, make_best_model_getter, report
 from hansa.horizontal.engine.round import RoundState, apply_step
@@ -215,11 +216,12 @@ async def _serve(protocol: Fleet, terms: FleetTerms, plan_learner: Learner, me: 
 
         work = _describe_work(protocol, terms.clip.clip_norm, served.model, is_classifier)
         previous_round = state.counted.get(_LAST_HELPER_ROUND, 0)
-        outcome = await run_round(terms, me, round, previous_round, work, served, state.counted.get(_LAST_RELEASE, 0))
+        last_release = state.counted.get(_LAST_RELEASE, 0)
+        outcome = await run_round(terms, me, round, previous_round, work, served, last_release)
 
         state = replace(state, best=protocol.evaluation.holding(state.best, state.params))
         state = _advance(protocol, learner, me, state, work, outcome)
-        metrics = await _collect_metrics(terms, me, round, work, outcome)
+        metrics = await _collect_metrics(terms, me, round, work, outcome, last_release)
         state = await _finish_round(protocol, learner, me, state, metrics, _collect_notes(protocol, round, outcome))
 
     if _LAST_RELEASE not in state.counted:
@@ -341,14 +343,19 @@ def _make_quorum_error(protocol: Fleet, me: Party, round: int, subject: str) -> 
     )
 
 
-async def _collect_metrics(terms: FleetTerms, me: Party, round: int, work: Work, outcome: RoundSum) -> dict[str, float]:
-    """Return a round's counters, the devices' metrics, and the epsilon so far."""
+async def _collect_metrics(
+    terms: FleetTerms, me: Party, round: int, work: Work, outcome: RoundSum, last_release: int
+) -> dict[str, float]:
+    """Return a round's counters, the devices' metrics with the standard errors from DP noise, and the epsilon so far."""
     metrics = dict(outcome.metrics)
     if outcome.total is not None:
         metrics["contributors"] = outcome.count
         for estimate in estimate_statistics(work, outcome.total, terms.noise_multiplier):
             if estimate.value is not None:
                 metrics[f"device_{estimate.name}"] = estimate.value
+            if estimate.standard_error:
+                growth = estimate_noise_growth(terms, round, last_release)
+                metrics[f"device_{estimate.name}_standard_error"] = growth * estimate.standard_error
 
     return metrics | await _account(terms, me, round)
 
