@@ -153,6 +153,7 @@ nav:
           - how-to/unlearn-a-party.md
           - how-to/watermark-a-model.md
           - how-to/train-on-devices.md
+          - how-to/train-in-a-phone-app.md
           - how-to/write-a-device-client.md
           - how-to/run-a-gateway.md
       - Explanations:

@@ -7,7 +7,7 @@ export async function isChargingAndUnmetered(): Promise<boolean> {
   const [battery, network] = await Promise.all([getBatteryStateAsync(), fetchNetworkState()]);
 
   const isCharging = battery === BatteryState.CHARGING || battery === BatteryState.FULL;
-  return isCharging && network.isConnected === true && !network.details.isConnectionExpensive;
+  return isCharging && network.isConnected === true && network.details?.isConnectionExpensive === false;
 }
 
 /** Call `onLost` if a condition does not hold after a change of the power or the network. Return the function that stops this. */

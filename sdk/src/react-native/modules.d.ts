@@ -40,7 +40,10 @@ declare module "expo-battery" {
 }
 
 declare module "@react-native-community/netinfo" {
-  type State = { isConnected: true; details: { isConnectionExpensive: boolean } } | { isConnected: false | null };
+  interface State {
+    isConnected: boolean | null;
+    details: { isConnectionExpensive: boolean } | null;
+  }
   export function fetch(): Promise<State>;
   export function addEventListener(listener: () => void): () => void;
 }

@@ -75,10 +75,12 @@ def test_evaluation_gives_the_mean_of_the_devices_metrics_and_keeps_the_model():
 @pytest.mark.slow
 @pytest.mark.parametrize("noise", [hs.gaussian(0.01), hs.dp_ftrl(0.01, BLT(200))], ids=["gaussian", "dp_ftrl"])
 def test_the_standard_error_of_a_metric_is_its_spread_over_rounds_with_the_same_model(noise):
-    fleet = make_fleet(rounds=200, cohort=4, min_separation=1, max_participations=200)
+    fleet = make_fleet(rounds=200, cohort=2, quorum=1.0, min_separation=200)
+    examples = make_devices(1).shard(0).train
+    twins = hs.data.from_parties({f"d{i}": (examples.x, examples.y) for i in range(400)})
     still = replace(LEARNER, optimizer=SGD(1e-12))
 
-    run = simulate(hs.Plan(fleet, still, hs.clip(1e-9) | helper_sum() | noise), make_devices(4))
+    run = simulate(hs.Plan(fleet, still, hs.clip(1e-9) | helper_sum() | noise), twins)
 
     losses, errors = np.transpose(
         [(record.metrics["device_loss"], record.metrics["device_loss_standard_error"]) for record in run.history[-200:]]
