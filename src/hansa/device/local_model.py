@@ -53,13 +53,13 @@ class ModelGraphs:
 
     def encode(self, x: Array) -> Array:
         """Return the prefix's output for each input. The last result is kept, since a task evaluates and then trains."""
-        digest = sha256(np.ascontiguousarray(x)).digest()
+        digest = sha256(x.tobytes()).digest()
         last = self._last_encoded
         if last is not None and last[0] == digest:
             return last[1]
 
         prefix = self.load("prefix")
-        parts = []
+        parts: list[Array] = []
         for start in range(0, len(x), _PREFIX_ROWS):
             batch = x[start : start + _PREFIX_ROWS]
             (part,) = prefix.run(["encoded"], {"x": batch})

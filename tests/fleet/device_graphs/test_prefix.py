@@ -175,9 +175,10 @@ def test_the_prefix_runs_once_per_example(words, monkeypatch):
     assert rows["encoded"] == 12
 
 
-def test_a_token_beyond_the_vocabulary_fails_the_computation(words):
+@pytest.mark.parametrize("token", [-1, 200])
+def test_a_token_beyond_the_vocabulary_fails_the_computation(words, token):
     with pytest.raises(ComputationFailed):
-        words.predict(SENTENCES.x + 200)
+        words.predict(np.full_like(SENTENCES.x, token))
 
 
 @pytest.mark.parametrize("learner", [MLP(batch_size=4), Torch(model=lambda: nn.Linear(40, 3), batch_size=4)])

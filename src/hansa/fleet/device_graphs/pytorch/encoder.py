@@ -156,7 +156,8 @@ class _Finished(Exception):
 class _Prefix(nn.Module):
     def __init__(self, model: nn.Module, points: Sequence[Point]) -> None:
         super().__init__()
-        self._get_model = lambda: model  # the exporter follows calls of submodules, and fails if one does not return
+        # The model is no submodule, because the exporter follows their calls, and fails if one does not return.
+        self._get_model: Callable[[], nn.Module] = lambda: model
         self._points = points
 
     def forward(self, x: Tensor) -> Tensor:
@@ -170,9 +171,17 @@ class _Prefix(nn.Module):
                 raise _Finished
 
         model = self._get_model()
-        with suppress(_Finished), _visit_ports(model, collect):
+        with suppress(_Finished), _visit_ports(model, collect), ExitStack() as hooks:
+            for layer in model.modules():
+                if isinstance(layer, nn.Embedding):
+                    hooks.enter_context(layer.register_forward_pre_hook(_reject_negative))
             model(x)
         return torch.cat([parts[point] for point in self._points], dim=1)
+
+
+def _reject_negative(table: nn.Embedding, arguments: tuple[Tensor, ...]) -> tuple[Tensor, ...]:
+    """Return indices on which the runtime fails if one is negative, as PyTorch does. ONNX would count from the table's end."""
+    return (*(indices.masked_fill(indices < 0, len(table.weight)) for indices in arguments[:1]), *arguments[1:])
 
 
 @contextmanager
