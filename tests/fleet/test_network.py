@@ -14,6 +14,7 @@ from bench.fleet.browser import SDK
 from hansa.artifacts import model_file
 from hansa.artifacts.model_artifact import read_model
 from hansa.core.examples import Examples
+from hansa.crypto.zk.pine import MAX_NORM_BOUND
 from hansa.horizontal import Fleet, RoundRobin
 from hansa.simulation.plan_data import load_data
 from tests.fleet.federation import HELPER, SUBMITTER, federation
@@ -134,7 +135,8 @@ def test_devices_train_the_simulators_model_and_the_user_predicts_with_it(fed, t
 
 @pytest.mark.skipif(not (SDK / "dist" / "react-native").is_dir(), reason="needs the built SDK: make sdk")
 def test_the_entry_point_for_react_native_trains_the_simulators_model(fed, tmp_path):
-    plan_file = write_plan(tmp_path, protocol=WITHOUT_DP | {"rounds": 1}, learner=SOFTMAX | {"batch_size": 12})
+    protocol = WITHOUT_DP | {"rounds": 1, "verify_norms": True}
+    plan_file = write_plan(tmp_path, protocol=protocol, learner=SOFTMAX | {"batch_size": 12})
     simulated = simulate(plan_file)
     shards = [load_data(simulated.plan).shard(index).train for index in range(N_PHONES)]
     cohort = RoundRobin().draw(None, shards, COHORT, 1)
@@ -155,7 +157,10 @@ def test_the_entry_point_for_react_native_trains_the_simulators_model(fed, tmp_p
     subprocess.run(command, cwd=SDK, check=True, timeout=PATIENCE)
     fed.wait(run)
 
-    np.testing.assert_allclose(hs.read_run(fed.fetch(run)).params.flat, simulated.params.flat, atol=QUANTIZATION_ERROR)
+    # With a proof, each report is rounded at random to multiples of 1 / MAX_NORM_BOUND, here and in the simulation.
+    np.testing.assert_allclose(
+        hs.read_run(fed.fetch(run)).params.flat, simulated.params.flat, atol=1.1 / MAX_NORM_BOUND
+    )
 
 
 def test_epsilon_equals_the_simulators_and_composes_with_a_warm_start(fed, tmp_path):

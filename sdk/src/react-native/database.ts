@@ -11,7 +11,7 @@ const SCHEMA = `
   PRAGMA busy_timeout = 10000;
   PRAGMA synchronous = EXTRA;
   CREATE TABLE IF NOT EXISTS participations (number INTEGER PRIMARY KEY, record TEXT NOT NULL);
-  CREATE TABLE IF NOT EXISTS cache (population TEXT, name TEXT, content BLOB NOT NULL, PRIMARY KEY (population, name));
+  CREATE TABLE IF NOT EXISTS cache (population TEXT, name TEXT, content BLOB, PRIMARY KEY (population, name));
 `;
 
 export class SqliteStorage implements Storage {
@@ -61,8 +61,8 @@ export class SqliteStorage implements Storage {
 
   async readCached(name: string): Promise<Bytes | undefined> {
     const statement = "SELECT content FROM cache WHERE population = ? AND name = ?";
-    const rows = await this.query<{ content: Bytes }>(statement, [this.population, name]);
-    return rows.length === 0 ? undefined : rows[0].content;
+    const rows = await this.query<{ content: Bytes | null }>(statement, [this.population, name]);
+    return rows.at(0)?.content ?? undefined; // on iOS, an empty array may be stored as NULL
   }
 
   async writeCached(name: string, content: Bytes): Promise<void> {
