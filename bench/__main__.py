@@ -139,6 +139,7 @@ SUITES: Final[dict[str, Callable[[Size], Iterable[Figure]]]] = {
     "deployment/prediction": prediction.measure,
     "fleet/check_ins": check_ins.measure,
     "fleet/rounds": fleet.measure,
+    "fleet/proofs": fleet.measure_proofs,
     "fleet/python": device_training.measure_python,
     "fleet/browser": device_training.measure,
     "console/page": console.measure_page,

@@ -9,6 +9,8 @@ can avoid: the same HTTP server reads as many uploads and discards them, and a l
 their masks. The uploads include the late ones that over-selection causes, but the baseline has no check-ins. Its senders compute
 each report as the devices do, because a server takes less time per request if the requests arrive faster.
 
+``fleet/proofs`` runs the same rounds with and without ``verify_norms``, on fewer devices, because these compute real proofs.
+
 All times are per accepted report.
 """
 
@@ -51,6 +53,7 @@ population = "{population}"
 rounds = {rounds}
 min_separation = {rounds}
 cohort = {cohort}
+verify_norms = {verify_norms}
 
 [learner]
 name = "linear"
@@ -109,12 +112,8 @@ def measure(size: Size) -> Figures:
             samples, body_bytes = _run_rounds(deployment, Path(directory), n_devices, cohort, n_parameters)
         baselines.append(_measure_baseline(size.of(3000, 100), n_parameters))
 
-    first = next(sample for sample in samples if sample.reports >= cohort)
-    last = samples[-1]
+    first, last, milliseconds = _divide_cpu_time(samples, cohort)
     n_reports = last.reports - first.reports
-    milliseconds = {
-        name: 1e3 * (last.cpu_seconds[name] - first.cpu_seconds[name]) / n_reports for name in last.cpu_seconds
-    }
     uploads = (last.uploads - first.uploads) / n_reports
     receiving_one, unmasking = np.mean(baselines, axis=0).tolist()
     receiving = uploads * receiving_one
@@ -132,6 +131,38 @@ def measure(size: Size) -> Figures:
         Figure("fleet/rounds/memory", memory / 1e6, "MB", "with 10,000 devices", early_memory / 1e6),
         Figure("fleet/rounds/upload", body_bytes, "bytes", "the float32 model", 4 * n_parameters),
     ]
+
+
+def measure_proofs(size: Size) -> Figures:
+    """Run rounds without proofs, and then as many with them."""
+    require_proc()
+    cohort = size.of(1000, 20)
+    n_parameters = size.of(100_000, 1000)
+
+    costs = []
+    for verify_norms in (False, True):
+        with tempfile.TemporaryDirectory(prefix="hansa-bench-") as directory, _deploy(Path(directory)) as deployment:
+            samples, body_bytes = _run_rounds(
+                deployment, Path(directory), 4 * cohort, cohort, n_parameters, verify_norms
+            )
+        costs.append(_divide_cpu_time(samples, cohort)[2])
+
+    plain, proven = costs
+    return [
+        Figure("fleet/proofs", sum(proven.values()), "ms", "without proofs", sum(plain.values())),
+        Figure("fleet/proofs/gateway", proven["gateway"], "ms", "without proofs", plain["gateway"]),
+        Figure("fleet/proofs/helper", proven["helper"], "ms", "without proofs", plain["helper"]),
+        Figure("fleet/proofs/upload", body_bytes, "bytes", "the float32 model", 4 * n_parameters),
+    ]
+
+
+def _divide_cpu_time(samples: list[_Sample], cohort: int) -> tuple[_Sample, _Sample, dict[str, float]]:
+    """Return the samples after the first round and at the end, and each node's milliseconds per report in between."""
+    first = next(sample for sample in samples if sample.reports >= cohort)
+    last = samples[-1]
+    n_reports = last.reports - first.reports
+    seconds = {name: last.cpu_seconds[name] - first.cpu_seconds[name] for name in last.cpu_seconds}
+    return first, last, {name: 1e3 * value / n_reports for name, value in seconds.items()}
 
 
 @contextlib.contextmanager
@@ -168,7 +199,7 @@ def _deploy(folder: Path) -> Iterator[_Deployment]:
 
 
 def _run_rounds(
-    deployment: _Deployment, folder: Path, n_devices: int, cohort: int, n_parameters: int
+    deployment: _Deployment, folder: Path, n_devices: int, cohort: int, n_parameters: int, verify_norms: bool = False
 ) -> tuple[list[_Sample], int]:
     """Run rounds until every device has checked in. Return the samples, and the length of an upload.
 
@@ -183,7 +214,8 @@ def _run_rounds(
     np.savez(folder / "data.npz", x=np.zeros((10, n_parameters - 1), np.float32), y=np.linspace(0, 1, 10))
     rounds = n_devices // cohort + 10  # the run must outlast the devices
     plan = folder / "plan.toml"
-    plan.write_text(_PLAN.format(population=_POPULATION, rounds=rounds, cohort=cohort, data=folder / "data.npz"))
+    settings = {"rounds": rounds, "cohort": cohort, "verify_norms": str(verify_norms).lower()}
+    plan.write_text(_PLAN.format(population=_POPULATION, data=folder / "data.npz", **settings))
     job = hs.connect(deployment.submitter_home).submit(plan)
 
     app = VirtualApp(

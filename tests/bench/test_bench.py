@@ -29,6 +29,7 @@ FIELDS = ["name", "value", "unit", "reference", "reference_value", "ratio"]
 _SLOW_PREFIXES = (
     "deployment/",
     "fleet/rounds",
+    "fleet/proofs",
     "fleet/python",
     "simulation/population",
     "simulation/personal",

@@ -144,6 +144,8 @@ EDITIONS: Final[Mapping[str, Edition]] = {
             Default("aggregation", ("encrypted_sum",), {"scheme": "paillier"}),
             # Fleets. An app of 0.4.0 scales its own inputs, which a prefix would do a second time.
             Default("protocol", ("fleet",), {"prefix": True}),
+            # Without a proof of its norm, one device's faulty report can outweigh its whole cohort.
+            Default("protocol", ("fleet", "fleet_statistics"), {"verify_norms": True}),
             # Evaluation
             Default("protocol", (), {"evaluation.compare.early_stopping": True}),
             Default("learner", ("boosted_trees", "xgboost", "lightgbm"), {"metrics": [AUTO]}, when=_is_evaluated),

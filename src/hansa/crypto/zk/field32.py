@@ -20,8 +20,9 @@ _GENERATOR_ORDER: Final = 2**20
 
 def reduce(values: Array) -> Array:
     """Return integers modulo the prime. NumPy vectorizes the division by a scalar, but not the remainder."""
-    reduced: Array = values - values // MODULUS * MODULUS
-    return reduced.astype(np.uint64, copy=False)
+    multiples: Array = values // MODULUS
+    multiples *= MODULUS
+    return np.subtract(values, multiples, out=multiples).astype(np.uint64, copy=False)
 
 
 def subtract(left: Array, right: Array | int) -> Array:
@@ -62,9 +63,10 @@ def evaluate(coefficients: Array) -> Array:
     # that NumPy's inner loops stay long.
     values = coefficients.reshape(-1, length).T.reshape(1, -1)
     while len(values) < length:
-        even, odd = np.split(values, 2, axis=1)
+        even, odd = values.reshape(len(values), 2, -1).swapaxes(0, 1)
         twisted = reduce(odd * list_roots(2 * len(values))[: len(values), None])
-        values = reduce(np.concatenate([even + twisted, even + (MODULUS - twisted)]))
+        values = np.concatenate([even + twisted, even + (MODULUS - twisted)])
+        np.minimum(values, values - MODULUS, out=values)  # a difference below zero wraps around to a large number
     return values.T.reshape(*batch, length)
 
 

@@ -13,14 +13,18 @@ CRYPTO 2019, theorem 4.3, in the encoding of draft-irtf-cfrg-vdaf-11, section 7.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
-from typing import final
+from typing import Final, final
 
 import numpy as np
 
 from hansa.core.tensor import Array
 from hansa.crypto.zk import field32
 from hansa.crypto.zk.field32 import dot, reduce
+
+_BLOCK: Final = 15_000
+"""The prover transforms about this many elements at a time, so that they stay in the cache."""
 
 
 @final
@@ -51,10 +55,14 @@ class Gadget:
 
         # p has twice the degree of a wire, so it also needs the wires' values halfway between the roots.
         shifts = field32.list_roots(2 * self.n_points)[: self.n_points]
-        halfway = field32.evaluate(reduce(field32.interpolate(wires) * shifts))
-        outputs = np.concatenate([self._apply(values.swapaxes(1, 2)) for values in (wires, halfway)], axis=2)
+        outputs = np.zeros((self.n_proofs, self.n_points, 2), np.uint64)
+        step = 2 * math.ceil(_BLOCK / (2 * self.n_proofs * self.n_points))
+        for start in range(0, self.arity, step):
+            block = wires[:, start : start + step]
+            halfway = field32.evaluate(reduce(field32.interpolate(block) * shifts))
+            outputs += np.concatenate([self._apply(values.swapaxes(1, 2)) for values in (block, halfway)], axis=2)
 
-        polynomial = field32.interpolate(outputs.reshape(self.n_proofs, -1))
+        polynomial = field32.interpolate(reduce(outputs).reshape(self.n_proofs, -1))
         return np.concatenate([blinds, polynomial[:, :-1]], axis=1)
 
     def query(self, inputs: Array, proofs: Array, points: Array) -> tuple[Array, Array]:

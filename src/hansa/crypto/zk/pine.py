@@ -66,8 +66,8 @@ _PROOF_COUNTS: Final = bytes([_N_NORM_PROOFS, _N_PROOFS])
 
 _SIGNS: Final = np.array([-1.0, 0.0, 0.0, 1.0])[(np.arange(256)[:, None] >> np.arange(0, 8, 2)) & 3]
 """The four entries of a random vector that each byte stands for."""
-_BLOCK_CHECKS: Final = 5
-_BLOCK_BYTES: Final = 2048
+_BLOCK_CHECKS: Final = 25
+_BLOCK_BYTES: Final = 512
 """The wraparound checks go through their random vectors in blocks that fit the cache. A block's sums are exact in float64,
 and too short for BLAS to start threads."""
 
