@@ -65,6 +65,7 @@ release = "every_round"
 cohort = {cohort}
 quorum = 1.0
 over_selection = 4.0
+verify_norms = true
 [learner]
 name = "softmax"
 batch_size = 4

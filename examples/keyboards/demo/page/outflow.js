@@ -16,8 +16,8 @@ async function showReport(request) {
   document.getElementById("report").textContent = `${describeRequest(request)}${hex.join(" ")} …`;
   document.getElementById("report-note").textContent =
     `These are the first ${SHOWN_BYTES} of ${body.length.toLocaleString("en")} bytes. 80 bytes hold a random seed, which is ` +
-    "encrypted to the helper. The rest is your update and your two metrics, under a mask made from that seed. The gateway " +
-    "never gets the seed, and the helper never gets the rest.";
+    "encrypted to the helper. The rest is your update and your two metrics, under a mask made from that seed, and a " +
+    "proof that they are no longer than allowed. The gateway never gets the seed, and the helper never gets the rest.";
 
   const link = document.getElementById("report-file");
   link.href = URL.createObjectURL(new Blob([body]));

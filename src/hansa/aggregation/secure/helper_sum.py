@@ -13,7 +13,7 @@ This stage selects them in a plan, and states their guarantee. A noise stage tha
 
 Sources: Huba et al., "Papaya: Practical, Private, and Scalable Federated Learning", MLSys 2022; Geoghegan et al.,
 "Distributed Aggregation Protocol for Privacy Preserving Measurement", IETF draft (the helper, replay protection and the
-minimum batch size). Reports carry no proof that they are well formed, unlike those of the latter.
+minimum batch size). With a fleet's ``verify_norms``, reports also prove their norm; see :mod:`hansa.crypto.zk.pine`.
 """
 
 from __future__ import annotations
@@ -39,9 +39,10 @@ THREAT_MODEL: Final = ThreatModel(
     " remove. A malicious helper alone sees seeds and no masked vector, so it learns no report. It knows the noise, however,"
     " and can remove it from the models that it downloads, so against it only the batch protects a device. **Together the"
     " helper and a gateway can read every report.** A federation keeps them on different machines, but cannot tell who"
-    " owns those. Reports carry no proof of their norm, so **one malicious device can shift the sum by any vector** and"
-    " ruin the model, as can a gateway or the helper. That weakens no other device's privacy, and only the app's admission"
-    " tokens limit it. The privacy unit is one installation, whose SDK clips its report and keeps the participation limits:"
+    " owns those. With ``verify_norms``, the gateway and the helper check that each report's norm is in bounds, and learn"
+    " nothing else from its proof. **Without it, one malicious device can shift the sum by any vector** and ruin the model,"
+    " as a gateway or the helper always can. That weakens no other device's privacy. Only the app's admission tokens limit"
+    " the number of an attacker's reports. The privacy unit is one installation, whose SDK clips its report and keeps the participation limits:"
     " a user who reinstalls the app, or has two devices, counts twice. A helper that is restored from a backup must not"
     " resume a run, because it has forgotten what it released. An attacker who later breaks X25519 could unmask the reports"
     " that it stored."
