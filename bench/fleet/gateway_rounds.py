@@ -136,7 +136,7 @@ def measure(size: Size) -> Figures:
 def measure_proofs(size: Size) -> Figures:
     """Run rounds without proofs, and then as many with them."""
     require_proc()
-    cohort = size.of(1000, 20)
+    cohort = size.of(500, 20)
     n_parameters = size.of(100_000, 1000)
 
     costs = []
@@ -236,7 +236,7 @@ def _run_rounds(
                 raise Disagreement(f"the rounds have stopped: {job.status()}")
 
     for count in fleet.list_counts():
-        if count.kind not in ("reported", "waiting") and count.code != "late":
+        if count.kind not in ("reported", "waiting") and count.code not in ("late", "round_closed"):
             raise Disagreement(f"{count.times} devices had the outcome {count.kind} ({count.code}): {count.message}")
     return samples, body_bytes
 

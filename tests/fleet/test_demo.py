@@ -20,7 +20,8 @@ if TYPE_CHECKING:
 
 ROOT = Path(__file__).resolve().parents[2]
 TEXT = "the quick brown fox jumps over th"
-REPORT_BYTES = 80 + 4 * (185_976 + 4)
+PROOF_BYTES = 15_272
+REPORT_BYTES = 80 + 4 * (185_976 + 4) + PROOF_BYTES
 
 
 def visit(page: Page, url: str) -> None:

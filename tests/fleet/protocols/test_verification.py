@@ -13,6 +13,7 @@ from hansa.device import report
 from hansa.device.task import Task
 from hansa.fleet.protocols import messages, verification
 from hansa.fleet.protocols.settings import FleetTerms
+from hansa.plan import parse
 from hansa.testing import laws
 from hansa.testing.interception import tampered
 from tests.fleet.protocols.test_training import LEARNER, make_devices, make_fleet, simulate
@@ -115,3 +116,16 @@ def test_the_field_has_room_for_the_cohort_and_its_noise(cohort):
 def test_it_recovers_from_crashes():
     plan = hs.Plan(make_fleet(rounds=2, verify_norms=True), LEARNER)
     laws.survives_replay(plan, make_devices(4))
+
+
+@pytest.mark.parametrize(
+    "protocol", ['name = "fleet"\nrounds = 1', 'name = "fleet_statistics"\nmeans = { age = [0, 9] }']
+)
+@pytest.mark.parametrize(
+    ("edition", "setting", "expected"),
+    [('defaults = "0.5"', "", True), ('defaults = "0.5"', "verify_norms = false", False), ("", "", False)],
+)
+def test_new_plans_verify_norms_unless_they_say_otherwise(protocol, edition, setting, expected):
+    learner = "" if "statistics" in protocol else '[learner]\nname = "softmax"'
+    plan, _ = parse(f'{edition}\n[protocol]\n{protocol}\npopulation = "phones"\ncohort = 4\n{setting}\n{learner}', {})
+    assert plan.protocol.verify_norms is expected
