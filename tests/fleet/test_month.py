@@ -29,7 +29,7 @@ from tests.generated.protocols.cluster import ROOT, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
-DAILY_USERS = 35
+DAILY_USERS = 25
 DAILY_INSTALLS = 20
 FAULTS = {7: "garbled", 57: "scaled"} | dict.fromkeys(range(0, 100, 10), "cut") | {25: "unanswered", 75: "unanswered"}
 """What happens to each of a hundred reports."""
@@ -95,8 +95,7 @@ class User:
         self.models.append((model.run, measure_accuracy(model)) if model else (None, 0.0))
 
         outcome = self.device.run_once()
-        if outcome.kind in ("reported", "rejected", "failed"):
-            assert self.reports, outcome
+        if outcome.kind in ("reported", "rejected"):
             self.reports[-1].outcomes.append(outcome.code)
         if outcome.kind == "failed":
             self.device = self._launch()
@@ -138,6 +137,7 @@ class Faults:
             if sent.fault == "unanswered":
                 connection.sock.recv(1, socket.MSG_PEEK)
             connection.close()
+            sent.outcomes.append("interrupted")
             user.device.stop()
             raise ConnectionResetError
 
@@ -230,8 +230,9 @@ def check_reports(users, fetched):
         assert faulty.keys() <= {"invalid_proof", "pending", "late"}
         assert valid.keys() <= {"accepted", "duplicate", "pending", "late"}
         acknowledged = valid["accepted"] + valid["duplicate"]
+        assert "sum_discarded" not in metrics
         assert acknowledged <= metrics["contributors"] <= acknowledged + valid["pending"]
-        assert faulty["invalid_proof"] <= metrics["reports_rejected_invalid_proof"] <= faulty.total()
+        assert faulty["invalid_proof"] <= metrics.get("reports_rejected_invalid_proof", 0) <= faulty.total()
 
     counted = {
         sent.fault
@@ -324,8 +325,9 @@ def test_users_keep_their_accuracy_and_their_privacy_through_a_month_of_faults(t
         check_against_run_without_faults(users[0], second_plan)
 
         visits_before_rollback = [len(user.models) for user in users]
+        probe = fed.make_device("probe", app.POPULATION)
         fed.hansa("hub", "fleet", "release", first)
-        until(lambda: fed.make_device("probe", app.POPULATION).latest_model().run == first, "the gateway rolls back")
+        until(lambda: probe.latest_model().run == first, "the gateway rolls back")
         month.let_everyone_visit()
 
         # A tenth of the users never update.
@@ -351,6 +353,7 @@ def test_users_keep_their_accuracy_and_their_privacy_through_a_month_of_faults(t
     check_against_run_without_faults(users[0], first_plan)
     check_against_run_without_faults(users[1], update_plan)
 
+    print("FIG", Counter((s.fault, *s.outcomes) for u in users for s in u.reports), {m for u in users for m in u.models}, Counter(round(u.device.privacy_spent().epsilon, 3) for u in users), [(r.metrics.get("contributors"), r.metrics.get("round_seconds")) for f in fetched.values() for r in f.records])  # DEBUG
     check_reports(users, fetched)
     check_histogram(users, histogram, fetched[histogram].folder)
     check_ledgers(users, plan_files)

@@ -19,7 +19,9 @@ POPULATION = "travellers"
 N_USERS = 200
 COHORT = 125
 """The smallest cohort whose minimum batch the SDK's default policy accepts."""
-ROUNDS = 2
+DEADLINE = 0.2
+"""A day of the test takes seconds, so the deadline shrinks too. As in a small app, it passes long before a round fills."""
+SHARED_SETTINGS = {"population": POPULATION, "cohort": COHORT, "deadline": DEADLINE}
 FEATURES = ("steps", "pedalling", "engine", "rails")
 CLASSES = ("bike", "bus", "train", "walk")
 BIKE, BUS, TRAIN, WALK = range(4)
@@ -64,15 +66,15 @@ def write_training(folder, name, version, *, mislabels_bikes=False):
     return _write_plan(
         folder,
         name,
-        protocol={"name": "fleet", "population": POPULATION, "cohort": COHORT, "rounds": ROUNDS},
+        protocol={"name": "fleet", "rounds": 2, **SHARED_SETTINGS},
         learner={"name": "softmax", "optimizer": {"name": "sgd", "learning_rate": 1.0}},  # fills the clip norm
         data={"source": f"csv:{name}.csv?target=mode&party=user"},
     )
 
 
 def write_histogram(folder):
-    protocol = {"name": "fleet_statistics", "population": POPULATION, "cohort": COHORT}
-    return _write_plan(folder, "histogram", protocol=protocol | {"histograms": {"mode": list(CLASSES)}})
+    protocol = {"name": "fleet_statistics", "histograms": {"mode": list(CLASSES)}, **SHARED_SETTINGS}
+    return _write_plan(folder, "histogram", protocol=protocol)
 
 
 def _write_plan(folder, name, **tables):
