@@ -1,5 +1,7 @@
 """The helper against a server and gateways that lie."""
 
+import math
+from dataclasses import replace
 from functools import partial
 
 import msgspec
@@ -110,6 +112,27 @@ def test_a_round_stays_open_for_its_minimum_batch_while_a_gateway_holds_it(scrip
 
     assert round.run().verdicts == ["accepted"] * n_accepted
     assert bool(round.helper.saved.release.masks.array.size) == (n_accepted == 3)
+
+
+@pytest.mark.parametrize(
+    ("settings", "patience"),
+    [({"verify_norms": True}, math.inf), ({}, 60.0), ({"verify_norms": True, "missed_quorum": "stop"}, 1.0)],
+)
+def test_a_round_waits_past_its_deadline_for_a_gateway_to_open_it(settings, patience):
+    waits = []
+
+    class WaitingHelper(SlowHelper):
+        async def recv(self, kind, **options):
+            waits.append(options["within"])
+            return await super().recv(kind, **options)
+
+    terms = FleetTerms.of(replace(FLEET, deadline=1.0, **settings), TERMS.aggregation)
+    answer = Round(lambda _: []).answer
+    helper = WaitingHelper("helper", received=[("server", make_request())], answer=answer, roster=ROSTER)
+    helper.run(partial(run_helper, terms))
+
+    _for_request, for_gateway, *_ = waits
+    assert for_gateway == patience
 
 
 def test_a_seed_opens_under_no_other_id():

@@ -43,10 +43,12 @@ from hansa.fleet.protocols.messages import (
     TaskRequest,
     Verdicts,
 )
-from hansa.fleet.protocols.settings import FleetTerms
+from hansa.fleet.protocols.settings import FleetProtocol, FleetTerms
 from hansa.fleet.protocols.verification import choose_pine
 
 _NO_MASKS: Final = Tensor(np.zeros(0, np.uint32))
+_OPENING_SECONDS: Final = 60.0
+"""The least time that gateways get to open a round, if they may run 0.4.0 and so would not announce that."""
 
 
 class HelperState(Message, frozen=True):
@@ -164,7 +166,7 @@ async def _run_round(terms: FleetTerms, me: Party, state: HelperState, round: in
     await me.send(SERVER, SignedTask(round, payload, await me.sign(TASK_LABEL, payload)))
 
     batch = _Batch(key, digest_task(payload), choose_pine(me, task), capacity=terms.protocol.cohort)
-    await _take_reports(me, round, batch, me.now() + task.seconds, terms.protocol.min_reports)
+    await _take_reports(me, round, batch, terms.protocol)
 
     accepted = {gateway: batch.list_ids(gateway) for gateway in me.roster[GATEWAY]}
     for gateway, report_ids in accepted.items():
@@ -183,20 +185,25 @@ async def _run_round(terms: FleetTerms, me: Party, state: HelperState, round: in
     return HelperState(me.agreement, work.size, _digest_graphs(work), noise_state, release)
 
 
-async def _take_reports(me: Party, round: int, batch: _Batch, deadline: float, min_reports: int) -> None:
+async def _take_reports(me: Party, round: int, batch: _Batch, protocol: FleetProtocol) -> None:
     """Decide on the gateways' reports until the batch is full or the deadline has passed.
 
     A smaller batch than ``min_reports`` would be discarded, so it stays open for as long as any gateway holds the round open.
     """
+    deadline = closing = me.now() + protocol.deadline
+    if protocol.get_closing_timeout(me) == math.inf:
+        # A slow or offline gateway cannot hold the round yet. With proofs, each is new enough to do so eventually.
+        closing = math.inf if protocol.verify_norms else max(deadline, me.now() + _OPENING_SECONDS)
+
     holding: set[str] = set()
     counted = set(me.roster[GATEWAY])
     while not batch.is_full:
-        is_short = bool(holding) and len(batch.list_seeds(counted)) < min_reports
-        if not is_short and me.now() >= deadline:
+        is_short = bool(holding) and len(batch.list_seeds(counted)) < protocol.min_reports
+        if not is_short and me.now() >= closing:
             return
 
         try:
-            patience = math.inf if is_short else deadline - me.now()
+            patience = math.inf if is_short else closing - me.now()
             gateway, arrivals = await me.recv((Arrivals, ProvenArrivals), within=patience)
         except DeadlineExpired:
             return
@@ -204,6 +211,8 @@ async def _take_reports(me: Party, round: int, batch: _Batch, deadline: float, m
         if arrivals.round != round:  # the gateway was offline when its round ended
             await me.send(gateway, Closing(arrivals.round, []))
             continue
+
+        closing = deadline
         if not arrivals.reports:
             if gateway in holding:  # it has lost the round
                 counted.discard(gateway)
