@@ -299,7 +299,7 @@ def check_against_run_without_faults(user, plan_file):
     assert measure_accuracy(model) == pytest.approx(accuracy, abs=0.02)
 
     # The classes are so far apart that the noise changes hardly any prediction. The parameters show smaller damage, and
-    # the noise on their difference has a standard deviation of 0.02.
+    # the noise on their difference has a standard deviation of about 0.02.
     np.testing.assert_allclose(model.parameters, reference.params.flat, atol=0.15)
 
 
@@ -353,7 +353,6 @@ def test_users_keep_their_accuracy_and_their_privacy_through_a_month_of_faults(t
     check_against_run_without_faults(users[0], first_plan)
     check_against_run_without_faults(users[1], update_plan)
 
-    print("FIG", Counter((s.fault, *s.outcomes) for u in users for s in u.reports), {m for u in users for m in u.models}, Counter(round(u.device.privacy_spent().epsilon, 3) for u in users), [(r.metrics.get("contributors"), r.metrics.get("round_seconds")) for f in fetched.values() for r in f.records])  # DEBUG
     check_reports(users, fetched)
     check_histogram(users, histogram, fetched[histogram].folder)
     check_ledgers(users, plan_files)
