@@ -42,7 +42,7 @@ check_against_reference(learner, LocalWork())
 if not engines:
     data = make_cohort()[3]
     with pytest.raises(ConfigError, match="lacks torch"):
-        export_torch(learner, learner.init(Key.root(0), data), data)
+        export_torch(learner, learner.init(Key.root(0), data), data, prefix=False, is_scaled=False, warn=print)
 """
 
 
