@@ -59,6 +59,7 @@ FOREIGN_FILES = {
     "program.py",
     "rehearse.py",
     "show.py",
+    "PACKAGE/main.py",
     "strategies/cyclic.py",
     "packaging/tls/console.pem",
 }

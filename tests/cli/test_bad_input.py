@@ -178,7 +178,7 @@ def test_all_plan_errors_are_reported_together(
 
 def test_unexpected_error_keeps_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only a HansaError is reduced to its message."""
-    monkeypatch.setattr("hansa.cli.local.explain.explanation", lambda plan: 1 / 0)
+    monkeypatch.setattr("hansa.cli.local.explain.explanation", lambda plan, **_: 1 / 0)
     plan = Path(__file__).with_name("good.toml")
     with pytest.raises(ZeroDivisionError) as raised:
         main(["explain", str(plan)])

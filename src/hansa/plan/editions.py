@@ -47,7 +47,7 @@ class Edition(NamedTuple):
 
     preparation: Mapping[str, Any]
     components: tuple[Default, ...]
-    budgets: Mapping[str, Mapping[str, Any]]
+    budgets: Mapping[str, Mapping[str, Any]] = {}
 
 
 def _reads_table(fields: Mapping[str, Any]) -> bool:
