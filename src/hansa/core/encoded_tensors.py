@@ -8,6 +8,7 @@ with their own dtypes:
   agree, and otherwise their weighted mean.
 - An infinity or NaN is held as a tiny number that stands for it. An unchanged mask then has a difference of zero, and a
   quantization observer that starts at infinity has its first value as the difference.
+- A float64 buffer may be held in float32, so that it does not double the size of a float32 model.
 """
 
 from __future__ import annotations
@@ -41,6 +42,18 @@ def mark_encoded(layout: Layout, tensors: Mapping[str, Array]) -> Layout:
     # 16 bits hold neither the codes nor a count above 256.
     dtype = "float64" if layout.dtype == "float64" else "float32"
     return replace(layout, dtype=dtype, groups={**layout.groups, **groups})
+
+
+def narrow_to_float32(params: Params, names: Collection[str]) -> Params:
+    """Return a model in float32, whose float64 buffers ``names`` are encoded; or ``params`` if float32 cannot hold them."""
+    tensors = decode_tensors(params)
+    for name in names:
+        magnitudes = np.abs(tensors[name][np.isfinite(tensors[name]) & (tensors[name] != 0)])
+        if ((magnitudes < _SMALLEST_VALUE) | (magnitudes > np.finfo(np.float32).max)).any():
+            return params
+
+    groups = {**params.layout.groups, "float64": tuple(names)}
+    return encode_tensors(replace(params.layout, dtype="float32", groups=groups), tensors)
 
 
 def encode_tensors(layout: Layout, tensors: Mapping[str, Array]) -> Params:

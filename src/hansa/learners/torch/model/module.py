@@ -34,7 +34,7 @@ import torch
 from torch import nn
 
 from hansa.client.torch_internals import get_own_buffers
-from hansa.core.encoded_tensors import decode_tensors
+from hansa.core.encoded_tensors import decode_tensors, narrow_to_float32
 from hansa.core.examples import Examples
 from hansa.core.params import Layout, Params
 from hansa.core.rng import Key
@@ -686,9 +686,17 @@ def init_params(model: ModelSpec, x_shape: tuple[int, ...] | None, rng: Key, *, 
     cached = CachedModule(build(model, x_shape, seed), torch.device("cpu"), seed)
     if trial and x_shape is not None:
         cached.output_shape(x_shape)
-    if cached.has_other_state:
-        return read_params(cached.module, seed)
-    return Params(array_of(cached.flat).copy(), cached.layout)
+    if not cached.has_other_state:
+        return Params(array_of(cached.flat).copy(), cached.layout)
+
+    params = read_params(cached.module, seed)
+    if params.layout.dtype != "float64" or cached.dtype == torch.float64:
+        return params
+
+    wide_names = [
+        name for name in sorted(params.layout.buffers) if cached.module.get_buffer(name).dtype == torch.float64
+    ]
+    return narrow_to_float32(params, wide_names)
 
 
 def _needs_float_targets(loss: Loss, output: tuple[int, ...], target: tuple[int, ...]) -> bool:
