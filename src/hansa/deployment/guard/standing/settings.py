@@ -54,8 +54,8 @@ def _split_arguments(setting: str, arguments: Sequence[str]) -> dict[str, Any]:
 
     A value is named after its option, or else after its position.
 
-    >>> _split_arguments("args", ["0.5", "--lr", "1e-3", "opt.decay=0", "a/b"])
-    {'args.1': '0.5', 'args.lr': '1e-3', 'args.opt.decay': '0', 'args': [('',), '--lr', ('',), ('opt.decay=',), 'a/b']}
+    >>> _split_arguments("args", ["0.5", "-lr", "1e-3", "opt.decay=0", "a/b"])
+    {'args.1': '0.5', 'args.lr': '1e-3', 'args.opt.decay': '0', 'args': [('',), '-lr', ('',), ('opt.decay=',), 'a/b']}
     """
     values: dict[str, Any] = {}
     line: list[object] = []
