@@ -15,7 +15,6 @@ from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hansa.artifacts import model_file, party_states
 from hansa.config.plan_files import content_of
 from hansa.core.initial_model import SCHEME
 from hansa.errors import ConfigError
@@ -71,6 +70,8 @@ def trace_file(path: Path, runs: Path) -> tuple[Ancestor, ...]:
     It comes from the run's folder, if the file's own folder or one below ``runs`` holds an identical model. Otherwise
     it is the lineage that the file records.
     """
+    from hansa.artifacts import model_file  # a plan without inputs is explained without loading the readers of runs
+
     content = content_of(path)
     size = path.stat().st_size
     for folder in (path.parent, *_list_folders(runs)):
@@ -86,6 +87,8 @@ def trace_file(path: Path, runs: Path) -> tuple[Ancestor, ...]:
 
 def trace_input(plan: Plan, name: str, runs: Path) -> tuple[Ancestor, ...]:
     """Return the lineage of one input that the plan names, as far as the folders below ``runs`` tell it."""
+    from hansa.artifacts import party_states
+
     reference = plan.inputs[name]
     with contextlib.suppress(ConfigError):
         if name in plan.files:

@@ -83,7 +83,7 @@ PANELS: Final[Mapping[str, Mapping[str, Entry]]] = {
         "pending": Entry("federation.approvals.pending", "List the runs awaiting your approval."),
         "approve": Entry("federation.approvals.approve", "Approve your node's participation in a pending run."),
         "reject": Entry("federation.approvals.reject", "Reject your node's participation in a pending run."),
-        "release": Entry("federation.release.release", "Show a result that waits for you, and release it."),
+        "release": Entry("federation.release.release", "Show a waiting result or a program's log, and release it."),
         "withhold": Entry("federation.release.withhold", "Withhold a result that waits for you from its submitter."),
         "budget": Entry("federation.budget.budget", "Show what your node's datasets have spent, and which are frozen."),
     },

@@ -10,7 +10,6 @@ from typing import Any
 import msgspec
 
 from hansa.artifacts.ancestors import trace_plan
-from hansa.artifacts.model_file import load_initial_model
 from hansa.cli.training_summary import EffectiveSetting, list_effective_settings
 from hansa.config import registry, schema, spellings
 from hansa.config.respell import to_standard
@@ -331,6 +330,9 @@ def _measure_model_file(plan: Plan) -> int | None:
     """Return the bytes that a learner exchanges of the model in ``[inputs] model``; None if that names no file."""
     if "model" not in plan.files or not isinstance(plan.learner, SupportsGivenLayout):
         return None
+
+    from hansa.artifacts.model_file import load_initial_model  # few plans need it, and the command should start quickly
+
     return plan.learner.adopt(load_initial_model(plan.files["model"]).params).flat.nbytes
 
 

@@ -12,7 +12,6 @@ from typing import Any, Final, final
 import numpy as np
 from msgspec import structs
 
-from hansa.artifacts import emulation_labels
 from hansa.artifacts.ancestors import fingerprint_source, make_key, trace_file, trace_input, trace_run, trace_selection
 from hansa.core.examples import Examples, LocalData
 from hansa.data import FederatedData
@@ -47,6 +46,8 @@ class Provenance:
         """Return the run's privacy statement, with its lineage."""
         result = statement(plan, self.population, self.sizes).with_lineage(self.ancestors, self.fingerprints)
         if self.emulates_secure_sums:
+            from hansa.artifacts import emulation_labels  # only a run needs it, and hansa explain should start quickly
+
             return structs.replace(result, warnings=(emulation_labels.WARNING, *result.warnings))
         return result
 

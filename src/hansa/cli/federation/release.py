@@ -41,7 +41,7 @@ def release(
     home: Home = None,
     json: Json = False,
 ) -> None:
-    """Show a result that waits for you, or a program's log, and release it.
+    """Show a waiting result or a program's log, and release it.
 
     Results wait if the node's policy has release = "manual". A log always stays at the node until you release it.
     A release cannot be undone, so the command asks first. Outside a terminal it only shows them, unless --yes is given.

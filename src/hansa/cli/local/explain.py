@@ -18,7 +18,6 @@ from hansa.core.learner.script_reports import RunsScripts
 from hansa.errors import ConfigError, HansaError, MissingExtra
 from hansa.plan import Plan, load
 from hansa.simulation.settings import TABLES, build_settings
-from hansa.simulation.sites import set_launcher
 
 
 def explain(
@@ -31,6 +30,8 @@ def explain(
     """Show a plan's data flows, threat model and privacy guarantee."""
     plan = load_plan(file, TABLES)
     if isinstance(plan.learner, RunsScripts):
+        from hansa.simulation.sites import set_launcher  # only a script needs it, and the command should start quickly
+
         with suppress(ConfigError):  # a plan is also explained if its launcher is invalid
             set_launcher(plan, build_settings(load(file, TABLES)[1]), None)
 

@@ -10,7 +10,6 @@ from typing import Any, Final, final
 import numpy as np
 
 from hansa.aggregation.clipping import Clip
-from hansa.aggregation.compression.soteria import Soteria
 from hansa.aggregation.contributions import Coded, Contribution, ContributionWithExtras
 from hansa.aggregation.extra_tensors import encode_extra
 from hansa.core.capabilities import Feature, require_features
@@ -52,6 +51,8 @@ def check_extras(name: str, algorithm: Algorithm, learner: Learner, aggregation:
                 f"{problem}, which the noise of {quote_name(stage)} does not cover;"
                 " remove that stage, or use an algorithm without extras"
             )
+
+    from hansa.aggregation.compression.soteria import Soteria  # most plans have no extras, and need not load it
 
     if any(isinstance(stage, Soteria) for stage in parts):
         warnings.warn(

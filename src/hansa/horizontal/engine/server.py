@@ -15,7 +15,6 @@ from typing import Any, Final, Literal, NamedTuple
 
 from msgspec.structs import replace as replaced
 
-from hansa.aggregation.adaptive_clipping import AdaptiveClip
 from hansa.aggregation.compression.downlink import Broadcast
 from hansa.aggregation.robust import Rule
 from hansa.aggregation.statistics.agreed_scaling import ScalingAgreement
@@ -531,8 +530,8 @@ async def serve(
 def _note_clip_norm(aggregation: Aggregation[Any, Any], told: StageState, memory: StageState) -> dict[str, str]:
     """Return a note on the clip norm if a round with the settings ``told`` has completed its estimate."""
     for index, stage in enumerate(stages(aggregation)):
-        if isinstance(stage, AdaptiveClip):
-            return stage.note_estimate(get_stage_state(told, index), get_stage_state(memory, index))
+        if hasattr(stage, "note_estimate"):  # adaptive_clip, which other plans need not load
+            return dict(stage.note_estimate(get_stage_state(told, index), get_stage_state(memory, index)))
     return {}
 
 

@@ -9,9 +9,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Final, final
+from typing import TYPE_CHECKING, Final, final
 
-from hansa.artifacts.round_timing import RoundClock
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.examples import Examples
@@ -20,6 +19,9 @@ from hansa.core.message import Message
 from hansa.core.rng import Key
 from hansa.errors import ConfigError
 from hansa.simulation.engine.message_draws import MessageDraws
+
+if TYPE_CHECKING:
+    from hansa.artifacts.round_timing import RoundClock
 
 
 @dataclass(frozen=True)
