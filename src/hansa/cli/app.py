@@ -92,12 +92,12 @@ PANELS: Final[Mapping[str, Mapping[str, Entry]]] = {
         "submit": Entry("federation.submit.submit", "Submit a plan to the federation."),
         "runs": Entry("federation.runs.list_runs", "List the runs visible to you, newest first."),
         "watch": Entry("federation.watch.watch", "Follow a run's progress until it ends."),
-        "logs": Entry("federation.watch.logs", "Print a run's event log."),
+        "logs": Entry("federation.watch.logs", "Print a run's events, and the logs that sites have released."),
         "stop": Entry("federation.runs.stop", "Stop a run; it can be resumed later."),
         "resume": Entry("federation.resume.resume", "Resume a stopped or failed run from its last checkpoint."),
         "delete": Entry("federation.runs.delete", "Delete a finished run from the hub."),
         "fetch": Entry("federation.runs.fetch", "Download a run's model, metrics and report."),
-        "fleet": Entry("fleet.command.fleet", "Get keys and tokens for devices, or run virtual devices."),
+        "fleet": Entry("fleet.command.fleet", "Get keys and tokens, release models, or run virtual devices."),
         "quarantine": Entry(
             "federation.quarantine.quarantine", "List or release the parties that a run has quarantined."
         ),

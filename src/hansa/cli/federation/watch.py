@@ -171,7 +171,7 @@ def _emit_end_event(view: RunView) -> None:
 
 
 def logs(run: Run, home: Home = None, json: Json = False) -> None:
-    """Print a run's events, with the logs that the sites' owners have released."""
+    """Print a run's events, and the logs that sites have released."""
     home_dir = home_of(home, "hansa logs")
     from hansa.cli.federation.watch_view import event_to_json, format_event
     from hansa.deployment import client

@@ -169,6 +169,6 @@ def simulate(
 
 fleet = build_group(
     "fleet",
-    "Get keys and tokens for devices, release models, or run virtual devices.",
+    "Get keys and tokens, release models, or run virtual devices.",
     {"For an app": {"key": print_key, "token": print_token, "release": release}, "For testing": {"simulate": simulate}},
 )
