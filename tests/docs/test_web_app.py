@@ -1,7 +1,5 @@
 """The web app's tutorial, followed in an empty folder up to the prediction in Chromium."""
 
-import re
-
 import pytest
 
 pytest.importorskip("aiohttp", reason="needs the extra 'site'")
@@ -45,9 +43,11 @@ def test_tutorial_leads_to_a_prediction_in_the_page(tmp_path):
             page.fill("#colour", colour)
             press(page, "Ask the model", "#answer", f"{name}, says the model of round 5")
 
-        # The browser has spent its budget, so it must refuse a second run.
+        # The browser's budget has room for a second run, during which the app keeps its released model.
         resubmission = Command("", "hansa submit --home ada plan.toml", [])
         reader.machines.run_session(Session((0, 0), [resubmission], Options()))
         page.reload()
         page.get_by_role("button", name="red").click()
-        press(page, "Join the training", "#status", re.compile("refused: .*"))
+        press(page, "Join the training", "#status", "reported: round 1")
+        page.fill("#colour", "#e02020")
+        press(page, "Ask the model", "#answer", "red, says the model of round 5")
