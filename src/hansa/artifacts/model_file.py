@@ -326,10 +326,10 @@ def load_initial_model(path: Path, display_name: str = "") -> InitialModel:
     has_float64 = any(tensor.dtype == np.float64 for tensor in tensors.values())
     params = Params.of(tensors, dtype="float64" if has_float64 else "float32")
 
-    # The file does not say which tensors are trained, but whole numbers cannot be.
-    whole_numbers = [name for name, tensor in tensors.items() if tensor.dtype.kind in "biu"]
-    if whole_numbers:
-        params = Params.of(tensors, whole_numbers, params.layout.dtype)
+    # The file does not say which tensors are trained, but integers cannot be.
+    integers = [name for name, tensor in tensors.items() if tensor.dtype.kind in "biu"]
+    if integers:
+        params = Params.of(tensors, integers, params.layout.dtype)
         params = Params(params.flat, mark_encoded(params.layout, tensors))
     return InitialModel(params)
 

@@ -16,16 +16,16 @@ import numpy as np
 from hansa.client.tensors import ModelTensor, get_dtype, to_array
 
 _FLOATS: Final = ("float64", "float32", "float16", "bfloat16")
-_MAX_WHOLE_NUMBER: Final = 2**24
-"""The magnitude up to which float32 holds every whole number."""
+_MAX_INTEGER: Final = 2**24
+"""The magnitude up to which float32 holds every integer."""
 _MIN_ROOM: Final = 2**18
-"""The number of whole numbers that a model may exchange even if it trains fewer parameters."""
+"""The number of integers that a model may exchange even if it trains fewer parameters."""
 
 
 def choose_roles(tensors: Mapping[str, ModelTensor]) -> dict[str, str]:
     """Return each tensor's role: the one that its framework declares, or ``"counter"`` for a statistic that does not fit.
 
-    Whole numbers may at most double the size of a message. The smallest tensors come first.
+    Integers may at most double the size of a message. The smallest tensors come first.
 
     >>> order, seed = ModelTensor(np.arange(3), "statistic"), ModelTensor(np.array(2**40), "statistic")
     >>> choose_roles({"order": order, "seed": seed})
@@ -41,7 +41,7 @@ def choose_roles(tensors: Mapping[str, ModelTensor]) -> dict[str, str]:
     for name in sorted(others, key=lambda name: _count_elements(tensors[name].value)):
         value = tensors[name].value
         size = _count_elements(value)
-        if size <= room and _has_small_whole_numbers(value):
+        if size <= room and _has_small_integers(value):
             room -= size
         else:
             roles[name] = "counter"
@@ -67,10 +67,10 @@ def _is_dense_float(tensor: Any) -> bool:
     return get_dtype(tensor) in _FLOATS and _is_dense(tensor)
 
 
-def _has_small_whole_numbers(tensor: Any) -> bool:
-    is_whole = get_dtype(tensor).startswith(("bool", "int", "uint"))
-    if not is_whole or not _is_dense(tensor) or getattr(tensor, "is_meta", False):
+def _has_small_integers(tensor: Any) -> bool:
+    is_integer = get_dtype(tensor).startswith(("bool", "int", "uint"))
+    if not is_integer or not _is_dense(tensor) or getattr(tensor, "is_meta", False):
         return False
 
     values, _ = to_array(tensor)
-    return bool((np.abs(values.astype(np.float64)) <= _MAX_WHOLE_NUMBER).all())
+    return bool((np.abs(values.astype(np.float64)) <= _MAX_INTEGER).all())

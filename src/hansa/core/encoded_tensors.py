@@ -1,10 +1,10 @@
 """How a flat vector of finite floats holds the entries of a model's state that are not finite floats.
 
-Flags, step counts, index tables and masks with infinities are part of the model. They travel in the flat vector, among the
+Flags, step counts, index tables and masks with infinities are part of the model. They are sent in the flat vector, among the
 running statistics, so every stage that protects an update covers them too. The layout lists these *encoded* tensors
 with their own dtypes:
 
-- A whole number or a Boolean is held as a float, and is rounded when it is read. So it takes the parties' value if they
+- An integer or a Boolean is held as a float, and is rounded when it is read. So it takes the parties' value if they
   agree, and otherwise their weighted mean.
 - An infinity or NaN is held as a tiny number that stands for it. An unchanged mask then has a difference of zero, and a
   quantization observer that starts at infinity has its first value as the difference.

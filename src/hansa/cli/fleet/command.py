@@ -97,7 +97,10 @@ def release(
     if not models:
         show("no run has completed a model for devices")
     for model in models:
-        state = "served" if model.is_current else "replaced" if model.sequence else "not released"
+        state = "replaced" if model.sequence else "not released"
+        if model.is_current:
+            state = "served"
+
         show(f"{model.population}  {model.run}  {state:<12}  {model.name}, round {model.round}")
 
 

@@ -43,7 +43,7 @@ class FleetReleases:
         self._news = asyncio.Event()
 
     def take(self, record: Record, offer: ModelOffer) -> None:
-        """Keep a run's model in the place of its earlier one, and release it if the offer says so."""
+        """Keep a run's model instead of its earlier one, and release it if the offer says so."""
         model = msgspec.json.decode(offer.model, type=Model)
         for blob, tensor in zip(model.blobs, offer.blobs, strict=True):
             if not self._db.read("SELECT 1 FROM fleet_blobs WHERE sha256 = ? AND part = 0", blob.sha256):

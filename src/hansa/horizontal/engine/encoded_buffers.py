@@ -63,9 +63,9 @@ def describe_encoded_buffers(
 
 
 def _describe_averaged(before: Params, after: Params) -> dict[str, str]:
-    """Return a note on the whole numbers that a round has changed. A mean does not show whether the parties agreed."""
-    whole_numbers = [name for name, dtype in after.layout.encoded.items() if not dtype.startswith("float")]
-    changed = [name for name in whole_numbers if not np.array_equal(np.rint(before[name]), after[name])]
+    """Return a note on the integers that a round has changed. A mean does not show whether the parties agreed."""
+    integers = [name for name, dtype in after.layout.encoded.items() if not dtype.startswith("float")]
+    changed = [name for name in integers if not np.array_equal(np.rint(before[name]), after[name])]
     if not changed:
         return {}
 

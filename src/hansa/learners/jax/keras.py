@@ -89,8 +89,8 @@ class KerasAdapter:
         output, state, losses = model.stateless_call(trainable, state, x, training=training, return_losses=True)
 
         for variable, value in zip(non_trainable, state, strict=True):
-            is_whole_number = "float" not in str(variable.dtype) and variable.name != "seed_generator_state"
-            if is_whole_number and value is not values[id(variable)]:
+            is_integer = "float" not in str(variable.dtype) and variable.name != "seed_generator_state"
+            if is_integer and value is not values[id(variable)]:
                 raise ConfigError(
                     f"the Keras model {model.name} updates {variable.path!r}, which is {variable.dtype}; only the learner"
                     " Keras carries such variables from step to step, so use that instead of Jax"

@@ -290,7 +290,7 @@ def _mark_encoded(model: Model, layout: Layout, names: Sequence[str], x: Array) 
     for name, role in choose_roles(declared).items():
         if role == "counter":
             raise ConfigError(
-                f"the variable {name!r} of Jax.model {model.name} cannot be exchanged: only whole numbers up to 2^24 can, and"
+                f"the variable {name!r} of Jax.model {model.name} cannot be exchanged: only integers up to 2^24 can, and"
                 " at most as many as the model has parameters; if it is constant, compute it in the model's code"
             )
 

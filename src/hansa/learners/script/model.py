@@ -52,7 +52,7 @@ def build_params(snapshot: Snapshot, roles: Roles) -> Params:
     layout = make_layout(specs)
     description.add_unsent({spec.name: (tensors[spec.name], spec.role) for spec in specs if spec.role in _UNSENT_ROLES})
 
-    # A run that cannot exchange whole numbers leaves them out of its layout, and then needs their initial values.
+    # A run that cannot exchange integers leaves them out of its layout, and then needs their initial values.
     description.add_unsent(
         {name: (tensors[name], "counter") for name in layout.names if tensors[name].dtype.kind != "f"}
     )

@@ -124,7 +124,7 @@ def _group_lists(names: Collection[str]) -> dict[str, list[str]]:
 
 
 def _split_total(total: float, count: int) -> Sequence[float]:
-    """Return nearly equal shares. Those of a whole number are integers, so that the app's sum of them is exact."""
+    """Return nearly equal shares. Those of an integer are integers, so that the app's sum of them is exact."""
     if not float(total).is_integer():
         return [total / count] * count
 

@@ -147,7 +147,7 @@ class UnsentBuffers:
             problem = f"training changes the buffer {name!r} of model {name_of(self._module)}"
             if name in self._too_large:
                 raise ConfigError(
-                    f"{problem}, which cannot be exchanged: only whole numbers up to 2^24 can, and at most as many as the"
+                    f"{problem}, which cannot be exchanged: only integers up to 2^24 can, and at most as many as the"
                     " model has parameters. Make it a float tensor, or give it the role 'counter' to reset it in each round"
                 )
             warnings.warn(f"{problem}, which this run's model lacks, so each round resets it", stacklevel=1)
