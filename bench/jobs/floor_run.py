@@ -36,7 +36,7 @@ KEY = Ed25519PrivateKey.from_private_bytes(bytes(32))
 
 
 def load_kernels():
-    return importlib.import_module("hansa.learners.boosting.kernels")
+    return importlib.import_module("hansa.learners.boosting.numpy_kernels")
 
 
 def compute_answer(kernels):

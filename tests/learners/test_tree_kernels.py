@@ -1,21 +1,59 @@
-"""The compiled steps of tree growing, against their textbook versions."""
+"""The NumPy and the compiled steps of tree growing, against their textbook versions and against each other."""
 
 import os
 import subprocess
 import sys
+import time
+from functools import partial
 from itertools import product
 
 import numpy as np
 import pytest
 
+import hansa as hs
 from hansa.core.disclosure.microaggregation import microaggregate, select_first_rows
 from hansa.core.tensor import Tensor
 from hansa.horizontal.gbdt import compact
 from hansa.horizontal.gbdt.site_checks import SiteChecks
 from hansa.learners import GradientBoosting
+from hansa.learners.boosting import kernels, numpy_kernels
 from hansa.learners.boosting.grower import LeafRows, Limits, build_histograms, find_best_split, route_rows
 
 BINS = 7
+
+
+def choose_kernels(monkeypatch, is_compiled):
+    """Use one implementation for every call, even while a test in another process holds a kernel's lock."""
+
+    def choose(name, *_):
+        if not is_compiled:
+            return None
+
+        from hansa.learners.boosting import compiled_kernels
+
+        while (kernel := getattr(compiled_kernels, name).load()) is None:
+            time.sleep(0.05)
+        return kernel
+
+    monkeypatch.setattr(kernels, "_choose_compiled", choose)
+
+
+@pytest.fixture(params=["numpy", "compiled"])
+def each_implementation(request, monkeypatch):
+    choose_kernels(monkeypatch, request.param == "compiled")
+
+
+@pytest.fixture
+def assert_same_bits(monkeypatch):
+    def check(compute):
+        results = []
+        for is_compiled in (False, True):
+            choose_kernels(monkeypatch, is_compiled)
+            results.append(np.array(compute(), np.float64))
+        np.testing.assert_array_equal(*results)
+        np.testing.assert_array_equal(*(np.signbit(result[~np.isnan(result)]) for result in results))
+
+    return check
 
 
 def draw_rows(seed, size):
@@ -36,6 +74,7 @@ def textbook_histogram(codes, grad_hess):
 
 
 @pytest.mark.parametrize("size", [0, 1, 10_000])
+@pytest.mark.usefixtures("each_implementation")
 def test_histograms(size):
     codes, grad_hess, leaves = draw_rows(0, size)
     expected = [textbook_histogram(codes[:, rows], grad_hess[rows]) for rows in leaves]
@@ -47,6 +86,7 @@ def test_histograms(size):
 
 @pytest.mark.parametrize("max_step", [np.inf, 0.25])
 @pytest.mark.parametrize("seed", range(8))
+@pytest.mark.usefixtures("each_implementation")
 def test_best_split(seed, max_step):
     codes, grad_hess, _ = draw_rows(seed, 60)
     allowed = np.arange(4) != seed
@@ -72,6 +112,7 @@ def test_best_split(seed, max_step):
     assert split.gain == pytest.approx(gain)
 
 
+@pytest.mark.usefixtures("each_implementation")
 def test_routing():
     x = np.random.default_rng(0).normal(size=(9000, 3))
     y = x.sum(axis=1) > 0
@@ -79,7 +120,16 @@ def test_routing():
     model = GradientBoosting(rounds=1, max_leaves=20, max_depth=9).train(x, y)
     codes = model.bins.codes(x)
     np.testing.assert_array_equal(codes[0], np.searchsorted(model.bins.edges[0], x[:, 0]))
-    np.testing.assert_array_equal(route_rows(model.trees[0], codes), model.trees[0].leaves(codes))
+
+    def walk(tree, row):
+        node = 0
+        while tree.column[node] >= 0:
+            node = tree.child[node] + (0 if tree.left[node, row[tree.column[node]]] else 1)
+        return node
+
+    expected = [walk(model.trees[0], row) for row in codes.T]
+    np.testing.assert_array_equal(route_rows(model.trees[0], codes), expected)
+    np.testing.assert_array_equal(model.trees[0].leaves(codes), expected)
 
     with pytest.raises(IndexError):
         route_rows(model.trees[0], codes[:2])
@@ -109,6 +159,7 @@ def test_merging_bins_equals_microaggregating_rows(seed, has_persons):
 
 
 @pytest.mark.parametrize(("scale", "integers_per_bin"), [(1, 2), (2**30, 2), (2**40, 3)])
+@pytest.mark.usefixtures("each_implementation")
 def test_compact_answers_add_up_to_the_pooled_histogram(scale, integers_per_bin):
     codes, grad_hess, leaves = draw_rows(0, 100)
     sites = build_histograms(codes, leaves, grad_hess * scale, BINS)
@@ -122,28 +173,138 @@ def test_compact_answers_add_up_to_the_pooled_histogram(scale, integers_per_bin)
     np.testing.assert_array_equal(compact.expand(total, cells, radix, units, (4, BINS)), pooled * units)
 
 
+@pytest.mark.parametrize("values_per_pass", [1, 1 << 15])
+@pytest.mark.parametrize("seed", range(6))
+def test_both_implementations_round_alike(seed, values_per_pass, assert_same_bits, monkeypatch):
+    """The terms are not quantized here, so a sum in another order would differ."""
+    monkeypatch.setattr(numpy_kernels, "_VALUES_PER_PASS", values_per_pass)
+    rng = np.random.default_rng(seed)
+    columns, bins = rng.integers(1, 12), [3, 40, 256][seed % 3]
+    codes = rng.integers(rng.integers(1, 257, (columns, 1)), size=(columns, 5000)).astype(np.uint8)
+    grad_hess = rng.normal(size=(5000, 2)) * 10.0 ** rng.integers(-8, 8, (5000, 1))
+    leaves = [rng.permutation(5000)[:size] for size in (4500, 0, 30)]
+    assert_same_bits(lambda: build_histograms(codes, leaves, grad_hess, bins))
+
+    histograms = build_histograms(codes, leaves, grad_hess, bins)
+    cells = compact.list_cells(Tensor(np.packbits(rng.random((columns, bins - 1)) < 0.7, axis=1)), bins)
+    for radix in (None, Tensor(np.array([5001.0]))):
+        assert_same_bits(partial(compact.compress, histograms, cells, radix))
+        sums = compact.compress(histograms, cells, radix)
+        assert_same_bits(partial(compact.expand, sums, cells, radix, rng.random(3), (columns, bins)))
+
+
+@pytest.mark.parametrize("max_step", [np.inf, 0.7])
+@pytest.mark.parametrize("kind", ["ties", "no missing values", "noise", "not finite"])
+def test_both_implementations_choose_the_same_cuts(kind, max_step, assert_same_bits):
+    rng = np.random.default_rng(0)
+    histograms = rng.integers([-2, 0, 0], 3, (1500, 4, BINS, 3)).astype(float)
+    histograms *= rng.random((1500, 4, BINS, 1)) < 0.6  # empty bins, some with a negative zero
+    if kind == "no missing values":
+        histograms[:, :, -1] = 0.0
+    elif kind == "noise":
+        histograms += rng.normal(size=histograms.shape)
+    elif kind == "not finite":
+        histograms += rng.choice([0, np.inf, np.nan, 1e300], histograms.shape, p=[0.97, 0.01, 0.01, 0.01])
+
+    totals = histograms[:, 0].sum(axis=1)
+    allowed = rng.random((1500, 4)) < 0.7
+
+    def scan(l2):
+        cuts = kernels.scan_cuts(list(histograms), totals, allowed, 2, l2, max_step)
+        return [[*cut[:4], *cut[4]] for cut in cuts]
+
+    assert 0 < np.isfinite(np.array(scan(1.0))[:, 0]).mean() < 1
+    for l2 in (0.0, 1.0):
+        assert_same_bits(partial(scan, l2))
+
+
+def draw_table(classes):
+    rng = np.random.default_rng(classes)
+    x = rng.normal(size=(400, 5))
+    y = np.digitize(x[:, :3].sum(axis=1) + rng.normal(size=400), np.arange(classes - 1))
+    x[:, 1] = np.abs(x[:, 1] * 3).round()
+    x[:, 4] = x[:, 0]
+    x[::7, 2] = np.nan
+    return x, y
+
+
+@pytest.mark.parametrize(
+    ("classes", "settings"),
+    [(2, {"categorical": (1,)}), (3, {"max_leaves": 9}), (4, {"loss": "poisson", "top_rate": 0.3, "other_rate": 0.3})],
+)
+def test_both_implementations_grow_the_same_trees(classes, settings, assert_same_bits):
+    x, y = draw_table(classes)
+    weights = np.random.default_rng(0).exponential(size=len(y))
+
+    def train():
+        model = GradientBoosting(rounds=4, min_samples_leaf=3, **settings).train(x, y, weights)
+        return np.concatenate([np.ravel(field) for tree in model.trees for field in vars(tree).values()])
+
+    assert_same_bits(train)
+
+
+def test_both_implementations_give_the_same_federated_model(assert_same_bits):
+    data = hs.data.arrays(*draw_table(3), missing="keep").partition(hs.data.IID(), parties=3, test=0.0)
+    learner = hs.learners.BoostedTrees(min_samples_leaf=5, subsample=0.8, colsample_bynode=0.6)
+    plan = hs.Plan(hs.FederatedGBDT(rounds=2), learner, hs.secure_sum())
+    assert_same_bits(lambda: hs.simulate(plan, data, progress=False).raise_if_failed().params.flat)
+
+
+def test_much_work_on_small_tables_changes_to_the_compiled_kernels(monkeypatch):
+    from hansa.learners.boosting import compiled_kernels
+
+    loads = []
+    monkeypatch.setattr(compiled_kernels.accumulate, "load", lambda: loads.append(1))
+    monkeypatch.setattr(kernels, "_work_done", kernels._WORK_BEFORE_COMPILING - 500)
+    codes, grad_hess, _ = draw_rows(0, 100)
+    for expected_loads in (0, 1, 2):
+        histogram = build_histograms(codes, [np.arange(100)], grad_hess, BINS)[0]
+        np.testing.assert_array_equal(histogram, textbook_histogram(codes, grad_hess))
+        assert len(loads) == expected_loads
+
+
 @pytest.mark.slow
-def test_numba_loads_only_to_grow_trees_and_compiles_once(tmp_path):
+def test_a_small_job_does_not_import_numba():
     program = """if True:
         import sys, numpy as np, hansa as hs
-        from hansa.core.examples import Examples
-        learner, data = hs.learners.BoostedTrees(), Examples(np.eye(2), np.arange(2))
-        hs.Plan(hs.FederatedGBDT(), learner, hs.secure_sum())
-        learner.evaluate(learner.init(None, data), data)
+        x = np.random.default_rng(0).normal(size=(3000, 30))
+        y = x.sum(axis=1) > 0
+        data = hs.data.arrays(x, y).partition(hs.data.IID(), parties=3)
+        plan = hs.Plan(hs.FederatedGBDT(rounds=5), hs.learners.BoostedTrees(), hs.secure_sum())
+        hs.simulate(plan, data, progress=False).raise_if_failed()
+        hs.learners.GradientBoosting(rounds=100).train(x, y).predict(np.tile(x, (12, 1)))
         assert "numba" not in sys.modules
+    """
+    subprocess.run([sys.executable, "-c", program], check=True)
 
-        from hansa.learners.boosting import kernels
-        print(len(kernels.scan_cuts.stats.cache_hits))
+
+@pytest.mark.slow
+def test_processes_that_start_together_compile_a_kernel_once(tmp_path):
+    program = """if True:
+        import numpy as np
+        from hansa.learners.boosting.grower import Tree, route_rows
+        leaf = Tree(np.int32([-1]), np.zeros((1, 1), bool), np.int32([0]), np.zeros(1), np.zeros(1))
+        assert not route_rows(leaf, np.zeros((32, 1 << 15), np.uint8)).any()
     """
     # Without the folder beside the source, as in a read-only installation.
-    environment = {**os.environ, "XDG_CACHE_HOME": str(tmp_path), "NUMBA_CACHE_LOCATOR_CLASSES": "UserWideCacheLocator"}
+    environment = {
+        **os.environ,
+        "XDG_CACHE_HOME": str(tmp_path),
+        "NUMBA_CACHE_LOCATOR_CLASSES": "UserWideCacheLocator",
+        "NUMBA_DEBUG_CACHE": "1",
+    }
 
-    def run():
-        return subprocess.run(
-            [sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=True
-        )
+    def run(count):
+        options = {"env": environment, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        processes = [subprocess.Popen([sys.executable, "-c", program], **options) for _ in range(count)]
+        output = "".join(process.communicate()[0] for process in processes)
+        assert not any(process.returncode for process in processes), output
+        return output
 
-    assert [run().stdout.strip() for _ in range(2)] == ["0", "1"]
+    assert run(3).count("data saved") == 1
 
-    next(tmp_path.rglob("*scan_cuts*.nbi")).write_bytes(b"")
-    assert "XDG_CACHE_HOME" in run().stderr
+    output = run(1)
+    assert (output.count("data saved"), output.count("data loaded")) == (0, 1)
+
+    next(tmp_path.rglob("*.nbi")).write_bytes(b"")
+    assert "XDG_CACHE_HOME" in run(1)

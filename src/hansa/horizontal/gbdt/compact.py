@@ -19,6 +19,7 @@ from typing import Final
 import numpy as np
 
 from hansa.core.tensor import Array, Tensor
+from hansa.learners.boosting import kernels
 
 OFFER_KEY: Final = "setup/compact"
 ACCEPTANCE: Final = 2**32
@@ -53,8 +54,6 @@ def choose_radix(roots: Array, hessian_step: float) -> Tensor | None:
 
 def compress(histograms: Array, cells: Array, radix: Tensor | None) -> Array:
     """Return each leaf's total, followed by its ``cells``, from histograms of shape (leaves, columns, bins, 3)."""
-    from hansa.learners.boosting import kernels
-
     sums = np.empty((len(histograms), 1 + len(cells), 3 if radix is None else 2))
     kernels.pack_cells(histograms, cells, 0.0 if radix is None else radix.array.item(), sums)
     return sums
@@ -62,8 +61,6 @@ def compress(histograms: Array, cells: Array, radix: Tensor | None) -> Array:
 
 def expand(sums: Array, cells: Array, radix: Tensor | None, units: Array, shape: tuple[int, int]) -> Array:
     """Invert :func:`compress`, and multiply by the fixed-point ``units``; ``shape`` is (columns, bins)."""
-    from hansa.learners.boosting import kernels
-
     histograms = np.zeros((len(sums), *shape, 3))
     kernels.unpack_cells(sums, cells, 0.0 if radix is None else radix.array.item(), units, histograms)
     return histograms

@@ -52,8 +52,9 @@ class BoostedTrees:
     Sample weights multiply the gradients and Hessians. As in XGBoost they are not normalized, so their scale matters
     relative to ``l2`` and ``min_split_gain``.
 
-    The first training on a machine takes a few seconds longer, because Numba compiles its inner loops. Later processes load
-    them from the installation or, if that is read-only, from ``numba`` in the user's cache folder. Predictions do not load Numba.
+    Small tables and predictions need only NumPy. The first long training on a machine takes a few seconds more, because Numba
+    compiles its inner loops, which give the same trees. Later processes load them from the installation or, if that is
+    read-only, from ``numba`` in the user's cache folder.
 
     Args:
         loss: ``"log_loss"`` for classes numbered from 0, ``"squared_error"`` or ``"absolute_error"`` for regression,

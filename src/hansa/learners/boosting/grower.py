@@ -30,6 +30,7 @@ import numpy as np
 
 from hansa.config.aliases import accepts_former_spellings
 from hansa.core.tensor import Array
+from hansa.learners.boosting import kernels, numpy_kernels
 from hansa.learners.boosting.losses import compute_median
 
 PRECISION: Final = 20
@@ -112,13 +113,8 @@ class Tree:
 
     def leaves(self, codes: Array) -> Array:
         """Return the leaf of each row, given the bin indices of shape (columns, rows)."""
-        rows = np.arange(codes.shape[1])
         nodes = np.zeros(codes.shape[1], np.intp)
-        # All rows descend one level at a time. The right child follows the left one.
-        while (is_inner := self.column[nodes] >= 0).any():
-            goes_right = ~self.left[nodes, codes[self.column[nodes], rows]]
-            nodes = np.where(is_inner, self.child[nodes] + goes_right, nodes)
-
+        numpy_kernels.descend(codes, self.column, self.child, self.left, nodes)
         return nodes
 
 
@@ -157,16 +153,12 @@ def quantization_step(grad_hess: Array) -> Array:
 
 
 def route_rows(tree: Tree, codes: Array) -> Array:
-    """Return ``tree.leaves(codes)`` from a compiled kernel, which is worth its start-up only where trees are grown."""
-    from hansa.learners.boosting import kernels
-
+    """Return ``tree.leaves(codes)`` as int32. It may use a compiled kernel, which repays its loading only in training."""
     # Decoding has checked a received tree's children, but not that its features are those of this table.
     if tree.column.max() >= len(codes) or len(tree.left) != len(tree.column):
         raise IndexError(f"the tree does not fit a table of {len(codes)} columns")
 
-    nodes = np.zeros(codes.shape[1], np.int32)
-    kernels.descend(np.ascontiguousarray(codes), tree.column, tree.child, tree.left, nodes)
-    return nodes
+    return kernels.descend(np.ascontiguousarray(codes), tree.column, tree.child, tree.left)
 
 
 class LeafRows(NamedTuple):
@@ -197,14 +189,9 @@ def build_histograms(codes: Array, leaves: Sequence[Array] | LeafRows, grad_hess
         grad_hess: the gradients and Hessians of all rows, shape (rows, 2).
         bins: the number of bins per feature.
     """
-    from hansa.learners.boosting import kernels
-
     rows, slots, n_leaves = leaves if isinstance(leaves, LeafRows) else LeafRows.of(leaves)
-    histograms = np.zeros((n_leaves, len(codes), bins, 3))
-    kernels.accumulate(
-        np.ascontiguousarray(codes, np.uint8), rows, slots, np.ascontiguousarray(grad_hess, np.float64), histograms
-    )
-    return histograms
+    codes = np.ascontiguousarray(codes, np.uint8)
+    return kernels.accumulate(codes, rows, slots, np.ascontiguousarray(grad_hess, np.float64), n_leaves, bins)
 
 
 @final
@@ -257,12 +244,18 @@ class Frontier:
         for parent, _ in self._siblings.values():
             del self._histograms[parent]
 
-        for node in filter(self._may_split, histograms):
-            allowed = None if self._sample_columns is None else self._sample_columns(node)
-            split = find_best_split(node, histograms[node], self._totals[node], self.limits, self.categorical, allowed)
-            if split is not None:
-                self._splits[node] = split
-                self._histograms[node] = histograms[node]
+        nodes = [node for node in histograms if self._may_split(node)]
+        splits = find_best_splits(
+            nodes=nodes,
+            histograms=[histograms[node] for node in nodes],
+            totals=np.array([self._totals[node] for node in nodes]),
+            limits=self.limits,
+            categorical=self.categorical,
+            allowed=None if self._sample_columns is None else np.array([self._sample_columns(node) for node in nodes]),
+        )
+        for split in splits:
+            self._splits[split.node] = split
+            self._histograms[split.node] = histograms[split.node]
 
         self.pending = []
         self._siblings = {}
@@ -418,44 +411,69 @@ def grow_tree(growth: Growth, codes: Array, bins: int) -> None:
 def find_best_split(
     node: int, histogram: Array, total: Array, limits: Limits, categorical: Array, allowed: Array | None = None
 ) -> Split | None:
-    """Return the best split of a leaf, or None if no gain exceeds ``min_split_gain``.
+    """Return the result of :func:`find_best_splits` for one leaf, or None if it has no split."""
+    allowed = None if allowed is None else allowed[None]
+    splits = find_best_splits([node], [histogram], total[None], limits, categorical, allowed)
+    return splits[0] if splits else None
+
+
+def find_best_splits(
+    nodes: Sequence[int],
+    histograms: Sequence[Array],
+    totals: Array,
+    limits: Limits,
+    categorical: Array,
+    allowed: Array | None = None,
+) -> list[Split]:
+    """Return the best split of each leaf that has one whose gain exceeds ``min_split_gain``.
 
     Ties go to the first candidate: by feature, then by the direction of missing values (right before left), then by bin.
 
     Args:
-        node: the index of the leaf.
-        histogram: its histogram, shape (columns, bins, 3).
-        total: its gradient sum, Hessian sum and row count, shape (3,).
+        nodes: the indices of the leaves.
+        histograms: the histogram of each, shape (columns, bins, 3).
+        totals: the gradient sum, Hessian sum and row count of each, shape (leaves, 3).
         limits: the tree's constraints.
         categorical: whether each feature is categorical.
-        allowed: whether it may split on each feature; None allows all.
+        allowed: whether each leaf may split on each feature, shape (leaves, columns); None allows all.
     """
-    from hansa.learners.boosting import kernels
+    if not nodes:
+        return []
 
     # A split cuts the bins in two, in their natural order for a numeric feature. The last bin holds the missing values.
-    columns, bins, _ = histogram.shape
-    order = None
+    columns, bins, _ = histograms[0].shape
+    orders = None
     if np.count_nonzero(categorical):
-        order = np.tile(np.arange(bins), (columns, 1))
-        order[categorical, :-1] = _order_categories(histogram[categorical, :-1], total)
-        histogram = np.take_along_axis(histogram, order[..., None], axis=1)
+        orders = [_order_bins(*leaf, categorical) for leaf in zip(histograms, totals, strict=True)]
+        histograms = [
+            np.take_along_axis(histogram, order[..., None], axis=1)
+            for histogram, order in zip(histograms, orders, strict=True)
+        ]
 
     if allowed is None:
-        allowed = np.ones(columns, np.bool_)
-    gain, column, cut, missing_goes_left, left_sums = kernels.scan_cuts(
-        np.ascontiguousarray(histogram, np.float64), total, allowed, limits.min_samples_leaf, limits.l2, limits.max_step
-    )
-    if gain <= limits.min_split_gain:
-        return None
+        allowed = np.ones((len(nodes), columns), np.bool_)
+    cuts = kernels.scan_cuts(histograms, totals, allowed, limits.min_samples_leaf, limits.l2, limits.max_step)
 
-    goes_left = np.zeros(bins, np.bool_)
-    goes_left[slice(cut + 1) if order is None else order[column, : cut + 1]] = True
-    goes_left[-1] = missing_goes_left
-    return Split(node=node, gain=gain, column=column, left=goes_left, sums=np.array(left_sums))
+    splits = []
+    for leaf, (gain, column, cut, missing_goes_left, left_sums) in enumerate(cuts):
+        if gain <= limits.min_split_gain:
+            continue
+
+        goes_left = np.zeros(bins, np.bool_)
+        goes_left[slice(cut + 1) if orders is None else orders[leaf][column, : cut + 1]] = True
+        goes_left[-1] = missing_goes_left
+        splits.append(Split(node=nodes[leaf], gain=gain, column=column, left=goes_left, sums=np.array(left_sums)))
+
+    return splits
 
 
-def _order_categories(bins: Array, total: Array) -> Array:
-    """Return the order of each feature's bins by their smoothed G / H."""
+def _order_bins(histogram: Array, total: Array, categorical: Array) -> Array:
+    """Return the order in which each feature's bins are cut; categories are sorted by their smoothed G / H."""
+    columns, bins, _ = histogram.shape
+    categories = histogram[categorical, :-1]
     mean = total[_GRADIENT] / total[_HESSIAN] if total[_HESSIAN] > 0 else 0.0
-    smooth = (bins[..., _GRADIENT] + SMOOTHING * mean) / (bins[..., _HESSIAN] + SMOOTHING)
-    return np.argsort(smooth, axis=1, kind="stable")
+    smooth = (categories[..., _GRADIENT] + SMOOTHING * mean) / (categories[..., _HESSIAN] + SMOOTHING)
+
+    order = np.tile(np.arange(bins), (columns, 1))
+    order[categorical, :-1] = np.argsort(smooth, axis=1, kind="stable")
+    return order

@@ -1,195 +1,108 @@
-"""The inner loops of tree growing, compiled with Numba.
+"""The inner loops of tree growing, and the choice between their two implementations.
 
-Loading Numba takes about half a second, so import this module only inside a function that grows trees. Numba keeps the
-machine code beside this file or, if that is read-only, in the user's cache folder. It loads the code as data, so the
-folder may be mounted ``noexec``. The kernels start no threads, and are therefore safe in a forked process.
+Those of :mod:`~hansa.learners.boosting.compiled_kernels` are several times faster than those of
+:mod:`~hansa.learners.boosting.numpy_kernels`. But Numba needs about half a second to load them, and a few seconds to compile
+them the first time. A process therefore starts with NumPy, and changes over once it meets a large table, or has done so much
+work on small ones that the compiler would have paid for itself. It also uses NumPy while another process compiles a kernel.
 
-Compiled code checks its indices only with ``boundscheck``. The other kernels, or their wrappers in
-:mod:`hansa.learners.boosting.grower`, check them outside the inner loop.
-An index that is read from an array is cast to an unsigned type, which saves the test for a negative one.
+Both implementations give the same bits, so the choice affects no result, and the parties of a run need not agree on it.
 """
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from collections.abc import Callable, Sequence
+from typing import Any, Final
 
-import numba
 import numpy as np
-from numba import boolean, float64, int32, intp, uint8
 
 from hansa.core.tensor import Array
+from hansa.learners.boosting import numpy_kernels
+from hansa.learners.boosting.numpy_kernels import Cut
 
-_Kernel = TypeVar("_Kernel", bound=Callable[..., Any])
-_BLOCK: Final = 4096
-"""The number of rows that are processed together, so that their intermediate values stay in the CPU cache."""
-_COLUMNS_PER_PASS: Final = 4
-"""The number of features that share one read of a row's gradient."""
+_LARGE_TABLE: Final = 1 << 20
+"""The number of values from which a few dozen trees repay the loading of the compiled kernels."""
+_WORK_BEFORE_COMPILING: Final = 300_000_000
+"""The work that NumPy does in about the time that compiling takes. Its unit is the adding of one value to a histogram."""
+_WORK_PER_ROUTED_ROW: Final = 6
+_WORK_PER_SCANNED_BIN: Final = 3
 
-
-def _input(dtype: Any, ndim: int = 1) -> Any:
-    """Return the type of a contiguous array that may be read-only, as those of a message are."""
-    return numba.types.Array(dtype, ndim, "C", readonly=True)
-
-
-def _compile(*argument_types: Any, boundscheck: bool = False) -> Callable[[_Kernel], _Kernel]:
-    """Return a decorator that compiles a function for one signature, or loads it from the cache."""
-
-    def decorate(function: _Kernel) -> _Kernel:
-        options = {"nogil": True, "error_model": "numpy", "boundscheck": boundscheck}
-        try:
-            return numba.njit(argument_types, cache=True, **options)(function)
-        except Exception as error:  # no folder is writable, the disk is full, or a cached file is damaged
-            logging.getLogger(__name__).warning(
-                "every process compiles %s again, because Numba's cache failed (%s);"
-                " set XDG_CACHE_HOME to a writable folder, or delete the damaged files kernels.*.nb?",
-                function.__name__,
-                error,
-            )
-            return numba.njit(argument_types, **options)(function)
-
-    return decorate
+_work_done = 0
+"""The work of this process so far. An update that is lost between threads only delays the change."""
 
 
-@_compile(_input(uint8, 2), _input(intp), _input(int32), _input(float64, 2), float64[:, :, :, ::1])
-def accumulate(codes: Array, rows: Array, slots: Array, grad_hess: Array, histograms: Array) -> None:
-    """Add the gradient, the Hessian and a count of 1 of each ``rows[i]`` to ``histograms[slots[i]]``."""
-    n_slots, columns, bins, _ = histograms.shape
-    for index in range(len(rows)):
-        if not (0 <= rows[index] < min(codes.shape[1], len(grad_hess)) and 0 <= slots[index] < n_slots):
-            raise IndexError("a row or its histogram does not exist")
+def _choose_compiled(name: str, work: int, table_size: int = 0) -> Callable[..., Any] | None:
+    """Count a call's work, and return the compiled kernel ``name`` if the call should use it."""
+    global _work_done  # noqa: PLW0603 (the kernels are loaded once for the whole process)
+    _work_done += _WORK_BEFORE_COMPILING if table_size >= _LARGE_TABLE else work
+    if _work_done < _WORK_BEFORE_COMPILING:
+        return None
 
-    last_bin = np.uintp(bins - 1)
-    for start in range(0, len(rows), _BLOCK):
-        block_rows = rows[start : start + _BLOCK]
-        block_slots = slots[start : start + _BLOCK]
-        for first_column in range(0, columns, _COLUMNS_PER_PASS):
-            for index in range(len(block_rows)):
-                row = np.uintp(block_rows[index])
-                slot = np.uint32(block_slots[index])
-                gradient = grad_hess[row, 0]
-                hessian = grad_hess[row, 1]
-                for offset in range(_COLUMNS_PER_PASS):
-                    if first_column + offset < columns:
-                        column = np.uintp(first_column + offset)
-                        code = min(np.uintp(codes[column, row]), last_bin)
-                        histograms[slot, column, code, 0] += gradient
-                        histograms[slot, column, code, 1] += hessian
-                        histograms[slot, column, code, 2] += 1.0
+    from hansa.learners.boosting import compiled_kernels
+
+    kernel: compiled_kernels.Kernel = getattr(compiled_kernels, name)
+    return kernel.load()
 
 
-@_compile(_input(uint8, 2), _input(int32), _input(int32), _input(boolean, 2), int32[::1])
-def descend(codes: Array, column: Array, child: Array, left: Array, nodes: Array) -> None:
-    """Move each row from its entry of ``nodes`` down to its leaf; the other arguments are the fields of a tree."""
-    last_bin = np.uintp(left.shape[1] - 1)
-    for start in range(0, len(nodes), _BLOCK):
-        # The rows descend level by level, because the CPU can overlap the steps of different rows but not of one.
-        is_unfinished = True
-        while is_unfinished:
-            is_unfinished = False
-            for row in range(np.uintp(start), np.uintp(min(start + _BLOCK, len(nodes)))):
-                node = np.uint32(nodes[row])
-                if column[node] >= 0:
-                    code = min(np.uintp(codes[np.uint32(column[node]), row]), last_bin)
-                    node = np.uint32(child[node] + 1 - left[node, code])
-                    nodes[row] = node
-                    is_unfinished |= column[node] >= 0
+def accumulate(codes: Array, rows: Array, slots: Array, grad_hess: Array, n_slots: int, bins: int) -> Array:
+    """Return ``n_slots`` histograms, where ``slots[i]`` has the gradient, the Hessian and a count of 1 of ``rows[i]``.
+
+    Raises:
+        IndexError: a row or its histogram does not exist.
+    """
+    histograms = np.zeros((n_slots, len(codes), bins, 3))
+    if not len(rows):
+        return histograms
+
+    n_rows = min(codes.shape[1], len(grad_hess))
+    if len(slots) != len(rows) or not (_are_below(rows, n_rows) and _are_below(slots, n_slots)):
+        raise IndexError("a row or its histogram does not exist")
+
+    kernel = _choose_compiled("accumulate", len(rows) * len(codes), codes.size) or numpy_kernels.accumulate
+    kernel(codes, rows, slots, grad_hess, histograms)
+    return histograms
 
 
-@_compile(float64, float64, float64)
-def _score_leaf(gradient: float, hessian: float, max_step: float) -> float:
-    """Return -(2 G w + H w^2) at the best leaf value w within the bound: G^2 / H if the bound does not bind."""
-    if max_step != np.inf and abs(gradient) > max_step * hessian:
-        return max_step * (2 * abs(gradient) - max_step * hessian)
-    return gradient * gradient / hessian
+def _are_below(indices: Array, end: int) -> bool:
+    """Return whether all indices lie in ``range(end)``. As an unsigned integer, a negative one is too large."""
+    return bool(indices.view(f"u{indices.itemsize}").max() < end)
 
 
-@_compile(_input(float64, 3), _input(float64), _input(boolean), float64, float64, float64)
+def descend(codes: Array, column: Array, child: Array, left: Array) -> Array:
+    """Return the leaf of each row as int32; the arguments after ``codes`` are the fields of a tree."""
+    nodes = np.zeros(codes.shape[1], np.int32)
+    kernel = _choose_compiled("descend", _WORK_PER_ROUTED_ROW * len(nodes), codes.size) or numpy_kernels.descend
+    kernel(codes, column, child, left, nodes)
+    return nodes
+
+
 def scan_cuts(
-    histogram: Array, total: Array, allowed: Array, min_rows: float, l2: float, max_step: float
-) -> tuple[float, int, int, int, tuple[float, float, float]]:
-    """Return a leaf's best split: its gain, feature, last left bin, whether missing values go left, and the left sums.
+    histograms: Sequence[Array], totals: Array, allowed: Array, min_rows: float, l2: float, max_step: float
+) -> list[Cut]:
+    """Return the best cut of each leaf, given its histogram, its total and whether it may split on each feature.
 
     The gain is -inf if no cut of an ``allowed`` feature leaves ``min_rows`` rows and a positive Hessian on each side.
     """
-    best = (-np.inf, 0, 0, 0, (0.0, 0.0, 0.0))
-    parent_score = _score_leaf(total[0], total[1] + l2, max_step)
-    for column in range(len(histogram)):
-        if not allowed[column]:
-            continue
+    columns, bins, _ = histograms[0].shape
+    kernel = _choose_compiled("scan_cuts", _WORK_PER_SCANNED_BIN * len(histograms) * columns * bins)
+    if kernel is None:
+        return numpy_kernels.scan_cuts(histograms, totals, allowed, min_rows, l2, max_step)
 
-        bins = histogram[column]
-        has_missing = bins[-1, 0] != 0 or bins[-1, 1] != 0 or bins[-1, 2] != 0
-        for missing_goes_left in range(2 if has_missing else 1):
-            gradient_below = hessian_below = rows_below = -0.0  # unlike 0.0, it keeps the sign of an added zero
-            for cut in range(len(bins) - 1):
-                gradient_below += bins[cut, 0]
-                hessian_below += bins[cut, 1]
-                rows_below += bins[cut, 2]
-                if cut and bins[cut, 2] == 0 and bins[cut, 1] == 0 and bins[cut, 0] == 0:
-                    continue  # a cut after an empty bin repeats the one before it
-
-                gradient = gradient_below + bins[-1, 0] * missing_goes_left
-                hessian = hessian_below + bins[-1, 1] * missing_goes_left
-                rows = rows_below + bins[-1, 2] * missing_goes_left
-                if rows < min_rows or total[2] - rows < min_rows or hessian <= 0 or total[1] - hessian <= 0:
-                    continue
-
-                left_score = _score_leaf(gradient, hessian + l2, max_step)
-                right_score = _score_leaf(total[0] - gradient, total[1] - hessian + l2, max_step)
-                gain = 0.5 * (left_score + right_score - parent_score)
-                if gain > best[0]:
-                    best = (gain, column, cut, missing_goes_left, (gradient, hessian, rows))
-
-    return best
+    return [
+        kernel(np.ascontiguousarray(histogram, np.float64), total, is_allowed, min_rows, l2, max_step)
+        for histogram, total, is_allowed in zip(histograms, totals, allowed, strict=True)
+    ]
 
 
-@_compile(_input(float64, 4), _input(intp), float64, float64[:, :, ::1], boundscheck=True)
 def pack_cells(histograms: Array, cells: Array, radix: float, sums: Array) -> None:
     """Write each leaf's total and its ``cells`` to ``sums``. Unless ``radix`` is 0, a Hessian and its count share an entry."""
-    n_leaves, columns, bins, _ = histograms.shape
-    flat = histograms.reshape(n_leaves, columns * bins, 3)
-    for leaf in range(n_leaves):
-        gradient = hessian = count = 0.0
-        for cell in range(bins):  # each row is in one bin of the first feature
-            gradient += flat[leaf, cell, 0]
-            hessian += flat[leaf, cell, 1]
-            count += flat[leaf, cell, 2]
-
-        for entry in range(1 + len(cells)):
-            if entry:
-                cell = cells[entry - 1]
-                gradient = flat[leaf, cell, 0]
-                hessian = flat[leaf, cell, 1]
-                count = flat[leaf, cell, 2]
-
-            sums[leaf, entry, 0] = gradient
-            if radix:
-                sums[leaf, entry, 1] = hessian * radix + count
-            else:
-                sums[leaf, entry, 1] = hessian
-                sums[leaf, entry, 2] = count
+    kernel = _choose_compiled("pack_cells", len(histograms) * len(cells)) or numpy_kernels.pack_cells
+    kernel(histograms, cells, radix, sums)
 
 
-@_compile(_input(float64, 3), _input(intp), float64, _input(float64), float64[:, :, :, ::1], boundscheck=True)
 def unpack_cells(sums: Array, cells: Array, radix: float, units: Array, histograms: Array) -> None:
-    """Invert :func:`pack_cells`, and multiply by ``units``. A feature's last bin gets the rest of the leaf's total."""
-    n_leaves, columns, bins, _ = histograms.shape
-    for leaf in range(n_leaves):
-        for entry in range(1 + len(cells)):
-            hessian, count = sums[leaf, entry, 1], sums[leaf, entry, -1]
-            if radix:
-                hessian = np.floor(hessian / radix)
-                count -= hessian * radix
-            values = (sums[leaf, entry, 0] * units[0], hessian * units[1], count)
+    """Invert :func:`pack_cells` into zeroed histograms, and multiply by ``units``.
 
-            if entry:
-                column, code = divmod(cells[entry - 1], bins)
-                for statistic in range(3):
-                    histograms[leaf, column, code, statistic] = values[statistic]
-                    histograms[leaf, column, -1, statistic] -= values[statistic]
-            else:
-                for column in range(columns):
-                    for statistic in range(3):
-                        histograms[leaf, column, -1, statistic] = values[statistic]
+    A feature's last bin gets the rest of the leaf's total.
+    """
+    kernel = _choose_compiled("unpack_cells", len(histograms) * len(cells)) or numpy_kernels.unpack_cells
+    kernel(sums, cells, radix, units, histograms)
