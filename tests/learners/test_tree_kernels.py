@@ -283,8 +283,8 @@ def test_processes_that_start_together_compile_a_kernel_once(tmp_path):
     program = """if True:
         import numpy as np
         from hansa.learners.boosting.grower import Tree, route_rows
-        leaf = Tree(np.int32([-1]), np.zeros((1, 1), bool), np.int32([0]), np.zeros(1), np.zeros(1))
-        assert not route_rows(leaf, np.zeros((32, 1 << 15), np.uint8)).any()
+        tree = Tree(np.int32([0, -1, -1]), np.ones((3, 2), bool), np.int32([1, 1, 2]), np.zeros(3), np.zeros(3))
+        assert (route_rows(tree, np.zeros((32, 1 << 15), np.uint8)) == 1).all()
     """
     # Without the folder beside the source, as in a read-only installation.
     environment = {

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
+from functools import lru_cache, partial
 from itertools import groupby
 from typing import Any, Final
 
@@ -21,7 +21,7 @@ from msgspec.structs import replace as replaced
 from hansa.aggregation.statistics.quantile_search import QuantileSearch
 from hansa.aggregation.statistics.wide_sums import sum_to_limbs
 from hansa.core.examples import Examples
-from hansa.core.params import Params
+from hansa.core.params import Layout, Params
 from hansa.core.party import Party
 from hansa.core.protocol import Aggregation, Withdraw
 from hansa.core.rng import Key
@@ -44,10 +44,12 @@ from hansa.learners.boosting.boosted_trees import BoostedTrees, get_weights
 from hansa.learners.boosting.encoding import INFERRED_LOSS, decode_trees, encode_without_covers
 from hansa.learners.boosting.external_trees import GrowsTrees
 from hansa.learners.boosting.gradient_boosting import Trees
-from hansa.learners.boosting.losses import LOSSES, compute_cox_grad_hess, compute_risk_terms
+from hansa.learners.boosting.losses import LOSSES, LossName, compute_cox_grad_hess, compute_risk_terms
 
 _PLAIN: Final = Algorithm(lambda params, slots, *_: (params.flat, slots))
 """An algorithm without personalization, so that a client evaluates the model that it receives."""
+_MAX_SHARED_SIZE: Final = 1 << 17
+"""The number of parameters up to which decoded trees are kept for the next client."""
 
 
 async def run_tree_client(learner: GrowsTrees, aggregation: Aggregation[Any, Any], me: Party) -> None:
@@ -169,7 +171,16 @@ async def _compute_local_sums(
 
 def _decode(learner: BoostedTrees, trees: Params) -> Trees:
     """Decode the trees of a request, which has no edges in the compact form."""
-    return decode_trees(trees, learner.loss, bins=learner.max_bins)
+    if trees.size > _MAX_SHARED_SIZE:
+        return decode_trees(trees, learner.loss, bins=learner.max_bins)
+    return _decode_shared(trees.flat.tobytes(), trees.flat.dtype, trees.layout, learner.loss, learner.max_bins)
+
+
+@lru_cache(maxsize=2)
+def _decode_shared(values: bytes, dtype: np.dtype[Any], layout: Layout, loss: LossName, bins: int) -> Trees:
+    """Decode a request's new and growing trees once for all simulated clients; on small tables that is much of their work."""
+    model = decode_trees(Params(np.frombuffer(values, dtype), layout), loss, bins=bins)
+    return replace(model, trees=tuple(model.trees))
 
 
 async def _update_scores(
@@ -209,7 +220,7 @@ def _add_trees(
 
     codes = rows.bin(state)
     for index, tree in enumerate(model.trees):
-        scores[:, index % len(model.start)] += tree.value.take(grower.route_rows(tree, codes))
+        scores[:, index % len(model.start)] += tree.value.take(rows.route(codes, index, tree))
 
     # The state's scores already include the base score. Every release rounds in this order, so that their sums agree.
     scores -= model.start
@@ -267,7 +278,7 @@ def build_histograms(
     histograms = []
     for tree, requested in groupby(task.leaves.array.tolist(), key=lambda leaf: leaf[0]):
         nodes = [node for _, node in requested]
-        leaves = _select_leaves(_route_sample(learner, growing, tree, codes, rng), nodes)
+        leaves = _select_leaves(_route_sample(learner, rows, growing, tree, codes, rng), nodes)
 
         # There is one base score per output, and the trees take the outputs in turn.
         histograms.append(build(codes, leaves, grad_hess[:, tree % len(growing.start)], growing.bins.count))
@@ -306,10 +317,11 @@ def _compute_grad_hess(learner: BoostedTrees, model: Trees, data: Examples, scor
     return np.rint(grad_hess, out=grad_hess)
 
 
-def _route_sample(learner: BoostedTrees, growing: Trees, tree: int, codes: Array, rng: Key) -> Array:
+def _route_sample(learner: BoostedTrees, rows: LocalRows, growing: Trees, tree: int, codes: Array, rng: Key) -> Array:
     """Return each row's leaf in a growing tree, or -1 if the row is not in the tree's sample."""
-    row_leaves = grower.route_rows(growing.trees[tree], codes)
+    row_leaves = rows.route(codes, tree, growing.trees[tree])
     if learner.subsample < 1:
+        row_leaves = row_leaves.copy()
         shuffled = rng.child("tree", tree).permutation(len(row_leaves))
         n_sampled = round(learner.subsample * len(row_leaves))
         row_leaves[shuffled[n_sampled:]] = -1
@@ -383,7 +395,7 @@ def _count_residuals(
 
     thresholds = QuantileSearch(task.low.array, task.high.array).thresholds[:, 0]
     sorted_row_leaves = [
-        _route_sample(learner, growing, tree, local.bin(state), rng)[order] for tree in range(len(growing.trees))
+        _route_sample(learner, local, growing, tree, local.bin(state), rng)[order] for tree in range(len(growing.trees))
     ]
 
     counts: list[Array] = []

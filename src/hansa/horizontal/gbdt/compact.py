@@ -14,6 +14,7 @@ the setup, and each client that knows the form adds :data:`ACCEPTANCE` to its ro
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Final
 
 import numpy as np
@@ -39,7 +40,16 @@ def make_mask(edges: Array) -> Tensor:
 
 def list_cells(mask: Tensor, bins: int) -> Array:
     """Return the index of each bin that is sent, among a leaf's ``columns * bins``."""
-    return np.unpackbits(mask.array, axis=1, count=bins).view(np.bool_).ravel().nonzero()[0]
+    return _list_cells(mask.array.tobytes(), len(mask.array), bins)
+
+
+@lru_cache(maxsize=4)
+def _list_cells(mask: bytes, columns: int, bins: int) -> Array:
+    """Unpack a mask, which is the same in all requests of a run."""
+    packed = np.frombuffer(mask, np.uint8).reshape(columns, -1)
+    cells = np.unpackbits(packed, axis=1, count=bins).view(np.bool_).ravel().nonzero()[0]
+    cells.flags.writeable = False
+    return cells
 
 
 def choose_radix(roots: Array, hessian_step: float) -> Tensor | None:

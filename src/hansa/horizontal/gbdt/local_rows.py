@@ -13,9 +13,12 @@ from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.tensor import Array, Tensor
 from hansa.learners.boosting.encoding import decode_trees
+from hansa.learners.boosting.grower import Tree, route_rows
 
 _Value = TypeVar("_Value")
 _CACHE_KEY: Final = "boosting/rows"
+_MAX_ROUTE_BYTES: Final = 64 << 20
+"""The memory for the rows' leaves in a round's trees after the first, of which a forest has hundreds."""
 
 
 class BoostingState(Message, frozen=True):
@@ -67,6 +70,7 @@ class LocalRows:
         self.data = train if weights is None or weights.all() else train.subset(np.flatnonzero(weights))
         self._train = train
         self._memo: dict[str, tuple[tuple[Any, ...], Any]] = {}
+        self._routes: dict[int, tuple[Array, Tree, Array]] = {}  # the arguments and the result of ``route``
 
     @staticmethod
     def of(me: Party) -> LocalRows:
@@ -100,6 +104,18 @@ class LocalRows:
             return decode_trees(state.base_model, "log_loss").bins.codes(table, rows=self.data.rows)
 
         return self.recall("codes", (state.base_model.flat,), compute)
+
+    def route(self, codes: Array, number: int, tree: Tree) -> Array:
+        """Return each row's leaf in tree ``number`` of a round, as an array that must not be changed.
+
+        From one request to the next a tree grows by a level, so its rows need only one more step.
+        """
+        known = self._routes.get(number)
+        earlier = known[1:] if known is not None and known[0] is codes else None
+        row_leaves = route_rows(tree, codes, earlier=earlier)
+        if number * row_leaves.nbytes <= _MAX_ROUTE_BYTES:
+            self._routes[number] = (codes, tree, row_leaves)
+        return row_leaves
 
 
 def _are_equal(first: Any, second: Any) -> bool:

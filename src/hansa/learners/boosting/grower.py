@@ -152,13 +152,36 @@ def quantization_step(grad_hess: Array) -> Array:
     return steps
 
 
-def route_rows(tree: Tree, codes: Array) -> Array:
-    """Return ``tree.leaves(codes)`` as int32. It may use a compiled kernel, which repays its loading only in training."""
+def route_rows(tree: Tree, codes: Array, *, earlier: tuple[Tree, Array] | None = None) -> Array:
+    """Return ``tree.leaves(codes)`` as int32. It may use a compiled kernel, which repays its loading only in training.
+
+    Args:
+        tree: the tree.
+        codes: the bin indices, shape (columns, rows).
+        earlier: another tree, and the result for it. If ``tree`` has grown from it, the rows go on from those leaves.
+    """
     # Decoding has checked a received tree's children, but not that its features are those of this table.
     if tree.column.max() >= len(codes) or len(tree.left) != len(tree.column):
         raise IndexError(f"the tree does not fit a table of {len(codes)} columns")
 
-    return kernels.descend(np.ascontiguousarray(codes), tree.column, tree.child, tree.left)
+    if earlier is not None and _has_grown_from(tree, earlier[0]):
+        nodes = earlier[1].copy()
+    else:
+        nodes = np.zeros(codes.shape[1], np.int32)
+
+    if tree.column[0] >= 0:
+        kernels.descend(np.ascontiguousarray(codes), tree.column, tree.child, tree.left, nodes)
+    return nodes
+
+
+def _has_grown_from(tree: Tree, earlier: Tree) -> bool:
+    """Return whether a tree has every split of an earlier one, at the same node."""
+    if len(tree.column) < len(earlier.column):
+        return False
+
+    inner = (earlier.column >= 0).nonzero()[0]
+    fields = ((tree.column, earlier.column), (tree.child, earlier.child), (tree.left, earlier.left))
+    return all(new.take(inner, axis=0).tobytes() == old.take(inner, axis=0).tobytes() for new, old in fields)
 
 
 class LeafRows(NamedTuple):

@@ -23,7 +23,7 @@ _LARGE_TABLE: Final = 1 << 20
 """The number of values from which a few dozen trees repay the loading of the compiled kernels."""
 _WORK_BEFORE_COMPILING: Final = 300_000_000
 """The work that NumPy does in about the time that compiling takes. Its unit is the adding of one value to a histogram."""
-_WORK_PER_ROUTED_ROW: Final = 6
+_WORK_PER_ROUTED_ROW: Final = 2
 _WORK_PER_SCANNED_BIN: Final = 3
 
 _work_done = 0
@@ -32,7 +32,7 @@ _work_done = 0
 
 def _choose_compiled(name: str, work: int, table_size: int = 0) -> Callable[..., Any] | None:
     """Count a call's work, and return the compiled kernel ``name`` if the call should use it."""
-    global _work_done  # noqa: PLW0603 (the kernels are loaded once for the whole process)
+    global _work_done  # noqa: PLW0603 - the kernels are loaded once for the whole process
     _work_done += _WORK_BEFORE_COMPILING if table_size >= _LARGE_TABLE else work
     if _work_done < _WORK_BEFORE_COMPILING:
         return None
@@ -67,12 +67,10 @@ def _are_below(indices: Array, end: int) -> bool:
     return bool(indices.view(f"u{indices.itemsize}").max() < end)
 
 
-def descend(codes: Array, column: Array, child: Array, left: Array) -> Array:
-    """Return the leaf of each row as int32; the arguments after ``codes`` are the fields of a tree."""
-    nodes = np.zeros(codes.shape[1], np.int32)
+def descend(codes: Array, column: Array, child: Array, left: Array, nodes: Array) -> None:
+    """Move each row from its entry of ``nodes`` down to its leaf; the other arguments are the fields of a tree."""
     kernel = _choose_compiled("descend", _WORK_PER_ROUTED_ROW * len(nodes), codes.size) or numpy_kernels.descend
     kernel(codes, column, child, left, nodes)
-    return nodes
 
 
 def scan_cuts(

@@ -148,15 +148,22 @@ def _score_leaves(sums: Array, l2: float, max_step: float) -> Array:
 
 def pack_cells(histograms: Array, cells: Array, radix: float, sums: Array) -> None:
     """Write each leaf's total and its ``cells`` to ``sums``. Unless ``radix`` is 0, a Hessian and its count share an entry."""
-    n_leaves, columns, bins, _ = histograms.shape
-    entries = np.empty((n_leaves, 1 + len(cells), 3)) if radix else sums
+    flat = histograms.reshape(len(histograms), -1)
+    positions = 3 * np.append(0, cells)  # the first entry is replaced by the total
+    statistics = [flat.take(positions + statistic, axis=1) for statistic in range(3)]
 
     # Each row is in one bin of the first feature. A sum that starts from 0 is never a negative zero.
-    entries[:, 0] = np.add.accumulate(histograms[:, 0], axis=1)[:, -1] + 0.0
-    entries[:, 1:] = histograms.reshape(n_leaves, columns * bins, 3).take(cells, axis=1)
+    totals = np.add.accumulate(histograms[:, 0], axis=1)[:, -1] + 0.0
+    for values, total in zip(statistics, totals.T, strict=True):
+        values[:, 0] = total
+
+    gradients, hessians, counts = statistics
+    sums[..., 0] = gradients
     if radix:
-        sums[..., 0] = entries[..., 0]
-        sums[..., 1] = entries[..., 1] * radix + entries[..., 2]
+        sums[..., 1] = hessians * radix + counts
+    else:
+        sums[..., 1] = hessians
+        sums[..., 2] = counts
 
 
 def unpack_cells(sums: Array, cells: Array, radix: float, units: Array, histograms: Array) -> None:
@@ -168,11 +175,18 @@ def unpack_cells(sums: Array, cells: Array, radix: float, units: Array, histogra
         hessians = np.floor(hessians / radix)
         counts = counts - hessians * radix
 
-    flat = histograms.reshape(n_leaves, columns * bins, 3)
-    for statistic, values in enumerate((sums[..., 0] * units[0], hessians * units[1], counts)):
-        flat[:, cells, statistic] = values[:, 1:]
+    # A bin that was not sent reads an extra entry of 0.
+    entries = np.zeros((3, n_leaves, len(cells) + 2))
+    np.multiply(sums[..., 0], units[0], out=entries[0, :, :-1])
+    np.multiply(hessians, units[1], out=entries[1, :, :-1])
+    entries[2, :, :-1] = counts
+    sources = np.full(columns * bins, len(cells) + 1)
+    sources[cells] = np.arange(1, len(cells) + 1)
 
-        terms = np.empty((n_leaves, columns, bins))
-        terms[..., 0] = values[:, :1]
-        terms[..., 1:] = histograms[..., :-1, statistic]
-        histograms[..., -1, statistic] = np.subtract.reduce(terms, axis=2)
+    # With the total first and the features on the last axis, one step subtracts a bin for all features.
+    order = np.zeros((bins, columns), np.intp)
+    order[1:] = sources.reshape(columns, bins).T[:-1]
+    terms = entries.take(order, axis=2)
+    for statistic in range(3):
+        histograms[:, :, :-1, statistic] = terms[statistic, :, 1:].transpose(0, 2, 1)
+    histograms[:, :, -1] = np.subtract.reduce(terms, axis=2).transpose(1, 2, 0)
