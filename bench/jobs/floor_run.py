@@ -42,7 +42,9 @@ def load_kernels():
 def compute_answer(kernels):
     """Build a level's histograms, and add a mask for each peer."""
     histograms = np.zeros((LEAVES, COLUMNS, BINS, 3))
-    kernels.accumulate(CODES, np.arange(ROWS), np.zeros(ROWS, np.int32), np.ones((ROWS, 2)), histograms)
+    kernels.accumulate(
+        CODES, np.arange(COLUMNS), np.arange(ROWS), np.zeros(ROWS, np.int32), np.ones((ROWS, 2)), histograms
+    )
 
     answer = histograms.ravel()[: ANSWER_BYTES // 8].astype(np.uint64)
     for _ in range(SITES - 1):

@@ -4,8 +4,9 @@ Three clients hold a table of 30,000 rows and 60 features, and grow trees of dep
 time of all parties together, without evaluation: for one tree, and for the search for bin edges that precedes the first.
 The baseline of both is one tree with plaintext sums. Both runs must give the same model, bit for bit.
 
-horizontal/pooled_boosting compares a whole secure run of 20 trees on 200,000 rows and 40 features with XGBoost on the pooled
-rows, with the same settings. Hansa's time includes that which a new process needs to load its compiled kernels.
+horizontal/pooled_boosting compares a whole secure run with XGBoost on the pooled rows, with the same settings: 20 trees of depth 6
+on 255 bins, for 200,000 rows and 40 features, of which 15 are binary. Hansa's time includes that which a new process needs to load
+its compiled kernels.
 """
 
 from __future__ import annotations
@@ -15,12 +16,15 @@ import sys
 from statistics import median
 from typing import Any, NamedTuple
 
+import numpy as np
+
 import hansa as hs
 from bench.clock import BlockTimer, time_interleaved
 from bench.figure import Disagreement, Figure, Figures, Size, Unavailable
 from bench.learners.boosting import make_table
 from hansa.core.params import Params
 from hansa.core.protocol import Aggregation
+from hansa.core.tensor import Array
 
 ROWS = 30_000
 COLUMNS = 60
@@ -30,7 +34,10 @@ PARTIES = 3
 _LOAD_KERNELS = """
 import time, hansa.learners.boosting
 start = time.process_time()
-import hansa.learners.boosting.kernels
+from hansa.learners.boosting import compiled_kernels
+for kernel in vars(compiled_kernels).values():
+    if isinstance(kernel, compiled_kernels.Kernel):
+        kernel.load()
 print(time.process_time() - start)
 """
 
@@ -77,6 +84,13 @@ def measure(size: Size) -> Figures:
     ]
 
 
+def make_mixed_table(rows: int, columns: int, binary: int) -> tuple[Array, Array]:
+    """Return features of which the last ``binary`` are 0 or 1, from rare to balanced, and labels that depend on both kinds."""
+    x, y = make_table(rows, columns)
+    x[:, -binary:] = x[:, -binary:] > np.linspace(0.0, 2.0, binary)
+    return x, y
+
+
 def measure_against_xgboost(size: Size) -> Figures:
     """Time a secure run and XGBoost's training, each from the raw table to the model.
 
@@ -88,10 +102,10 @@ def measure_against_xgboost(size: Size) -> Figures:
     except ImportError as error:
         raise Unavailable("XGBoost is not installed") from error
 
-    x, y = make_table(size.of(200_000, 300), size.of(40, 4))
+    x, y = make_mixed_table(size.of(200_000, 300), size.of(40, 4), binary=size.of(15, 2))
     rounds = size.of(20, 2)
     data = hs.data.arrays(x, y).partition(hs.data.IID(), parties=PARTIES, test=0.0)
-    trees = hs.learners.BoostedTrees(max_depth=DEPTH)
+    trees = hs.learners.BoostedTrees(max_depth=DEPTH, max_bins=BINS)
     plan = hs.Plan(hs.FederatedGBDT(rounds=rounds), trees, hs.secure_sum())
     pooled = XGBClassifier(
         n_estimators=rounds, max_depth=DEPTH, max_bin=trees.max_bins, learning_rate=trees.learning_rate, n_jobs=1

@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 import time
+from dataclasses import replace
 from functools import partial
 from itertools import product
 
@@ -17,6 +18,8 @@ from hansa.horizontal.gbdt import compact
 from hansa.horizontal.gbdt.site_checks import SiteChecks
 from hansa.learners import GradientBoosting
 from hansa.learners.boosting import kernels, numpy_kernels
+from hansa.learners.boosting.binning import Bins
+from hansa.learners.boosting.bundles import BundledCodes
 from hansa.learners.boosting.grower import LeafRows, Limits, build_histograms, find_best_split, route_rows
 
 BINS = 7
@@ -82,6 +85,63 @@ def test_histograms(size):
 
     with pytest.raises(IndexError):
         build_histograms(codes, [np.array([size])], grad_hess, BINS)
+
+
+@pytest.mark.usefixtures("each_implementation")
+def test_codes_beyond_the_bins_count_as_missing():
+    codes, grad_hess, leaves = draw_rows(0, 100)
+    beyond = np.where(codes == BINS - 1, np.arange(100, dtype=np.uint8) + 156, codes)
+    assert beyond.max() > BINS
+    np.testing.assert_array_equal(*(build_histograms(each, leaves, grad_hess, BINS) for each in (beyond, codes)))
+
+
+@pytest.mark.usefixtures("each_implementation")
+@pytest.mark.parametrize("bins", [3, 7, 64, 256])
+def test_bundles_change_no_histogram(bins):
+    rng = np.random.default_rng(bins)
+    levels = rng.permutation([1, 1, *[2] * 11, 3, 3, 5, 16, bins, bins])
+    codes = np.array([rng.choice(rng.permutation(bins)[:count], 5000) for count in levels], np.uint8)
+    grad_hess = rng.integers([-(2**30), 0], 2**30, (5000, 2)).astype(float)
+    leaves = [rng.permutation(5000)[:size] for size in (4000, 0, 3)]
+
+    bundled = BundledCodes.of(codes, bins)
+    assert len(bundled.codes) < len(codes)
+    expected = build_histograms(codes, leaves, grad_hess, bins)
+    assert build_histograms(bundled, leaves, grad_hess, bins).tobytes() == expected.tobytes()
+
+
+@pytest.mark.usefixtures("each_implementation")
+@pytest.mark.parametrize("n_edges", [0, 1, 15, 16, 17, 62, 254])
+def test_binning(n_edges):
+    rng = np.random.default_rng(n_edges)
+    special = [-np.inf, -0.0, 0.0, 5e-324, np.inf]
+    edges = np.sort(rng.choice([*special, *rng.normal(size=n_edges)], n_edges))  # some are repeated
+    values = np.concatenate([special, edges, np.nextafter(edges, np.inf), rng.normal(size=99), [np.nan]])
+
+    expected = (edges < values[:, None]).sum(axis=1)
+    expected[-1] = 255
+    np.testing.assert_array_equal(Bins(256, (edges,)).codes(values[:, None])[0], expected)
+
+
+@pytest.mark.usefixtures("each_implementation")
+def test_selecting_the_rows_of_leaves():
+    rows, slots = kernels.select_rows(np.int32([2, 0, -1, 1, 2, 1]), np.int32([1, -1, 0, -1]))
+    assert (rows.tolist(), slots.tolist()) == ([0, 1, 4], [0, 1, 0])
+
+
+@pytest.mark.usefixtures("each_implementation")
+def test_routing_goes_on_only_from_a_tree_that_has_grown():
+    x, y = draw_table(2)
+    bins = Bins.of(x, 16)
+    codes = bins.codes(x)
+    trees = []
+    for depth in (1, 2, 4):
+        trees += GradientBoosting(rounds=3, max_depth=depth, learning_rate=1).train(x, y, bins=bins).trees
+    trees.append(replace(trees[0], left=~trees[0].left))
+
+    for earlier, tree in product(trees, repeat=2):
+        actual = route_rows(tree, codes, earlier=(earlier, route_rows(earlier, codes)))
+        np.testing.assert_array_equal(actual, tree.leaves(codes))
 
 
 @pytest.mark.parametrize("max_step", [np.inf, 0.25])
@@ -193,6 +253,13 @@ def test_both_implementations_round_alike(seed, values_per_pass, assert_same_bit
         assert_same_bits(partial(compact.expand, sums, cells, radix, rng.random(3), (columns, bins)))
 
 
+def test_both_implementations_round_alike_beyond_one_chunk_of_rows(assert_same_bits):
+    rng = np.random.default_rng(0)
+    codes = rng.integers(BINS, size=(5, 300_000), dtype=np.uint8)
+    leaves = np.split(rng.permutation(300_000), [10, 10, 200_000, 299_990])
+    assert_same_bits(partial(build_histograms, codes, leaves, rng.normal(size=(300_000, 2)), BINS))
+
+
 @pytest.mark.parametrize("max_step", [np.inf, 0.7])
 @pytest.mark.parametrize("kind", ["ties", "no missing values", "noise", "not finite"])
 def test_both_implementations_choose_the_same_cuts(kind, max_step, assert_same_bits):
@@ -281,10 +348,11 @@ def test_a_small_job_does_not_import_numba():
 @pytest.mark.slow
 def test_processes_that_start_together_compile_a_kernel_once(tmp_path):
     program = """if True:
-        import numpy as np
+        import sys, numpy as np
         from hansa.learners.boosting.grower import Tree, route_rows
         tree = Tree(np.int32([0, -1, -1]), np.ones((3, 2), bool), np.int32([1, 1, 2]), np.zeros(3), np.zeros(3))
         assert (route_rows(tree, np.zeros((32, 1 << 15), np.uint8)) == 1).all()
+        print("compiler imported" if "numba.np.linalg" in sys.modules else "")
     """
     # Without the folder beside the source, as in a read-only installation.
     environment = {
@@ -301,10 +369,13 @@ def test_processes_that_start_together_compile_a_kernel_once(tmp_path):
         assert not any(process.returncode for process in processes), output
         return output
 
-    assert run(3).count("data saved") == 1
+    output = run(3)
+    assert output.count("data saved") == 1
+    assert "compiler imported" in output
 
     output = run(1)
     assert (output.count("data saved"), output.count("data loaded")) == (0, 1)
+    assert "compiler imported" not in output
 
     next(tmp_path.rglob("*.nbi")).write_bytes(b"")
     assert "XDG_CACHE_HOME" in run(1)

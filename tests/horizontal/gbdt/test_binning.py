@@ -8,7 +8,8 @@ import pytest
 import hansa as hs
 from hansa.core.examples import Examples
 from hansa.core.rng import Key
-from hansa.horizontal.gbdt.setup import BinSearch, count_for_binning, count_up_to
+from hansa.horizontal.gbdt import setup
+from hansa.horizontal.gbdt.setup import BinSearch, SortedColumn, count_for_binning
 from hansa.horizontal.gbdt.tasks import BinTask
 from hansa.horizontal.gbdt.value_grid import make_first_thresholds
 from hansa.learners import BoostedTrees, GradientBoosting
@@ -165,6 +166,20 @@ def test_counts_up_to_thresholds_equal_direct_comparisons(dtype: str) -> None:
     before = column.copy()
     below = np.nan_to_num(column.astype(np.float64), nan=np.nan) <= thresholds[:, None]
     expected = np.stack([below.sum(axis=1), below @ weights], axis=1)
-    np.testing.assert_array_equal(count_up_to(column, thresholds, weights), expected)
-    np.testing.assert_array_equal(count_up_to(column, thresholds, None), expected[:, :1])
+    np.testing.assert_array_equal(SortedColumn.of(column, weights).count_up_to(thresholds), expected)
+    np.testing.assert_array_equal(SortedColumn.of(column, None).count_up_to(thresholds), expected[:, :1])
     np.testing.assert_array_equal(column, before)
+
+
+@pytest.mark.parametrize("loss", ["squared_error", "absolute_error"])
+def test_the_memory_for_sorted_columns_changes_no_model(loss, monkeypatch) -> None:
+    """With weights, the search repeats its first round, for which the columns were sorted without them."""
+    x = np.column_stack([NORMAL, UNIFORM, WEEK, NORMAL > 0])
+    data = hs.data.arrays(x, NORMAL + WEEK, weights=UNIFORM).partition(hs.data.IID(), parties=3, test=0.0)
+    plan = hs.Plan(hs.FederatedGBDT(rounds=1), BoostedTrees(loss=loss, max_depth=1), hs.secure_sum())
+    expected = hs.simulate(plan, data).raise_if_failed().params
+
+    monkeypatch.setattr(setup, "_SMALL_COPY_BYTES", 0)
+    for size in (0, 30_000):
+        monkeypatch.setattr(setup, "_MAX_SORTED_BYTES", size)
+        assert hs.simulate(plan, data).raise_if_failed().params.equals(expected)

@@ -33,14 +33,15 @@ from hansa.horizontal.engine.evaluation import EvaluateTask
 from hansa.horizontal.gbdt import compact
 from hansa.horizontal.gbdt.bagging_cyclic import OwnTrees, TreeTask, grow_local_trees
 from hansa.horizontal.gbdt.dp_histograms import HistogramNoise, compute_shares, require_unanswered, require_unweighted
-from hansa.horizontal.gbdt.local_rows import BoostingState, ClientState, LocalRows, RowScores
+from hansa.horizontal.gbdt.local_rows import SORTED_COLUMNS, BoostingState, ClientState, LocalRows, RowScores
 from hansa.horizontal.gbdt.pooled_checks import make_notice
 from hansa.horizontal.gbdt.random_trees import RandomTrees
-from hansa.horizontal.gbdt.setup import count_for_binning
+from hansa.horizontal.gbdt.setup import SortedColumn, count_for_binning
 from hansa.horizontal.gbdt.site_checks import SiteChecks
 from hansa.horizontal.gbdt.tasks import BinTask, LeafTask, MedianTask, RangeTask, RiskTask, SumTask, make_exact_sum
-from hansa.learners.boosting import grower
+from hansa.learners.boosting import grower, kernels
 from hansa.learners.boosting.boosted_trees import BoostedTrees, get_weights
+from hansa.learners.boosting.bundles import BundledCodes
 from hansa.learners.boosting.encoding import INFERRED_LOSS, decode_trees, encode_without_covers
 from hansa.learners.boosting.external_trees import GrowsTrees
 from hansa.learners.boosting.gradient_boosting import Trees
@@ -145,7 +146,7 @@ async def _compute_local_sums(
     if isinstance(task, BinTask):
         if learner.infers_loss and not task.outputs:
             learner = replace(learner, loss=INFERRED_LOSS)
-        return await me.compute(count_for_binning, learner, rows.data, task, checks)
+        return await rows.compute(me, _count_for_binning, learner, rows, task, checks)
 
     state = await _update_scores(learner, me, task)
     if isinstance(task, RiskTask):
@@ -167,6 +168,12 @@ async def _compute_local_sums(
 
     histograms = await rows.compute(me, _build_bounded_histograms, learner, rows, state, task, rng)
     return await _add_noise(noise, me, state, task, histograms)
+
+
+def _count_for_binning(learner: BoostedTrees, rows: LocalRows, task: BinTask, checks: SiteChecks | None) -> Array:
+    """Answer a round of the search for bins, with the columns that earlier rounds have sorted."""
+    sorted_columns = rows.recall(SORTED_COLUMNS, (learner.loss, checks, task.weight_step), dict[int, SortedColumn])
+    return count_for_binning(learner, rows.data, task, checks, sorted_columns)
 
 
 def _decode(learner: BoostedTrees, trees: Params) -> Trees:
@@ -261,10 +268,11 @@ def build_histograms(
     """Return a client's (gradient, Hessian, count) histograms in fixed point, shape (leaves, columns, bins, 3)."""
     growing = _decode(learner, task.growing)
     codes = rows.bin(state)
+    bundled = rows.recall("bundles", (codes, growing.bins.count), lambda: BundledCodes.of(codes, growing.bins.count))
 
     scores = state.scores.array
     inputs = (scores, growing.loss, task.units, None if task.hazards is None else task.hazards.array)
-    grad_hess = rows.recall("gradients", inputs, lambda: _compute_grad_hess(learner, growing, rows.data, scores, task))
+    grad_hess = rows.recall("gradients", inputs, lambda: _compute_grad_hess(learner, growing, rows, scores, task))
 
     build: Callable[..., Array] = grower.build_histograms
     if checks is not None:
@@ -281,7 +289,7 @@ def build_histograms(
         leaves = _select_leaves(_route_sample(learner, rows, growing, tree, codes, rng), nodes)
 
         # There is one base score per output, and the trees take the outputs in turn.
-        histograms.append(build(codes, leaves, grad_hess[:, tree % len(growing.start)], growing.bins.count))
+        histograms.append(build(bundled, leaves, grad_hess[:, tree % len(growing.start)], growing.bins.count))
 
     return histograms[0] if len(histograms) == 1 else np.concatenate(histograms)
 
@@ -290,15 +298,16 @@ def _select_leaves(row_leaves: Array, nodes: list[int]) -> grower.LeafRows:
     """Return the rows whose leaf is among ``nodes``. They stay in the table's order, so that it is read only once."""
     positions = {node: position for position, node in enumerate(nodes)}
     node_slots = [positions.get(node, -1) for node in range(row_leaves.max(initial=0) + 1)]
-    slots = np.array([*node_slots, -1], np.int32).take(row_leaves)  # the last entry is for rows outside the sample
-    rows = np.flatnonzero(slots >= 0)
-    return grower.LeafRows(rows, slots.take(rows), len(nodes))
+    node_slots.append(-1)  # for the rows outside the sample
+    rows, slots = kernels.select_rows(row_leaves, np.array(node_slots, np.int32))
+    return grower.LeafRows(rows, slots, len(nodes))
 
 
-def _compute_grad_hess(learner: BoostedTrees, model: Trees, data: Examples, scores: Array, task: LeafTask) -> Array:
+def _compute_grad_hess(learner: BoostedTrees, model: Trees, rows: LocalRows, scores: Array, task: LeafTask) -> Array:
     """Return each row's weighted gradients and Hessians in the task's fixed-point units, shape (rows, outputs, 2)."""
-    y = learner.targets(len(model.start), data)
-    weights = get_weights(data)
+    outputs = len(model.start)
+    y = rows.recall("targets", (learner.loss, outputs), lambda: learner.targets(outputs, rows.data))
+    weights = rows.recall("weights", (), lambda: get_weights(rows.data))
     with np.errstate(invalid="ignore"):
         if model.loss == "cox" and task.hazards is not None:
             # The risk sets span all parties, so each row looks up the pooled sums of its time bin.

@@ -12,11 +12,14 @@ from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.tensor import Array, Tensor
+from hansa.learners.boosting import kernels
 from hansa.learners.boosting.encoding import decode_trees
 from hansa.learners.boosting.grower import Tree, route_rows
 
 _Value = TypeVar("_Value")
 _CACHE_KEY: Final = "boosting/rows"
+SORTED_COLUMNS: Final = "sorted columns"
+"""The name in the memo of what only the search for bins needs."""
 _MAX_ROUTE_BYTES: Final = 64 << 20
 """The memory for the rows' leaves in a round's trees after the first, of which a forest has hundreds."""
 
@@ -100,7 +103,10 @@ class LocalRows:
             return state.codes.array
 
         def compute() -> Array:
+            self._memo.pop(SORTED_COLUMNS, None)  # the search for bins has ended
+
             table, _ = self.data.base
+            kernels.expect_table(len(self.data) * table.shape[1])
             return decode_trees(state.base_model, "log_loss").bins.codes(table, rows=self.data.rows)
 
         return self.recall("codes", (state.base_model.flat,), compute)

@@ -34,7 +34,7 @@ from hansa.horizontal.gbdt.pooled_checks import merge_small_bins
 from hansa.horizontal.gbdt.site_checks import SiteChecks
 from hansa.horizontal.gbdt.tasks import BinTask
 from hansa.horizontal.gbdt.value_grid import INDICATOR_THRESHOLDS, ValueGrid, make_first_thresholds
-from hansa.learners.boosting.binning import Bins
+from hansa.learners.boosting.binning import Bins, iterate_blocks
 from hansa.learners.boosting.boosted_trees import BoostedTrees, get_weights
 from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.learners.boosting.grower import PRECISION
@@ -54,6 +54,10 @@ _WIDE_TABLE: Final = 32
 """From this many features on, it pays to spend a round on finding the indicators."""
 _COLUMN_GROUPS: Final = 8
 """The number of parts in which a client copies its table to count its values."""
+_SMALL_COPY_BYTES: Final = 16 << 20
+"""The size up to which a part may hold more columns than that."""
+_MAX_SORTED_BYTES: Final = 64 << 20
+"""The memory in which a client keeps sorted columns between the rounds of the search. It sorts the others in each round."""
 _ROW_COUNTS: Final = 2
 """The length of an answer's first part."""
 _MEDIAN_TOLERANCE: Final = 2.0**-12
@@ -94,8 +98,49 @@ class Setup:
         return Setup(hessian_step, weight, spread, times, bin_rows)
 
 
-def count_for_binning(learner: BoostedTrees, data: Examples, task: BinTask, checks: SiteChecks | None = None) -> Array:
-    """Return a client's answer to a round of the search, under the ``checks`` of its node."""
+class SortedColumn(NamedTuple):
+    """A column's values in ascending order and, if its rows have integer weights, the weight before each and in total."""
+
+    values: Array
+    cumulative_weights: Array | None
+
+    @staticmethod
+    def of(column: Array, weights: Array | None) -> SortedColumn:
+        """Sort a column, which is several times faster than a binary search for each of its values."""
+        if weights is None:
+            return SortedColumn(np.sort(column), None)
+
+        order = np.argsort(column)
+        return SortedColumn(column[order], np.append(0.0, weights[order].cumsum()))
+
+    @property
+    def nbytes(self) -> int:
+        """The size of both arrays."""
+        return sum(array.nbytes for array in self if array is not None)
+
+    def count_up_to(self, thresholds: Array) -> Array:
+        """Return the number of values up to each threshold and, if given, their weight; shape (thresholds, 1 or 2).
+
+        NaN is never counted, and infinities count as the extreme finite values.
+        """
+        values = self.values.astype(np.float64)
+        ranks = np.searchsorted(np.clip(values, -_MAX_FLOAT, _MAX_FLOAT, out=values), thresholds, side="right")
+        if self.cumulative_weights is None:
+            return ranks[:, None]
+        return np.stack([ranks, self.cumulative_weights[ranks]], axis=1)
+
+
+def count_for_binning(
+    learner: BoostedTrees,
+    data: Examples,
+    task: BinTask,
+    checks: SiteChecks | None = None,
+    sorted_columns: dict[int, SortedColumn] | None = None,
+) -> Array:
+    """Return a client's answer to a round of the search, under the ``checks`` of its node.
+
+    ``sorted_columns`` keeps columns, by their index, for later rounds with the same loss, checks and weight step.
+    """
     if checks is not None:
         data = checks.select_for_binning(data, has_classes=not learner.numbers)
 
@@ -117,25 +162,30 @@ def count_for_binning(learner: BoostedTrees, data: Examples, task: BinTask, chec
         raise MessageError(f"a search in {len(task.ends.array)} columns, and this party has {n_columns}")
 
     # ``data.x`` would copy the whole table, and a single column would use only a few bytes of each cache line.
-    width = math.ceil(table.shape[1] / _COLUMN_GROUPS)
+    small_width = _SMALL_COPY_BYTES // max(len(data) * table.itemsize, 1)
+    width = max(math.ceil(table.shape[1] / _COLUMN_GROUPS), small_width)
 
     @lru_cache(maxsize=1)
     def read_group(group: int) -> Array:
-        columns = table[:, group * width : (group + 1) * width]
-        return columns if data.rows is None else columns[data.rows]
+        return _transpose(table[:, group * width : (group + 1) * width], data.rows)
 
     def read_column(index: int) -> Array:
         if index == table.shape[1]:
             return np.abs(y) if learner.loss == "cox" else y  # a censored time is negative
-        return read_group(index // width)[:, index % width]
+        return read_group(index // width)[index % width]
 
     integer_weights = np.rint(weights / task.weight_step) if task.weight_step else None
     column_thresholds = np.split(task.thresholds.array, task.ends.array[:-1])
-    counts = [
-        count_up_to(coarsen(read_column(index)), thresholds, integer_weights)
-        for index, thresholds in enumerate(column_thresholds)
-        if len(thresholds)
-    ]
+    kept = {} if sorted_columns is None else sorted_columns
+    counts = []
+    for index, thresholds in enumerate(column_thresholds):
+        if not len(thresholds):
+            continue
+
+        column = kept.get(index) or SortedColumn.of(coarsen(read_column(index)), integer_weights)
+        counts.append(column.count_up_to(thresholds))
+        if (len(kept) + 1) * column.nbytes <= _MAX_SORTED_BYTES:
+            kept[index] = column
 
     acceptance = compact.ACCEPTANCE if compact.OFFER_KEY in task.told else 0
     row_counts = np.array([len(y) + acceptance, (weights != 1).sum()])
@@ -143,21 +193,14 @@ def count_for_binning(learner: BoostedTrees, data: Examples, task: BinTask, chec
     return np.concatenate([part.ravel() for part in parts]).astype(np.float64)
 
 
-def count_up_to(column: Array, thresholds: Array, weights: Array | None) -> Array:
-    """Return the number of values up to each threshold and, if given, their integer weight; shape (thresholds, 1 or 2).
-
-    NaN is never counted, and infinities count as the extreme finite values.
-    """
-    # Sorting the column is several times faster than a binary search for each of its values.
-    order = None if weights is None else np.argsort(column)
-    ordered = np.sort(column) if order is None else column[order]
-    values = ordered.astype(np.float64, copy=False)
-    ranks = np.searchsorted(np.clip(values, -_MAX_FLOAT, _MAX_FLOAT, out=values), thresholds, side="right")
-    if weights is None:
-        return ranks[:, None]
-
-    cumulative_weights = np.append(0.0, weights[order].cumsum())
-    return np.stack([ranks, cumulative_weights[ranks]], axis=1)
+def _transpose(table: Array, rows: Array | None) -> Array:
+    """Return a contiguous ``table[rows].T``. It is copied in blocks, which stay in the CPU cache while they are turned."""
+    columns = np.empty((table.shape[1], len(table if rows is None else rows)), table.dtype)
+    start = 0
+    for block in iterate_blocks(table, rows):
+        columns[:, start : start + len(block)] = block.T
+        start += len(block)
+    return columns
 
 
 class BinTaskFields(NamedTuple):

@@ -28,6 +28,7 @@ from hansa.core.party import Party
 from hansa.core.protocol import Aggregation
 from hansa.core.tensor import Array
 from hansa.learners.boosting import grower
+from hansa.learners.boosting.bundles import BundledCodes
 from hansa.learners.boosting.external_trees import GrowsTrees
 from hansa.learners.boosting.grower import LeafRows, Tree
 
@@ -95,7 +96,7 @@ class SiteChecks:
 
     def build_histograms(
         self,
-        codes: Array,
+        codes: Array | BundledCodes,
         leaves: LeafRows,
         grad_hess: Array,
         bins: int,

@@ -18,6 +18,7 @@ import numpy as np
 
 from hansa.core.tensor import Array
 from hansa.errors import DataError
+from hansa.learners.boosting import kernels
 
 _BLOCK_ROWS: Final = 8192
 """The number of rows that are binned together, so that a large table is never copied as a whole."""
@@ -98,16 +99,17 @@ class Bins:
     def _bin_block(self, x: Array) -> Array:
         x = to_float32(x) if self.float32 else x
         binned = np.empty((len(self.edges), len(x)), np.uint8)
-        for index, (column, edges) in enumerate(zip(x.astype(np.float64).T, self.edges, strict=True)):
-            is_categorical = index in self.categorical
-            if is_categorical and x.dtype == np.float32:  # categories are matched by equality
-                edges = to_float32(edges)
+        for index, (column, edges) in enumerate(zip(x.T, self.edges, strict=True)):
+            values = column.astype(np.float64)
+            if index not in self.categorical:
+                kernels.search_edges(edges, values, self.count - 1, binned[index])
+                continue
 
-            codes = np.searchsorted(edges, column)
-            missing = np.isnan(column)
-            if is_categorical:
-                missing |= np.append(edges, np.nan)[codes] != column  # unseen categories
-            binned[index] = np.where(missing, self.count - 1, codes)
+            if x.dtype == np.float32:  # categories are matched by equality
+                edges = to_float32(edges)
+            codes = np.searchsorted(edges, values)
+            is_unseen = np.append(edges, np.nan)[codes] != values  # NaN equals nothing, so it counts as unseen
+            binned[index] = np.where(is_unseen, self.count - 1, codes)
 
         return binned
 

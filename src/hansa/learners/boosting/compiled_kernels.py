@@ -18,8 +18,9 @@ from typing import Any, Final, final
 
 import numba
 import numpy as np
+from llvmlite import ir
 from numba import boolean, float64, int32, intp, uint8
-from numba.extending import register_jitable
+from numba.extending import intrinsic, register_jitable
 
 from hansa.core.file_locks import lock_file, unlock_file
 from hansa.core.tensor import Array
@@ -29,6 +30,14 @@ _BLOCK: Final = 4096
 """The number of rows that are processed together, so that their intermediate values stay in the CPU cache."""
 _COLUMNS_PER_PASS: Final = 4
 """The number of features that share one read of a row's gradient."""
+_CELL: Final = 4
+"""The length of a working cell: a bin's three sums, padded to a vector register."""
+_LANE: Final = _CELL * (256 + 6)
+"""The length of a feature's working cells. It includes a gap, since a CPU confuses addresses a multiple of 4 KiB apart."""
+_FANOUT: Final = 16
+"""The number of edges with which a value is compared at once."""
+_MIN_CHUNK: Final = 1 << 17
+"""The number of rows that are sorted by their leaf at a time."""
 
 
 @final
@@ -42,15 +51,16 @@ class Kernel:
         self._compiled: Callable[..., Any] | None = None
 
     def load(self) -> Callable[..., Any] | None:
-        """Return the compiled function, or None for as long as another process is compiling or loading it."""
+        """Return the compiled function, or None for as long as another process is compiling it."""
         if self._compiled is not None:
             return self._compiled
 
         name = self._function.__name__
         try:
             dispatcher = numba.njit(cache=True, **self._options)(self._function)
-            with _lock_without_waiting(Path(dispatcher.stats.cache_path, f"compiled_kernels.{name}.lock")):
-                dispatcher.compile(self._argument_types)
+            if not _load_without_compiler(dispatcher, self._argument_types):
+                with _lock_without_waiting(Path(dispatcher.stats.cache_path, f"compiled_kernels.{name}.lock")):
+                    dispatcher.compile(self._argument_types)  # it looks into the cache again
             dispatcher.disable_compile()
         except BlockingIOError:
             return None
@@ -65,6 +75,27 @@ class Kernel:
 
         self._compiled = dispatcher
         return self._compiled
+
+
+def _load_without_compiler(dispatcher: Any, argument_types: tuple[Any, ...]) -> bool:
+    """Load a function from Numba's cache, and return whether that worked.
+
+    Before Numba reads its cache, it imports all that it could compile, SciPy's linear algebra included. That takes twice as long
+    as importing Numba itself, and cached code needs only the memory allocator. Skipping it takes Numba's internals, so if those
+    have changed, the caller goes the ordinary way.
+    """
+    try:
+        from numba.core.compiler_lock import global_compiler_lock
+        from numba.core.runtime import rtsys
+
+        with global_compiler_lock:
+            rtsys.initialize(dispatcher.targetctx)
+            result = dispatcher._cache._load_overload(argument_types, dispatcher.targetctx)
+            if result is not None:
+                dispatcher.add_overload(result)
+    except (ImportError, AttributeError, TypeError, OSError):
+        return False
+    return result is not None
 
 
 @contextlib.contextmanager
@@ -96,45 +127,194 @@ def _compile(*argument_types: Any, boundscheck: bool = False) -> Callable[[Calla
     return lambda function: Kernel(function, argument_types, boundscheck)
 
 
-@_compile(_input(uint8, 2), _input(intp), _input(int32), _input(float64, 2), float64[:, :, :, ::1])
-def accumulate(codes: Array, rows: Array, slots: Array, grad_hess: Array, histograms: Array) -> None:
-    """Add the gradient, the Hessian and a count of 1 of each ``rows[i]`` to ``histograms[slots[i]]``."""
-    _, columns, bins, _ = histograms.shape
-    last_bin = np.uintp(bins - 1)
-    for start in range(0, len(rows), _BLOCK):
-        block_rows = rows[start : start + _BLOCK]
-        block_slots = slots[start : start + _BLOCK]
-        for first_column in range(0, columns, _COLUMNS_PER_PASS):
-            for index in range(len(block_rows)):
-                row = np.uintp(block_rows[index])
-                slot = np.uint32(block_slots[index])
-                gradient = grad_hess[row, 0]
-                hessian = grad_hess[row, 1]
-                for offset in range(_COLUMNS_PER_PASS):
-                    if first_column + offset < columns:
-                        column = np.uintp(first_column + offset)
-                        code = min(np.uintp(codes[column, row]), last_bin)
-                        histograms[slot, column, code, 0] += gradient
-                        histograms[slot, column, code, 1] += hessian
-                        histograms[slot, column, code, 2] += 1.0
+@intrinsic
+def _count_below(_: Any, edges: Any, position: Any, value: Any) -> Any:
+    """Count the entries of ``edges[position : position + 16]`` below a value, with vector instructions and no branch."""
+
+    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+        array, offset, bound = arguments
+        vector = ir.VectorType(ir.DoubleType(), _FANOUT)
+        bounds = ir.Constant(vector, ir.Undefined)
+        for lane in range(_FANOUT):
+            bounds = builder.insert_element(bounds, bound, ir.IntType(32)(lane))
+
+        first = context.make_array(signature.args[0])(context, builder, array).data
+        entries = builder.load(builder.bitcast(builder.gep(first, [offset]), vector.as_pointer()), align=8)
+        bits = builder.bitcast(builder.fcmp_ordered("<", entries, bounds), ir.IntType(_FANOUT))
+        return builder.zext(builder.ctpop(bits), context.get_value_type(intp))
+
+    return intp(edges, intp, value), generate
+
+
+@_compile(_input(float64), _input(float64), intp, uint8[::1], boundscheck=True)
+def search_edges(edges: Array, values: Array, missing_code: int, codes: Array) -> None:
+    """Write to ``codes`` the number of edges below each value, or ``missing_code`` for NaN. There are at most 255 edges.
+
+    A binary search would mispredict half of its branches. This one finds a group of 16 edges, and then the edge in it.
+    """
+    padded = np.empty(_FANOUT * _FANOUT)
+    group_ends = np.empty(_FANOUT)
+    for index in range(len(padded)):
+        padded[index] = edges[index] if index < min(len(edges), len(padded) - 1) else np.inf
+        group_ends[index // _FANOUT] = padded[index]
+
+    for index in range(len(values)):
+        value = values[index]
+        first = _FANOUT * _count_below(group_ends, 0, value)  # the last group ends with infinity, so it never counts
+        codes[index] = missing_code if np.isnan(value) else first + _count_below(padded, first, value)
+
+
+@_compile(_input(int32), _input(int32))
+def select_rows(row_leaves: Array, node_slots: Array) -> tuple[Array, Array]:
+    """Return the rows whose leaf has a slot that is not negative, and those slots."""
+    rows = np.empty(len(row_leaves), np.intp)
+    slots = np.empty(len(row_leaves), np.int32)
+    last_node = np.uint32(len(node_slots) - 1)
+
+    # No CPU can predict which rows are kept, so each row is written, and the next one overwrites it if it is not.
+    count = np.uintp(0)
+    for row in range(len(row_leaves)):
+        slot = node_slots[min(np.uint32(row_leaves[row]), last_node)]
+        rows[count] = row
+        slots[count] = slot
+        count += np.uintp(slot >= 0)
+    return rows[:count], slots[:count]
+
+
+@intrinsic
+def _add_row(_: Any, cells: Any, position: Any, gradient: Any, hessian: Any) -> Any:
+    """Add (gradient, Hessian, 1, 0) to ``cells[position : position + 4]`` with one vector instruction, where Numba needs three."""
+
+    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> None:
+        array, offset, *terms = arguments
+        vector = ir.VectorType(ir.DoubleType(), _CELL)
+        row = ir.Constant(vector, [0.0, 0.0, 1.0, 0.0])
+        for lane, term in enumerate(terms):
+            row = builder.insert_element(row, term, ir.IntType(32)(lane))
+
+        first = context.make_array(signature.args[0])(context, builder, array).data
+        cell = builder.bitcast(builder.gep(first, [offset]), vector.as_pointer())
+        builder.store(builder.fadd(builder.load(cell, align=8), row), cell, align=8)
+
+    return numba.void(cells, position, gradient, hessian), generate
+
+
+@register_jitable
+def _sort_by_slot(rows: Array, slots: Array, grad_hess: Array, n_slots: int) -> tuple[Array, Array, Array]:
+    """Do a stable counting sort; return where each slot starts and the last one ends, the rows, and their ``grad_hess``."""
+    starts = np.zeros(n_slots + 2, np.uintp)
+    for index in range(len(slots)):
+        starts[np.uintp(slots[index] + 2)] += np.uintp(1)
+    for slot in range(n_slots):
+        starts[slot + 2] += starts[slot + 1]
+
+    # Entry ``slot + 1`` begins as the slot's start, and moves on to its end.
+    sorted_rows = np.empty(len(rows), np.uintp)
+    terms = np.empty((len(rows), 2))
+    for index in range(len(rows)):
+        row = np.uintp(rows[index])
+        cursor = np.uintp(slots[index] + 1)
+        position = starts[cursor]
+        starts[cursor] = position + np.uintp(1)
+        sorted_rows[position] = row
+        terms[position, 0] = grad_hess[row, 0]
+        terms[position, 1] = grad_hess[row, 1]
+    return starts, sorted_rows, terms
+
+
+@_compile(_input(uint8, 2), _input(intp), _input(intp), _input(int32), _input(float64, 2), float64[:, :, :, ::1])
+def accumulate(codes: Array, columns: Array, rows: Array, slots: Array, grad_hess: Array, histograms: Array) -> bool:
+    """Overwrite the ``columns`` of the histograms with those of ``codes``; return False if a code has no bin.
+
+    A pass adds the rows of one leaf for a few features, into working cells that fit the L1 cache. Consecutive rows of an
+    indicator often share a bin, so each must wait for the last; the other features of the pass fill that time. A pass therefore
+    takes features that are far apart, since a table's indicators tend to be neighbours.
+    """
+    n_slots, _, bins, _ = histograms.shape
+    last_line = len(codes) - 1
+    n_passes = last_line // _COLUMNS_PER_PASS + 1
+
+    # Aligned cells never straddle two cache lines.
+    memory = np.zeros(_COLUMNS_PER_PASS * _LANE + _CELL)
+    cells = memory[_CELL - np.intp(memory.ctypes.data) // 8 % _CELL :]
+
+    # A chunk's codes stay in the cache for all its leaves. It must have enough rows to repay the copying of the cells.
+    chunk = max(_MIN_CHUNK, 16 * n_slots * bins)
+    for first in range(0, len(rows), chunk):
+        end = first + chunk
+        starts, sorted_rows, terms = _sort_by_slot(rows[first:end], slots[first:end], grad_hess, n_slots)
+        for number in range(n_passes):
+            for slot in range(n_slots):
+                if first and starts[slot] == starts[slot + 1]:
+                    continue
+
+                # If the features do not divide evenly, the spare lanes repeat the last one, and are not stored.
+                for lane in range(_COLUMNS_PER_PASS):
+                    column = columns[min(number + lane * n_passes, last_line)]
+                    _load_cells(cells[lane * _LANE :], histograms[slot, column], is_empty=first == 0)
+
+                for index in range(starts[slot], starts[slot + 1]):
+                    row = sorted_rows[index]
+                    gradient = terms[index, 0]
+                    hessian = terms[index, 1]
+                    for lane in range(_COLUMNS_PER_PASS):
+                        code = codes[np.uintp(min(number + lane * n_passes, last_line)), row]
+                        _add_row(cells, lane * _LANE + _CELL * np.intp(code), gradient, hessian)
+
+                for lane in range(_COLUMNS_PER_PASS):
+                    line = number + lane * n_passes
+                    if line <= last_line:
+                        _store_cells(cells[lane * _LANE :], histograms[slot, columns[line]])
+
+    # Every uint8 has a working cell, which spares the inner loop a check. Those beyond the bins are never cleared.
+    for lane in range(_COLUMNS_PER_PASS):
+        for code in range(bins, 256):
+            if cells[lane * _LANE + _CELL * code + 2]:
+                return False
+    return True
+
+
+@register_jitable
+def _load_cells(cells: Array, histogram: Array, is_empty: bool) -> None:
+    """Set a feature's working cells to its histogram so far, of shape (bins, 3)."""
+    for position in range(_CELL * min(len(histogram), 256)):
+        cells[position] = 0.0
+    if not is_empty:
+        for code in range(min(len(histogram), 256)):
+            for statistic in range(3):
+                cells[_CELL * code + statistic] = histogram[code, statistic]
+
+
+@register_jitable
+def _store_cells(cells: Array, histogram: Array) -> None:
+    for code in range(len(histogram)):
+        for statistic in range(3):
+            histogram[code, statistic] = cells[_CELL * code + statistic] if code < 256 else 0.0
 
 
 @_compile(_input(uint8, 2), _input(int32), _input(int32), _input(boolean, 2), int32[::1])
 def descend(codes: Array, column: Array, child: Array, left: Array, nodes: Array) -> None:
     """Move each row from its entry of ``nodes`` down to its leaf; the other arguments are the fields of a tree."""
-    last_bin = np.uintp(left.shape[1] - 1)
+    # With a table of each node's successors, in which a leaf leads to itself, a step has no branch to mispredict.
+    n_nodes, bins = left.shape
+    successors = np.empty((n_nodes, bins), np.uint32)
+    tested_columns = np.empty(n_nodes, np.uint32)
+    for node in range(n_nodes):
+        tested_columns[node] = max(column[node], 0)
+        for code in range(bins):
+            successors[node, code] = node if column[node] < 0 else child[node] + 1 - left[node, code]
+
+    last_bin = np.uintp(bins - 1)
     for start in range(0, len(nodes), _BLOCK):
         # The rows descend level by level, because the CPU can overlap the steps of different rows but not of one.
         is_unfinished = True
         while is_unfinished:
             is_unfinished = False
             for row in range(np.uintp(start), np.uintp(min(start + _BLOCK, len(nodes)))):
-                node = np.uint32(nodes[row])
-                if column[node] >= 0:
-                    code = min(np.uintp(codes[np.uint32(column[node]), row]), last_bin)
-                    node = np.uint32(child[node] + 1 - left[node, code])
-                    nodes[row] = node
-                    is_unfinished |= column[node] >= 0
+                current = np.uint32(nodes[row])
+                successor = successors[current, min(np.uintp(codes[tested_columns[current], row]), last_bin)]
+                nodes[row] = successor
+                is_unfinished |= column[successor] >= 0
 
 
 @register_jitable(error_model="numpy")
@@ -212,6 +392,7 @@ def unpack_cells(sums: Array, cells: Array, radix: float, units: Array, histogra
     """Invert :func:`pack_cells`, and multiply by ``units``. A feature's last bin gets the rest of the leaf's total."""
     n_leaves, columns, bins, _ = histograms.shape
     for leaf in range(n_leaves):
+        column = 0
         for entry in range(1 + len(cells)):
             hessian, count = sums[leaf, entry, 1], sums[leaf, entry, -1]
             if radix:
@@ -220,11 +401,13 @@ def unpack_cells(sums: Array, cells: Array, radix: float, units: Array, histogra
             values = (sums[leaf, entry, 0] * units[0], hessian * units[1], count)
 
             if entry:
-                column, code = divmod(cells[entry - 1], bins)
+                while cells[entry - 1] >= (column + 1) * bins:  # the cells ascend, and a division would be slow
+                    column += 1
+                code = cells[entry - 1] - column * bins
                 for statistic in range(3):
                     histograms[leaf, column, code, statistic] = values[statistic]
                     histograms[leaf, column, -1, statistic] -= values[statistic]
             else:
-                for column in range(columns):
+                for feature in range(columns):
                     for statistic in range(3):
-                        histograms[leaf, column, -1, statistic] = values[statistic]
+                        histograms[leaf, feature, -1, statistic] = values[statistic]

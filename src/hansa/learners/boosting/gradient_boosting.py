@@ -22,6 +22,7 @@ from hansa.config.settings import coerce_fields
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError
+from hansa.learners.boosting import kernels
 from hansa.learners.boosting.binning import Bins
 from hansa.learners.boosting.grower import Growth, Limits, Tree, grow_tree, quantize, refit_medians
 from hansa.learners.boosting.losses import LOSS_NAMES, LOSSES, LossName, get_max_step, resolve_loss
@@ -192,6 +193,7 @@ class GradientBoosting:
             raise DataError("sample weights must be finite and non-negative")
 
         bins = bins or Bins.of(x, self.max_bins, self.categorical, weights=weights)
+        kernels.expect_table(x.size)
         codes = bins.codes(x)
 
         training = Training(

@@ -31,6 +31,7 @@ import numpy as np
 from hansa.config.aliases import accepts_former_spellings
 from hansa.core.tensor import Array
 from hansa.learners.boosting import kernels, numpy_kernels
+from hansa.learners.boosting.bundles import BundledCodes
 from hansa.learners.boosting.losses import compute_median
 
 PRECISION: Final = 20
@@ -203,18 +204,20 @@ class LeafRows(NamedTuple):
         return LeafRows(self.rows[is_kept], self.slots[is_kept], self.n_leaves)
 
 
-def build_histograms(codes: Array, leaves: Sequence[Array] | LeafRows, grad_hess: Array, bins: int) -> Array:
+def build_histograms(
+    codes: Array | BundledCodes, leaves: Sequence[Array] | LeafRows, grad_hess: Array, bins: int
+) -> Array:
     """Return the gradient sum, Hessian sum and row count of each bin, shape (leaves, columns, bins, 3).
 
     Args:
-        codes: the bin index of each row in each feature, shape (columns, rows).
+        codes: the bin index of each row in each feature, shape (columns, rows); or their bundles for ``bins`` bins.
         leaves: the rows of each leaf.
         grad_hess: the gradients and Hessians of all rows, shape (rows, 2).
         bins: the number of bins per feature.
     """
     rows, slots, n_leaves = leaves if isinstance(leaves, LeafRows) else LeafRows.of(leaves)
-    codes = np.ascontiguousarray(codes, np.uint8)
-    return kernels.accumulate(codes, rows, slots, np.ascontiguousarray(grad_hess, np.float64), n_leaves, bins)
+    table = codes if isinstance(codes, BundledCodes) else BundledCodes.unbundled(codes)
+    return table.accumulate(rows, slots, np.ascontiguousarray(grad_hess, np.float64), n_leaves, bins)
 
 
 @final

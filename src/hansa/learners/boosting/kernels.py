@@ -30,10 +30,20 @@ _work_done = 0
 """The work of this process so far. An update that is lost between threads only delays the change."""
 
 
-def _choose_compiled(name: str, work: int, table_size: int = 0) -> Callable[..., Any] | None:
-    """Count a call's work, and return the compiled kernel ``name`` if the call should use it."""
+def expect_table(size: int) -> None:
+    """Announce that trees will be grown on a table of this many values."""
+    if size >= _LARGE_TABLE:
+        _count_work(_WORK_BEFORE_COMPILING)
+
+
+def _count_work(work: int) -> None:
     global _work_done  # noqa: PLW0603 - the kernels are loaded once for the whole process
-    _work_done += _WORK_BEFORE_COMPILING if table_size >= _LARGE_TABLE else work
+    _work_done += work
+
+
+def _choose_compiled(name: str, work: int = 0) -> Callable[..., Any] | None:
+    """Count a call's work, and return the compiled kernel ``name`` if the call should use it."""
+    _count_work(work)
     if _work_done < _WORK_BEFORE_COMPILING:
         return None
 
@@ -43,23 +53,43 @@ def _choose_compiled(name: str, work: int, table_size: int = 0) -> Callable[...,
     return kernel.load()
 
 
-def accumulate(codes: Array, rows: Array, slots: Array, grad_hess: Array, n_slots: int, bins: int) -> Array:
-    """Return ``n_slots`` histograms, where ``slots[i]`` has the gradient, the Hessian and a count of 1 of ``rows[i]``.
+def search_edges(edges: Array, values: Array, missing_code: int, codes: Array) -> None:
+    """Write to ``codes``, which is uint8, the number of sorted edges below each float64 value, or ``missing_code`` for NaN."""
+    # Predictions bin their rows too, and must not load Numba, so this counts as no work.
+    compiled = _choose_compiled("search_edges") if len(edges) < 256 else None
+    kernel = compiled or numpy_kernels.search_edges
+    kernel(np.ascontiguousarray(edges, np.float64), values, missing_code, codes)
+
+
+def select_rows(row_leaves: Array, node_slots: Array) -> tuple[Array, Array]:
+    """Return the rows whose leaf has a slot that is not negative, and those slots. A leaf of -1 has the last slot."""
+    kernel = _choose_compiled("select_rows", len(row_leaves)) or numpy_kernels.select_rows
+    return kernel(row_leaves, node_slots)
+
+
+def accumulate(codes: Array, columns: Array, rows: Array, slots: Array, grad_hess: Array, histograms: Array) -> None:
+    """Overwrite the ``columns`` of the histograms with those of ``codes``, which has a line for each of them.
+
+    Histogram ``slots[i]`` gets the gradient, the Hessian and a count of 1 of ``rows[i]``. A code beyond the last bin counts as that.
 
     Raises:
         IndexError: a row or its histogram does not exist.
     """
-    histograms = np.zeros((n_slots, len(codes), bins, 3))
-    if not len(rows):
-        return histograms
+    if not len(rows) or not len(codes):
+        histograms[:] = 0.0
+        return
 
     n_rows = min(codes.shape[1], len(grad_hess))
-    if len(slots) != len(rows) or not (_are_below(rows, n_rows) and _are_below(slots, n_slots)):
+    n_slots, n_columns, bins, _ = histograms.shape
+    are_paired = len(slots) == len(rows) and len(columns) == len(codes)
+    if not (are_paired and _are_below(rows, n_rows) and _are_below(slots, n_slots) and _are_below(columns, n_columns)):
         raise IndexError("a row or its histogram does not exist")
 
-    kernel = _choose_compiled("accumulate", len(rows) * len(codes), codes.size) or numpy_kernels.accumulate
-    kernel(codes, rows, slots, grad_hess, histograms)
-    return histograms
+    expect_table(n_columns * n_rows)
+    kernel = _choose_compiled("accumulate", len(rows) * len(codes)) or numpy_kernels.accumulate
+    if not kernel(codes, columns, rows, slots, grad_hess, histograms):
+        # An error would tell a server that names too few bins whether any row lies beyond them.
+        kernel(np.minimum(codes, bins - 1), columns, rows, slots, grad_hess, histograms)
 
 
 def _are_below(indices: Array, end: int) -> bool:
@@ -69,7 +99,8 @@ def _are_below(indices: Array, end: int) -> bool:
 
 def descend(codes: Array, column: Array, child: Array, left: Array, nodes: Array) -> None:
     """Move each row from its entry of ``nodes`` down to its leaf; the other arguments are the fields of a tree."""
-    kernel = _choose_compiled("descend", _WORK_PER_ROUTED_ROW * len(nodes), codes.size) or numpy_kernels.descend
+    expect_table(codes.size)
+    kernel = _choose_compiled("descend", _WORK_PER_ROUTED_ROW * len(nodes)) or numpy_kernels.descend
     kernel(codes, column, child, left, nodes)
 
 

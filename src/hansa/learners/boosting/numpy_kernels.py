@@ -23,17 +23,29 @@ _VALUES_PER_PASS: Final = 1 << 15
 """The number of values or bins that are processed together, so that the intermediate arrays stay in the CPU cache."""
 
 
-def accumulate(codes: Array, rows: Array, slots: Array, grad_hess: Array, histograms: Array) -> None:
-    """Fill ``histograms[slots[i]]`` with the gradient, the Hessian and a count of 1 of each ``rows[i]``."""
-    n_slots, columns, bins, _ = histograms.shape
+def search_edges(edges: Array, values: Array, missing_code: int, codes: Array) -> None:
+    """Write to ``codes`` the number of edges below each value, or ``missing_code`` for NaN."""
+    codes[:] = np.where(np.isnan(values), missing_code, np.searchsorted(edges, values))
+
+
+def select_rows(row_leaves: Array, node_slots: Array) -> tuple[Array, Array]:
+    """Return the rows whose leaf has a slot that is not negative, and those slots."""
+    slots = node_slots.take(row_leaves)
+    rows = (slots >= 0).nonzero()[0]
+    return rows, slots.take(rows)
+
+
+def accumulate(codes: Array, columns: Array, rows: Array, slots: Array, grad_hess: Array, histograms: Array) -> bool:
+    """Overwrite the ``columns`` of the histograms with those of ``codes``; return False if a code has no bin."""
+    n_slots, _, bins, _ = histograms.shape
     terms = grad_hess.take(rows, axis=0).T
 
     columns_per_pass = max(_VALUES_PER_PASS // len(rows), 1)
-    for first in range(0, columns, columns_per_pass):
+    for first in range(0, len(codes), columns_per_pass):
         row_codes = codes[first : first + columns_per_pass].take(rows, axis=1)
         width = len(row_codes)
         if row_codes.max() >= bins:
-            row_codes = np.minimum(row_codes, bins - 1)
+            return False
 
         # Each (slot, column, bin) of this pass is numbered, so that one bincount sums a statistic for all of them.
         cells = row_codes.astype(np.intp)
@@ -44,7 +56,9 @@ def accumulate(codes: Array, rows: Array, slots: Array, grad_hess: Array, histog
         gradients, hessians = terms[:, None].repeat(width, axis=1).reshape(2, -1)
         for statistic, weights in enumerate((gradients, hessians, None)):
             sums = np.bincount(cells.ravel(), weights, n_slots * width * bins)
-            histograms[:, first : first + width, :, statistic] = sums.reshape(n_slots, width, bins)
+            histograms[..., statistic][:, columns[first : first + width]] = sums.reshape(n_slots, width, bins)
+
+    return True
 
 
 def descend(codes: Array, column: Array, child: Array, left: Array, nodes: Array) -> None:
@@ -148,22 +162,15 @@ def _score_leaves(sums: Array, l2: float, max_step: float) -> Array:
 
 def pack_cells(histograms: Array, cells: Array, radix: float, sums: Array) -> None:
     """Write each leaf's total and its ``cells`` to ``sums``. Unless ``radix`` is 0, a Hessian and its count share an entry."""
-    flat = histograms.reshape(len(histograms), -1)
-    positions = 3 * np.append(0, cells)  # the first entry is replaced by the total
-    statistics = [flat.take(positions + statistic, axis=1) for statistic in range(3)]
+    n_leaves, columns, bins, _ = histograms.shape
+    entries = np.empty((n_leaves, 1 + len(cells), 3)) if radix else sums
 
     # Each row is in one bin of the first feature. A sum that starts from 0 is never a negative zero.
-    totals = np.add.accumulate(histograms[:, 0], axis=1)[:, -1] + 0.0
-    for values, total in zip(statistics, totals.T, strict=True):
-        values[:, 0] = total
-
-    gradients, hessians, counts = statistics
-    sums[..., 0] = gradients
+    entries[:, 0] = np.add.accumulate(histograms[:, 0], axis=1)[:, -1] + 0.0
+    entries[:, 1:] = histograms.reshape(n_leaves, columns * bins, 3).take(cells, axis=1)
     if radix:
-        sums[..., 1] = hessians * radix + counts
-    else:
-        sums[..., 1] = hessians
-        sums[..., 2] = counts
+        sums[..., 0] = entries[..., 0]
+        sums[..., 1] = entries[..., 1] * radix + entries[..., 2]
 
 
 def unpack_cells(sums: Array, cells: Array, radix: float, units: Array, histograms: Array) -> None:
@@ -175,18 +182,11 @@ def unpack_cells(sums: Array, cells: Array, radix: float, units: Array, histogra
         hessians = np.floor(hessians / radix)
         counts = counts - hessians * radix
 
-    # A bin that was not sent reads an extra entry of 0.
-    entries = np.zeros((3, n_leaves, len(cells) + 2))
-    np.multiply(sums[..., 0], units[0], out=entries[0, :, :-1])
-    np.multiply(hessians, units[1], out=entries[1, :, :-1])
-    entries[2, :, :-1] = counts
-    sources = np.full(columns * bins, len(cells) + 1)
-    sources[cells] = np.arange(1, len(cells) + 1)
+    flat = histograms.reshape(n_leaves, columns * bins, 3)
+    for statistic, values in enumerate((sums[..., 0] * units[0], hessians * units[1], counts)):
+        flat[:, cells, statistic] = values[:, 1:]
 
-    # With the total first and the features on the last axis, one step subtracts a bin for all features.
-    order = np.zeros((bins, columns), np.intp)
-    order[1:] = sources.reshape(columns, bins).T[:-1]
-    terms = entries.take(order, axis=2)
-    for statistic in range(3):
-        histograms[:, :, :-1, statistic] = terms[statistic, :, 1:].transpose(0, 2, 1)
-    histograms[:, :, -1] = np.subtract.reduce(terms, axis=2).transpose(1, 2, 0)
+        terms = np.empty((n_leaves, columns, bins))
+        terms[..., 0] = values[:, :1]
+        terms[..., 1:] = histograms[..., :-1, statistic]
+        histograms[..., -1, statistic] = np.subtract.reduce(terms, axis=2)
