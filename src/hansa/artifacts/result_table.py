@@ -20,6 +20,10 @@ PATTERN = "result-*.csv"
 """The names of the files."""
 ACCOUNTING_FILE = "accounting.csv"
 """The name of the file with the rows and sites behind a query's answer."""
+ANSWER_FOLDER = "answer"
+"""The name of the folder with the tables and figures of a query's answer."""
+ANSWER_PATTERNS = tuple(f"{ANSWER_FOLDER}/*.{suffix}" for suffix in ("csv", "xlsx", "tex", "svg", "txt"))
+"""The paths of those files in the run's folder."""
 
 
 @runtime_checkable

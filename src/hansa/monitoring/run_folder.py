@@ -66,7 +66,6 @@ from hansa.core.update import Credit
 from hansa.data import FederatedData
 from hansa.errors import ConfigError, ResumeError
 from hansa.privacy.lineage import Ancestor
-from hansa.reporting import answer_files
 from hansa.reporting.report import report
 
 _RESULTS = (
@@ -158,7 +157,7 @@ class RunFolder:
 
     def _delete_earlier_results(self) -> None:
         files = [self.path / name for name in _RESULTS]
-        table_patterns = (result_table.PATTERN, result_table.ACCOUNTING_FILE, *answer_files.PATTERNS)
+        table_patterns = (result_table.PATTERN, result_table.ACCOUNTING_FILE, *result_table.ANSWER_PATTERNS)
         for pattern in (*table_patterns, part_file.PATTERN, personal_models.PATTERN):
             files += self.path.glob(pattern)
         files += retained_checkpoints(self.path).values()

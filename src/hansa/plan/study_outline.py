@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from hansa.core.expressions import list_labels
+from hansa.core import expressions
 from hansa.core.study import Study
 from hansa.core.study.definitions import fold_name
 from hansa.core.table import ComparedLabel, StudyOutline
@@ -47,7 +47,7 @@ def _trace_labels(study: Study) -> dict[ComparedLabel, frozenset[str] | None]:
     for index, definition in enumerate((*study.variables, *study.cohort)):
         own = [
             ComparedLabel(column, label, is_variable=fold_name(column) in by_variable)
-            for column, label in list_labels(definition.expression)
+            for column, label in expressions.list_labels(definition.expression)
         ]
         inherited = [label for name in definition.expression.columns for label in by_variable.get(fold_name(name), ())]
 

@@ -7,12 +7,11 @@ from typing import Any, Final, final
 
 from markupsafe import Markup
 
-from hansa.presentation.answer_view import CURVE, INTERACTION, AnswerView, TablePath, format_path
+from hansa.presentation.answer_view import COLLECTIONS, CURVE, INTERACTION, AnswerView, TablePath, format_path
 from hansa.presentation.effects import MODEL_KINDS, list_group_models, list_shown_remarks
 from hansa.presentation.html_blocks import EMPTY, paragraph, paragraphs, table
 from hansa.presentation.number_formats import DASH, explain_mark, format_cell
 from hansa.presentation.plots.choice import (
-    COLLECTIONS,
     draw_table,
     get_part_query,
     has_plots,

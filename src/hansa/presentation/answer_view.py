@@ -15,6 +15,8 @@ from hansa.presentation.rounded_numbers import MARK, Rounded, read_cell, stays_e
 TablePath: TypeAlias = tuple[str, ...]
 """The names that lead from an answer to one of its nested tables; empty for the answer itself."""
 
+COLLECTIONS: Final = ("study", "groups")
+"""The kinds of answer whose further tables are answers in their own right."""
 COVARIANCE: Final = "covariance"
 """The name of a model's covariance matrix. It is for further computation, so output for people only names it."""
 CURVE: Final = "spline_curve"

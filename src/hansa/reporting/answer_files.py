@@ -23,12 +23,8 @@ from hansa.presentation.plots.inline_svg import make_document
 from hansa.reporting import facts
 from hansa.reporting.methods.paragraph import write_methods
 
-FOLDER: Final = "answer"
-"""The name of their folder in the run's."""
 ARCHIVE: Final = "answer.zip"
 """The name under which a browser downloads them all."""
-PATTERNS: Final = tuple(f"{FOLDER}/*.{suffix}" for suffix in ("csv", "xlsx", "tex", "svg", "txt"))
-"""The files' paths in the run's folder."""
 
 
 def list_run_plots(run: SavedRun, answer: AnswerView) -> list[Plot]:
@@ -67,7 +63,7 @@ def write_answer_files(run_folder: Path) -> list[Path]:
     """Write the files into a run's folder, and return their paths."""
     paths = []
     for name, content in render_answer_files(saved_run.read_tail(run_folder)).items():
-        path = run_folder / FOLDER / name
+        path = run_folder / result_table.ANSWER_FOLDER / name
         path.parent.mkdir(exist_ok=True)
         path.write_bytes(content)
         paths.append(path)
@@ -83,5 +79,5 @@ def render_archive(run: SavedRun) -> bytes:
     buffer = io.BytesIO()
     with zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED) as archive:
         for name, content in files.items():
-            archive.writestr(f"{FOLDER}/{name}", content)
+            archive.writestr(f"{result_table.ANSWER_FOLDER}/{name}", content)
     return buffer.getvalue()

@@ -18,11 +18,11 @@ from hansa.artifacts import result_table
 from hansa.artifacts.saved_run import SavedRun
 from hansa.config.built_in_entries import QUERIES
 from hansa.presentation.answer_html import explain_dashes, render_for_report, render_further_tables, render_table
-from hansa.presentation.answer_view import AnswerView
+from hansa.presentation.answer_view import COLLECTIONS, AnswerView
 from hansa.presentation.effects import MODEL_KINDS
 from hansa.presentation.html_blocks import EMPTY, figures, key_value_table, paragraph, paragraphs, preformatted
 from hansa.presentation.number_formats import DASH
-from hansa.presentation.plots.choice import COLLECTIONS, draw_table, get_part_query
+from hansa.presentation.plots.choice import draw_table, get_part_query
 from hansa.presentation.shared_remarks import merge_line_remarks
 from hansa.presentation.short_tables import format_statistic
 from hansa.presentation.templating import render_macro
@@ -82,7 +82,7 @@ def render_answer(run: SavedRun, at: str) -> Markup:
         return question + paragraph(_explain_absence(run))
 
     query = {**settings, "name": name}
-    file_locations = render_macro(_TEMPLATE, "file_locations", at, answer_files.ARCHIVE, answer_files.FOLDER)
+    file_locations = render_macro(_TEMPLATE, "file_locations", at, answer_files.ARCHIVE, result_table.ANSWER_FOLDER)
     if answer.kind in _STACKED_KINDS:
         tables = render_for_report(answer, query, _write_captions(answer, query))
         return question + _render_legend(run, answer) + tables + _render_download(run, at) + file_locations

@@ -29,13 +29,12 @@ from hansa.core.plurals import format_count
 from hansa.errors import ConfigError
 from hansa.learners.evaluation.metric_distribution import smaller_is_better
 from hansa.presentation import svg_charts
-from hansa.presentation.figure import make_figure
 from hansa.presentation.html_blocks import EMPTY, captioned, chart_grid, definition_list, figures, paragraph
 from hansa.presentation.metric_text import describe_metric, format_metric
 from hansa.presentation.svg_charts import number
 from hansa.presentation.templating import render, render_macro, render_page
 from hansa.privacy.query_text import format_study
-from hansa.reporting import answer_files, answers, classification, facts, fleet, quality
+from hansa.reporting import classification, facts, fleet, quality
 from hansa.reporting.attacks import render_attacks
 from hansa.reporting.details import DETAILS
 from hansa.reporting.disclosures import render_disclosures
@@ -99,7 +98,10 @@ def result_picture(folder: Path) -> str:
     run = saved_run.read_run(folder)
     answer = result_table.read_answer(run.status)
     if answer is not None:
-        return make_figure(answer_files.list_run_plots(run, answer)).svg
+        from hansa.presentation.figure import make_figure
+        from hansa.reporting.answer_files import list_run_plots
+
+        return make_figure(list_run_plots(run, answer)).svg
 
     gains = run.gains
     if gains:
@@ -128,11 +130,19 @@ def render_sections(run: SavedRun, at: str = "") -> dict[str, Markup]:
     section = partial(render_macro, "report/parts.html", "section")
     result = _render_result(run, at) + render_attacks(run) + render_model_comparison(run.metrics)
 
+    withheld = EMPTY
+    methods = EMPTY
+    if result_table.read_answer(run.status) is not None:
+        from hansa.reporting import answers
+
+        withheld = answers.render_withheld(run)
+        methods = answers.render_methods(run)
+
     return {
         "head": _render_header(run, live=bool(at)),
         "result": section("Result", result),
-        "withheld": section("Withheld results", answers.render_withheld(run)),
-        "methods": section("Methods", answers.render_methods(run)),
+        "withheld": section("Withheld results", withheld),
+        "methods": section("Methods", methods),
         "fleet": section("Fleet", fleet.render_fleet(run, with_charts=not at)),
         "asked": section("Configuration", _render_configuration(run)),
         "members": section("Participants", render_participants(run, RECENT_ROUNDS if at else None)),
@@ -268,7 +278,9 @@ def _get_primary_metric(run: SavedRun) -> tuple[str, _Points, Mapping[str, float
 def _render_result(run: SavedRun, at: str) -> Markup:
     """Render a query's answer, or else what the parties gain on their own test rows and then the primary metric."""
     if facts.get_kind(run).output == "answer" or result_table.get_answer(run.status, "text"):
-        return answers.render_answer(run, at)
+        from hansa.reporting.answers import render_answer
+
+        return render_answer(run, at)
 
     lines = quality.summarize_saved(run)
     html = EMPTY.join(paragraph(f"{line}.", "" if index else "lead") for index, line in enumerate(lines))

@@ -21,9 +21,7 @@ from hansa.plan import Plan
 from hansa.plan.deadlines import find_deadline, has_default_deadline
 from hansa.plan.editions import LATEST
 from hansa.plan.queries import only_queries
-from hansa.presentation.answer_view import AnswerView, format_path
-from hansa.presentation.plots.choice import COLLECTIONS
-from hansa.reporting.methods.withheld import list_withheld
+from hansa.presentation.answer_view import COLLECTIONS, AnswerView, format_path
 from hansa.simulation.engine.scheduler import Failure
 from hansa.simulation.estimates import list_estimates
 from hansa.simulation.plan_data import MAX_SITES, has_site_tables, is_rehearsal, list_queried_columns
@@ -217,6 +215,9 @@ def _list_answer_losses(answer: AnswerView) -> Iterator[str]:
                     changed.setdefault(remark, []).append(name)
 
     named = {name for names in (*missing.values(), *changed.values()) for name in names}
+
+    from hansa.reporting.methods.withheld import list_withheld
+
     with_gaps = [name for name, _ in list_withheld(answer, may_suppress=True) if name not in named]
     if with_gaps:
         changed["Some values or counts are suppressed or undefined."] = with_gaps

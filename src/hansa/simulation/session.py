@@ -20,7 +20,7 @@ from dataclasses import asdict, dataclass
 from dataclasses import replace as replaced
 from itertools import chain, islice
 from time import perf_counter, time
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from hansa.artifacts import party_states, personal_models, result_table
 from hansa.artifacts.gains import read_gains
@@ -67,12 +67,7 @@ from hansa.learners.training.error_hints import remedy
 from hansa.monitoring.run_folder import RunFolder
 from hansa.plan import Plan
 from hansa.plan.deadlines import find_deadline
-from hansa.presentation.plots.choice import reuse_drawings
 from hansa.privacy.lineage import Ancestor
-from hansa.reporting.answer_files import write_answer_files
-from hansa.simulation.adversaries.effect import RunControl, assess_attacks, warn_of_effect
-from hansa.simulation.adversaries.injection import InjectedAttacks
-from hansa.simulation.baselines.training import Baselines
 from hansa.simulation.engine import checkpoint
 from hansa.simulation.engine.batching import Batching
 from hansa.simulation.engine.message_log import MessageLog
@@ -85,14 +80,19 @@ from hansa.simulation.plan_data import select_query_data
 from hansa.simulation.provenance import Provenance, fingerprint_data
 from hansa.simulation.recording.build import Determinants
 from hansa.simulation.rehearsal import Node, Rehearsal, list_losses
-from hansa.simulation.resume import Resumption
 from hansa.simulation.run import Run, has_skipped_every_round
 from hansa.simulation.secure_sums import accept_plaintext
 from hansa.simulation.server_devices import warn_of_drawn_servers
 from hansa.simulation.settings import Simulation
 from hansa.simulation.sites import SitedData, Sites, open_sites
-from hansa.simulation.workers.pool import WorkerPool
 from hansa.simulation.workers.startup import start_pool
+
+if TYPE_CHECKING:
+    from hansa.simulation.adversaries.effect import RunControl
+    from hansa.simulation.adversaries.injection import InjectedAttacks
+    from hansa.simulation.baselines.training import Baselines
+    from hansa.simulation.resume import Resumption
+    from hansa.simulation.workers.pool import WorkerPool
 
 MAX_ERROR_CHARS: Final = 500
 """The maximum number of characters of a party's error quoted in a run's ``cause``."""
@@ -189,6 +189,8 @@ class Session:
         # A run that cannot resume is rejected before any worker or script starts.
         path = None if self.folder is None else self.folder.path
         if resume:
+            from hansa.simulation.resume import Resumption
+
             assert self.folder is not None
             self.resumption = Resumption(self.folder, self.determinants, self.data, self.passed_inputs)
             self.manifest = self.resumption.manifest
@@ -482,6 +484,8 @@ class Session:
             secure_sum_emulation=self.secure_sum_emulation,
         )
         if self.attacks is not None:
+            from hansa.simulation.adversaries.effect import assess_attacks
+
             effect = assess_attacks(run, self.attacks, self.data, self.run_control)
             run = replaced(run, attack_effect=effect)
         if self.folder is not None:
@@ -494,19 +498,33 @@ class Session:
         failures = {failure.party: f"{type(failure.error).__name__}: {failure.error}" for failure in self.failures}
         gains = {} if run.gains is None else run.gains.to_dict()
         end = RunEnd(run.status, run.cause, run.seconds, traffic, failures, run.baselines, answer=answer, gains=gains)
-        for tracker in self.trackers:
-            if self.folder is not None and isinstance(tracker, ReportTracker):
-                tracker.begin_report()
-        with reuse_drawings():
-            for tracker in self.trackers:
-                tracker.end(end)
-            if answer and self.folder is not None:
-                write_answer_files(self.folder.path)  # from the status that the folder has just stored
+        self._end_trackers(end)
 
         # A warning may be configured to raise, so it comes after everything has been stored.
         if self.attacks is not None and run.attack_effect is not None:
+            from hansa.simulation.adversaries.effect import warn_of_effect
+
             warn_of_effect(run.attack_effect, self.attacks)
         return run
+
+    def _end_trackers(self, end: RunEnd) -> None:
+        """Tell the trackers that the run has ended, and write the files of a query's answer."""
+        for tracker in self.trackers:
+            if self.folder is not None and isinstance(tracker, ReportTracker):
+                tracker.begin_report()
+
+        if not end.answer or self.folder is None:
+            for tracker in self.trackers:
+                tracker.end(end)
+            return
+
+        from hansa.presentation.plots.choice import reuse_drawings
+        from hansa.reporting.answer_files import write_answer_files
+
+        with reuse_drawings():
+            for tracker in self.trackers:
+                tracker.end(end)
+            write_answer_files(self.folder.path)  # from the status that the folder has just stored
 
     def _add_baselines(self, run: Run) -> Run:
         """Return a completed run with its baselines, or as an interrupted run if the user does not wait for them."""

@@ -8,8 +8,6 @@ from typing import Annotated, Literal
 import typer
 
 from hansa.cli.demo.processes import open_work_dir
-from hansa.cli.demo.simulated import simulated_demo
-from hansa.cli.demo.vertical import vertical_demo
 from hansa.cli.home import home_of
 from hansa.cli.output import Json, Quiet, Verbose
 from hansa.config.extras import CONSOLE, Need, from_site
@@ -58,6 +56,9 @@ def demo(
         if simulated or private:
             raise ConfigError("hansa demo vertical supports neither --simulate nor --private")
         home_of(None, "hansa demo vertical", from_site("gmpy2", "rbcl"), Need("sklearn"))
+
+        from hansa.cli.demo.vertical import vertical_demo
+
         vertical_demo(out, json)
         return
 
@@ -65,6 +66,8 @@ def demo(
         raise ConfigError("hansa demo: --private and --simulate are mutually exclusive")
 
     if simulated:
+        from hansa.cli.demo.simulated import simulated_demo
+
         simulated_demo(out, json)
         return
 

@@ -203,9 +203,9 @@ def fetch(
 
 def _print_download(credentials: Credentials, view: RunView, folder: Path, fetched: Download) -> None:
     """Print what was written, the answer of an analysis, where the other results are, and the privacy guarantees."""
-    from hansa.artifacts import model_file
+    from hansa.artifacts import model_file, result_table
     from hansa.artifacts.saved_run import read_tail
-    from hansa.reporting import answer_files, quality
+    from hansa.reporting import quality
 
     show(f"Fetched {format_count(len(fetched.files), 'file')} into {folder}")
     saved = read_tail(folder) if folder / "status.json" in fetched.files else None
@@ -235,8 +235,8 @@ def _print_download(credentials: Credentials, view: RunView, folder: Path, fetch
         for warning in saved.statement.rating.warnings:
             show(f"warning: {warning}")
 
-    if (folder / answer_files.FOLDER).is_dir():
-        show(f"tables and figures: {folder / answer_files.FOLDER}")
+    if (folder / result_table.ANSWER_FOLDER).is_dir():
+        show(f"tables and figures: {folder / result_table.ANSWER_FOLDER}")
     if folder / "report.html" in fetched.files:
         show(f"report: {folder / 'report.html'}")
 

@@ -22,7 +22,6 @@ from hansa.cli.home import hint
 from hansa.cli.needs import simulation_needs
 from hansa.cli.output import VERBOSITY, Json, Quiet, Verbose, emit, show, show_step, write
 from hansa.cli.plan_file import CodeFolder, Overrides, override_code, read_plan
-from hansa.config.bundles.folder import describe_bundle
 from hansa.config.extras import require
 from hansa.config.toml import inline
 from hansa.core.plurals import format_count
@@ -30,17 +29,12 @@ from hansa.data import ByColumn, FederatedData
 from hansa.data.readers.detection.record import describe_record
 from hansa.errors import ConfigError, NonFinite, QuorumNotReached
 from hansa.learners.evaluation.site_metrics import POOLED_NOTE
-from hansa.monitoring.by_name import create_tracker
 from hansa.monitoring.display import is_terminal
 from hansa.monitoring.progress import brief_progress, progress
 from hansa.monitoring.run_folder import holds_run, numbered
 from hansa.plan import Plan
 from hansa.plan.queries import only_queries
-from hansa.presentation import svg_charts
 from hansa.presentation.answer_view import make_view, to_plain_data
-from hansa.presentation.figure import make_figure
-from hansa.presentation.plots.chart import Plot, make_empty_chart
-from hansa.presentation.plots.choice import list_plots
 from hansa.reporting.quality import suggest_prediction
 from hansa.simulation.checks import check
 from hansa.simulation.plan_data import has_site_tables, load_role_data
@@ -121,6 +115,9 @@ def simulate(
     else:
         folder = numbered(out or Path("runs", f"{plan.name or file.stem}-*"))  # the next number replaces the *
     trackers = [choose_progress(json)]
+
+    from hansa.monitoring.by_name import create_tracker
+
     for name in tracker or []:
         trackers.append(create_tracker(name, plan.name, folder))
 
@@ -247,14 +244,25 @@ def analyze(
     _show_rehearsal(run)
 
     if plot is not None and is_fleet_query:
+        from hansa.presentation import svg_charts
+
         charts = [svg_charts.bars(title, values) for title, values in answer.group_values().items()]
         write(plot, svg_charts.standalone(*charts))
     elif plot is not None:
         query = run.statement.settings["protocol"]["query"]
+
+        from hansa.presentation.plots.choice import list_plots
+
         plots = list_plots(make_view(answer), query)
         if not plots:
             hint("the answer has nothing to plot")
+
+            from hansa.presentation.plots.chart import Plot, make_empty_chart
+
             plots = [Plot((), make_empty_chart(plan.name or "Answer"))]
+
+        from hansa.presentation.figure import make_figure
+
         write(plot, make_figure(plots).svg)
 
 
@@ -292,6 +300,8 @@ def _load_plan(
         plan, simulation_tables = planning.parse(text, TABLES, source, file.parent)
 
     if plan.bundle is not None:
+        from hansa.config.bundles.folder import describe_bundle
+
         _announce("\n".join(describe_bundle(plan.bundle)))
 
     return plan, build_settings(simulation_tables)

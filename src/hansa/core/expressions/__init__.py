@@ -8,22 +8,6 @@ An expression passes through these modules:
 3. ``evaluation`` computes it with the NumPy functions in ``operations``.
 """
 
-from hansa.core.expressions.errors import ExpressionError
-from hansa.core.expressions.evaluation import evaluate, evaluate_condition, find_problems
-from hansa.core.expressions.expression import Expression, parse_expression, select_column
-from hansa.core.expressions.labels import list_labels, match_label
-from hansa.core.expressions.recoding import cut, recode
+from hansa import _lazy
 
-__all__ = [
-    "Expression",
-    "ExpressionError",
-    "cut",
-    "evaluate",
-    "evaluate_condition",
-    "find_problems",
-    "list_labels",
-    "match_label",
-    "parse_expression",
-    "recode",
-    "select_column",
-]
+__all__, __getattr__, __dir__ = _lazy.attach(__name__)

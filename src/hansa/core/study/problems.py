@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hansa.core.expressions import find_problems
+from hansa.core import expressions
 from hansa.core.study.selection import add_variables, make_column_reader
 from hansa.core.study.study import Study
 from hansa.core.study.unlisted import count_unlisted, describe_counts
@@ -37,14 +37,14 @@ def find_study_problems(study: Study, table: Table) -> list[str]:
                 " list; add them to recode, or set a default"
             )
         if not variable.recoded:
-            problems = find_problems(variable.expression, read_column)
+            problems = expressions.find_problems(variable.expression, read_column)
             sentences += [f"the variable '{variable.name}': {problem}" for problem in problems]
 
         table = add_variables([variable], table)
 
     for criterion in study.cohort:
         read_column = make_column_reader(criterion, "criterion", table)
-        problems = find_problems(criterion.expression, read_column, is_condition=True)
+        problems = expressions.find_problems(criterion.expression, read_column, is_condition=True)
         sentences += [f"the criterion '{criterion.name}': {problem}" for problem in problems]
 
     return sentences

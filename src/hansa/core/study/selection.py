@@ -14,7 +14,7 @@ from typing import final
 
 import numpy as np
 
-from hansa.core.expressions import evaluate, evaluate_condition
+from hansa.core import expressions
 from hansa.core.study.definitions import Definition, fold_name
 from hansa.core.study.study import Study
 from hansa.core.table import IN_COHORT, Column, ColumnError, Table
@@ -128,7 +128,7 @@ def _make_variable_reader(variable: Definition, table: Table) -> Callable[[], Co
     if link is None:
         read_column = make_column_reader(variable, "variable", table)
         derived = _list_derived(variable, table)
-        return cache(partial(evaluate, variable.expression, read_column, len(table), variables=derived))
+        return cache(partial(expressions.evaluate, variable.expression, read_column, len(table), variables=derived))
 
     from hansa.core.study.link_evaluation import evaluate_link
 
@@ -149,7 +149,7 @@ def find_exclusions(criteria: Sequence[Definition], table: Table) -> Array:
     for index, criterion in reversed(list(enumerate(criteria))):
         read_column = make_column_reader(criterion, "criterion", table)
         derived = _list_derived(criterion, table)
-        is_met = evaluate_condition(criterion.expression, read_column, len(table), variables=derived)
+        is_met = expressions.evaluate_condition(criterion.expression, read_column, len(table), variables=derived)
         excluded_by += ~is_met * (index - excluded_by)  # assigning through a mask is several times slower
 
     return excluded_by

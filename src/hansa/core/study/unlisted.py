@@ -8,7 +8,7 @@ from typing import Final
 
 import numpy as np
 
-from hansa.core.expressions import evaluate, recode
+from hansa.core import expressions
 from hansa.core.plurals import format_count
 from hansa.core.study.definitions import Definition
 from hansa.core.table import Column
@@ -26,7 +26,9 @@ def count_unlisted(definition: Definition, read_column: Callable[[str], Column])
     column = read_column(name)
 
     # The recoding itself also gives NULL for a listed value that means missing, so it cannot tell the two apart.
-    is_listed = evaluate(recode(name, dict.fromkeys(definition.recoded, 1)), read_column, len(column)).valid
+    is_listed = expressions.evaluate(
+        expressions.recode(name, dict.fromkeys(definition.recoded, 1)), read_column, len(column)
+    ).valid
     unlisted = column.take(np.flatnonzero(column.valid & ~is_listed))
     return Counter(map(str, unlisted.to_list()))
 

@@ -9,19 +9,21 @@ names code, or a script with its arguments.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from hansa.config import registry, schema
 from hansa.config.bundles.format import Bundle
 from hansa.config.programs import LAUNCHER, Program
 from hansa.core.initial_model import SCHEME
 from hansa.deployment.bundles.settings import BundleSettings
-from hansa.deployment.store import BundleTable
 from hansa.deployment.wire.packets import Offer, OfferWithBundle
 from hansa.deployment.wire.plan_summary import is_command_line
 from hansa.deployment.wire.worker_messages import Described
 from hansa.deployment.worker.data.binding import BUNDLE, PROGRAMS
 from hansa.errors import MessageRefused, PolicyRefused
+
+if TYPE_CHECKING:
+    from hansa.deployment.store import BundleTable
 
 
 def require_acceptable(

@@ -10,8 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, final
 
 from hansa.core.platforms import replacing
-from hansa.deployment.node.node import Node
-from hansa.deployment.operations.notifications.notifier import sample_gauges
+from hansa.deployment.operations.notifications.notifier import is_node, sample_gauges
 from hansa.deployment.process.address import Address
 from hansa.deployment.process.background import spawn
 from hansa.deployment.process.disk import reason
@@ -24,6 +23,7 @@ from hansa.monitoring.spans import AddSpan, SpanExporter
 
 if TYPE_CHECKING:  # a node loads no hub
     from hansa.deployment.hub.hub import Hub
+    from hansa.deployment.node.node import Node
 
 SHUTDOWN_TIMEOUT: Final = 20.0
 """Timeout for a graceful shutdown, in seconds."""
@@ -116,7 +116,7 @@ def scrape_metrics(machine: Hub | Node) -> str:
     metrics.spool_bytes.set(machine.mailbox.spooled() + machine.mailbox.run_file_bytes)
     metrics.spool_limit.set(machine.settings.limits.spool)
 
-    if isinstance(machine, Node):
+    if is_node(machine):
         for data in machine.settings.data:
             limit = machine.settings.policy.limit_of(data)
             if limit is not None:

@@ -9,14 +9,16 @@ from dataclasses import dataclass, replace
 from ipaddress import ip_network
 from math import isfinite
 from pathlib import Path
-from typing import Annotated, Final, final
+from typing import TYPE_CHECKING, Annotated, Final, final
 
 from hansa.config import schema
 from hansa.config.toml import describe_error, read_toml_text
 from hansa.config.units import in_seconds
-from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.process.address import Address, Route, TunnelUrl, parse_hub_address
 from hansa.errors import ConfigError
+
+if TYPE_CHECKING:
+    from hansa.deployment.identity.credentials import Credentials
 
 HubAddress = Annotated[Address | TunnelUrl, schema.Text(parse_hub_address, "127.0.0.1:7400")]
 """A hub's address, written as ``host:port`` or ``wss://host/path``."""

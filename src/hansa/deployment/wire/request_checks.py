@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from hansa.deployment.wire.api import Submit
 from hansa.errors import ConfigError, PlanError
+
+if TYPE_CHECKING:
+    from hansa.deployment.wire.api import Submit
 
 MAX_NAME_LENGTH: Final = 200
 """Maximum length of a run name or dataset name, in characters."""

@@ -1,7 +1,5 @@
 """Built-in learners that need NumPy alone: least squares, softmax regression and small dense networks."""
 
-from hansa.learners.numpy.models import MLP as MLP
-from hansa.learners.numpy.models import Linear as Linear
-from hansa.learners.numpy.models import Softmax as Softmax
+from hansa import _lazy
 
-__all__ = ["MLP", "Linear", "Softmax"]
+__all__, __getattr__, __dir__ = _lazy.attach(__name__)

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from hansa.config import registry
 from hansa.presentation.accounting import Accounting
-from hansa.presentation.answer_view import CURVE, AnswerView, TablePath
+from hansa.presentation.answer_view import COLLECTIONS, CURVE, AnswerView, TablePath
 from hansa.presentation.effects import MODEL_KINDS
 from hansa.presentation.plots import descriptive
 from hansa.presentation.plots.attrition import plot_attrition, plot_cohort
@@ -22,8 +22,6 @@ from hansa.presentation.plots.survival import plot_survival
 
 _MAX_PLOTS: Final = 12
 """The maximum number of plots of one table."""
-COLLECTIONS: Final = ("study", "groups")
-"""The kinds of answer whose further tables are answers in their own right."""
 _GROUP_MODEL: Final = "model of a group"
 """Stands for the query of one group's model, whose coefficients are in the forest plot of all groups."""
 _DRAWINGS: Final[ContextVar[dict[str, list[str]]]] = ContextVar("drawings")

@@ -5,9 +5,8 @@ from __future__ import annotations
 import math
 
 from hansa.core.plurals import format_count
-from hansa.presentation.answer_view import AnswerView, TablePath, format_path
+from hansa.presentation.answer_view import COLLECTIONS, AnswerView, TablePath, format_path
 from hansa.presentation.effects import format_term
-from hansa.presentation.plots.choice import COLLECTIONS
 from hansa.reporting.facts import format_setting
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from hansa.core.learner import BatchLearner, Learner
 from hansa.core.params import Params
@@ -13,10 +13,11 @@ from hansa.errors import (
     MissingExtra,
 )
 from hansa.simulation.settings import Simulation
-from hansa.simulation.workers.backend import Workers
 from hansa.simulation.workers.fork_safety import explain_unsafe_fork
-from hansa.simulation.workers.pool import WorkerPool, require_batch_learner
-from hansa.simulation.workers.processes import Processes
+
+if TYPE_CHECKING:
+    from hansa.simulation.workers.backend import Workers
+    from hansa.simulation.workers.pool import WorkerPool
 
 _PROGRAMS_IN_TURN: Final = (
     "each party's program keeps its own process between rounds, so the simulation starts no workers and runs the"
@@ -43,6 +44,8 @@ def start_pool(settings: Simulation, learner: Learner, data: FederatedData, para
         warnings.warn(_NO_FORK.format(f", but {obstacle}"), RuntimeWarning, stacklevel=1)
         return None
 
+    from hansa.simulation.workers.pool import WorkerPool, require_batch_learner
+
     workers = _start_workers(settings, require_batch_learner(learner), data, params)
     return WorkerPool(workers, params)
 
@@ -50,6 +53,8 @@ def start_pool(settings: Simulation, learner: Learner, data: FederatedData, para
 def _start_workers(settings: Simulation, learner: BatchLearner, data: FederatedData, params: Params) -> Workers:
     """Start the run's workers, locally or on Ray."""
     if not settings.backend:
+        from hansa.simulation.workers.processes import Processes
+
         return Processes(settings.processes, learner, data, params, settings.threads)
 
     try:

@@ -18,7 +18,7 @@ from typing import Final, final
 
 import numpy as np
 
-from hansa.core.expressions import evaluate, find_problems
+from hansa.core import expressions
 from hansa.core.study import Definition
 from hansa.core.study.unlisted import count_unlisted, describe_counts
 from hansa.core.table import Column
@@ -158,14 +158,16 @@ def map_file(table: RawTable, options: TableOptions) -> MappedFile:
     for column in options.columns:
         source = column.expression.column
         if source is None:
-            computed = evaluate(column.expression, read_input, len(table.origins))
+            computed = expressions.evaluate(column.expression, read_input, len(table.origins))
             columns[column.name] = to_cells(computed)
 
             prefix = f"{table.files[0]}: the mapping of '{column.name}'"
             if column.recoded:
                 unmapped[column.name] = count_unlisted(column, read_input)
             elif not table.layouts[0].is_empty:
-                problems += [f"{prefix}: {problem}" for problem in find_problems(column.expression, read_input)]
+                problems += [
+                    f"{prefix}: {problem}" for problem in expressions.find_problems(column.expression, read_input)
+                ]
         elif column.name in identifiers:
             columns[column.name] = _keep_as_text(table, source, file_options)
         else:

@@ -19,21 +19,7 @@ import msgspec
 
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.spellings import list_standard_fields
-from hansa.crypto.attestation import (
-    Firmware,
-    GpuPolicy,
-    NitroPolicy,
-    SgxPolicy,
-    SnpPolicy,
-    TdxPolicy,
-    gpu_nonce,
-    read_collateral,
-    verify_gpu,
-    verify_nitro,
-    verify_sgx,
-    verify_snp,
-    verify_tdx,
-)
+from hansa.crypto import attestation
 from hansa.crypto.attestation.test_issuer import verify_test_evidence
 from hansa.deployment.wire.api import Evidence
 from hansa.errors import ConfigError, TrustError
@@ -90,7 +76,7 @@ class RequiredEvidence:
         # The policies validate their values when they are built.
         self._build_policy()
         if self.gpu is not None:
-            GpuPolicy(_parse_indices(self.gpu))
+            attestation.GpuPolicy(_parse_indices(self.gpu))
 
     def _check_platform_settings(self) -> None:
         """Check that the settings that are given are those that the platform requires or allows."""
@@ -131,14 +117,18 @@ class RequiredEvidence:
             )
 
         match self._build_policy():
-            case SnpPolicy() as policy:
-                verify_snp(evidence.report, evidence.certificates, policy, data, at)
-            case TdxPolicy() as policy:
-                verify_tdx(evidence.report, read_collateral(evidence.collateral), policy, data, at)
-            case SgxPolicy() as policy:
-                verify_sgx(evidence.report, read_collateral(evidence.collateral), policy, data, at)
-            case NitroPolicy() as policy:
-                verify_nitro(evidence.report, policy, data, at)
+            case attestation.SnpPolicy() as policy:
+                attestation.verify_snp(evidence.report, evidence.certificates, policy, data, at)
+            case attestation.TdxPolicy() as policy:
+                attestation.verify_tdx(
+                    evidence.report, attestation.read_collateral(evidence.collateral), policy, data, at
+                )
+            case attestation.SgxPolicy() as policy:
+                attestation.verify_sgx(
+                    evidence.report, attestation.read_collateral(evidence.collateral), policy, data, at
+                )
+            case attestation.NitroPolicy() as policy:
+                attestation.verify_nitro(evidence.report, policy, data, at)
             case bytes(issuer):
                 measurement = verify_test_evidence(evidence.report, issuer, data).hex()
                 if measurement not in (self.measurements or ()):
@@ -147,24 +137,26 @@ class RequiredEvidence:
         if self.gpu is not None:
             if not evidence.gpu:
                 raise TrustError("the evidence has no GPU report, but the policy requires one")
-            gpu_policy = GpuPolicy(_parse_indices(self.gpu))
-            verify_gpu(evidence.gpu, evidence.gpu_certificates, gpu_policy, gpu_nonce(data), at)
+            gpu_policy = attestation.GpuPolicy(_parse_indices(self.gpu))
+            attestation.verify_gpu(evidence.gpu, evidence.gpu_certificates, gpu_policy, attestation.gpu_nonce(data), at)
 
-    def _build_policy(self) -> SnpPolicy | TdxPolicy | SgxPolicy | NitroPolicy | bytes:
+    def _build_policy(
+        self,
+    ) -> attestation.SnpPolicy | attestation.TdxPolicy | attestation.SgxPolicy | attestation.NitroPolicy | bytes:
         """Build the platform's policy object, or return the public key of a test issuer."""
         measurements = self.measurements or ()
         statuses = ("UpToDate",) if self.statuses is None else self.statuses
         if self.platform == "sev-snp":
             min_versions = dict(self.min_firmware or {})
             fmc = min_versions.pop("fmc", None)
-            if set(min_versions) != set(Firmware._fields):
+            if set(min_versions) != set(attestation.Firmware._fields):
                 raise ConfigError(
-                    f"min_firmware needs exactly one version for each of {', '.join(Firmware._fields)}, and fmc for Turin"
+                    f"min_firmware needs exactly one version for each of {', '.join(attestation.Firmware._fields)}, and fmc for Turin"
                 )
-            return SnpPolicy(measurements, Firmware(**min_versions), least_fmc=fmc)
+            return attestation.SnpPolicy(measurements, attestation.Firmware(**min_versions), least_fmc=fmc)
 
         if self.platform == "sgx":
-            return SgxPolicy(measurements, statuses)
+            return attestation.SgxPolicy(measurements, statuses)
 
         if self.platform == "test-issuer":
             issuer = self.issuer or ""
@@ -174,8 +166,8 @@ class RequiredEvidence:
 
         registers = _parse_indices(self.registers or {})
         if self.platform == "tdx":
-            return TdxPolicy(measurements, registers, statuses)
-        return NitroPolicy(measurements, registers)
+            return attestation.TdxPolicy(measurements, registers, statuses)
+        return attestation.NitroPolicy(measurements, registers)
 
 
 def _parse_indices(registers: Mapping[str, tuple[str, ...]]) -> dict[int, tuple[str, ...]]:

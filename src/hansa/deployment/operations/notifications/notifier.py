@@ -13,15 +13,17 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, final
 
 from hansa.deployment.identity.certificates import BACKDATE, date, read_anchor, read_undated
-from hansa.deployment.node.node import Node
 from hansa.deployment.operations.notifications.bodies import format_time
 from hansa.deployment.operations.notifications.webhook import Webhook, count_queued
 from hansa.deployment.process.metrics import CERTIFICATE_KINDS
 from hansa.deployment.store import TERMINAL
 from hansa.deployment.wire.packets import End, Offer
 
-if TYPE_CHECKING:  # a node loads no hub
+if TYPE_CHECKING:  # a node loads no hub, and a hub no node
+    from typing_extensions import TypeIs
+
     from hansa.deployment.hub.hub import Hub
+    from hansa.deployment.node.node import Node
 
 CHECK_INTERVAL: Final = 600.0
 """Maximum seconds between two checks of the certificates."""
@@ -78,7 +80,7 @@ class Notifier:
         if settings.url:
             self._webhook = Webhook(settings, home, machine.database, machine.clock)
 
-        if not isinstance(machine, Node):
+        if not is_node(machine):
             self._name = "hub"
             machine.runs.on_pending = self._report_hub_approval
             machine.runs.on_finish = self._report_hub_end
@@ -140,7 +142,7 @@ class Notifier:
             machine_certificate.identity.kind, self._name, machine_certificate.not_before, machine_certificate.not_after
         )
 
-        if not isinstance(machine, Node):
+        if not is_node(machine):
             for member in machine.members.all():
                 if member.revoked is None:
                     certificate = read_undated(member.certificate, authority_pem)
@@ -148,13 +150,13 @@ class Notifier:
                     yield _Validity(kind, member.name, certificate.not_before, certificate.not_after)
 
     def _report_hub_approval(self, run: str, node: str) -> None:
-        assert not isinstance(self._machine, Node)
+        assert not is_node(self._machine)
         record = self._machine.runs.run_events.get(run)
         _, submitter = record.owner
         self._report_approval(_RunSummary(run, record.attempt, record.name, submitter), node)
 
     def _report_node_approval(self, run: str) -> None:
-        assert isinstance(self._machine, Node)
+        assert is_node(self._machine)
         offer = self._machine.runs.offer(run)
         self._report_approval(_RunSummary(run, offer.attempt, offer.name, _get_submitter(offer)), self._name)
 
@@ -167,13 +169,13 @@ class Notifier:
         )
 
     def _report_hub_end(self, run: str) -> None:
-        assert not isinstance(self._machine, Node)
+        assert not is_node(self._machine)
         record = self._machine.runs.run_events.get(run)
         _, submitter = record.owner
         self._report_end(_RunSummary(run, record.attempt, record.name, submitter), record.status)
 
     def _report_node_end(self, end: End) -> None:
-        assert isinstance(self._machine, Node)
+        assert is_node(self._machine)
         offer = self._machine.runs.offer(end.run)
         is_held = bool(self._machine.runs.holds.of(end.run))
         self._report_end(
@@ -208,9 +210,14 @@ class Notifier:
         )
 
 
+def is_node(machine: Hub | Node) -> TypeIs[Node]:
+    """Return whether a machine is a node, without importing the class of either."""
+    return machine.credentials.identity.kind != "hub"
+
+
 def sample_gauges(machine: Hub | Node) -> None:
     """Set the gauges of pending approvals and undelivered notifications."""
-    n_pending = len(machine.runs.all(("pending",))) if isinstance(machine, Node) else machine.runs.count_unapproved()
+    n_pending = len(machine.runs.all(("pending",))) if is_node(machine) else machine.runs.count_unapproved()
     machine.metrics.approvals_pending.set(n_pending)
     machine.metrics.notifications_queued.set(count_queued(machine.database))
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from hansa.core.disclosure.row_sets import ContentSketcher, RowSet
 from hansa.core.examples import Shard
-from hansa.core.expressions import Expression, evaluate, select_column
+from hansa.core.expressions import Expression, select_column
 from hansa.core.expressions.tree import Call, walk
 from hansa.core.rng import mix_bits
 from hansa.core.study import Study, select_cohort
@@ -228,6 +228,9 @@ class _Cohort:
 
 def _evaluate_condition(condition: Expression, table: Table) -> Array:
     variables = [name for name in condition.columns if table.resolve(name) in table.variables]
+
+    from hansa.core.expressions import evaluate
+
     result = evaluate(condition, lambda name: table[table.resolve(name)], len(table), variables=variables)
     holds: Array = result.valid & (result.values == 1)
     return holds
