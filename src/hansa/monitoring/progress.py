@@ -111,12 +111,17 @@ class Lines:
         print(line, file=self.stream, flush=True)
 
 
-def brief_progress(*, quiet: bool) -> Tracker:
-    """Return the tracker for a command that prints the result itself. A quiet one prints only the rounds' notes."""
+def brief_progress(*, quiet: bool, interval: float = _SECONDS_BETWEEN_ROUND_LINES) -> Tracker:
+    """Return the tracker for a command that prints the result itself.
+
+    Args:
+        quiet: whether to print only the rounds' notes.
+        interval: the seconds between lines of progress, if there is no terminal for a bar.
+    """
     console = Console(file=sys.stderr)
     if console.is_terminal and not quiet:
         return Live(console, transient=True)
-    return Heartbeat(sys.stderr, math.inf if quiet else _SECONDS_BETWEEN_ROUND_LINES)
+    return Heartbeat(sys.stderr, math.inf if quiet else interval)
 
 
 @final

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
+import time
 from pathlib import Path
 from typing import Annotated, Literal
 
 import typer
 
-from hansa.cli.demo.processes import open_work_dir
+from hansa.cli.demo.processes import LocalFederation, open_work_dir
+from hansa.cli.garbage_collection import exempt_existing_objects, pause_collection
 from hansa.cli.home import home_of
 from hansa.cli.output import Json, Quiet, Verbose
 from hansa.config.extras import CONSOLE, Need, from_site
 from hansa.core.platforms import require_posix
 from hansa.errors import ConfigError
-from hansa.monitoring.run_folder import numbered
 
 
 def demo(
@@ -72,7 +74,13 @@ def demo(
         return
 
     home_of(None, "hansa demo without --simulate")
-    from hansa.cli.demo.horizontal import horizontal_demo  # it imports the extra that was just checked
+    start_time = time.monotonic()
+    with open_work_dir() as work_dir, contextlib.ExitStack() as children:
+        # The modules of the hub and the nodes load while those of this process do.
+        federation = LocalFederation(children, work_dir)
+        with pause_collection():
+            from hansa.cli.demo.horizontal import horizontal_demo  # it imports the extra that was just checked
 
-    with open_work_dir() as work_dir:
-        horizontal_demo(work_dir, numbered(out or Path("runs", "demo-*")), json)
+            exempt_existing_objects()
+
+        horizontal_demo(federation, work_dir, out or Path("runs", "demo-*"), json, start_time)

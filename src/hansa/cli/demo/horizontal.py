@@ -16,12 +16,14 @@ import numpy as np
 from hansa._installation import join_command
 from hansa.artifacts.strict_json import dumps
 from hansa.cli.demo.hospital_data import HOSPITALS, ROUNDS, ROWS_PER_HOSPITAL, shorten, simulate_baselines, write_tables
-from hansa.cli.demo.processes import start_members, wait_for_request
+from hansa.cli.demo.processes import LocalFederation, wait_for_request
 from hansa.cli.federation.watch import watch_until_end
 from hansa.cli.output import show, show_detail, show_step
+from hansa.core.patterns.progress import decode_progress
 from hansa.deployment.audit_log import reader as audit
 from hansa.deployment.node import owner_messages, owner_socket
-from hansa.monitoring.run_folder import add_baselines
+from hansa.deployment.wire.api import Event
+from hansa.monitoring.run_folder import add_baselines, numbered
 from hansa.plan import Plan
 from hansa.remote.connection import connect
 from hansa.simulation.run import Run
@@ -29,10 +31,19 @@ from hansa.simulation.simulate import simulate
 from hansa.starter.draft import draft_from_tables
 
 _HUB_TEST_SET: Final = '[data.rows]\nsource = "csv:../test.csv?test=../test.csv"\n'
+_ROUNDS_PER_LINE: Final = 5
 
 
-def horizontal_demo(work_dir: Path, folder: Path, json: bool) -> None:
-    """Run the demo in ``work_dir``, and leave the fetched run and its tables in ``folder``."""
+def horizontal_demo(federation: LocalFederation, work_dir: Path, out: Path, json: bool, start_time: float) -> None:
+    """Run the demo, and leave the fetched run and its tables in a run folder.
+
+    Args:
+        federation: not yet started.
+        work_dir: its folder.
+        out: the run folder, in whose name the next number replaces a ``*``.
+        json: whether to print events as JSON, and nothing else.
+        start_time: when the demo began, on the monotonic clock.
+    """
 
     def narrate(step: str, *details: str) -> None:
         if not json:
@@ -40,7 +51,7 @@ def horizontal_demo(work_dir: Path, folder: Path, json: bool) -> None:
             for detail in details:
                 show_detail(f"  {detail}")
 
-    start_time = time.monotonic()
+    folder = numbered(out)
     tables = write_tables(work_dir)
     narrate(f"Read {tables.description}")
     narrate(f"Dealt {ROWS_PER_HOSPITAL} random rows to each of four sites, and kept {len(tables.truth)} for testing")
@@ -55,30 +66,32 @@ def horizontal_demo(work_dir: Path, folder: Path, json: bool) -> None:
         *draft.summarize()[1:],
     )
 
-    with contextlib.ExitStack() as children:
-        options = {name: ["--data", f"rows={work_dir}/sites/{name}.csv", "--allow", "ada"] for name in HOSPITALS}
-        ada = start_members(children, work_dir, "hospitals", options, hub_settings=_HUB_TEST_SET)
-        narrate(
-            "Started a hub and four nodes, connected over mutual TLS",
-            "$ hansa node --join SITE.invitation --data rows=SITE.csv --allow ada",
-        )
+    options = {name: ["--data", f"rows={work_dir}/sites/{name}.csv", "--allow", "ada"] for name in HOSPITALS}
+    federation.start("hospitals", options, _HUB_TEST_SET)
+    comparison = simulate_baselines(plan, work_dir)  # while the nodes start
+    if comparison.gains is None:  # the simulator has caught an interrupt
+        raise KeyboardInterrupt
 
-        job = connect(work_dir / "ada").submit(plan, "rows")
-        for name in HOSPITALS:
-            if wait_for_request(ada, work_dir / name, job.view.run):
-                owner_socket.ask(work_dir / name, owner_messages.Approve(job.view.run), owner_messages.Approved)
-        narrate(
-            "Training with each site's approval; the hub sees only sums over the sites",
-            f"$ hansa submit plan.toml --data rows --fetch --set protocol.rounds={ROUNDS}",
-        )
+    ada = federation.join_submitter()
+    narrate(
+        "Started a hub and four nodes, connected over mutual TLS",
+        "$ hansa node --join SITE.invitation --data rows=SITE.csv --allow ada",
+    )
 
-        comparison = simulate_baselines(plan, work_dir)
-        if comparison.gains is None:  # the simulator has caught an interrupt
-            raise KeyboardInterrupt
-        if json:
-            watch_until_end(ada, job.view, json)
-        folder.parent.mkdir(parents=True, exist_ok=True)
-        run = job.result(folder=folder, progress=False)
+    job = connect(work_dir / "ada").submit(plan, "rows")
+    for name in HOSPITALS:
+        if wait_for_request(ada, work_dir / name, job.view.run):
+            owner_socket.ask(work_dir / name, owner_messages.Approve(job.view.run), owner_messages.Approved)
+    narrate(
+        "Training with each site's approval; the hub sees only sums over the sites",
+        f"$ hansa submit plan.toml --data rows --fetch --set protocol.rounds={ROUNDS}",
+    )
+
+    if json:
+        watch_until_end(ada, job.view, json)
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    run = job.result(folder=folder, on_event=None if json else _show_round, progress=False)
+    federation.stop()
 
     add_baselines(folder, comparison.baselines, gains=comparison.gains)
     shutil.copytree(work_dir / "sites", folder / "sites", dirs_exist_ok=True)
@@ -104,6 +117,16 @@ def horizontal_demo(work_dir: Path, folder: Path, json: bool) -> None:
     show(f"  Accuracy {together:.1%} (a site alone {alone:.1%}, all rows pooled {pooled:.1%})")
     show(f"Wrote {folder / 'report.html'}")
     show_step(f"Next: {join_command(['hansa', 'predict', str(folder), str(folder / 'new.csv')])}")
+
+
+def _show_round(event: Event) -> None:
+    """Print the model's accuracy on the hub's test rows after every few rounds."""
+    if event.progress is None:
+        return
+
+    progress = decode_progress(event.progress)
+    if progress.round > 0 and progress.round % _ROUNDS_PER_LINE == 0:
+        show_step(f"  Round {progress.round} of {ROUNDS}: accuracy {progress.metrics['test_accuracy']:.1%}")
 
 
 def _list_outbound(log: Path) -> list[dict[str, Any]]:

@@ -13,19 +13,23 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from types import FrameType
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeAlias, final
 
+from hansa.cli.demo.command_server import CommandServer, ForkedCommand
 from hansa.errors import StoreError
 
 if TYPE_CHECKING:
-    from hansa.deployment.identity import Credentials
+    from hansa.deployment.identity import Credentials, MemberKind
 
+Child: TypeAlias = "subprocess.Popen[str] | ForkedCommand"
+
+_POLL_SECONDS: Final = 0.15
 BOOTSTRAP: Final = """\
 import sys
 from hansa.deployment.process.signals import die_with
 die_with(int(sys.argv.pop(1)))
 from hansa.cli import main
-main(sys.argv[1:])
+main()
 """
 """Bootstrap script for a Hansa command that the kernel kills when its parent exits."""
 
@@ -45,7 +49,7 @@ def start(children: contextlib.ExitStack, home: Path, *arguments: str) -> subpro
     return child
 
 
-def _terminate(child: subprocess.Popen[str]) -> None:
+def _terminate(child: Child) -> None:
     """Terminate a child's process group: SIGTERM, then SIGKILL after at most 5 s."""
     with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS answers EPERM for a group of zombies
         os.killpg(child.pid, signal.SIGTERM)
@@ -61,7 +65,7 @@ def _terminate(child: subprocess.Popen[str]) -> None:
         child.stdout.close()
 
 
-def wait_for_line(child: subprocess.Popen[str], wanted: str) -> str:
+def wait_for_line(child: Child, wanted: str) -> str:
     """Read a child's output up to the next line that contains ``wanted``, and return that line.
 
     Raises:
@@ -74,55 +78,91 @@ def wait_for_line(child: subprocess.Popen[str], wanted: str) -> str:
     raise StoreError(f"a demo process exited during startup with status {child.wait()}; try: hansa demo --simulate")
 
 
-def start_members(
-    children: contextlib.ExitStack,
-    folder: Path,
-    federation: str,
-    nodes: Mapping[str, Sequence[str]],
-    hub_settings: str = "",
-) -> Credentials:
-    """Start a hub on a free loopback port and its nodes, and return the credentials of the submitter ada.
+@final
+class LocalFederation:
+    """A hub on a free loopback port, its nodes, and the submitter ada.
+
+    Processes take seconds to start, so there are three steps, between which the caller can work: the constructor,
+    :meth:`start` and :meth:`join_submitter`.
 
     Args:
         children: ends the processes.
         folder: where each member has its home. A node keeps the settings that it finds there.
-        federation: the federation's name.
-        nodes: further options of ``hansa node``, by the node's name.
-        hub_settings: tables to add to the hub's settings.
     """
-    from hansa.deployment import client, daemon
-    from hansa.deployment.wire import api
 
-    hub = folder / "hub"
-    daemon.found_federation(hub, federation, "grace", daemon.hub_settings(hub, "127.0.0.1:0"))
-    with (hub / daemon.HUB_FILE).open("a", encoding="utf-8") as stream:
-        stream.write(f"\n{hub_settings}")
-    wait_for_line(start(children, hub, "hub", "--home", str(hub)), "listens at")
-    operator = client.credentials_at(hub)
+    def __init__(self, children: contextlib.ExitStack, folder: Path) -> None:
+        self._children = children
+        self._folder = folder
+        self._nodes: list[Child] = []
+        self._server = CommandServer(children) if sys.platform == "linux" else None
 
-    started = []
-    for name, options in nodes.items():
-        home = folder / name
-        home.mkdir(mode=0o700, exist_ok=True)
-        invitation = folder / f"{name}.invitation"
-        invitation.write_text(client.ask(operator, api.Invite(name), api.Invited).token, encoding="utf-8")
-        started.append(start(children, home, "node", "--home", str(home), "--join", str(invitation), *options))
+    def start(self, name: str, nodes: Mapping[str, Sequence[str]], hub_settings: str = "") -> None:
+        """Start the hub, and then the nodes, without waiting for those.
 
-    for node in started:
-        wait_for_line(node, "is connected")
-    return client.join(folder / "ada", client.ask(operator, api.Invite("ada", "submitter"), api.Invited).token)
+        Args:
+            name: the federation's name.
+            nodes: further options of ``hansa node``, by the node's name.
+            hub_settings: tables to add to the hub's settings.
+        """
+        from hansa.deployment.identity.files import private_folder, write_private
+        from hansa.deployment.transport.shared_connection import share_connection
+
+        hub_home = private_folder(self._folder / "hub")
+        write_private(hub_home / "hub.toml", f'listen = "127.0.0.1:0"\n\n{hub_settings}'.encode())
+        hub = self._start_daemon("hub", hub_home, "--federation", name, "--operator", "grace")
+        wait_for_line(hub, "listens at")
+
+        with share_connection():
+            for node, options in nodes.items():
+                home = private_folder(self._folder / node)
+                invitation = self._folder / f"{node}.invitation"
+                invitation.write_text(self._invite(node, "node"), encoding="utf-8")
+                self._nodes.append(self._start_daemon("node", home, "--join", str(invitation), *options))
+
+    def join_submitter(self) -> Credentials:
+        """Return the submitter's credentials, once all nodes are connected."""
+        from hansa.deployment import client
+
+        credentials = client.join(self._folder / "ada", self._invite("ada", "submitter"))
+        for node in self._nodes:
+            wait_for_line(node, "is connected")
+        return credentials
+
+    def stop(self) -> None:
+        """End the processes, and wait for them."""
+        self._children.close()
+
+    def _start_daemon(self, command: str, home: Path, *options: str) -> Child:
+        arguments = (command, "--home", str(home), *options)
+        if self._server is None:
+            return start(self._children, home, *arguments)
+
+        daemon = self._server.start(home / "stderr.log", arguments)
+        self._children.callback(_terminate, daemon)
+        return daemon
+
+    def _invite(self, name: str, kind: MemberKind) -> str:
+        from hansa.deployment import client
+        from hansa.deployment.wire import api
+
+        operator = client.credentials_at(self._folder / "hub")
+        return client.ask(operator, api.Invite(name, kind), api.Invited).token
 
 
 def wait_for_request(submitter: Credentials, home: Path, run: str) -> bool:
     """Wait until the node in ``home`` asks its owner about a run; return False if the run ends first."""
     from hansa.deployment import client
     from hansa.deployment.node import owner_socket
+    from hansa.deployment.transport.shared_connection import share_connection
 
-    while not any(request.run == run and not request.is_loading for request in owner_socket.list_pending(home).runs):
-        if client.find_run(submitter, run).ended is not None:
-            return False
-        time.sleep(0.2)
-    return True
+    with share_connection():
+        while True:
+            requests = owner_socket.list_pending(home).runs
+            if any(request.run == run and not request.is_loading for request in requests):
+                return True
+            if client.find_run(submitter, run).ended is not None:
+                return False
+            time.sleep(_POLL_SECONDS)
 
 
 @contextlib.contextmanager

@@ -12,7 +12,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from hansa.cli.demo.processes import open_work_dir, start, start_members, wait_for_line, wait_for_request
+from hansa.cli.demo.processes import LocalFederation, open_work_dir, start, wait_for_line, wait_for_request
 from hansa.cli.output import show
 from hansa.core.escaping import printable
 from hansa.core.rng import Key
@@ -139,7 +139,9 @@ def start_federation(children: contextlib.ExitStack, folder: Path) -> Credential
             settings = NODE_SETTINGS.format(approval="automatic", registry_person="")
         (home / daemon.NODE_FILE).write_text(settings, encoding="utf-8")
 
-    return start_members(children, folder, "hearts", dict.fromkeys(SITES, ()))
+    federation = LocalFederation(children, folder)
+    federation.start("hearts", dict.fromkeys(SITES, ()))
+    return federation.join_submitter()
 
 
 def start_console(children: contextlib.ExitStack, home: Path) -> str:

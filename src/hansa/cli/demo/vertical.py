@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 import numpy as np
 
 from hansa.artifacts.strict_json import dumps
-from hansa.cli.demo.processes import open_work_dir, start_members
+from hansa.cli.demo.processes import open_work_dir
 from hansa.cli.federation.watch import watch_until_end
 from hansa.cli.output import show, show_detail, show_step
 from hansa.core.csv_output import format_csv, unescape_cell
@@ -122,7 +122,9 @@ class _VerticalDemo:
             home.mkdir(mode=0o700)
             (home / "node.toml").write_text(_NODE_TOML.format(home=home, target=target), encoding="utf-8")
 
-        researcher = start_members(children, self.work_dir, "diabetes", dict.fromkeys(targets, ()))
+        federation = LocalFederation(children, self.work_dir)
+        federation.start("diabetes", dict.fromkeys(targets, ()))
+        researcher = federation.join_submitter()
         self._print("Started a hub and two nodes, connected over mutual TLS")
         return researcher
 

@@ -6,11 +6,13 @@ import contextlib
 import os
 import sys
 import time
+from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import typer
 
+from hansa.cli.garbage_collection import exempt_existing_objects, pause_collection
 from hansa.cli.home import Home, date, hint, home_of, read_text, same_home, table
 from hansa.cli.output import Json, emit, show
 from hansa.config.extras import GATEWAY, require
@@ -55,6 +57,7 @@ def hub(
 ) -> None:
     """Run the hub; the first start creates the federation."""
     home_dir = home_of(home, "hansa hub", settings="hub.toml")
+    _import_daemon("hub")
     from hansa.deployment import daemon
     from hansa.deployment.identity.credentials import has_identity
 
@@ -100,6 +103,7 @@ def node(
     Its datasets and policy are in the home's node.toml, to which --data and --allow add. Changes to it apply while it runs.
     """
     home_dir = home_of(home, "hansa node", settings="node.toml")
+    _import_daemon("node")
     from hansa.deployment import daemon
     from hansa.deployment.identity.files import write_private
     from hansa.deployment.machine.granting import draft_node_file
@@ -153,6 +157,13 @@ def gateway(
         _join_as_node(home_dir, invitation, json, contents="settings and policy")
 
     _run_node(home, home_dir, daemon.gateway_settings(home_dir, listen), ready_file, json)
+
+
+def _import_daemon(kind: Literal["hub", "node"]) -> None:
+    """Import the several hundred modules of a daemon, without the garbage collector's traversals of them."""
+    with pause_collection():
+        import_module(f"hansa.deployment.daemon.{kind}")
+        exempt_existing_objects()
 
 
 def _is_node_running(home: Path) -> bool:

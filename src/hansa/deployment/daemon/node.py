@@ -9,11 +9,9 @@ import asyncio
 import contextlib
 import os
 import time
-from collections.abc import Sequence
 from dataclasses import replace
-from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from hansa.config.toml import read_toml_text
 from hansa.core.platforms import WINDOWS, require_posix
@@ -66,8 +64,6 @@ from hansa.monitoring.spans import AddSpan
 
 NODE_FILE = "node.toml"
 """The name of the settings file in a node's home."""
-_PRELOADS: Final = {"torch": "torch", "sklearn": "sklearn.linear_model"}
-"""The package that a worker preloads for each learner, before it is assigned a party."""
 
 
 def node_settings(home: Path) -> NodeSettings:
@@ -248,7 +244,6 @@ def _create_node_workers(home: Path, settings: NodeSettings, table_cache: CacheF
         log.warning("check the GPU settings", reason=gpus.warning)
 
     return Workers(
-        modules=_modules_to_preload(settings),
         environment=gpus.environment,
         groups=set_up_memory_groups(home, settings.limits.memory, log),
         inherit=settings.limits.inherit_env,
@@ -274,10 +269,3 @@ def _warn_of_settings(settings: NodeSettings, log: Log) -> None:
                 data=name,
                 files=", ".join(missing),
             )
-
-
-def _modules_to_preload(settings: NodeSettings) -> Sequence[str]:
-    """Return the modules of the installed libraries whose learners the policy names."""
-    learners = {name for variant in settings.policy.variants for name in variant.learners}
-    modules = [module for learner, module in _PRELOADS.items() if learner in learners]
-    return [module for module in modules if find_spec(module.partition(".")[0]) is not None]

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 
-from hansa.deployment.worker.serve import main
-
 if __name__ == "__main__":
+    gc.disable()  # the imports create many objects, but hardly any garbage
+    from hansa.deployment.worker.serve import main
+
     main(sys.argv[1:])

@@ -58,6 +58,7 @@ class ForkClient:
         self._packages = digest_packages()
         self._requests: deque[asyncio.Future[ForkedProcess | None]] = deque()
         self._workers: dict[int, ForkedProcess] = {}
+        self._preloaded: set[str] = set()
         self._is_retired = False
         self.has_ended = False
 
@@ -96,6 +97,20 @@ class ForkClient:
         request: asyncio.Future[ForkedProcess | None] = self._loop.create_future()
         self._requests.append(request)
         return await request
+
+    def preload(self, paths: Sequence[str]) -> bool:
+        """Have the server import these paths before its next fork, and return whether any of them is new to it."""
+        new_paths = [path for path in paths if path not in self._preloaded]
+        if not new_paths:
+            return False
+
+        try:
+            self._control.send(" ".join(new_paths).encode("ascii"))
+        except OSError:
+            return False
+
+        self._preloaded.update(new_paths)
+        return True
 
     def retire(self) -> None:
         """Let the server exit after its last worker."""

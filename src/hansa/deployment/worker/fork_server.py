@@ -1,11 +1,12 @@
 """The fork server: a process that imports what workers need once, and then forks a fresh worker on each request.
 
-Importing takes about a second, and a fork a few milliseconds. The server receives nothing but the sockets of new workers,
-so it never holds a plan, a credential or a row, and no worker inherits anything from an earlier one. Only Linux has a
-fork server, because the system libraries of macOS may not be used after a fork.
+Importing takes about a second, and a fork a few milliseconds. The server receives nothing but the sockets of new workers
+and the names of modules, so it never holds a plan, a credential or a row, and no worker inherits anything from an earlier
+one. Only Linux has a fork server, because the system libraries of macOS may not be used after a fork.
 
-The owner process talks to it over a ``SOCK_SEQPACKET`` socket; see :mod:`hansa.deployment.worker.fork_client`. A request is
-one byte with a socket attached, and each answer is a :data:`NOTICE`.
+The owner process talks to it over a ``SOCK_SEQPACKET`` socket; see :mod:`hansa.deployment.worker.fork_client`. A request for
+a worker is one byte with a socket attached, and each answer is a :data:`NOTICE`. A request without a socket lists import
+paths, which the server imports for its later workers, and has no answer.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import signal
 import socket
 import struct
 import sys
+from collections.abc import Callable, Sequence
 from enum import IntEnum
 from typing import Final
 
@@ -25,6 +27,7 @@ OPTION: Final = "--fork-server"
 """The first argument of a worker's command line that makes it a fork server."""
 NOTICE: Final = struct.Struct("<Bii")
 """An :class:`Event`, a process ID, and a status."""
+_MAX_REQUEST_BYTES: Final = 1 << 16
 
 
 class Event(IntEnum):
@@ -37,10 +40,14 @@ class Event(IntEnum):
     """The status is the worker's exit status, or minus the number of the signal that killed it."""
 
 
-def fork_on_request(control: socket.socket) -> int:
+def fork_on_request(control: socket.socket, preload: Callable[[Sequence[str]], None]) -> int:
     """Fork a worker for each request. Like ``fork``, this returns in each worker, with the descriptor of its socket.
 
     The server itself never returns. It exits once the owner has stopped sending requests and the last worker has ended.
+
+    Args:
+        control: the socket to the owner process.
+        preload: imports the paths of a request.
     """
     # A collection writes to every object that it visits, which would copy the server's memory into each worker.
     gc.freeze()
@@ -53,7 +60,7 @@ def fork_on_request(control: socket.socket) -> int:
     # In a new worker, leaving this block closes the sockets of the server.
     with control, wakeup_reader, wakeup_writer:
         try:
-            descriptor = _serve(control, wakeup_reader)
+            descriptor = _serve(control, wakeup_reader, preload)
         except ConnectionError:  # the owner has ended
             os._exit(0)
 
@@ -65,7 +72,7 @@ def fork_on_request(control: socket.socket) -> int:
     return descriptor
 
 
-def _serve(control: socket.socket, wakeup: socket.socket) -> int:
+def _serve(control: socket.socket, wakeup: socket.socket, preload: Callable[[Sequence[str]], None]) -> int:
     """Answer requests and report exits. Only a new worker returns."""
     workers: set[int] = set()
     is_retired = False
@@ -82,10 +89,15 @@ def _serve(control: socket.socket, wakeup: socket.socket) -> int:
                 workers -= _report_exits(control)
                 continue
 
-            request, descriptors, _, _ = socket.recv_fds(control, 1, 1)
+            request, descriptors, _, _ = socket.recv_fds(control, _MAX_REQUEST_BYTES, 1)
             if not request:
                 is_retired = True
                 poller.unregister(control)
+                continue
+
+            if not descriptors:
+                preload(request.decode("ascii").split())
+                gc.freeze()
                 continue
 
             (descriptor,) = descriptors

@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+import pkgutil
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -16,18 +18,17 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from hansa.config import registry
 from hansa.core.message import Message
 from hansa.core.threads import limit_threads
 from hansa.data.site.request import DataRequest
 from hansa.deployment.process.malloc_tuning import release
 from hansa.deployment.worker.data.binding import REQUEST
 from hansa.deployment.worker.data.loading import load_serialized
-from hansa.deployment.worker.setup import describe
 from hansa.errors import HansaError
 
 _MODULES: Final = (
     "hansa.crypto.secagg.pairwise_masks",
-    "hansa.core.expressions.parser",
     # Their libraries import these on first use.
     "numpy.ma",
     "numpy.random",
@@ -35,28 +36,32 @@ _MODULES: Final = (
     "encodings.utf_8_sig",
     "cryptography.hazmat.backends.openssl",
 )
-_SECURE_SUM: Final = 'aggregation = [{ name = "clip", clip_norm = 1.0 }, { name = "secure_sum" }]\n'
-_QUERY: Final = 'protocol = { name = "analysis", query = { name = "statistics", columns = ["x"] } }\n'
-_FEDAVG: Final = 'protocol = { name = "fedavg", rounds = 1, cohort = 3 }\n'
 _SAMPLE_TABLE: Final = "x,group\n1.5,a\n2,b\n,a\n"
-_PLANS: Final = (
-    _QUERY + _SECURE_SUM,
-    _FEDAVG + 'learner = { name = "softmax" }',
-    _FEDAVG + 'learner = { name = "script", program = "train" }',
-)
-"""Plans of the common kinds. Describing them imports their modules, and fills the caches of the registry and the parser."""
 
 
 def preload() -> None:
-    """Import the modules of queries and of horizontal training, and fill the caches that every run needs."""
+    """Import the modules that every run needs, and fill its caches."""
     for module in _MODULES:
         importlib.import_module(module)
-    for plan in _PLANS:
-        describe(plan)
 
+    registry.names("protocols")  # reads the entry points of all installed packages
     _read_sample_table()
-    _prepare_decoders()
     _load_ciphers()
+    _finish_imports()
+
+
+def preload_paths(paths: Sequence[str]) -> None:
+    """Import what :func:`~hansa.deployment.worker.preload_choice.list_preloads` has chosen."""
+    for path in paths:
+        with contextlib.suppress(Exception):  # a worker that needs it fails in the same way, and tells its run
+            pkgutil.resolve_name(path)
+
+    _finish_imports()
+
+
+def _finish_imports() -> None:
+    """Fill the caches that an import outdates."""
+    _prepare_decoders()
 
     # The search for numerical libraries is cached until the next import, so it comes last.
     with limit_threads(1):

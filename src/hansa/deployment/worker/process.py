@@ -22,6 +22,7 @@ import sys
 from asyncio.subprocess import DEVNULL, Process
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from fnmatch import fnmatchcase
+from functools import partial
 from typing import Any, Final, TypeVar, final
 
 from msgspec.structs import replace
@@ -50,6 +51,7 @@ from hansa.deployment.worker.data.cache_folder import CacheFolder
 from hansa.deployment.worker.data.connections import add_connections, list_sources
 from hansa.deployment.worker.fork_client import ForkClient, ForkedProcess
 from hansa.deployment.worker.packages import digest_packages
+from hansa.deployment.worker.preload_choice import Preloads
 from hansa.errors import ConfigError, DataError, MessageError, StoreError
 
 M = TypeVar("M", bound=Message)
@@ -136,6 +138,8 @@ _EXIT_GRACE: Final = 0.5
 """Seconds between EOF on the pipe and SIGKILL, so that the process can exit with its own status."""
 _RESET_TIMEOUT: Final = 1.0
 """Seconds in which a reusable process must confirm its reset, or is killed like any other."""
+_PRELOAD_DELAY: Final = 2.0
+"""Seconds between the end of a run and the imports for the next, in which the run's result is stored and fetched."""
 
 
 def select_environment(
@@ -207,6 +211,8 @@ class Workers:
         self._used: list[_Child] = []  # those that have answered a request, most recent first
         self._started: set[Worker] = set()
         self._queries = reuse.CodeFreeQueries()
+        self._preloads = Preloads()
+        self._preload_tasks: set[asyncio.Future[None]] = set()
         self._can_fork = sys.platform == "linux" and self._command == COMMAND
         self._fork_servers: list[ForkClient] = []  # the last is in use, and the others still have workers
 
@@ -302,6 +308,9 @@ class Workers:
             child.discard()  # the caller was cancelled, and no other task knows this process
             raise
 
+        if isinstance(reply, Described):
+            self._preloads.record(reply)
+
         has_expired = child.runs > 0 and not child.is_reusable
         if isinstance(reply, reply_type) and not isolated and not has_expired:
             # The run can use this process, which has already imported the libraries that it needs.
@@ -340,25 +349,53 @@ class Workers:
             if is_limited:
                 setup = replace(setup, memory=0)  # the cgroup enforces the limit, so the worker need not
 
-        worker = Worker(child, setup, receive, forget=self._forget_worker, keep=self._keep_after_run)
+        forget = partial(self._forget_worker, self._preloads.find(setup.plan))
+        worker = Worker(child, setup, receive, forget=forget, keep=self._keep_after_run)
         self._started.add(worker)
         self.warm()
         return worker
 
-    def _forget_worker(self, worker: Worker) -> None:
-        """Forget a worker whose process has ended or was reset, and its cgroup."""
+    def _forget_worker(self, preloads: Sequence[str], worker: Worker) -> None:
+        """Forget a worker whose process has ended or was reset, and its cgroup. Prepare for another run of its kind."""
         self._started.discard(worker)
         if self._groups is not None:
             self._groups.forget(worker.pid)
 
+        # A process that was reset answers the next query itself, and has its modules already.
+        if preloads and worker.status is not None:
+            task = spawn("child-process", self._preload(preloads))
+            self._preload_tasks.add(task)
+            task.add_done_callback(self._preload_tasks.discard)
+
+    async def _preload(self, paths: Sequence[str]) -> None:
+        """Have later workers start with these imports done, and replace the spares, which lack them."""
+        await asyncio.sleep(_PRELOAD_DELAY)
+
+        if self._fork_servers:
+            is_new = self._fork_servers[-1].preload(paths)
+        else:  # a new interpreter imports only the libraries ahead, which take most of the time
+            libraries = [path for path in paths if not path.startswith("hansa.") and path not in self._modules]
+            self._modules += tuple(libraries)
+            is_new = bool(libraries)
+        if not is_new:
+            return
+
+        ready_spares = [task for task in self._spare_tasks if task.done() and _is_alive(task)]
+        for task in ready_spares:
+            self._spare_tasks.remove(task)
+            task.result().discard()
+        self.warm()
+
     async def close(self) -> None:
         """Kill all workers."""
+        self._cancel_preloads()
         spare_tasks = self._spare_tasks
         self._spare_tasks = []
         for task in spare_tasks:
             task.cancel()  # it may be waiting for the fork server's imports
         for worker in list(self._started):
             await worker.stop(grace=0.0)
+        self._cancel_preloads()  # those of the workers that were just stopped
 
         for child in await asyncio.gather(*spare_tasks, return_exceptions=True):
             if isinstance(child, _Child):
@@ -368,6 +405,10 @@ class Workers:
 
         while self._fork_servers:
             self._fork_servers.pop().close()
+
+    def _cancel_preloads(self) -> None:
+        for task in list(self._preload_tasks):
+            task.cancel()
 
     async def _take_child_for(self, plan: str, data: Mapping[str, Any], *, is_reusable: bool) -> _Child:
         """Return a process for a plan and a serialized binding, and record in it what it is about to see."""

@@ -41,7 +41,7 @@ from hansa.deployment.worker import fork_server, pipe, windows_sockets
 from hansa.deployment.worker.data.connections import CONNECTIONS
 from hansa.deployment.worker.data.table_cache import caching_tables
 from hansa.deployment.worker.party import DeployedParty, Runtime
-from hansa.deployment.worker.preloading import preload
+from hansa.deployment.worker.preloading import preload, preload_paths
 from hansa.deployment.worker.setup import EMPTY, Load, describe, measure_binding, prepare, unusable
 from hansa.errors import ConfigError, MessageError
 
@@ -84,11 +84,13 @@ def main(arguments: Sequence[str], load: Load | None = None) -> NoReturn:
         preload()  # before PyTorch is imported, because a use of it could start threads or a GPU, which a fork breaks
     for module in ("hansa.plan", *arguments[1:]):
         importlib.import_module(module)
+    gc.freeze()  # or the first collection would traverse all that was imported
+    gc.enable()  # the module ``__main__`` has paused it
 
     link = windows_sockets.receive_socket() if WINDOWS else socket.socket(fileno=int(arguments[0]))
     if is_fork_server:
         server_pid = os.getpid()
-        link = socket.socket(fileno=fork_server.fork_on_request(link))
+        link = socket.socket(fileno=fork_server.fork_on_request(link, preload_paths))
         die_with(server_pid)
 
     _raise_oom_score()

@@ -1,0 +1,11 @@
+from hansa.core.expressions.errors import ExpressionError as ExpressionError
+from hansa.core.expressions.evaluation import evaluate as evaluate
+from hansa.core.expressions.evaluation import evaluate_condition as evaluate_condition
+from hansa.core.expressions.evaluation import find_problems as find_problems
+from hansa.core.expressions.expression import Expression as Expression
+from hansa.core.expressions.expression import parse_expression as parse_expression
+from hansa.core.expressions.expression import select_column as select_column
+from hansa.core.expressions.labels import list_labels as list_labels
+from hansa.core.expressions.labels import match_label as match_label
+from hansa.core.expressions.recoding import cut as cut
+from hansa.core.expressions.recoding import recode as recode
