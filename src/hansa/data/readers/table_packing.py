@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import TypeAlias
 
 import msgspec
@@ -22,7 +23,7 @@ class _Numbers(msgspec.Struct, tag=True):
     has_mask: bool
     has_source_text: bool
     is_text: bool
-    head: list[str]
+    head: list[str] | _Bytes
     places: int | None
 
 
@@ -96,7 +97,8 @@ def pack_cells(cells: Sequence[str], arrays: list[Array]) -> PackedCells:
         has_mask = stored.dtype.kind != "f" and bool(cells.absent.any())
         if has_mask:
             arrays.append(cells.absent)
-        return _Numbers(has_mask, cells.has_source_text, cells.is_text, list(cells.head), places)
+        head = _pack_bytes(cells.head, arrays) if isinstance(cells.head, ByteCells) else list(cells.head)
+        return _Numbers(has_mask, cells.has_source_text, cells.is_text, head, places)
 
     if isinstance(cells, DateCells):
         arrays.append(cells.values)
@@ -111,12 +113,16 @@ def pack_cells(cells: Sequence[str], arrays: list[Array]) -> PackedCells:
         return _Dictionary(cells.distinct, cells.order, cells.is_typed)
 
     if isinstance(cells, ByteCells):
-        arrays.append(cells.values.view("u1"))
-        return _Bytes(cells.values.itemsize)
+        return _pack_bytes(cells, arrays)
 
     if isinstance(cells, StringColumn):
         return _Chunks(cells.chunks)
     return _Strings(list(cells))
+
+
+def _pack_bytes(cells: ByteCells, arrays: list[Array]) -> _Bytes:
+    arrays.append(cells.values.view("u1"))
+    return _Bytes(cells.values.itemsize)
 
 
 def unpack_cells(packed: PackedCells, arrays: Iterator[Array], read_text: ReadText | None = None) -> Sequence[str]:
@@ -125,9 +131,8 @@ def unpack_cells(packed: PackedCells, arrays: Iterator[Array], read_text: ReadTe
         case _Numbers():
             values = next(arrays) if packed.places is None else Decimals(next(arrays), packed.places)
             absent = next(arrays) if packed.has_mask else None
-            numbers = NumberCells(values, absent, read_text, is_text=packed.is_text)
-            numbers.head = packed.head
-            return numbers
+            head = unpack_cells(packed.head, arrays) if isinstance(packed.head, _Bytes) else packed.head
+            return NumberCells(values, absent, read_text, is_text=packed.is_text, read_head=partial(_get_head, head))
         case _Dates():
             return DateCells(next(arrays), None if packed.text is None else packed.text.copy)
         case _Durations():
@@ -142,3 +147,8 @@ def unpack_cells(packed: PackedCells, arrays: Iterator[Array], read_text: ReadTe
             return StringColumn.from_chunks(packed.chunks)
         case _Strings():
             return packed.strings
+
+
+def _get_head(head: Sequence[str]) -> Sequence[str]:
+    """Return its argument. Unlike a lambda, a partial of this function can be pickled with its column."""
+    return head

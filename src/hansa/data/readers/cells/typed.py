@@ -76,9 +76,10 @@ class NumberCells(TypedCells):
         absent: the missing-value mask of an integer column; None if no value is missing.
         read_text: returns the cells as the source spells them, or None if the source is no longer available.
         is_text: whether the numbers were parsed from text, in the default format and with the default missing values.
+        read_head: returns the text of the first rows, so that sampling them does not read the source.
     """
 
-    __slots__ = ("_absent", "_read_text", "_text", "head", "is_text", "stored")
+    __slots__ = ("_absent", "_read_head", "_read_text", "_text", "is_text", "stored")
 
     def __init__(
         self,
@@ -87,15 +88,14 @@ class NumberCells(TypedCells):
         read_text: Callable[[], Sequence[str] | None] | None = None,
         *,
         is_text: bool = False,
+        read_head: Callable[[], Sequence[str]] = tuple,
     ) -> None:
         self.stored = values
         self._absent = absent
         self._read_text = read_text
         self.is_text = is_text
         self._text: Sequence[str] | None = None  # the result of read_text
-
-        # A reader may set this to the text of the first rows, so that sampling them does not read the source.
-        self.head: Sequence[str] = ()
+        self._read_head = read_head
 
     def __len__(self) -> int:
         return len(self.stored)
@@ -113,6 +113,11 @@ class NumberCells(TypedCells):
         if self.values.dtype.kind == "f":
             return np.isnan(self.values)
         return np.zeros(len(self), bool) if self._absent is None else self._absent.copy()
+
+    @property
+    def head(self) -> Sequence[str]:
+        """The text of the first rows, if the reader has kept it."""
+        return self._read_head()
 
     @property
     def has_source_text(self) -> bool:

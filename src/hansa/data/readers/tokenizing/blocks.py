@@ -2,6 +2,9 @@
 
 PyArrow splits a block if each line is one row and the quoting is regular. :mod:`csv` itself handles the other blocks,
 because PyArrow reports no line numbers, and accepts invalid quoting such as ``"1"2``.
+
+PyArrow also converts the numeric columns while it splits them. If that fails, or if
+:mod:`hansa.data.readers.tokenizing.converted_numbers` cannot prove the result plain, the block is split again as text.
 """
 
 from __future__ import annotations
@@ -9,10 +12,7 @@ from __future__ import annotations
 import codecs
 import csv
 import io
-import re
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
-from functools import cached_property
 from typing import Any, Final, NamedTuple, final
 
 import numpy as np
@@ -23,11 +23,15 @@ from hansa.data.readers.cells.arrow_strings import (
     build_strings,
     compute,
     measure_longest,
+    view_buffers,
 )
-from hansa.data.readers.tokenizing.plain_numbers import parse_plain_columns
+from hansa.data.readers.tokenizing.converted_numbers import DELIMITERS, count_leading_zeros, stack_plain_columns
+from hansa.data.readers.tokenizing.plain_numbers import find_missing_markers, parse_plain_columns
 
 _FIELDS_PER_TILE: Final = 1 << 15
 """The numbers that are parsed together: enough to outweigh the cost of the calls, and few enough for the CPU cache."""
+_MAX_FAILURES: Final = 3
+"""The number of consecutive blocks that PyArrow may fail to convert before it is no longer asked to."""
 
 
 class IrregularCsv(Exception):
@@ -51,84 +55,124 @@ class Block(NamedTuple):
 
 
 @final
-@dataclass(frozen=True)
 class Tokenizer:
     """Tokenizes the blocks of one file. A block is UTF-8 text without NUL, whose lines end with LF or CRLF.
 
     Args:
         delimiter: an ASCII character.
         width: the number of fields in each row, at least 2.
+        markers: the missing-value markers that the numeric columns are known to use. Others are learned from the blocks.
     """
 
-    delimiter: str
-    width: int
+    def __init__(self, delimiter: str, width: int, markers: Collection[str] = ()) -> None:
+        self.delimiter = delimiter
+        self.width = width
+        self._names = list(map(str, range(width)))
+        self._failures = 0
 
-    def tokenize(self, data: bytes, numeric: Collection[int], textual: Collection[int]) -> Block:
-        """Read some columns of a block as numbers, and some as text.
+        # PyArrow looks each field up among the markers, and the full list would make it a quarter slower.
+        self._markers = {"", *markers}
+
+    def tokenize(self, data: bytes, numeric: Sequence[int], textual: Collection[int]) -> Block:
+        """Read some columns of a block as numbers, and others as text.
 
         Raises:
             IrregularCsv: a row has another width, or the quoting is invalid.
         """
-        if _has_lone_carriage_return(data):
-            raise IrregularCsv
-
-        line_ends = np.flatnonzero(np.frombuffer(data, np.uint8) == ord("\n"))
-        n_lines = len(line_ends)
+        n_lines = _count_lines(data)
         row_lines = np.arange(1, n_lines + 1)
-        columns = self._split_with_arrow(data, line_ends, sorted({*numeric, *textual}))
+
+        # PyArrow would remove a byte-order mark, although the block is not the start of the file.
+        suits_arrow = not data.startswith(codecs.BOM_UTF8) and _has_regular_quotes(data, self.delimiter)
+        if suits_arrow and numeric and self.delimiter in DELIMITERS and self._failures < _MAX_FAILURES:
+            converted = self._convert_with_arrow(data, n_lines, numeric, textual)
+            if converted is not None:
+                self._failures = 0
+                return Block(*converted, row_lines, n_lines)
+            self._failures += 1
+
+        columns = self._split_with_arrow(data, n_lines, (), [*numeric, *textual]) if suits_arrow else None
         if columns is None:
             columns, row_lines = self._split_with_csv(data)
 
-        texts = {column: columns[column] for column in textual}
-        return Block(_read_numbers(columns, list(numeric), len(row_lines)), texts, row_lines, n_lines)
+        numbers = _read_numbers(columns, numeric, len(row_lines))
+        markers = set().union(*(find_missing_markers(columns[column], values) for column, values in numbers.items()))
 
-    @cached_property
-    def _arrow_options(self) -> tuple[Any, Any, Any]:
-        """The options under which PyArrow returns every field as it is spelled."""
-        import pyarrow as pa
-        from pyarrow.csv import ConvertOptions, ParseOptions, ReadOptions
+        # The next block may succeed if this one has revealed a marker, or a column that is not plain.
+        if len(numbers) < len(numeric) or not markers <= self._markers:
+            self._failures = 0
+        self._markers |= markers
 
-        names = list(map(str, range(self.width)))
-        return (
-            ReadOptions(column_names=names, use_threads=False),
-            ParseOptions(delimiter=self.delimiter),
-            ConvertOptions(column_types=dict.fromkeys(names, pa.large_string()), null_values=[], check_utf8=False),
-        )
+        return Block(numbers, {column: columns[column] for column in textual}, row_lines, n_lines)
 
-    def _split_with_arrow(self, data: bytes, line_ends: Array, wanted: Sequence[int]) -> dict[int, ArrowStrings] | None:
-        """Return at least the wanted columns, or None unless each line is a row that :mod:`csv` would split alike."""
-        import pyarrow as pa
-        from pyarrow.csv import open_csv
-
-        # PyArrow would remove a byte-order mark, although the block is not the start of the file.
-        if data.startswith(codecs.BOM_UTF8) or not _has_regular_quotes(data, self.delimiter):
+    def _convert_with_arrow(
+        self, data: bytes, n_lines: int, numeric: Sequence[int], textual: Collection[int]
+    ) -> tuple[dict[int, Array], dict[int, ArrowStrings]] | None:
+        """Return the numbers and the texts, or None unless PyArrow converts all numeric columns and they are plain."""
+        # The length of a converted field cannot be measured, but it contains no delimiter.
+        if _may_have_long_gap(data, self.delimiter):
             return None
+
+        # Leading zeros do no harm if all of them are found again in the other columns.
+        leading_zeros = count_leading_zeros(np.frombuffer(data, np.uint8), self.delimiter)
+        others = set(range(self.width)).difference(numeric) if leading_zeros else textual
+        columns = self._split_with_arrow(data, n_lines, numeric, others)
+        if columns is None:
+            return None
+
+        if leading_zeros:
+            octets_and_offsets = (view_buffers(columns[column]) for column in others)
+            in_text = sum(count_leading_zeros(octets, self.delimiter, offsets) for octets, offsets in octets_and_offsets)
+            if in_text != leading_zeros:
+                return None
+
+        values = stack_plain_columns([columns[column] for column in numeric])
+        if values is None:
+            return None
+        return dict(zip(numeric, values, strict=True)), {column: columns[column] for column in textual}
+
+    def _split_with_arrow(
+        self, data: bytes, n_lines: int, numeric: Sequence[int], textual: Collection[int]
+    ) -> dict[int, Any] | None:
+        """Return the ``numeric`` columns as Arrow's float64, and at least the ``textual`` ones as they are spelled.
+
+        The result is None unless each line is a row that :mod:`csv` would split alike, and each number is converted.
+        """
+        import pyarrow as pa
+        from pyarrow.csv import ConvertOptions, ParseOptions, ReadOptions, open_csv
+
+        # Only a long line can have a long field, and lines are faster to measure.
+        has_long_line = _may_have_long_gap(data, "\n")
+        if has_long_line or not (numeric or textual):
+            textual = set(range(self.width)).difference(numeric)
+
+        types = dict.fromkeys(map(self._names.__getitem__, numeric), pa.float64())
+        types |= dict.fromkeys(map(self._names.__getitem__, textual), pa.large_string())
+        read_options = ReadOptions(column_names=self._names, use_threads=False, block_size=len(data))
+        parse_options = ParseOptions(delimiter=self.delimiter, quote_char='"' if b'"' in data else False)
+        convert_options = ConvertOptions(
+            column_types=types, include_columns=list(types), null_values=list(self._markers), check_utf8=False
+        )
 
         # PyArrow's I/O thread may be the last to hold the input. It gets a copy, because releasing a Python object
         # would need the GIL, which aborts an interpreter that is exiting.
         buffer = pa.allocate_buffer(len(data))
         pa.FixedSizeBufferWriter(buffer).write(data)
 
-        # Only a long line can have a long field, and lines are faster to measure.
-        limit = csv.field_size_limit()
-        has_long_line = np.diff(line_ends).max(initial=line_ends[0]) > limit
-        if has_long_line or not wanted:
-            wanted = range(self.width)
-
         # Unlike read_csv, open_csv leaves the process's signal handlers alone. It briefly reserves the block's size for
-        # each column, which PyArrow's default allocator handles well, but which would fragment glibc's heap.
-        read_options, parse_options, convert_options = self._arrow_options
-        read_options.block_size = len(data)
-        convert_options.include_columns = list(map(str, wanted))
+        # each text column, which PyArrow's default allocator handles well, but which would fragment glibc's heap.
         try:
-            reader = open_csv(pa.BufferReader(buffer), read_options, parse_options, convert_options)
-            columns: list[ArrowStrings] = reader.read_next_batch().columns
+            batch = open_csv(pa.BufferReader(buffer), read_options, parse_options, convert_options).read_next_batch()
         except (pa.ArrowInvalid, StopIteration):
             return None
 
-        if len(columns[0]) != len(line_ends) or (has_long_line and max(map(measure_longest, columns)) > limit):
+        if batch.num_rows != n_lines:
             return None
-        return dict(zip(wanted, columns, strict=True))
+
+        columns = dict(zip([*numeric, *textual], batch.columns, strict=True))
+        if has_long_line and any(measure_longest(columns[column]) > csv.field_size_limit() for column in textual):
+            return None
+        return columns
 
     def _split_with_csv(self, data: bytes) -> tuple[dict[int, ArrowStrings], Array]:
         """Return the fields of each column, and the line on which each row ends."""
@@ -169,9 +213,31 @@ def _convert_fields(fields: Sequence[str]) -> ArrowStrings:
     return compute("ascii_ltrim", build_strings(joined, offsets), "\0")
 
 
-def _has_lone_carriage_return(data: bytes) -> bool:
-    """Return whether there is a CR that no LF follows. The reference parser would count it as the end of a line."""
-    return b"\r" in data and re.search(rb"\r[^\n]", data) is not None
+def _count_lines(data: bytes) -> int:
+    """Count a block's lines.
+
+    Raises:
+        IrregularCsv: there is a CR that no LF follows. The reference parser would count it as the end of a line.
+    """
+    octets = np.frombuffer(data, np.uint8)
+    is_line_feed = octets == ord("\n")
+    if b"\r" in data:
+        is_lone_return = octets[:-1] == ord("\r")
+        np.greater(is_lone_return, is_line_feed[1:], out=is_lone_return)
+        if is_lone_return.any():
+            raise IrregularCsv
+
+    return int(np.count_nonzero(is_line_feed))
+
+
+def _may_have_long_gap(data: bytes, separator: str) -> bool:
+    """Return whether the text between two separators may exceed the field limit of :mod:`csv`.
+
+    Such text would cover a whole window of half that length, and searching a window usually ends after a few bytes.
+    """
+    window = max(csv.field_size_limit() // 2, 1)
+    starts = range(0, len(data) - window + 1, window)
+    return any(data.find(ord(separator), start, start + window) < 0 for start in starts)
 
 
 def _has_regular_quotes(data: bytes, delimiter: str) -> bool:

@@ -5,8 +5,8 @@ It handles regular files only. For any other it raises :class:`IrregularCsv`, an
 
 The file is cut into blocks of whole lines, which :mod:`hansa.data.readers.tokenizing.blocks` splits into columns. A column
 of *plain* numbers, as :mod:`hansa.data.readers.tokenizing.plain_numbers` defines them, is stored as float64, or in a long
-file as :class:`Decimals`, and any other as text. The text of a numeric column is only kept for the first rows;
-:class:`_TextSource` reads the rest from the file again if it is needed.
+file as :class:`Decimals`, and any other as text. The text of a numeric column is rarely needed. :class:`_FirstBlocks` keeps
+that of the first rows, and :class:`_TextSource` reads the rest from the file again.
 """
 
 from __future__ import annotations
@@ -25,12 +25,14 @@ import numpy as np
 
 from hansa.core.tensor import Array
 from hansa.data.readers import limits
+from hansa.data.readers.cells.arrow_strings import concatenate_strings
 from hansa.data.readers.cells.decimals import Decimals, encode_decimals
 from hansa.data.readers.cells.typed import NumberCells, SampledCells, match_cells
 from hansa.data.readers.tokenizing.blocks import IrregularCsv, Tokenizer
 from hansa.data.readers.tokenizing.decompression import iter_line_chunks
 from hansa.data.readers.tokenizing.plain_numbers import parse_plain_texts
 from hansa.data.readers.tokenizing.text_columns import TextColumnBuilder, copy_cells
+from hansa.data.readers.value_format import MISSING
 from hansa.errors import DataError
 
 _BYTES_PER_COLUMN: Final = 1 << 18
@@ -83,7 +85,8 @@ def read_body(
     numeric = [
         column for column, cells in enumerate(sample) if column not in unneeded and parse_plain_texts(cells) is not None
     ]
-    numbers, heads, texts, sampled, line_numbers = _read_first_pass(body, numeric, unneeded)
+    markers = MISSING.intersection(chain.from_iterable(sample[column] for column in numeric))
+    numbers, first_blocks, texts, sampled, line_numbers = _read_first_pass(body, numeric, markers, unneeded)
 
     # A column that turned out to be text after the first block has lost its earlier cells, and takes a second pass.
     columns = {column: builder.finish() for column, builder in texts.items()} | sampled
@@ -92,9 +95,9 @@ def read_body(
 
     source.unread = set(numbers)
     for column, buffer in numbers.items():
-        cells = NumberCells(buffer.finish(), None, partial(source.read, column), is_text=True)
-        cells.head = heads[column]
-        columns[column] = cells
+        read_text = partial(source.read, column)
+        read_head = partial(first_blocks.read, column)
+        columns[column] = NumberCells(buffer.finish(), None, read_text, is_text=True, read_head=read_head)
 
     return [columns[column] for column in range(body.width)], line_numbers
 
@@ -164,6 +167,37 @@ class _NumberColumnBuilder:
         return stored if self._format is None else Decimals(stored, self._format.places)
 
 
+@final
+class _FirstBlocks:
+    """Keeps a file's first blocks, and splits them into the text of the numeric columns when that is first needed."""
+
+    def __init__(self, body: CsvBody, columns: Collection[int]) -> None:
+        self._body = body
+        self._columns = columns
+        self._blocks: list[bytes] = []
+        self._rows = 0
+        self._heads: dict[int, Sequence[str]] | None = None
+
+    def offer(self, data: bytes, rows: int) -> None:
+        """Keep the next block, unless there are enough."""
+        if self._columns and self._rows < _HEAD_ROWS and sum(map(len, self._blocks)) < _MAX_BLOCK_BYTES:
+            self._blocks.append(data)
+            self._rows += rows
+
+    def read(self, column: int) -> Sequence[str]:
+        """Return the text of a column's first rows."""
+        if self._heads is None:
+            tokenizer = Tokenizer(self._body.delimiter, self._body.width)
+            texts = [tokenizer.tokenize(data, (), self._columns).texts for data in self._blocks]
+            self._heads = {
+                index: copy_cells(concatenate_strings([fields[index] for fields in texts])[:_HEAD_ROWS])
+                for index in self._columns
+            }
+            self._blocks = []
+
+        return self._heads[column]
+
+
 class _FirstPass(NamedTuple):
     """What one pass over a file yields, by the columns' indices.
 
@@ -171,37 +205,40 @@ class _FirstPass(NamedTuple):
 
     Args:
         numbers: the values of each plain column.
-        heads: the text of their first rows.
+        first_blocks: the text of their first rows.
         texts: the cells of each column that was text from the first block on.
         sampled: the columns that are not needed.
         line_numbers: the line on which each row ends, as uint32.
     """
 
     numbers: dict[int, _NumberColumnBuilder]
-    heads: dict[int, Sequence[str]]
+    first_blocks: _FirstBlocks
     texts: dict[int, TextColumnBuilder]
     sampled: dict[int, Sequence[str]]
     line_numbers: Array
 
 
-def _read_first_pass(body: CsvBody, numeric: Sequence[int], unneeded: Collection[int]) -> _FirstPass:
-    """Read each of the ``numeric`` columns as numbers until a block shows that it is not plain, and the others as text."""
+def _read_first_pass(
+    body: CsvBody, numeric: Sequence[int], markers: Collection[str], unneeded: Collection[int]
+) -> _FirstPass:
+    """Read each of the ``numeric`` columns as numbers until a block shows that it is not plain, and the others as text.
+
+    ``markers`` are the missing-value markers that those columns are known to use.
+    """
     blocks = _iter_utf8_blocks(body)
     first_data = next(blocks, None)
     if first_data is None:
         raise IrregularCsv
 
-    # The first block is read as text too. It has the heads, and may show that more columns are text.
-    tokenizer = Tokenizer(body.delimiter, body.width)
-    first = tokenizer.tokenize(first_data, numeric, textual=range(body.width))
-    heads: dict[int, Sequence[str]] = {}
-    texts: dict[int, TextColumnBuilder] = {}
-    for column, fields in first.texts.items():
-        if column in first.numbers:
-            heads[column] = copy_cells(fields[:_HEAD_ROWS])
-        elif column not in unneeded:
-            texts[column] = TextColumnBuilder()
+    # The first block may show that more columns are text, and is then read again.
+    tokenizer = Tokenizer(body.delimiter, body.width, markers)
+    all_columns = set(range(body.width))
+    first = tokenizer.tokenize(first_data, numeric, sorted(all_columns.difference(numeric)))
+    if len(first.numbers) < len(numeric):
+        first = tokenizer.tokenize(first_data, list(first.numbers), sorted(all_columns.difference(first.numbers)))
 
+    texts = {column: TextColumnBuilder() for column in first.texts if column not in unneeded}
+    first_blocks = _FirstBlocks(body, list(first.numbers))
     expected_rows = len(first.row_lines) * body.path.stat().st_size // len(first_data)
     numbers = {column: _NumberColumnBuilder(expected_rows) for column in first.numbers}
     line_numbers = _GrowingArray(np.uint32, expected_rows)
@@ -221,6 +258,7 @@ def _read_first_pass(body: CsvBody, numeric: Sequence[int], unneeded: Collection
         for column, builder in texts.items():
             builder.extend(block.texts[column])
 
+        first_blocks.offer(data, len(block.row_lines))
         line_numbers.extend(block.row_lines + lines_before)
         lines_before += block.n_lines
 
@@ -230,7 +268,7 @@ def _read_first_pass(body: CsvBody, numeric: Sequence[int], unneeded: Collection
         column: SampledCells(samples[column][:_HEAD_ROWS], copy_cells(fields), len(lines))
         for column, fields in tails.items()
     }
-    return _FirstPass(numbers, heads, texts, sampled, lines)
+    return _FirstPass(numbers, first_blocks, texts, sampled, lines)
 
 
 def find_blank_rows(columns: Sequence[Sequence[str]]) -> Array:
@@ -282,7 +320,7 @@ def _choose_block_size(width: int) -> int:
     """Return the bytes per block. It grows more slowly once a block and its field positions would leave the CPU cache."""
     size = width * _BYTES_PER_COLUMN
     if size > _CACHED_BLOCK_BYTES:
-        size = max(_CACHED_BLOCK_BYTES, size // 16)
+        size = max(_CACHED_BLOCK_BYTES, size // 64)
     return min(size, _MAX_BLOCK_BYTES)
 
 

@@ -24,7 +24,7 @@ from hansa.data.readers.cells.arrow_strings import (
 )
 from hansa.data.readers.value_format import MISSING
 
-_MAX_PLAIN: Final = 1e15
+MAX_PLAIN: Final = 1e15
 _LEADING_ZERO: Final = re.compile(r"\n0[^.\n]")
 _SCIENTIFIC_ZERO: Final = re.compile(r"0[eE][-+][0-9]{2}")
 """R writes 0e+00 among small numbers. Its zero is not the leading zero of a code."""
@@ -46,7 +46,7 @@ def _parse_plain_fields(fields: ArrowStrings) -> Array | None:
     except ValueError:
         return None
 
-    if (np.abs(values) >= _MAX_PLAIN).any():
+    if (np.abs(values) >= MAX_PLAIN).any():
         return None
     if is_usual.all():
         return values
@@ -97,5 +97,15 @@ def parse_plain_texts(texts: Sequence[str]) -> Array | None:
         return None
 
     n_missing = sum(cells[row] in MISSING for row in np.flatnonzero(np.isnan(numbers)).tolist())
-    n_small = np.count_nonzero(np.abs(numbers) < _MAX_PLAIN)  # false for NaN
+    n_small = np.count_nonzero(np.abs(numbers) < MAX_PLAIN)  # false for NaN
     return numbers if n_small + n_missing == len(numbers) else None
+
+
+def find_missing_markers(fields: ArrowStrings, values: Array) -> frozenset[str]:
+    """Return the missing-value markers that a plain column uses, given its fields and their values."""
+    is_missing = np.isnan(values)
+    if not is_missing.any():
+        return frozenset()
+
+    texts, _ = encode_dictionary(select_strings(fields, is_missing))
+    return MISSING.intersection(texts)
