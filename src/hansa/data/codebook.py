@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from math import inf, isfinite
 from pathlib import Path
-from typing import Any, final
+from typing import Any, Final, final
 from unicodedata import normalize
 from urllib.parse import parse_qsl
 
@@ -59,6 +59,10 @@ class CodebookEntry:
             raise DataError(f"range must be a finite [min, max] with min < max; got {list(self.range)}")
         if len(set(self.categories)) < len(self.categories):
             raise DataError("duplicate category; list each category once")
+
+
+EMPTY_ENTRY: Final = CodebookEntry()
+"""The entry of a column that no codebook lists. Building one for each column would slow a wide table down."""
 
 
 def read(value: str | Mapping[str, Any]) -> dict[str, CodebookEntry]:

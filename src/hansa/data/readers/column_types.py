@@ -25,8 +25,6 @@ import warnings
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import repeat
-from operator import contains
 from typing import Final
 
 import numpy as np
@@ -136,8 +134,9 @@ def _read_plain(source: ColumnSource) -> Column | None:
         return None
 
     # A number with a leading zero may be a code, which only the slower path can tell.
-    floats = _parse_plain_numbers(values, markers)
-    if floats is None or _LEADING_ZERO.search("\n" + "\n".join(values)):
+    texts = list(values)
+    floats = _parse_plain_numbers(texts, markers)
+    if floats is None or _LEADING_ZERO.search("\n" + "\n".join(texts)):
         return None
     return _mask_missing_codes(source, floats)
 
@@ -505,7 +504,7 @@ def _parse_plain_numbers(values: Sequence[str], missing: frozenset[str]) -> Floa
         except ValueError:
             return None
 
-    has_underscore = any(map(contains, values, repeat("_")))  # float() reads 1_000 as a number
+    has_underscore = "_" in "".join(values)  # float() reads 1_000 as a number
     return None if has_underscore else numbers
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import codecs
 import csv
 import io
+import re
 from array import array
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
@@ -31,9 +32,8 @@ from hansa.data.readers.detection.layout import detect_layout, iter_rows
 from hansa.data.readers.raw_table import FileLayout, RawTable, make_empty_table
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.string_column import StringColumn
-from hansa.data.readers.tokenizing.blocks import IrregularCsv
+from hansa.data.readers.tokenizing import IrregularCsv
 from hansa.data.readers.tokenizing.decompression import iter_decompressed, iter_line_chunks
-from hansa.data.readers.tokenizing.large_csv import CsvBody, find_blank_rows, find_block_end, read_body
 from hansa.errors import DataError
 
 _FIELDS_PER_CHUNK: Final = 1 << 16
@@ -153,6 +153,9 @@ def _read_large(
         IrregularCsv: the file is small, or needs the reference parser throughout.
     """
     raw = _read_head(path, dialect.skiprows + _HEAD_LINES)
+
+    from hansa.data.readers.tokenizing.large_csv import CsvBody, read_body  # a small file does not get this far
+
     guess = _infer_encoding(raw, path, dialect, known_words)
     dialect = replace(dialect, encoding=dialect.encoding or guess.codec)
     try:
@@ -176,6 +179,8 @@ def _read_large(
         raise IrregularCsv
 
     codec = _choose_codec(raw, dialect.encoding)
+    del raw, text, body_lines  # the first lines of a wide table take many megabytes
+
     body = CsvBody(path=path, encoding=codec, delimiter=delimiter, skipped=skipped, width=len(first_row))
     spellings = [{fold(name), fold(unescape_cell(name))} for name in head.columns]
     unneeded = {column for column, names in enumerate(spellings) if only and names.isdisjoint(only)}
@@ -188,6 +193,8 @@ def _read_large(
 
 def _require_same_rows(head: RawTable, columns: Sequence[Sequence[str]], lines: Array) -> None:
     """Raise ``IrregularCsv`` unless the streamed columns and line numbers are what the reference parser would give."""
+    from hansa.data.readers.tokenizing.large_csv import find_blank_rows
+
     finds_same_rows = np.array_equal(lines[: len(head.origins)], head.origins.number)
     if not finds_same_rows or len(find_blank_rows(columns)):
         raise IrregularCsv
@@ -203,19 +210,25 @@ def _read_head(path: Path, lines: int) -> bytes:
     Raises:
         IrregularCsv: the file is too small or too short to be worth streaming.
     """
-    head = bytearray()
-    lines_read = 0
+    head: list[bytes] = []
+    size = 0
+    line_ends: list[int] = []
     with closing(iter_line_chunks(path)) as chunks:
         for chunk in chunks:
-            head += chunk
-            lines_read += chunk.count(b"\n")
-            if lines_read > lines and len(head) >= _MIN_LARGE_BYTES:
-                remainder = head.split(b"\n", lines)[-1]
-                size_of_first_lines = len(head) - len(remainder)
-                end = find_block_end(head, size_of_first_lines)
-                return bytes(head[:end])
+            breaks = islice(re.finditer(b"\n", chunk), lines + 1 - len(line_ends))
+            line_ends += [size + match.end() for match in breaks]
+            head.append(chunk)
+            size += len(chunk)
+            if len(line_ends) > lines and size >= _MIN_LARGE_BYTES:
+                break
+        else:
+            raise IrregularCsv
 
-    raise IrregularCsv
+    from hansa.data.readers.tokenizing.large_csv import find_block_end
+
+    data = b"".join(head)
+    head.clear()
+    return data[: find_block_end(data, line_ends[lines - 1])]
 
 
 def read_decoded(path: Path, encoding: str) -> str:

@@ -36,7 +36,7 @@ import numpy.typing as npt
 
 from hansa.config import schema
 from hansa.core.tensor import Array
-from hansa.data.codebook import CodebookEntry
+from hansa.data.codebook import EMPTY_ENTRY
 from hansa.data.readers.arrow import read_frame
 from hansa.data.readers.csv import CsvDialect
 from hansa.data.readers.derived.variables import derive_new_rows, list_input_columns
@@ -125,7 +125,7 @@ def read(
     file_options = options
     if "variables" in recipe:  # a reader recognizes the header by the columns that the file must have
         inputs = list_input_columns(recipe)
-        codebook = {name: options.codebook.get(name, CodebookEntry()) for name in inputs}
+        codebook = {name: options.codebook.get(name, EMPTY_ENTRY) for name in inputs}
         file_options = replace(options, codebook=codebook)
     table, name = _read_table(source, recipe, file_options)
 

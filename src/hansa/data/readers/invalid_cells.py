@@ -18,7 +18,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hansa.core.tensor import Array
-from hansa.data.codebook import CodebookEntry
+from hansa.data.codebook import EMPTY_ENTRY
 from hansa.data.raw import skips_features
 from hansa.data.readers import categorical_columns, column_types
 from hansa.data.readers.cells.typed import DateCells, DurationCells, NumberCells, are_labels, count_cells, match_cells
@@ -81,7 +81,7 @@ def find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, s
         options = replace(options, spelling=ValueFormat(na_values=options.spelling.na_values))
 
     value_format = options.spelling
-    codebook_entry = options.codebook.get(name, CodebookEntry())
+    codebook_entry = options.codebook.get(name, EMPTY_ENTRY)
     is_target = name == options.target
     has_classes = is_target and options.threshold is None and options.task != "regression"
     accepts_missing = options.missing == "drop" or screen.encodes_gaps(name, options)
@@ -141,7 +141,7 @@ def _select_valid_categories(
 
     # The reader matches cells only to a codebook, and not to the classes of the binding.
     match: Callable[[str], str | None]
-    if options.codebook.get(name, CodebookEntry()).categories:
+    if options.codebook.get(name, EMPTY_ENTRY).categories:
         match = categorical_columns.build_matcher(declared, value_format)
     else:
         match = partial(categorical_columns.canonicalize, value_format=value_format)

@@ -121,8 +121,9 @@ class ValueFormat:
 
     def missing_markers(self, column: str, cells: Sequence[str] = ()) -> frozenset[str]:
         """Return the strings that mean a missing value in a column. If its ``cells`` are typed labels, NA is a label."""
-        defaults = MISSING if self.keep_default_na and not are_labels(cells) else {""}
-        return self.custom_markers(column) | defaults
+        defaults = MISSING if self.keep_default_na and not are_labels(cells) else frozenset([""])
+        custom = self.custom_markers(column)
+        return custom | defaults if custom else defaults
 
     def custom_markers(self, column: str) -> frozenset[str]:
         """Return the strings that the user's ``na_values`` list for a column."""

@@ -16,7 +16,7 @@ import numpy as np
 
 from hansa.core.table import Column, Table
 from hansa.core.tensor import Array
-from hansa.data.codebook import CodebookEntry
+from hansa.data.codebook import EMPTY_ENTRY
 from hansa.data.readers.derived.cells import restrict_format, to_cells
 from hansa.data.readers.encoding.target import MAX_INFERRED_CLASSES
 from hansa.data.readers.raw_table import RawTable
@@ -100,7 +100,7 @@ def make_placeholder(table: RawTable, options: TableOptions, source: Table, name
         columns[get_split_column(options.split_by)] = ["train"]
 
     for name in names:
-        declared = options.codebook.get(name, CodebookEntry()).categories
+        declared = options.codebook.get(name, EMPTY_ENTRY).categories
         if name == options.target and not declared:
             declared = get_declared_classes()
 

@@ -27,7 +27,8 @@ _MAX_UTF8_SHARE: Final = 0.05
 _NON_ASCII_TAIL: Final = re.compile(rb"[\x80-\xff][\x40-\x7e\x80-\xff]*")
 """A token from its first byte beyond ASCII. In East Asian code pages, a character's second byte may be from @ to ~."""
 _ASCII_PREFIX: Final = re.compile(rb"[A-Za-z]*\Z")
-_WORD: Final = re.compile(r"[A-Za-z\x80-\U0010ffff]+")
+_WORD: Final = re.compile(r"[^\x00-\x40\x5b-\x60\x7b-\x7f]+")
+"""ASCII letters and anything beyond ASCII. The same set without the negation takes milliseconds to compile."""
 
 
 class Guess(NamedTuple):

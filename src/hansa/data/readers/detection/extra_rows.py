@@ -71,7 +71,7 @@ def _find_extra_rows(
     if last_row < 1 or len(names) < 2:
         return [], {}
 
-    samples = [column[: min(_SAMPLE_ROWS, last_row)] for column in cells]
+    samples = [_take_first(column, min(_SAMPLE_ROWS, last_row)) for column in cells]
     numeric = [index for index, sample in enumerate(samples) if _is_numeric(sample)]
     table = SampledColumns(cells, samples, numeric)
 
@@ -102,6 +102,11 @@ def _find_extra_rows(
     return sorted(extra), units
 
 
+def _take_first(column: Sequence[str], rows: int) -> Sequence[str]:
+    """Return a column's first cells. Numbers are only printed when they are read, and few of them are."""
+    return NumberCells(column.stored[:rows]) if isinstance(column, NumberCells) else column[:rows]
+
+
 def _read_units(names: Sequence[str], first_row: Sequence[str], numeric: Sequence[int]) -> dict[str, str]:
     """Return the known units that the first row gives to numeric columns; none if it has a value in such a column."""
     if any(is_value(first_row[index]) for index in numeric):
@@ -113,7 +118,10 @@ def _read_units(names: Sequence[str], first_row: Sequence[str], numeric: Sequenc
 
 def _is_numeric(sample: Sequence[str]) -> bool:
     """Return whether most of a column's first five non-empty cells are values."""
-    texts = [text for text in sample if text][:5]
+    texts = sample[:5]
+    if not all(texts):
+        texts = [text for text in sample if text][:5]
+
     values = [text for text in texts if is_value(text)]
     return 2 * len(values) > len(texts)
 

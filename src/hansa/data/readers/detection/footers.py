@@ -32,6 +32,8 @@ _NOTE: Final = re.compile(
     r"[#*©†\x1a]|```|-{3}|\(?\d+ (rows?|records?)\b|(sources?|notes?|quelle|fuente|exported|generated|printed|end of|page \d|confidential)\b"
 )
 """The start of a note, such as "Source:", "(12 rows)" or a comment mark."""
+_NEGATIVE_NUMBER: Final = re.compile(r"-[0-9]+(\.[0-9]+)?")
+"""A common kind of quantity, which is much faster to match than to split."""
 
 
 class SampledColumns(NamedTuple):
@@ -50,7 +52,9 @@ class SampledColumns(NamedTuple):
 
 def is_value(text: str) -> bool:
     """Return whether a cell is a number, a quantity or a date."""
-    return text.replace(".", "", 1).isdigit() or split_quantity(text) is not None or split_date(text) is not None
+    if text.replace(".", "", 1).isdigit() or _NEGATIVE_NUMBER.fullmatch(text):
+        return True
+    return split_quantity(text) is not None or split_date(text) is not None
 
 
 class _Candidate(NamedTuple):
@@ -95,7 +99,7 @@ def is_footer(table: SampledColumns, row: int, extra: Collection[int], *, is_sho
     if is_lone_text:
         return _is_unmarked_note(table, candidate)
 
-    has_only_numbers = all(index in table.numeric for index in candidate.filled)
+    has_only_numbers = set(table.numeric).issuperset(candidate.filled)
     may_be_unlabelled_sums = candidate.has_gaps and has_only_numbers and row >= _MIN_SUMMED_ROWS
     return may_be_unlabelled_sums and _holds_sums(table, row, extra, is_labelled=False)
 

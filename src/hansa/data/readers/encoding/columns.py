@@ -11,7 +11,7 @@ from typing import Final, final
 import numpy as np
 
 from hansa.core.tensor import Array
-from hansa.data.codebook import CodebookEntry
+from hansa.data.codebook import EMPTY_ENTRY, CodebookEntry
 from hansa.data.readers import categorical_columns, column_types
 from hansa.data.readers.cells.decimals import Decimals
 from hansa.data.readers.cells.typed import DictionaryCells
@@ -80,7 +80,7 @@ def encode_column(column: Column, provenance: Provenance, options: TableOptions)
     is_screened = any(layout.is_screened for layout in options.spelling.evidence.layouts)
     if declared_entry is None and not is_screened:  # under DP, one duplicate must not decide whether a run fails
         _reject_id_column(column.name, column.numbers, provenance)
-    entry = declared_entry or CodebookEntry()
+    entry = declared_entry or EMPTY_ENTRY
 
     fills = None
     if options.missing != "keep" and column.absent.any():
@@ -169,7 +169,7 @@ def _choose_categories(
     name: str, cells: DictionaryCells, origins: RowOrigins, options: TableOptions
 ) -> tuple[str, ...]:
     """Return a column's categories in the order of their codes: those of the codebook, or else those that occur."""
-    agreed = options.codebook.get(name, CodebookEntry()).categories
+    agreed = options.codebook.get(name, EMPTY_ENTRY).categories
     if agreed:
         return check_categories(cells, agreed, name, origins, options.spelling)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from hansa.data.codebook import CodebookEntry
+from hansa.data.codebook import EMPTY_ENTRY
 from hansa.data.readers.column_source import Column
 from hansa.data.readers.encoding.columns import EncodedColumn
 from hansa.data.readers.table_options import TableOptions
@@ -47,7 +47,7 @@ def imputes_mean(column: Column, options: TableOptions) -> bool:
     return (
         column.numbers is not None
         and options.missing == "mean"
-        and options.codebook.get(column.name, CodebookEntry()).fill is None
+        and options.codebook.get(column.name, EMPTY_ENTRY).fill is None
     )
 
 
@@ -55,7 +55,7 @@ def find_mixing_option(column: Column, options: TableOptions) -> str:
     """Return the option that makes a column's features depend on other rows, or an empty string."""
     if column.numbers is not None:
         return "missing=mean" if imputes_mean(column, options) else ""
-    if options.codebook.get(column.name, CodebookEntry()).categories:
+    if options.codebook.get(column.name, EMPTY_ENTRY).categories:
         return ""
 
     # A row with a new category shifts later ordinal codes, or changes which category is dropped.

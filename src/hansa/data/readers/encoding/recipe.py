@@ -16,7 +16,7 @@ import numpy as np
 
 from hansa.config import schema
 from hansa.core.tensor import Array
-from hansa.data.codebook import CodebookEntry
+from hansa.data.codebook import EMPTY_ENTRY, CodebookEntry
 from hansa.data.readers import column_types
 from hansa.data.readers.categorical_columns import label_declared
 from hansa.data.readers.column_source import Column
@@ -43,10 +43,12 @@ def build_recipe(parsed: Sequence[Column], blocks: Sequence[EncodedColumn], opti
     """Build the recipe that encodes new rows like these; see :mod:`hansa.data.readers.inference_rows`."""
     codes: dict[str, CodebookEntry] = {}
     for column, block in zip(parsed, blocks, strict=True):
-        code = options.codebook.get(column.name) or CodebookEntry(block.categories)
+        code = options.codebook.get(column.name, EMPTY_ENTRY)
+        if code.categories != block.categories:
+            code = replace(code, categories=block.categories)
         if column.numbers is not None and imputes_mean(column, options):
             code = replace(code, fill=_choose_fill(np.asarray(column.numbers), column.absent, block))
-        codes[column.name] = replace(code, categories=block.categories)
+        codes[column.name] = code
 
     inference_options = TableOptions(
         target="",
@@ -60,7 +62,7 @@ def build_recipe(parsed: Sequence[Column], blocks: Sequence[EncodedColumn], opti
     recipe = {"columns": [column.name for column in parsed], "reading": schema.write(inference_options), **TIME_UNITS}
 
     # The recipe also records which imputed values the user's codebook gave, and so were not derived from the rows.
-    declared = [name for name in codes if options.codebook.get(name, CodebookEntry()).fill is not None]
+    declared = [name for name in codes if options.codebook.get(name, EMPTY_ENTRY).fill is not None]
     if declared:
         recipe["declared_fills"] = declared
     return recipe
@@ -186,7 +188,7 @@ def parse_new_rows(table: RawTable, options: TableOptions, columns: Sequence[str
     Raises:
         DataError: a column is absent, cannot be parsed, or states another unit than in training.
     """
-    options = replace(options, codebook={column: options.codebook.get(column, CodebookEntry()) for column in columns})
+    options = replace(options, codebook={column: options.codebook.get(column, EMPTY_ENTRY) for column in columns})
     table, options = attach_evidence(table, options)
     absent_columns = [column for column in columns if column not in table.columns]
     if absent_columns:

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from hansa.core.tensor import Array
-from hansa.data.codebook import CodebookEntry
+from hansa.data.codebook import EMPTY_ENTRY
 from hansa.data.readers import categorical_columns
 from hansa.data.readers.cells.typed import DictionaryCells, are_labels
 from hansa.data.readers.column_source import Column, Floats
@@ -51,7 +51,7 @@ def _encode_strings(column: Column, origins: RowOrigins, options: TableOptions) 
     if options.threshold is not None or options.task == "regression":
         raise DataError(f"target '{name}' holds strings, but threshold= and task=regression need numbers")
 
-    declared_classes = options.codebook.get(name, CodebookEntry()).categories
+    declared_classes = options.codebook.get(name, EMPTY_ENTRY).categories
     if declared_classes:
         classes = check_categories(column.strings, declared_classes, name, origins, options.spelling)
     else:
@@ -104,7 +104,7 @@ def _encode_numbers(numbers: Floats, origins: RowOrigins, options: TableOptions)
         labels = (numbers > options.threshold).astype(np.int64)
         return EncodedTarget(labels, name_threshold_classes(options.threshold))
 
-    distinct = np.unique(numbers)
+    distinct, _ = np.unique(numbers, return_counts=True)  # without the counts, NumPy imports its masked arrays
     may_be_classes = options.task == "auto" and not (options.event or options.exposure)
     are_few_integers = len(distinct) <= MAX_INFERRED_CLASSES and (distinct == np.floor(distinct)).all()
     if may_be_classes and are_few_integers:

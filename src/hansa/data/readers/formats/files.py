@@ -8,6 +8,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,14 +20,7 @@ from hansa.data.readers.csv import CsvDialect, read_csv
 from hansa.data.readers.detection.encoding import warn_of_guess
 from hansa.data.readers.detection.extra_rows import drop_extra_rows
 from hansa.data.readers.detection.names import match_columns
-from hansa.data.readers.formats.excel import has_sheet, read_excel
-from hansa.data.readers.formats.feather import read_feather
-from hansa.data.readers.formats.json_lines import read_json_lines
-from hansa.data.readers.formats.libsvm import read_libsvm
-from hansa.data.readers.formats.parquet import is_parquet_folder, read_parquet
-from hansa.data.readers.formats.readstat import read_statistics_file
 from hansa.data.readers.formats.sniffing import sniff_scheme
-from hansa.data.readers.formats.sql import read_sqlite
 from hansa.data.readers.known_words import list_known_words
 from hansa.data.readers.raw_table import RawTable, get_linked_columns
 from hansa.data.readers.reuse import parse_or_reuse
@@ -34,6 +28,19 @@ from hansa.data.readers.row_screening import is_screening
 from hansa.data.readers.table_evidence import list_named_columns
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError, find_closest
+
+_READERS: Final = {
+    "parquet": ("parquet", "read_parquet"),
+    "feather": ("feather", "read_feather"),
+    "jsonl": ("json_lines", "read_json_lines"),
+    "excel": ("excel", "read_excel"),
+    "libsvm": ("libsvm", "read_libsvm"),
+    "sql": ("sql", "read_sqlite"),
+    **dict.fromkeys(("sas", "spss", "stata"), ("readstat", "read_statistics_file")),
+}
+"""The module and the function that read each format other than CSV."""
+_UNSET_VALUES: Final = ("", 0, (), "auto")
+"""The defaults of the readers' options, which do not count as set."""
 
 
 def _read_csv(
@@ -65,18 +72,14 @@ def _read_csv(
     return replace(table, columns=columns)
 
 
-_READERS: Final[Mapping[str, Callable[..., RawTable]]] = {
-    "csv": _read_csv,
-    "parquet": read_parquet,
-    "feather": read_feather,
-    "jsonl": read_json_lines,
-    "excel": read_excel,
-    "sql": read_sqlite,
-    **{scheme: partial(read_statistics_file, scheme=scheme) for scheme in ("sas", "spss", "stata")},
-}
-"""The reader of one file for each scheme. LIBSVM is absent, because its reader takes all files at once."""
-_UNSET_VALUES: Final = ("", 0, (), "auto")
-"""The defaults of the readers' options, which do not count as set."""
+def _find_reader(scheme: str) -> Callable[..., Any]:
+    """Return a format's reader, which is imported on first use. That of LIBSVM takes all files, and the others one."""
+    if scheme == "csv":
+        return _read_csv
+
+    module, function = _READERS[scheme]
+    reader: Callable[..., Any] = getattr(import_module(f"hansa.data.readers.formats.{module}"), function)
+    return partial(reader, scheme=scheme) if module == "readstat" else reader
 
 
 def detect_scheme(path: Path, declared: str) -> str:
@@ -108,8 +111,7 @@ def adapt_options(
     settings = {key: value for key, value in settings.items() if value not in _UNSET_VALUES}
 
     actual = schemes[0]
-    reader = read_libsvm if actual == "libsvm" else _READERS[actual]
-    accepted = inspect.signature(reader).parameters
+    accepted = inspect.signature(_find_reader(actual)).parameters
     unknown = [key for key in settings if key not in accepted]
     if unknown:
         raise DataError(
@@ -166,9 +168,10 @@ def _read_format(
     """Read files of one format, or reuse their tables if a node has parsed them before."""
 
     def parse() -> list[RawTable]:
+        read = _find_reader(scheme)
         if scheme == "libsvm":
-            return read_libsvm(paths, options, **reader_options)
-        return [_READERS[scheme](path, options, **reader_options) for path in paths]
+            return list(read(paths, options, **reader_options))
+        return [read(path, options, **reader_options) for path in paths]
 
     # The result of a query also depends on the database's write-ahead log, and may depend on the time.
     if scheme == "sql":
@@ -190,8 +193,11 @@ def read_new_rows(path: Path, options: TableOptions, formats: Mapping[str, Mappi
     reader_options: dict[str, Any] = {"for_prediction": True} if scheme == "sql" else dict(formats.get(scheme, {}))
     if scheme in ("parquet", "feather"):
         reader_options["whole_index"] = True
-    if "sheet" in reader_options and not has_sheet(path, reader_options["sheet"]):
-        del reader_options["sheet"]
+    if "sheet" in reader_options:
+        from hansa.data.readers.formats.excel import has_sheet
+
+        if not has_sheet(path, reader_options["sheet"]):
+            del reader_options["sheet"]
 
     layout = reader_options.get("layout", CsvDialect())
     if layout != CsvDialect():
@@ -247,6 +253,8 @@ def require_file(path: str) -> Path:
 
 def require_table(path: str) -> Path:
     """Like :func:`require_file`, but also accept a folder of Parquet files."""
+    from hansa.data.readers.formats.parquet import is_parquet_folder
+
     return Path(path) if is_parquet_folder(Path(path)) else require_file(path)
 
 

@@ -23,8 +23,6 @@ from hansa.data.readers.derived.study_table import build_with_study
 from hansa.data.readers.derived.variables import get_source_options
 from hansa.data.readers.detection.names import align_columns
 from hansa.data.readers.formats.files import adapt_options, expand_glob, name_parties, read_files, require_table
-from hansa.data.readers.formats.libsvm import LABEL
-from hansa.data.readers.formats.sql import build_query, read_database, resolve_connection
 from hansa.data.readers.raw_table import RawTable, concatenate_tables, describe_different_columns
 from hansa.data.readers.row_screening import count_source_persons, screen_cells, screen_table
 from hansa.data.readers.shared_options import parse_table_options, takes_table_options
@@ -241,6 +239,8 @@ def sql(
         query, query_file: the SELECT statement, or a file that holds it.
         table: a table or view to read whole, instead of a query.
     """
+    from hansa.data.readers.formats.sql import build_query, read_database, resolve_connection
+
     table_options = parse_table_options(**options)
     statement = build_query(query, query_file, table)
     connection = resolve_connection(rest)
@@ -279,6 +279,8 @@ def _load_files(
     paths = expand_glob(pattern, scheme)
     scheme, reader_options = adapt_options(paths, scheme, reader_options)
     if scheme == "libsvm":
+        from hansa.data.readers.formats.libsvm import LABEL
+
         options = replace(options, target=options.target or LABEL)
 
     tables = read_files(paths + _find_test_file(test), get_file_options(options), scheme, reader_options, pattern)

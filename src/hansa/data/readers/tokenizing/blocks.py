@@ -25,6 +25,7 @@ from hansa.data.readers.cells.arrow_strings import (
     measure_longest,
     view_buffers,
 )
+from hansa.data.readers.tokenizing import IrregularCsv
 from hansa.data.readers.tokenizing.converted_numbers import DELIMITERS, count_leading_zeros, stack_plain_columns
 from hansa.data.readers.tokenizing.plain_numbers import find_missing_markers, parse_plain_columns
 
@@ -32,10 +33,6 @@ _FIELDS_PER_TILE: Final = 1 << 15
 """The numbers that are parsed together: enough to outweigh the cost of the calls, and few enough for the CPU cache."""
 _MAX_FAILURES: Final = 3
 """The number of consecutive blocks that PyArrow may fail to convert before it is no longer asked to."""
-
-
-class IrregularCsv(Exception):
-    """The file needs the reference parser, which either reads it or explains what is wrong."""
 
 
 class Block(NamedTuple):
@@ -122,7 +119,9 @@ class Tokenizer:
 
         if leading_zeros:
             octets_and_offsets = (view_buffers(columns[column]) for column in others)
-            in_text = sum(count_leading_zeros(octets, self.delimiter, offsets) for octets, offsets in octets_and_offsets)
+            in_text = sum(
+                count_leading_zeros(octets, self.delimiter, offsets) for octets, offsets in octets_and_offsets
+            )
             if in_text != leading_zeros:
                 return None
 

@@ -28,7 +28,8 @@ from hansa.data.readers import limits
 from hansa.data.readers.cells.arrow_strings import concatenate_strings
 from hansa.data.readers.cells.decimals import Decimals, encode_decimals
 from hansa.data.readers.cells.typed import NumberCells, SampledCells, match_cells
-from hansa.data.readers.tokenizing.blocks import IrregularCsv, Tokenizer
+from hansa.data.readers.tokenizing import IrregularCsv
+from hansa.data.readers.tokenizing.blocks import Tokenizer
 from hansa.data.readers.tokenizing.decompression import iter_line_chunks
 from hansa.data.readers.tokenizing.plain_numbers import parse_plain_texts
 from hansa.data.readers.tokenizing.text_columns import TextColumnBuilder, copy_cells
@@ -369,7 +370,7 @@ def _remove_lines(data: bytearray, count: int) -> int:
     return count
 
 
-def find_block_end(data: bytearray, size: int) -> int:
+def find_block_end(data: bytes | bytearray, size: int) -> int:
     """Return the end of one of the last lines within ``size`` bytes, after an even number of quotes if possible."""
     last_line_end = data.rfind(b"\n", 0, size) + 1
 
@@ -391,7 +392,7 @@ def find_block_end(data: bytearray, size: int) -> int:
     return last_line_end  # a quote within an unquoted field, such as an inch mark, is never closed
 
 
-def _count_quotes(data: bytearray, end: int) -> int:
+def _count_quotes(data: bytes | bytearray, end: int) -> int:
     """Count the quotes before ``end``. ``bytearray.count`` takes ten times as long."""
     if b'"' not in data:
         return 0
