@@ -4,7 +4,9 @@ BIN    := $(VENV)/bin
 PYTHON ?= $(shell for p in python3.11 python3.12 python3.13 python3.14 python3; do \
   "$$p" -c 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 14))' 2>/dev/null && echo "$$p" && break; done)
 WORKERS ?= 2
-# Compiling all modules would take most of pip's time; Python compiles the ones it needs on first import.
+# Compiling all modules would take most of pip's time; Python compiles the ones it needs on first import. Many containers
+# forbid it to keep that bytecode, and each of a demo's dozen processes would then compile its modules again.
+unexport PYTHONDONTWRITEBYTECODE
 PIP := $(BIN)/python -m pip install --quiet --quiet --disable-pip-version-check --no-compile --constraint constraints.txt
 SDK := sdk/dist/types/api.d.ts
 
