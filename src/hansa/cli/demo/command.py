@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
+import time
 from pathlib import Path
 from typing import Annotated, Literal
 
 import typer
 
-from hansa.cli.demo.processes import open_work_dir
-from hansa.cli.demo.simulated import simulated_demo
-from hansa.cli.demo.vertical import vertical_demo
+from hansa.cli.demo.processes import LocalFederation, open_work_dir
+from hansa.cli.garbage_collection import exempt_existing_objects, pause_collection
 from hansa.cli.home import home_of
 from hansa.cli.output import Json, Quiet, Verbose
 from hansa.config.extras import CONSOLE, Need, from_site
 from hansa.core.platforms import require_posix
 from hansa.errors import ConfigError
-from hansa.monitoring.run_folder import numbered
 
 
 def demo(
@@ -58,6 +58,9 @@ def demo(
         if simulated or private:
             raise ConfigError("hansa demo vertical supports neither --simulate nor --private")
         home_of(None, "hansa demo vertical", from_site("gmpy2", "rbcl"), Need("sklearn"))
+
+        from hansa.cli.demo.vertical import vertical_demo
+
         vertical_demo(out, json)
         return
 
@@ -65,11 +68,19 @@ def demo(
         raise ConfigError("hansa demo: --private and --simulate are mutually exclusive")
 
     if simulated:
+        from hansa.cli.demo.simulated import simulated_demo
+
         simulated_demo(out, json)
         return
 
     home_of(None, "hansa demo without --simulate")
-    from hansa.cli.demo.horizontal import horizontal_demo  # it imports the extra that was just checked
+    start_time = time.monotonic()
+    with open_work_dir() as work_dir, contextlib.ExitStack() as children:
+        # The modules of the hub and the nodes load while those of this process do.
+        federation = LocalFederation(children, work_dir)
+        with pause_collection():
+            from hansa.cli.demo.horizontal import horizontal_demo  # it imports the extra that was just checked
 
-    with open_work_dir() as work_dir:
-        horizontal_demo(work_dir, numbered(out or Path("runs", "demo-*")), json)
+            exempt_existing_objects()
+
+        horizontal_demo(federation, work_dir, out or Path("runs", "demo-*"), json, start_time)
