@@ -106,7 +106,7 @@ class LocalRows:
             self._memo.pop(SORTED_COLUMNS, None)  # the search for bins has ended
 
             table, _ = self.data.base
-            kernels.expect_table(len(self.data) * table.shape[1])
+            kernels.expect_table(len(self.data), table.shape[1])
             return decode_trees(state.base_model, "log_loss").bins.codes(table, rows=self.data.rows)
 
         return self.recall("codes", (state.base_model.flat,), compute)

@@ -118,7 +118,12 @@ def iterate_blocks(x: Array, rows: Array | None) -> Iterator[Array]:
     """Yield consecutive parts of ``x[rows]``, or of ``x`` if ``rows`` is None."""
     for start in range(0, len(x if rows is None else rows), _BLOCK_ROWS):
         block = slice(start, start + _BLOCK_ROWS)
-        yield x[block] if rows is None else x[rows[block]]
+        if rows is None:
+            yield x[block]
+        elif x.flags.c_contiguous:  # ``take`` is faster than indexing, but would first copy any other table
+            yield x.take(rows[block], axis=0)
+        else:
+            yield x[rows[block]]
 
 
 def _count_distinct(column: Array, weights: Array | None) -> tuple[Array, Array]:

@@ -193,7 +193,7 @@ class GradientBoosting:
             raise DataError("sample weights must be finite and non-negative")
 
         bins = bins or Bins.of(x, self.max_bins, self.categorical, weights=weights)
-        kernels.expect_table(x.size)
+        kernels.expect_table(len(x), len(bins.edges))
         codes = bins.codes(x)
 
         training = Training(

@@ -1,7 +1,7 @@
 """The inner loops of tree growing, and the choice between their two implementations.
 
 Those of :mod:`~hansa.learners.boosting.compiled_kernels` are several times faster than those of
-:mod:`~hansa.learners.boosting.numpy_kernels`. But Numba needs about half a second to load them, and a few seconds to compile
+:mod:`~hansa.learners.boosting.numpy_kernels`. But Numba needs about half a second to load them, and several seconds to compile
 them the first time. A process therefore starts with NumPy, and changes over once it meets a large table, or has done so much
 work on small ones that the compiler would have paid for itself. It also uses NumPy while another process compiles a kernel.
 
@@ -19,9 +19,10 @@ from hansa.core.tensor import Array
 from hansa.learners.boosting import numpy_kernels
 from hansa.learners.boosting.numpy_kernels import Cut
 
-_LARGE_TABLE: Final = 1 << 20
-"""The number of values from which a few dozen trees repay the loading of the compiled kernels."""
-_WORK_BEFORE_COMPILING: Final = 300_000_000
+_LARGE_TABLE_ROWS: Final = 10_000
+_LARGE_TABLE_VALUES: Final = 1 << 18
+"""On a table with so many rows and values, a hundred trees repay the loading of the compiled kernels."""
+_WORK_BEFORE_COMPILING: Final = 500_000_000
 """The work that NumPy does in about the time that compiling takes. Its unit is the adding of one value to a histogram."""
 _WORK_PER_ROUTED_ROW: Final = 2
 _WORK_PER_SCANNED_BIN: Final = 3
@@ -30,9 +31,9 @@ _work_done = 0
 """The work of this process so far. An update that is lost between threads only delays the change."""
 
 
-def expect_table(size: int) -> None:
-    """Announce that trees will be grown on a table of this many values."""
-    if size >= _LARGE_TABLE:
+def expect_table(rows: int, columns: int) -> None:
+    """Announce that trees will be grown on a table of this shape."""
+    if rows >= _LARGE_TABLE_ROWS and rows * columns >= _LARGE_TABLE_VALUES:
         _count_work(_WORK_BEFORE_COMPILING)
 
 
@@ -85,7 +86,7 @@ def accumulate(codes: Array, columns: Array, rows: Array, slots: Array, grad_hes
     if not (are_paired and _are_below(rows, n_rows) and _are_below(slots, n_slots) and _are_below(columns, n_columns)):
         raise IndexError("a row or its histogram does not exist")
 
-    expect_table(n_columns * n_rows)
+    expect_table(n_rows, n_columns)
     kernel = _choose_compiled("accumulate", len(rows) * len(codes)) or numpy_kernels.accumulate
     if not kernel(codes, columns, rows, slots, grad_hess, histograms):
         # An error would tell a server that names too few bins whether any row lies beyond them.
@@ -99,7 +100,7 @@ def _are_below(indices: Array, end: int) -> bool:
 
 def descend(codes: Array, column: Array, child: Array, left: Array, nodes: Array) -> None:
     """Move each row from its entry of ``nodes`` down to its leaf; the other arguments are the fields of a tree."""
-    expect_table(codes.size)
+    expect_table(len(nodes), len(codes))
     kernel = _choose_compiled("descend", _WORK_PER_ROUTED_ROW * len(nodes)) or numpy_kernels.descend
     kernel(codes, column, child, left, nodes)
 
