@@ -8,6 +8,8 @@ WORKERS ?= 2
 # forbid it to keep that bytecode, and each of a demo's dozen processes would then compile its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 PIP := $(BIN)/python -m pip install --quiet --quiet --disable-pip-version-check --no-compile --constraint constraints.txt
+# uv installs in a tenth of pip's time, and shows its progress. It does not read pip's settings, such as a private index.
+UV := $(BIN)/uv pip install --python $(BIN)/python --constraint constraints.txt
 SDK := sdk/dist/types/api.d.ts
 
 .DEFAULT_GOAL := help
@@ -98,10 +100,13 @@ $(BIN)/python:
 	@echo "making $(VENV) with $(PYTHON)"
 	@$(PYTHON) -m venv $(VENV)
 
+BASE := --no-build-isolation --editable '.[site,sklearn]'
+
 $(VENV)/.hansa-base: pyproject.toml constraints.txt | $(BIN)/python
 	@echo "installing Hansa into $(VENV)"
-	@$(PIP) hatchling editables
-	@$(PIP) --no-build-isolation --editable '.[site,sklearn]'
+	@$(PIP) uv
+	@{ $(UV) --quiet hatchling editables && $(UV) $(BASE); } || \
+	  { echo "uv failed, so pip installs Hansa; a few minutes, once"; $(PIP) hatchling editables && $(PIP) $(BASE); }
 	@touch $@
 
 $(VENV)/.hansa-devices: $(VENV)/.hansa-base

@@ -13,10 +13,14 @@ COPY packaging/hansa-node.service packaging/hansa-hub.service packaging/hansa-ga
 COPY packaging/prometheus/rules.yml ./packaging/prometheus/
 COPY packaging/grafana/hansa.json ./packaging/grafana/
 ARG EXTRAS=""
-RUN /opt/hansa/bin/python -m pip install --constraint constraints.txt \
+RUN /opt/hansa/bin/python -m pip install --compile --constraint constraints.txt \
     ".[site,sklearn${EXTRAS:+,$EXTRAS}]"
 
 FROM python:3.12-slim-bookworm
+
+# The base image has no bytecode of the standard library, and no process may write any, so each would compile it again.
+# pip has already compiled Hansa and its libraries.
+RUN python -m compileall -q -j 0 -x '/(site-packages|test)/' /usr/local/lib/python3.12
 
 RUN groupadd --system --gid 10001 hansa \
  && useradd --system --uid 10001 --gid hansa --home-dir /var/lib/hansa --shell /usr/sbin/nologin hansa \
