@@ -98,10 +98,11 @@ def test_hub_draws_no_report_for_a_member_who_only_reads_the_answer(tmp_path, mo
 
     def cell(federation):
         federation.ask(Statistics(columns=("age",)), "hearts", aggregation=hs.mean())
-        assert len(reports) == 1
-
         (job,) = federation.jobs()
         assert read_without_model(credentials_at(federation.home), job.id).status["answer"]
+        assert not reports
+
+        job.fetch()
 
     use_federation(tmp_path, cell)
     assert len(reports) == 1

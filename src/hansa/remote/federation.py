@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Literal, TypeAlias, final
@@ -21,17 +22,18 @@ from hansa.core.protocol import Aggregation
 from hansa.deployment import client
 from hansa.deployment.catalogue import listing
 from hansa.deployment.catalogue.codebook_draft import draft_codebook
+from hansa.deployment.outputs.fetching import read_without_model
 from hansa.deployment.transport.shared_connection import share_connection
 from hansa.deployment.wire import api, packets
 from hansa.deployment.wire.catalogue import NodeEntry
 from hansa.deployment.wire.reasons import TooFewParties
-from hansa.errors import ConfigError, nearest
+from hansa.errors import ConfigError, NotAuthorized, nearest
 from hansa.plan import Plan
 from hansa.remote import job as jobs
 from hansa.remote.job import Job, notify
 from hansa.remote.plan_source import PlanSource, Roles, read_source
 from hansa.remote.roster import fix_roster, list_clients
-from hansa.remote.run import RemoteRun
+from hansa.remote.run import RemoteRun, build_error, decode_answer
 from hansa.remote.submission import check_source, list_plan_warnings, submit_source
 from hansa.simulation.run import Run
 
@@ -313,7 +315,16 @@ class Federation:
                 ) from None
             raise
 
-        answer = job.result(timeout=timeout, progress=progress).answer
+        if job.wait(timeout=timeout, progress=progress) != "completed":
+            raise build_error(job.view)
+
+        # The hub would take longer to draw the run's report than the nodes took to answer.
+        answer: object = None
+        with suppress(NotAuthorized):
+            answer = decode_answer(read_without_model(client.credentials_at(self.home), job.id))
+        if answer is None:  # the whole run has the results of a local node, or says why there is no answer
+            answer = job.fetch().answer
+
         assert isinstance(answer, Answer)  # only a fleet answers in another form
         return answer
 

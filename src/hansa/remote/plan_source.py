@@ -50,6 +50,7 @@ class PlanSource:
         plan: the parsed plan; None if this machine lacks a library for it.
         settings: the ``[simulation]`` table, with whose programs a bundle's initial model is built.
         missing: the error that kept the plan from being parsed, if any.
+        is_fitted: whether the plan was already fitted to the nodes on which it is placed.
     """
 
     text: str
@@ -61,6 +62,7 @@ class PlanSource:
     plan: Plan | None
     settings: Simulation
     missing: MissingExtra | None = None
+    is_fitted: bool = False
 
     @property
     def population(self) -> str:
@@ -117,7 +119,7 @@ class PlanSource:
         changes = {key: getattr(parsed, key) for key in table}
 
         placements = _override_roles(self.deployment.roles, roles or {})
-        return replace(self, deployment=replace(self.deployment, roles=placements, **changes))
+        return replace(self, deployment=replace(self.deployment, roles=placements, **changes), is_fitted=False)
 
 
 def _find_population(table: Mapping[str, Any]) -> str:

@@ -36,10 +36,13 @@ def fix_roster(credentials: Credentials, source: PlanSource, notify: Notify) -> 
     Raises:
         ConfigError: the plan is invalid with the federation's nodes.
     """
+    if source.is_fitted:
+        return source
+
     source = _settle_attribution(source, notify)
     if list_shares(_read_protocol(source)) or list_shares(source.deployment):
         source = resolve_for_nodes(source, client.list_nodes(credentials), notify)
-    return _fit_stages(credentials, source)
+    return replace(_fit_stages(credentials, source), is_fitted=True)
 
 
 def _settle_attribution(source: PlanSource, notify: Notify) -> PlanSource:

@@ -66,6 +66,22 @@ def build_error(view: RunView) -> RunError:
     return RunError(message, party=printable(view.party), round=view.round, remedy=remedy)
 
 
+def decode_answer(saved: SavedRun) -> Message | None:
+    """Return a fetched run's answer to a query, or the estimates of ``fleet_statistics``; None if it has neither."""
+    frame = saved.table("answer").get("frame")
+    if not frame:
+        return None
+
+    if tables_of(saved.plan).get("protocol", {}).get("name") == "fleet_statistics":
+        from hansa.fleet.protocols.analytics import FleetAnswer  # other runs need not import the fleet
+
+        return decode(b64decode(frame), FleetAnswer)
+
+    # The frame has only the fields that a member with 0.3.0 can decode. A hub of that release sends nothing else.
+    exact = result_table.get_answer(saved.status, "exact")
+    return msgspec.msgpack.decode(b64decode(exact), type=Answer) if exact else decode(b64decode(frame), Answer)
+
+
 class SimulationOnly(RunError, AttributeError):
     """An attribute that only a simulated run has. Debuggers and tab completion skip an ``AttributeError``."""
 
@@ -182,25 +198,14 @@ class RemoteRun(Run):
     @cached_property
     def results(self) -> Mapping[str, Any]:
         """The results that this member may have, by party: a model, a query's answer, or a node's own results."""
-        frame = self.saved.table("answer").get("frame")
-        result = self._decode_answer(b64decode(frame)) if frame else self.params
+        answer = decode_answer(self.saved)
+        result = self.params if answer is None else answer
         has_server = any(member.party == "server" for member in self._view.participants)
 
         # Without a server, the fetched model is that of this node's own peer.
         owner = "server" if has_server else self._local_node
         results = {} if result is None else {owner: result}
         return _Results({**results, **self._tables}, self._location)
-
-    def _decode_answer(self, frame: bytes) -> Message:
-        """Return the answer to a query, or the estimates of ``fleet_statistics``."""
-        if tables_of(self.saved.plan).get("protocol", {}).get("name") != "fleet_statistics":
-            # The frame has only the fields that a member with 0.3.0 can decode. A hub of that release sends nothing else.
-            exact = result_table.get_answer(self.saved.status, "exact")
-            return msgspec.msgpack.decode(b64decode(exact), type=Answer) if exact else decode(frame, Answer)
-
-        from hansa.fleet.protocols.analytics import FleetAnswer  # other runs need not import the fleet
-
-        return decode(frame, FleetAnswer)
 
     @property
     def answer(self) -> Answer | FleetAnswer:
