@@ -44,6 +44,22 @@ def test_modules_that_the_starter_plans_import(tmp_path, options, arguments, bud
     assert int(frozen_objects) > 10_000
 
 
+@pytest.mark.slow
+def test_default_job_on_a_small_table_imports_no_heavy_library(tmp_path):
+    generator = np.random.default_rng(0)
+    for site in ("north", "south", "west"):
+        x = generator.normal(size=(200, 30)).round(3)
+        header = ",".join([*(f"x{column}" for column in range(30)), "ill"])
+        np.savetxt(tmp_path / f"{site}.csv", np.c_[x, x[:, 0] > 0], "%g", ",", header=header, comments="")
+
+    for arguments in (["init", "--data", "*.csv", "--target", "ill"], ["simulate", "plan.toml"]):
+        command = [sys.executable, "-c", LIST_IMPORTS, *arguments]
+        output = subprocess.check_output(command, cwd=tmp_path, encoding="utf-8")
+        modules = set(output.splitlines()[-1].split())
+        assert "numpy" in modules
+        assert not modules & {"grpc", "matplotlib", "numba", "pandas", "scipy", "sklearn", "sqlglot", "torch"}
+
+
 def test_calls_per_step_of_parties_with_different_sizes():
     learner = hs.learners.MLP(hidden=(4,), batch_size=2, classes=2)
     datas = [Examples(np.ones((size, 3), np.float32), np.arange(size) % 2) for size in (5, 9, 14)]

@@ -13,11 +13,12 @@ from hansa.core.platforms import write_atomically
 from hansa.deployment.client import credentials_at
 from hansa.deployment.outputs.fetching import read_without_model
 from hansa.deployment.transport import rpc, shared_connection
+from hansa.deployment.worker import process
 from hansa.deployment.worker.data.cache_folder import CacheFolder
 from hansa.deployment.worker.process import Workers
 from hansa.monitoring import run_folder
 from hansa.presentation.plots import rendering
-from tests.deployment.worker.test_process import run
+from tests.deployment.worker.test_process import run, run_and_preload
 from tests.remote.test_federation import use_federation
 
 pytestmark = pytest.mark.slow
@@ -50,12 +51,18 @@ os.register_at_fork(after_in_child=observe)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux forks its workers")
-def test_new_workers_start_no_interpreter_import_nothing_and_parse_once(tmp_path):
+def test_later_workers_start_no_interpreter_import_nothing_and_parse_once(tmp_path, monkeypatch):
+    monkeypatch.setattr(process, "_PRELOAD_DELAY", 0.0)
     (tmp_path / "observer.py").write_text(OBSERVER)
     (tmp_path / "rows.csv").write_text("age,ill\n" + "".join(f"{age},{age % 2}\n" for age in range(40)))
     binding = {"source": f"csv:{tmp_path / 'rows.csv'}?target=ill"}
 
     async def test(workers):
+        for plan in (QUERY, TRAINING):
+            await run_and_preload(workers, plan, tmp_path, data=binding, memory=1 << 40)  # a limit prevents reuse
+
+        with (tmp_path / "log").open("a") as log:
+            print(json.dumps(["preloaded", ""]), file=log)
         for plan in (QUERY, TRAINING, QUERY):
             await workers.describe(plan)
             measured = await workers.measure_in_isolation({**binding, "@plan": [plan, []]})
@@ -65,7 +72,12 @@ def test_new_workers_start_no_interpreter_import_nothing_and_parse_once(tmp_path
     run(test, Workers(modules=["observer"], environment=environment, table_cache=CacheFolder(tmp_path, 10**6)))
 
     events = [json.loads(line) for line in (tmp_path / "log").read_text().splitlines()]
-    assert events == [["interpreter", ""], ["parse", "rows.csv"]]
+    assert [event for event in events if event[0] != "import"] == [
+        ["interpreter", ""],
+        ["parse", "rows.csv"],
+        ["preloaded", ""],
+    ]
+    assert events[-1] == ["preloaded", ""]
 
 
 def test_query_opens_one_connection_and_syncs_no_report(tmp_path, monkeypatch):

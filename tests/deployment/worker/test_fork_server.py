@@ -4,18 +4,32 @@ import asyncio
 import json
 import os
 import signal
+import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from hansa.config.built_in_entries import COMPONENTS
 from hansa.deployment.wire.worker_messages import Lost, Ready
+from hansa.deployment.worker import process
+from hansa.deployment.worker.preload_choice import _FOR_QUERIES, _LEARNERS
 from hansa.deployment.worker.process import Workers
-from tests.deployment.worker.test_process import ROOT, TIMEOUT, Collector, has_exited, run, setup
+from tests.deployment.worker.test_process import ROOT, TIMEOUT, Collector, has_exited, run, run_and_preload, setup
 from tests.deployment.worker.test_recovery import PLANS
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="only Linux forks its workers")]
 
+LIST_THREADS = """
+import pathlib, pkgutil, sys
+for path in sys.argv[1:]:
+    pkgutil.resolve_name(path)
+print(*(file.read_text() for file in pathlib.Path("/proc/self/task").glob("*/comm")))
+"""
+SKLEARN_PLAN = """
+protocol = { name = "fedavg", rounds = 1, cohort = 2 }
+learner = { name = "sklearn", estimator = "sklearn.linear_model:SGDClassifier" }
+"""
 SOURCE = '''
 import json, multiprocessing, os, random, signal, sys
 import numpy as np
@@ -30,6 +44,7 @@ def rows(name, log):
             "server": os.getppid(),
             "leads_session": os.getsid(0) == os.getpid(),
             "draws": [random.random(), np.random.random(), X25519PrivateKey.generate().private_bytes_raw().hex()],
+            "libraries": [library for library in ("sklearn", "torch", "numba") if library in sys.modules],
             "authkey": multiprocessing.current_process().authkey.hex(),
             "environment": list(os.environ),
             "handles_sigchld": signal.getsignal(signal.SIGCHLD) != signal.SIG_DFL,
@@ -130,6 +145,36 @@ def test_server_is_replaced_when_it_is_killed_or_outdated(tmp_path, monkeypatch)
         assert await asyncio.to_thread(has_exited, earlier)
 
     run(test, site.workers)
+
+
+@pytest.mark.parametrize("can_fork", [True, False])
+def test_library_is_preloaded_only_after_a_run_has_used_it(tmp_path, monkeypatch, can_fork):
+    monkeypatch.setattr(process, "_PRELOAD_DELAY", 0.0)
+    site = Site(tmp_path)
+    site.workers._can_fork = can_fork
+
+    async def list_libraries_of_new_worker():
+        await site.workers.measure_in_isolation(site.bind("a"))
+        return site.read_log()[-1]["libraries"]
+
+    async def test(workers):
+        await workers.describe(SKLEARN_PLAN)  # the policy may still refuse it
+        assert await list_libraries_of_new_worker() == []
+
+        await run_and_preload(workers, SKLEARN_PLAN, tmp_path, data=site.bind("a"))
+        assert await list_libraries_of_new_worker() == ["sklearn"]
+
+    run(test, site.workers)
+
+
+def test_every_preload_imports_and_leaves_the_server_without_threads():
+    paths = [*_LEARNERS.values(), *_FOR_QUERIES]
+    paths += [component.path for group in ("protocols", "stages") for component in COMPONENTS[group].values()]
+    environment = {**os.environ, "OPENBLAS_NUM_THREADS": "1"}
+    output = subprocess.check_output([sys.executable, "-c", LIST_THREADS, *paths], env=environment, text=True)
+
+    # scikit-learn imports PyArrow, whose allocator has a thread, and handlers that make a fork safe.
+    assert len([name for name in output.split() if name != "jemalloc_bg_thd"]) == 1
 
 
 def test_failed_import_is_a_crash_of_the_worker(tmp_path):

@@ -67,6 +67,16 @@ class Collector:
                 await self.updated.wait()
 
 
+async def run_and_preload(workers: Workers, plan: str, folder: Path, **changes: object) -> None:
+    """Start and stop a party of a plan, and wait until the pool has prepared for further runs of that kind."""
+    described = await workers.describe(plan)
+    collector = Collector()
+    worker = await workers.start(setup(folder / "spool", plan=described.plan, **changes), collector)
+    await collector.until(Ready)
+    await worker.stop()
+    await asyncio.gather(*workers._preload_tasks)
+
+
 def has_exited(pid: int) -> bool:
     """Return whether a process has exited, or does so within the timeout."""
     try:

@@ -15,7 +15,7 @@ from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Final, TypeAlias, final
 
-from hansa.cli.demo.command_server import CommandServer, ForkedCommand
+from hansa.deployment.worker.command_server import CommandServer, ForkedCommand
 from hansa.errors import StoreError
 
 if TYPE_CHECKING:
@@ -94,7 +94,9 @@ class LocalFederation:
         self._children = children
         self._folder = folder
         self._nodes: list[Child] = []
-        self._server = CommandServer(children) if sys.platform == "linux" else None
+        self._server: CommandServer | None = None
+        if sys.platform == "linux":
+            self._server = CommandServer(children, [sys.executable, "-m", "hansa.cli.demo.daemons", str(os.getpid())])
 
     def start(self, name: str, nodes: Mapping[str, Sequence[str]], hub_settings: str = "") -> None:
         """Start the hub, and then the nodes, without waiting for those.

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 import numpy as np
 
 from hansa.artifacts.strict_json import dumps
-from hansa.cli.demo.processes import open_work_dir
+from hansa.cli.demo.processes import LocalFederation, open_work_dir
 from hansa.cli.federation.watch import watch_until_end
 from hansa.cli.output import show, show_detail, show_step
 from hansa.core.csv_output import format_csv, unescape_cell

@@ -1,16 +1,12 @@
-"""Starts the hub and the nodes of a demo from one interpreter that has imported their modules.
+"""Runs command lines in processes that are forked from one interpreter, so that they share the time of its imports.
 
-On a small table, a daemon spends most of its time on imports, and those of a demo all import the same. This process imports
-them once, and forks for each command line that it receives. Each command then runs in a process of its own, as if it had
-been typed. The mechanism is that of a node's :mod:`~hansa.deployment.worker.fork_server`, and so exists only on Linux.
+The server is a :mod:`~hansa.deployment.worker.fork_server`, and so exists only on Linux. The socket of each new process carries
+its command line as a line of JSON, and then becomes its standard output.
 """
 
 from __future__ import annotations
 
 import contextlib
-import gc
-import importlib
-import io
 import json
 import os
 import socket
@@ -18,34 +14,28 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import IO, Final, final
+from typing import IO, final
 
+from hansa.deployment.process.signals import die_with
 from hansa.deployment.worker.fork_server import NOTICE, Event, fork_on_request
 from hansa.errors import StoreError
-
-_MODULES: Final = (
-    "hansa.cli.federation.members",
-    "hansa.cli.needs",
-    "hansa.deployment.daemon.hub",
-    "hansa.deployment.daemon.node",
-    "hansa.deployment.machine.granting",
-)
 
 
 @final
 class CommandServer:
-    """The demo's side of the server. The kernel kills the server when the demo dies, and the commands with it.
+    """Starts a server, and asks it to run commands. The kernel kills them when the server dies.
 
     Args:
         children: ends the server.
+        command: starts the server, which must call :func:`fork_for_commands` with the argument that is appended to this.
     """
 
-    def __init__(self, children: contextlib.ExitStack) -> None:
+    def __init__(self, children: contextlib.ExitStack, command: Sequence[str]) -> None:
         self._control, server_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         children.enter_context(self._control)
         with server_socket:
             process = subprocess.Popen(  # noqa: S603 - this program, started again
-                [sys.executable, "-m", __name__, str(os.getpid()), str(server_socket.fileno())],
+                [*command, str(server_socket.fileno())],
                 stdin=subprocess.DEVNULL,
                 pass_fds=(server_socket.fileno(),),
                 start_new_session=True,
@@ -57,7 +47,7 @@ class CommandServer:
         self._exit_statuses: dict[int, int] = {}
 
     def start(self, log: Path, arguments: Sequence[str]) -> ForkedCommand:
-        """Start a Hansa command that writes its errors to ``log``. The first call waits for the server's imports.
+        """Start a command that writes its errors to ``log``. The first call waits for the server's imports.
 
         Raises:
             StoreError: no process can be started.
@@ -71,7 +61,7 @@ class CommandServer:
             while event == Event.EXITED:
                 event, pid = self._read_notice(timeout=None)
             if event == Event.FAILED:
-                raise StoreError("the demo cannot start a further process; try: hansa demo --simulate")
+                raise StoreError("cannot start a further process: the system has refused a fork")
 
             return ForkedCommand(self, pid, own_socket.makefile(encoding="utf-8"))
 
@@ -92,7 +82,7 @@ class CommandServer:
         with contextlib.suppress(ConnectionError):
             notice = self._control.recv(NOTICE.size)
         if not notice:
-            raise StoreError("the process that starts the demo's hub and nodes has ended; try: hansa demo --simulate")
+            raise StoreError("the process that starts the hub and the nodes has ended")
 
         event, pid, status = NOTICE.unpack(notice)
         if event == Event.EXITED:
@@ -117,35 +107,16 @@ class ForkedCommand:
             raise subprocess.TimeoutExpired("hansa", timeout or 0.0) from None
 
 
-def _serve(demo_pid: int, control: socket.socket) -> None:
-    """Import the daemons' modules, and then run each requested command in a new process."""
-    gc.disable()  # the imports create many objects, but hardly any garbage
-    from hansa.deployment.process.signals import die_with
-
-    die_with(demo_pid)
-    for module in _MODULES:
-        importlib.import_module(module)
-
-    from hansa.cli.app import application, main
-
-    # Typer imports further libraries when it builds its first command.
-    with contextlib.suppress(SystemExit), contextlib.redirect_stdout(io.StringIO()):
-        application()(args=["hub", "--help"], prog_name="hansa")
-
+def fork_for_commands(descriptor: int) -> list[str]:
+    """Serve the :class:`CommandServer` at the other end of a socket. This returns in each new process, with its arguments."""
     server_pid = os.getpid()
-    descriptor = fork_on_request(control, preload=lambda _: None)
+    link_descriptor = fork_on_request(socket.socket(fileno=descriptor), preload=lambda _: None)
     die_with(server_pid)
-    gc.enable()
 
-    with socket.socket(fileno=descriptor) as link, link.makefile(encoding="utf-8") as request:
+    with socket.socket(fileno=link_descriptor) as link, link.makefile(encoding="utf-8") as request:
         log, *arguments = json.loads(request.readline())
         os.dup2(link.fileno(), sys.stdout.fileno())
     with open(log, "w", encoding="utf-8") as errors:
         os.dup2(errors.fileno(), sys.stderr.fileno())
 
-    sys.argv[1:] = arguments
-    main()
-
-
-if __name__ == "__main__":
-    _serve(int(sys.argv[1]), socket.socket(fileno=int(sys.argv[2])))
+    return arguments
