@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import csv
 import gzip
 import pickle
 import random
 import subprocess
 import sys
+import threading
 import warnings
 from decimal import Decimal
 
@@ -19,7 +21,7 @@ from hansa.data.readers.cells.typed import NumberCells
 from hansa.data.readers.csv import CsvDialect, read_csv
 from hansa.data.readers.raw_table import concatenate_tables
 from hansa.data.readers.table_digest import digest_tables
-from hansa.data.readers.tokenizing import blocks, large_csv, text_columns
+from hansa.data.readers.tokenizing import IrregularCsv, blocks, converted_numbers, large_csv, text_columns
 from hansa.errors import DataError
 from tests.ci.seed import EXHAUSTIVE, choose
 
@@ -56,6 +58,7 @@ def stream(monkeypatch):
     monkeypatch.setattr(csv_reader, "_HEAD_LINES", 60)
     monkeypatch.setattr(large_csv, "_BYTES_PER_COLUMN", 256)
     monkeypatch.setattr(blocks, "_FIELDS_PER_TILE", 100)
+    monkeypatch.setattr(converted_numbers, "_BYTES_PER_TILE", 97)
     monkeypatch.setattr(text_columns, "_ROWS_PER_PART", 50)
     monkeypatch.setattr(text_columns, "_MAX_SAMPLED_CATEGORIES", 20)
     return lambda on: monkeypatch.setattr(csv_reader, "_MIN_LARGE_BYTES", 0 if on else 1 << 60)
@@ -118,6 +121,110 @@ def test_generated_files_match_the_reference_parser(tmp_path, stream):
     assert streamed > len(seeds) / 5
 
 
+LATE_CELLS = [
+    *ODD_CELLS, "+1", "+-1", "+07", "1e5", "1E+05", "0e+00", "0E5", "0", "0.", "0 ", "00", "-0", "-00.5", "\t08", '"09"',
+    '" 09"', "0x1p3", "nan", "-nan", "NAN", "nAn", "Infinity", "NA", " NA", '"NA"', "null", "None", "#N/A", '""', " ", " 2 ",
+    "\t2", "2\x0b", '"1,234"', '"1,5"', "1 234", "1e15", "-1e15", "999999999999999", "999999999999999.99", "text", "1e", "true",
+    "1.00000005960464477539062500001",  # rounds to another float32 directly than through float64
+]  # fmt: skip
+NEIGHBOURS = ["north", "007", '"a, 01"', "2024-01-05 08:00", '"say ""01"""', "0", "10", " 0a", "0;0|0", ""]
+
+
+def write_late_cell(path, cell, rng):
+    """Write plain numbers with one odd cell after the sample, beside text that resembles leading zeros."""
+    delimiter = rng.choice(",,;\t|")
+    kinds = rng.sample(["real", "money", "count", "scientific"], 2)
+    rows = [[KINDS[kind](rng) for kind in kinds] for _ in range(ROWS)]
+    for row in rng.sample(rows, rng.choice([0, 20])):
+        row[1] = rng.choice(["", "NA"])
+    rows[rng.choice([rng.randrange(csv_reader._SAMPLE_ROWS, ROWS), ROWS - 1])][0] = cell
+
+    neighbours = rng.choice([["north"], [text for text in NEIGHBOURS if delimiter not in text or '"' in text]])
+    table = [[*kinds, "site", "y"], *([*row, rng.choice(neighbours), str(rng.randint(0, 1))] for row in rows)]
+    order = rng.sample(range(4), 4)
+    end = rng.choice(["\n", "\r\n"])
+    path.write_bytes("".join(delimiter.join(row[column] for column in order) + end for row in table).encode())
+
+
+def describe_storage(path):
+    """Return what the data's version depends on."""
+    with digest_tables() as tables, warnings.catch_warnings(action="ignore"):
+        try:
+            hs.data.load(f"csv:{path}")
+        except DataError as error:
+            return str(error)
+    return tables.digests
+
+
+@pytest.mark.parametrize("in_threads", [False, True])
+def test_odd_cell_after_the_sample_is_read_as_without_conversion(tmp_path, stream, monkeypatch, in_threads):
+    monkeypatch.setattr(large_csv, "may_use_threads", lambda: in_threads)
+    path = tmp_path / "t.csv"
+    threads = threading.active_count()
+    for seed in choose(range(in_threads, 10 * len(LATE_CELLS), 2), 25):
+        cell = LATE_CELLS[seed // 10]
+        write_late_cell(path, cell, random.Random(seed))
+        stream(False)
+        expected = describe(path, {"encode": "site"})
+
+        stream(True)
+        with monkeypatch.context() as patch:
+            patch.setattr(blocks, "DELIMITERS", "")
+            expected_version = describe_storage(path)
+
+        assert describe(path, {"encode": "site"}) == expected, f"seed {seed}, cell {cell!r}"
+        assert describe_storage(path) == expected_version, f"seed {seed}, cell {cell!r}"
+        assert threading.active_count() == threads
+
+
+@pytest.mark.parametrize("delimiter", converted_numbers.DELIMITERS)
+def test_converted_block_has_the_plain_columns_of_its_text(delimiter, monkeypatch):
+    def tokenize(data):
+        try:
+            block = blocks.Tokenizer(delimiter, 3, ["NA"]).tokenize(data, [0, 2], [1])
+        except IrregularCsv:
+            return None
+        return {column: values.tobytes() for column, values in block.numbers.items()}, block.texts[1].to_pylist()
+
+    rng = random.Random(0)
+    for cell in LATE_CELLS:
+        for row, column in [(0, 0), (1, 0), (1, 2)]:
+            rows = [["1.5", rng.choice(NEIGHBOURS[:8]), "NA"], ["", rng.choice(NEIGHBOURS[:8]), "10"]]
+            rows[row][column] = cell.replace("\0", "")
+            data = "".join(delimiter.join(row) + "\n" for row in rows).encode()
+            monkeypatch.setattr(converted_numbers, "_BYTES_PER_TILE", rng.randint(1, 9))
+            with monkeypatch.context() as patch:
+                patch.setattr(blocks, "DELIMITERS", "")
+                expected = tokenize(data)
+            assert tokenize(data) == expected, data
+
+
+def test_ordinary_numbers_are_not_split_as_text(tmp_path, stream, monkeypatch):
+    """Only the block that reveals a new marker needs the slower way, whatever the text beside the numbers."""
+    stream(True)
+    monkeypatch.setattr(large_csv, "may_use_threads", lambda: False)
+    slow_blocks = []
+    read_numbers = blocks._read_numbers
+    monkeypatch.setattr(blocks, "_read_numbers", lambda *args: slow_blocks.append(args) or read_numbers(*args))
+
+    rows = [
+        f'{row / 7},{NEIGHBOURS[row % 10]},{"NA" if row > 99 and row % 3 else 0},"{row}",1e+0{row % 9}\r\n'
+        for row in range(400)
+    ]
+    (tmp_path / "t.csv").write_text("dose,site,flag,quoted,power\r\n" + "".join(rows), newline="")
+    columns = read_csv(tmp_path / "t.csv", CsvDialect()).columns
+    assert columns["dose"].values.tolist() == [row / 7 for row in range(400)]
+    assert len(slow_blocks) == 1
+
+
+def test_late_number_above_the_field_limit_is_rejected(tmp_path, stream):
+    stream(True)
+    long_number = "0." + "1" * csv.field_size_limit()
+    (tmp_path / "t.csv").write_text("dose,y\n" + "1.5,1\n" * ROWS + f"{long_number},1\n")
+    with pytest.raises(DataError, match="HANSA_MAX_FIELD_LENGTH"):
+        read_csv(tmp_path / "t.csv", CsvDialect())
+
+
 def test_numbers_have_the_bits_of_float(tmp_path, stream):
     stream(True)
     rng = random.Random(0)
@@ -144,7 +251,8 @@ import sys
 import hansa as hs
 
 hs.data.load("csv:small.csv", missing="mean")
-assert "pyarrow" not in sys.modules
+unneeded = ["pyarrow", "hansa.data.readers.tokenizing.large_csv", "hansa.data.readers.formats.excel"]
+assert sys.modules.keys().isdisjoint(unneeded)
 
 hs.data.load("csv:large.csv", missing="mean")
 assert "pyarrow.csv" in sys.modules and "pandas" not in sys.modules

@@ -37,8 +37,8 @@ class Node:
         self.cache = CacheFolder(home, 10**6)
         self.parses = 0
         self.after_parse = lambda: None
-        for scheme, reader in files._READERS.items():
-            monkeypatch.setitem(files._READERS, scheme, self._count(reader))
+        find_reader = files._find_reader
+        monkeypatch.setattr(files, "_find_reader", lambda scheme: self._count(find_reader(scheme)))
 
     def _count(self, reader):
         def read(*arguments, **options):

@@ -43,17 +43,21 @@ class Block(NamedTuple):
         texts: the fields of the text columns, without quotes but with their white space.
         row_lines: the 1-based line on which each row ends.
         n_lines: the number of lines.
+        data: the block itself.
     """
 
     numbers: dict[int, Array]
     texts: dict[int, ArrowStrings]
     row_lines: Array
     n_lines: int
+    data: bytes
 
 
 @final
 class Tokenizer:
     """Tokenizes the blocks of one file. A block is UTF-8 text without NUL, whose lines end with LF or CRLF.
+
+    Threads may share a tokenizer, because what it learns from one block only changes how fast it reads the next.
 
     Args:
         delimiter: an ASCII character.
@@ -68,7 +72,7 @@ class Tokenizer:
         self._failures = 0
 
         # PyArrow looks each field up among the markers, and the full list would make it a quarter slower.
-        self._markers = {"", *markers}
+        self._markers = frozenset(["", *markers])
 
     def tokenize(self, data: bytes, numeric: Sequence[int], textual: Collection[int]) -> Block:
         """Read some columns of a block as numbers, and others as text.
@@ -85,7 +89,7 @@ class Tokenizer:
             converted = self._convert_with_arrow(data, n_lines, numeric, textual)
             if converted is not None:
                 self._failures = 0
-                return Block(*converted, row_lines, n_lines)
+                return Block(*converted, row_lines, n_lines, data)
             self._failures += 1
 
         columns = self._split_with_arrow(data, n_lines, (), [*numeric, *textual]) if suits_arrow else None
@@ -100,7 +104,7 @@ class Tokenizer:
             self._failures = 0
         self._markers |= markers
 
-        return Block(numbers, {column: columns[column] for column in textual}, row_lines, n_lines)
+        return Block(numbers, {column: columns[column] for column in textual}, row_lines, n_lines, data)
 
     def _convert_with_arrow(
         self, data: bytes, n_lines: int, numeric: Sequence[int], textual: Collection[int]

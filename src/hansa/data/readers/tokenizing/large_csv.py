@@ -12,7 +12,7 @@ that of the first rows, and :class:`_TextSource` reads the rest from the file ag
 from __future__ import annotations
 
 import codecs
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -29,9 +29,10 @@ from hansa.data.readers.cells.arrow_strings import concatenate_strings
 from hansa.data.readers.cells.decimals import Decimals, encode_decimals
 from hansa.data.readers.cells.typed import NumberCells, SampledCells, match_cells
 from hansa.data.readers.tokenizing import IrregularCsv
-from hansa.data.readers.tokenizing.blocks import Tokenizer
+from hansa.data.readers.tokenizing.blocks import Block, Tokenizer
 from hansa.data.readers.tokenizing.decompression import iter_line_chunks
 from hansa.data.readers.tokenizing.plain_numbers import parse_plain_texts
+from hansa.data.readers.tokenizing.read_ahead import call_ahead, may_use_threads
 from hansa.data.readers.tokenizing.text_columns import TextColumnBuilder, copy_cells
 from hansa.data.readers.value_format import MISSING
 from hansa.errors import DataError
@@ -40,6 +41,8 @@ _BYTES_PER_COLUMN: Final = 1 << 18
 """Blocks grow with the width, so that the calls per column and block take time linear in the file's size."""
 _CACHED_BLOCK_BYTES: Final = 1 << 20
 _MAX_BLOCK_BYTES: Final = 1 << 25
+_MAX_THREADED_BLOCK_BYTES: Final = 1 << 23
+"""Larger blocks are tokenized one at a time, to save memory."""
 _HEAD_ROWS: Final = 2048
 """The rows whose text a numeric column keeps. The detection of formats samples up to this many."""
 _MAX_LINES_BACK: Final = 100
@@ -94,6 +97,8 @@ def read_body(
     late_text_columns = set(range(body.width)) - numbers.keys() - columns.keys()
     columns |= _read_texts(body, late_text_columns)
 
+    _release_arrow_memory()
+
     source.unread = set(numbers)
     for column, buffer in numbers.items():
         read_text = partial(source.read, column)
@@ -111,6 +116,13 @@ def _keep_freed_memory() -> None:
     costs no memory, and has no effect on other allocators.
     """
     np.empty(16 * _CACHED_BLOCK_BYTES, np.uint8)
+
+
+def _release_arrow_memory() -> None:
+    """Return the blocks' memory to the system, since NumPy cannot reuse it for the features that are built next."""
+    import pyarrow as pa
+
+    pa.default_memory_pool().release_unused()
 
 
 @final
@@ -246,25 +258,31 @@ def _read_first_pass(
     lines_before = body.skipped
     samples: dict[int, list[str]] = {column: [] for column in unneeded}
 
-    for data in chain([first_data], blocks):
-        sampling = [column for column, cells in samples.items() if len(cells) < _HEAD_ROWS]
-        block = first if data is first_data else tokenizer.tokenize(data, list(numbers), [*texts, *sampling])
+    def list_unfinished_samples() -> list[int]:
+        return [column for column, cells in samples.items() if len(cells) < _HEAD_ROWS]
 
-        for column in sampling:
-            samples[column] += copy_cells(block.texts[column][:_HEAD_ROWS])
-        for column in numbers.keys() - block.numbers.keys():
-            del numbers[column]
-        for column, values in block.numbers.items():
-            numbers[column].extend(values)
-        for column, builder in texts.items():
-            builder.extend(block.texts[column])
+    # A block may be requested before the previous ones are stored, and then has columns that are no longer wanted.
+    def request(data: bytes) -> Callable[[], Block]:
+        return partial(tokenizer.tokenize, data, list(numbers), [*texts, *list_unfinished_samples()])
 
-        first_blocks.offer(data, len(block.row_lines))
-        line_numbers.extend(block.row_lines + lines_before)
-        lines_before += block.n_lines
+    in_threads = _choose_block_size(body.width) <= _MAX_THREADED_BLOCK_BYTES and may_use_threads()
+    with closing(call_ahead(map(request, blocks), in_threads=in_threads)) as later_blocks:
+        for block in chain([first], later_blocks):
+            for column in list_unfinished_samples():
+                samples[column] += copy_cells(block.texts[column][:_HEAD_ROWS])
+            for column in numbers.keys() - block.numbers.keys():
+                del numbers[column]
+            for column, buffer in numbers.items():
+                buffer.extend(block.numbers[column])
+            for column, builder in texts.items():
+                builder.extend(block.texts[column])
+
+            first_blocks.offer(block.data, len(block.row_lines))
+            line_numbers.extend(block.row_lines + lines_before)
+            lines_before += block.n_lines
 
     lines = line_numbers.finish()
-    tails = tokenizer.tokenize(data, (), unneeded).texts if unneeded else {}
+    tails = tokenizer.tokenize(block.data, (), unneeded).texts if unneeded else {}
     sampled: dict[int, Sequence[str]] = {
         column: SampledCells(samples[column][:_HEAD_ROWS], copy_cells(fields), len(lines))
         for column, fields in tails.items()
