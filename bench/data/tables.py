@@ -2,7 +2,8 @@
 
 Files of 100,000 rows, with the kinds of columns that users have, are read alternately with pandas in this process. The
 larger ones are each read in a process of their own, whose time excludes importing Hansa or pandas. Hansa's time includes
-imputation and one-hot encoding.
+imputation and one-hot encoding. The growth with the columns is measured at 2,000 rows, and at four, where the fixed cost
+of a column is all that counts.
 """
 
 from __future__ import annotations
@@ -52,6 +53,7 @@ class _Shape:
 
 _SHAPES: Final = {
     "": _Shape(_MIXED),
+    "/numbers": _Shape({"real": 30}),
     "/wide": _Shape({kind: 4 * count for kind, count in _MIXED.items()}),
     "/signed": _Shape({"real": 1, "signed": 15}),
     "/missing": _Shape({"real": 1, "sparse": 15}),
@@ -82,7 +84,7 @@ def measure(size: Size) -> Figures:
 
     with tempfile.TemporaryDirectory(prefix="hansa-bench-") as folder:
         path = Path(folder, "table.csv")
-        return [*_measure_shapes(path, size), *_measure_growth(path, size)]
+        return [*_measure_shapes(path, size), *_measure_widths(path, size), *_measure_growth(path, size)]
 
 
 def _measure_shapes(path: Path, size: Size) -> Figures:
@@ -135,6 +137,32 @@ def _measure_growth(path: Path, size: Size) -> Figures:
         Figure(f"{_SUITE}/frame", frame["seconds"], "s", _BASELINE, pandas["seconds"]),
         Figure(f"{_SUITE}/rows", long["seconds"], "s", "a tenth of the rows", small["seconds"]),
     ]
+
+
+def _measure_widths(path: Path, size: Size) -> Figures:
+    """Load a table of thousands of columns, and compare tables with those of a tenth of their columns."""
+    import hansa as hs
+    from bench.clock import time_interleaved
+
+    repeats = size.of(3, 1)
+    narrow_path = path.with_name("narrow.csv")
+    loads = {
+        "wide": partial(hs.data.load, f"csv:{path}", **_OPTIONS),
+        "narrow": partial(hs.data.load, f"csv:{narrow_path}", **_OPTIONS),
+    }
+
+    figures = []
+    for suffix, rows, columns in [
+        ("/columns/short", 4, size.of(30_000, 100)),
+        ("/columns", size.of(2_000, 20), size.of(3_000, 100)),
+    ]:
+        shape = _Shape({"real": columns})
+        _write_table(path, rows, shape)
+        _write_table(narrow_path, rows, _Shape({"real": columns // 10}))
+        seconds = time_interleaved(loads, repeats)
+        figures.append(Figure(_SUITE + suffix, seconds["wide"], "s", "a tenth of the columns", seconds["narrow"]))
+
+    return [*figures, _compare_loads(f"{_SUITE}/thousands", path, shape, repeats)]
 
 
 def _write_table(path: Path, rows: int, shape: _Shape) -> None:

@@ -13,6 +13,7 @@ import codecs
 import csv
 import io
 from collections.abc import Collection, Mapping, Sequence
+from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple, final
 
 import numpy as np
@@ -31,6 +32,7 @@ from hansa.data.readers.tokenizing.plain_numbers import find_missing_markers, pa
 
 _FIELDS_PER_TILE: Final = 1 << 15
 """The numbers that are parsed together: enough to outweigh the cost of the calls, and few enough for the CPU cache."""
+_MAX_BATCH_BYTES: Final = 1 << 30
 _MAX_FAILURES: Final = 3
 """The number of consecutive blocks that PyArrow may fail to convert before it is no longer asked to."""
 
@@ -68,7 +70,7 @@ class Tokenizer:
     def __init__(self, delimiter: str, width: int, markers: Collection[str] = ()) -> None:
         self.delimiter = delimiter
         self.width = width
-        self._names = list(map(str, range(width)))
+        self._get_options = lru_cache(maxsize=2)(partial(_build_options, width))  # slow to build for a wide table
         self._failures = 0
 
         # PyArrow looks each field up among the markers, and the full list would make it a quarter slower.
@@ -85,26 +87,34 @@ class Tokenizer:
 
         # PyArrow would remove a byte-order mark, although the block is not the start of the file.
         suits_arrow = not data.startswith(codecs.BOM_UTF8) and _has_regular_quotes(data, self.delimiter)
-        if suits_arrow and numeric and self.delimiter in DELIMITERS and self._failures < _MAX_FAILURES:
+        tries_conversion = suits_arrow and self._is_worth_converting(numeric)
+        if tries_conversion:
             converted = self._convert_with_arrow(data, n_lines, numeric, textual)
             if converted is not None:
                 self._failures = 0
                 return Block(*converted, row_lines, n_lines, data)
-            self._failures += 1
 
         columns = self._split_with_arrow(data, n_lines, (), [*numeric, *textual]) if suits_arrow else None
         if columns is None:
             columns, row_lines = self._split_with_csv(data)
 
         numbers = _read_numbers(columns, numeric, len(row_lines))
-        markers = set().union(*(find_missing_markers(columns[column], values) for column, values in numbers.items()))
-
-        # The next block may succeed if this one has revealed a marker, or a column that is not plain.
-        if len(numbers) < len(numeric) or not markers <= self._markers:
-            self._failures = 0
-        self._markers |= markers
-
+        if tries_conversion:
+            self._learn_from_failure(columns, numeric, numbers)
         return Block(numbers, {column: columns[column] for column in textual}, row_lines, n_lines, data)
+
+    def _is_worth_converting(self, numeric: Sequence[int]) -> bool:
+        """Return whether to try PyArrow's conversion. Its proof reads all bytes, which few numbers would not repay."""
+        return 3 * len(numeric) >= self.width and self.delimiter in DELIMITERS and self._failures < _MAX_FAILURES
+
+    def _learn_from_failure(
+        self, columns: Mapping[int, ArrowStrings], numeric: Sequence[int], numbers: Mapping[int, Array]
+    ) -> None:
+        """Note why a block was not converted. The next may be if that was a new marker or a column that is not plain."""
+        markers = set().union(*(find_missing_markers(columns[column], values) for column, values in numbers.items()))
+        is_explained = len(numbers) < len(numeric) or not markers <= self._markers
+        self._failures = 0 if is_explained else self._failures + 1
+        self._markers |= markers
 
     def _convert_with_arrow(
         self, data: bytes, n_lines: int, numeric: Sequence[int], textual: Collection[int]
@@ -142,20 +152,15 @@ class Tokenizer:
         The result is None unless each line is a row that :mod:`csv` would split alike, and each number is converted.
         """
         import pyarrow as pa
-        from pyarrow.csv import ConvertOptions, ParseOptions, ReadOptions, open_csv
+        from pyarrow.csv import ParseOptions, open_csv
 
         # Only a long line can have a long field, and lines are faster to measure.
         has_long_line = _may_have_long_gap(data, "\n")
         if has_long_line or not (numeric or textual):
             textual = set(range(self.width)).difference(numeric)
 
-        types = dict.fromkeys(map(self._names.__getitem__, numeric), pa.float64())
-        types |= dict.fromkeys(map(self._names.__getitem__, textual), pa.large_string())
-        read_options = ReadOptions(column_names=self._names, use_threads=False, block_size=len(data))
+        read_options, convert_options = self._get_options(tuple(numeric), tuple(textual), self._markers)
         parse_options = ParseOptions(delimiter=self.delimiter, quote_char='"' if b'"' in data else False)
-        convert_options = ConvertOptions(
-            column_types=types, include_columns=list(types), null_values=list(self._markers), check_utf8=False
-        )
 
         # PyArrow's I/O thread may be the last to hold the input. It gets a copy, because releasing a Python object
         # would need the GIL, which aborts an interpreter that is exiting.
@@ -194,6 +199,20 @@ class Tokenizer:
 
         columns = {column: _convert_fields(fields[column :: self.width]) for column in range(self.width)}
         return columns, np.array(row_lines, np.int64)
+
+
+def _build_options(
+    width: int, numeric: tuple[int, ...], textual: tuple[int, ...], markers: frozenset[str]
+) -> tuple[Any, Any]:
+    """Return the options under which PyArrow reads a block as one batch, with the numeric columns before the others."""
+    import pyarrow as pa
+    from pyarrow.csv import ConvertOptions, ReadOptions
+
+    types = dict.fromkeys(map(str, numeric), pa.float64()) | dict.fromkeys(map(str, textual), pa.large_string())
+    return (
+        ReadOptions(column_names=list(map(str, range(width))), use_threads=False, block_size=_MAX_BATCH_BYTES),
+        ConvertOptions(column_types=types, include_columns=list(types), null_values=list(markers), check_utf8=False),
+    )
 
 
 def _read_numbers(columns: Mapping[int, ArrowStrings], numeric: Sequence[int], rows: int) -> dict[int, Array]:
