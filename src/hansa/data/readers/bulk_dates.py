@@ -56,7 +56,9 @@ class _Time(NamedTuple):
 def read_dates(source: ColumnSource) -> tuple[Floats, tuple[ColumnFormat, ...]] | None:
     """Return days since 1970-01-01 with NaN for missing cells, and each file's format; None to use the general parser."""
     value_format = source.format
-    was_numeric_in_training = value_format.evidence.recorded is not None and source.name not in value_format.parse_dates
+    was_numeric_in_training = (
+        value_format.evidence.recorded is not None and source.name not in value_format.date_columns
+    )
     if value_format.date_format or was_numeric_in_training or isinstance(source.values, NumberCells):
         return None
 

@@ -40,7 +40,7 @@ def read_numbers(source: ColumnSource) -> tuple[Floats, tuple[ColumnFormat, ...]
     """Return the numbers with NaN for missing cells, and each file's format; None to use the general parser."""
     value_format = source.format
     has_usual_marks = value_format.decimal in ".," and value_format.thousands in ".,"
-    if not has_usual_marks or source.name in value_format.parse_dates or not source.may_match(_SPELLING):
+    if not has_usual_marks or source.name in value_format.date_columns or not source.may_match(_SPELLING):
         return None
 
     strings = to_byte_strings(source.values)

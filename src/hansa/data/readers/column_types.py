@@ -86,7 +86,7 @@ def read(
     source = ColumnSource(
         name=name, values=values, origins=origins, format=value_format, categorical_option=categorical_option
     )
-    if (categories or are_labels(values)) and name not in value_format.parse_dates:
+    if (categories or are_labels(values)) and name not in value_format.date_columns:
         return read_categories(source, index_cells(source), is_declared=True)
 
     # Most columns hold plain numbers, which need neither a dictionary nor detection.
@@ -226,7 +226,7 @@ def _are_colliding_codes(source: ColumnSource, cells: IndexedCells) -> bool:
 
     If a file has zero-padded codes that do not collide, the column stays numeric, and this warns of it.
     """
-    if source.is_screened or source.name in (*source.format.evidence.numeric, *source.format.parse_dates):
+    if source.is_screened or source.name in source.format.evidence.numeric or source.name in source.format.date_columns:
         return False
 
     for texts in cells.by_file:
@@ -266,7 +266,7 @@ def _read_file(source: ColumnSource, texts: Sequence[str], file: int, has_many: 
         remedy=source.remedy,
         has_many=has_many,
     )
-    if source.name in source.format.parse_dates:
+    if source.name in source.format.date_columns:
         return _read_declared_dates(cells, source.format)
     return _read_numbers(cells, source.format) or _read_undeclared_dates(cells, source.format)
 
@@ -372,7 +372,7 @@ def _require_same_quantity(source: ColumnSource, readings: Sequence[Reading]) ->
         )
 
     is_inference = source.format.evidence.recorded is not None
-    if date_files and is_inference and name not in source.format.parse_dates:
+    if date_files and is_inference and name not in source.format.date_columns:
         raise DataError(f"column '{name}' holds the date {quote_example(date_files)}, but was numeric in training")
 
     if len({reading.format.unit for reading in nonempty.values()}) > 1:
@@ -462,7 +462,7 @@ def _read_typed(name: str, values: Sequence[str], value_format: ValueFormat) -> 
         days = values.to_days()
         return Column(name, np.isnan(days), days, formats=(ColumnFormat(dates=UNAMBIGUOUS),))
 
-    if isinstance(values, DurationCells) and name not in value_format.parse_dates:
+    if isinstance(values, DurationCells) and name not in value_format.date_columns:
         hours = values.to_hours()
         for text in custom_markers:
             marker = parse_hours(text)  # such as 99:59:59
@@ -470,7 +470,7 @@ def _read_typed(name: str, values: Sequence[str], value_format: ValueFormat) -> 
                 hours[hours == marker] = np.nan
         return Column(name, np.isnan(hours), hours, formats=(ColumnFormat(unit=HOURS),))
 
-    if not isinstance(values, NumberCells) or name in value_format.parse_dates:
+    if not isinstance(values, NumberCells) or name in value_format.date_columns:
         return None
 
     numbers = values.to_numbers()

@@ -77,7 +77,7 @@ def find_invalid_labels(targets: Array, screen: Screen) -> Mask:
 def find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, screen: Screen) -> Mask:
     """Return the mask of the cells that the reader would reject, or that would change the column's encoding."""
     # The text of a typed number does not have the decimal mark that the options declare for the file.
-    if isinstance(cells, NumberCells) and name not in options.spelling.parse_dates:
+    if isinstance(cells, NumberCells) and name not in options.spelling.date_columns:
         options = replace(options, spelling=ValueFormat(na_values=options.spelling.na_values))
 
     value_format = options.spelling
@@ -91,8 +91,8 @@ def find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, s
     declared = codebook_entry.categories
     if has_classes and not declared:
         declared = screen.classes
-    is_categorical = bool(declared) or name in options.encode or (has_classes and options.task == "classification")
-    is_categorical |= are_labels(cells) and name not in value_format.parse_dates
+    is_categorical = bool(declared) or name in options.encoded or (has_classes and options.task == "classification")
+    is_categorical |= are_labels(cells) and name not in value_format.date_columns
 
     # The checks work on the distinct texts. Markers always mean a missing value, and placeholders only among numbers.
     markers = value_format.missing_markers(name, cells)
@@ -189,7 +189,7 @@ def _list_shared_values(values: Mapping[str, str], counts: Mapping[str, int], sc
 def _read_numbers(name: str, counts: Mapping[str, int], options: TableOptions, has_classes: bool) -> dict[str, float]:
     """Return the value of each cell that is a number or date in the column's format."""
     value_format = options.spelling
-    is_date = name in value_format.parse_dates
+    is_date = name in value_format.date_columns
     plain: dict[str, float] = {}
     for text in counts:
         with suppress(ValueError, OverflowError):

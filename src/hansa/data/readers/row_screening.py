@@ -205,7 +205,7 @@ def _are_ordinary_values(name: str, cells: Sequence[str], options: TableOptions)
     """Return whether a typed column has no invalid cell for a query, judged without the cost of each cell's text."""
     if name == options.target or options.is_categorical(name):
         return False
-    if isinstance(cells, NumberCells) and name not in options.spelling.parse_dates:
+    if isinstance(cells, NumberCells) and name not in options.spelling.date_columns:
         return not (np.abs(cells.to_float64()) >= _MAX_ORDINARY).any()
     return isinstance(cells, DateCells)
 

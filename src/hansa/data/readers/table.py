@@ -594,7 +594,7 @@ def _read_split_column(name: str, table: RawTable, options: TableOptions) -> Col
     value_format = options.spelling
     is_time = options.split_by.startswith("time")
     markers = value_format.missing_markers(name)
-    if is_time and name not in value_format.parse_dates and not column_types.are_numbers(cells, markers):
+    if is_time and name not in value_format.date_columns and not column_types.are_numbers(cells, markers):
         value_format = replace(value_format, parse_dates=(*value_format.parse_dates, name))
 
     column = column_types.read(name, cells, table.origins, value_format, categories=not is_time, categorical_option="")

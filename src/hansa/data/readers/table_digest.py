@@ -89,8 +89,9 @@ def sort_columns(names: Sequence[str], order: Sequence[str]) -> list[str]:
 def digest_table(table: RawTable, options: TableOptions, held_out: int) -> str:
     """Return the digest of the columns that a run can read, and of the way in which the rows are divided among files."""
     columns = {}
+    dropped = set(options.drop)
     for name, cells in table.columns.items():
-        is_unread = name in options.drop or (INDEX_COLUMN.fullmatch(name) and name not in options.encoded)
+        is_unread = name in dropped or (INDEX_COLUMN.fullmatch(name) and name not in options.encoded)
         if not is_unread or name == options.person:
             columns[name] = _digest_cells(cells)
 

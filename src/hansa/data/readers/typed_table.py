@@ -121,7 +121,7 @@ def _parse(name: str, cells: Sequence[str], origins: RowOrigins, options: TableO
     except DataError:
         # Codes such as E11 and 250 are all categories. A stray word among numbers remains an error.
         is_mostly_words = _is_mostly_words(name, cells, options)
-        has_declared_type = options.is_categorical(name) or name in options.spelling.parse_dates
+        has_declared_type = options.is_categorical(name) or name in options.spelling.date_columns
         if has_declared_type or not is_mostly_words:
             raise
 

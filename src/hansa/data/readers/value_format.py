@@ -92,6 +92,7 @@ class ValueFormat:
     parse_dates: tuple[str, ...] = ()
     date_format: str = ""
     evidence: Evidence = field(default_factory=Evidence, repr=False, compare=False, metadata={ASIDE: True})
+    date_columns: frozenset[str] = field(init=False, repr=False, compare=False)
     _translation: Mapping[int, str | None] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -106,6 +107,7 @@ class ValueFormat:
             marks |= {ord("."): "_", ord(self.decimal): "."}
 
         object.__setattr__(self, "_translation", marks)
+        object.__setattr__(self, "date_columns", frozenset(self.parse_dates))  # a wide table has too many names to scan
 
     @property
     def decimal_marks(self) -> tuple[str, ...]:

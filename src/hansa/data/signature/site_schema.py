@@ -197,7 +197,7 @@ class _SiteDescriber:
         """Return how the source writes a column. Unless the site shares its columns, this says only whether it holds dates."""
         spelling = self.options.spelling
         detected = self._formats.get(name, ColumnFormat())
-        is_date = bool(detected.dates) or name in spelling.parse_dates
+        is_date = bool(detected.dates) or name in spelling.date_columns
 
         fields: dict[str, Any] = {"dates": UNAMBIGUOUS if is_date else ""}
         if self._sharing.formats:

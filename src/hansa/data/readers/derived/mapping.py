@@ -196,7 +196,7 @@ def _read_input(table: RawTable, options: TableOptions, name: str) -> Column:
 
         # Without a word, the error is about an ambiguous format, such as 1.234, which reading it as text would hide.
         has_word = not all(map(_NUMBER_OR_DATE.fullmatch, as_text.categories))
-        if name in options.spelling.parse_dates or not has_word:
+        if name in options.spelling.date_columns or not has_word:
             raise
         return as_text
 
