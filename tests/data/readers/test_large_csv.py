@@ -217,6 +217,17 @@ def test_ordinary_numbers_are_not_split_as_text(tmp_path, stream, monkeypatch):
     assert len(slow_blocks) == 1
 
 
+def test_file_is_read_if_no_thread_can_be_started(tmp_path, stream, monkeypatch):
+    def refuse(*_):
+        raise RuntimeError("cannot schedule new futures after interpreter shutdown")
+
+    stream(True)
+    monkeypatch.setattr(large_csv, "may_use_threads", lambda: True)
+    monkeypatch.setattr("concurrent.futures.ThreadPoolExecutor.submit", refuse)
+    (tmp_path / "t.csv").write_text("dose,y\n" + "".join(f"{row},1\n" for row in range(900)))
+    assert read_csv(tmp_path / "t.csv", CsvDialect()).columns["dose"].values.tolist() == [*range(900)]
+
+
 def test_late_number_above_the_field_limit_is_rejected(tmp_path, stream):
     stream(True)
     long_number = "0." + "1" * csv.field_size_limit()

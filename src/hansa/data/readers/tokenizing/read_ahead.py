@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections import deque
 from collections.abc import Callable, Generator, Iterable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from typing import Final, TypeVar
 
 T = TypeVar("T")
@@ -37,12 +37,22 @@ def call_ahead(calls: Iterable[Callable[[], T]], *, in_threads: bool) -> Generat
         yield from (call() for call in calls)
         return
 
-    pending: deque[Future[T]] = deque()
+    pending: deque[Callable[[], T]] = deque()
     with ThreadPoolExecutor(_THREADS) as pool:
         for call in calls:
-            pending.append(pool.submit(call))
+            pending.append(_submit(pool, call))
             if len(pending) > _THREADS:
-                yield pending.popleft().result()
+                get_result = pending.popleft()
+                yield get_result()
 
         while pending:
-            yield pending.popleft().result()
+            get_result = pending.popleft()
+            yield get_result()
+
+
+def _submit(pool: ThreadPoolExecutor, call: Callable[[], T]) -> Callable[[], T]:
+    """Start a call, and return the function that waits for its result."""
+    try:
+        return pool.submit(call).result
+    except RuntimeError:  # no thread can be started, or the program's main thread has ended
+        return call
