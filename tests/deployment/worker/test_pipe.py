@@ -66,6 +66,21 @@ def test_full_buffer_is_written_at_once(monkeypatch):
     assert collect_frames([[step, step]], monkeypatch) == [[step], [step]]
 
 
+@pytest.mark.parametrize("is_closing", [False, True])
+def test_frames_of_one_turn_share_a_write_unless_the_pipe_closes(is_closing):
+    writes = []
+
+    async def write():
+        writer = pipe.CoalescingWriter(SimpleNamespace(write=writes.append, is_closing=lambda: is_closing))
+        for frames in ([b"a", b"b"], [b"c"]):
+            for frame in frames:
+                writer.write(frame)
+            await asyncio.sleep(0)
+
+    asyncio.run(write())
+    assert writes == ([] if is_closing else [b"ab", b"c"])
+
+
 def test_numpy_scalars_become_numbers(monkeypatch):
     failed = Failed("RunError", "", "", np.float64(1.5), round=np.int64(3))
     assert collect_frames([[failed]], monkeypatch) == [[Failed("RunError", "", "", 1.5, round=3)]]

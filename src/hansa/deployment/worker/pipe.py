@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import struct
-from typing import Final, final
+from typing import Final, TypeAlias, final
 
 import msgspec
 
@@ -37,6 +37,35 @@ _PAIRS_DECODER: Final = msgspec.msgpack.Decoder(list[tuple[int, msgspec.Raw]])
 _DELIVERY_DECODER: Final = msgspec.msgpack.Decoder(Delivery)
 
 
+@final
+class CoalescingWriter:
+    """Joins the frames of one event-loop iteration into one write.
+
+    A write wakes the worker, which often takes over the writer's core. Messages that arrive together, such as the end of
+    one secure sum and the request for the next, would otherwise cost a switch to the worker and back for each.
+    """
+
+    def __init__(self, writer: asyncio.StreamWriter) -> None:
+        self._writer = writer
+        self._frames: list[bytes] = []
+
+    def write(self, frame: bytes) -> None:
+        """Queue a frame with its length prefix."""
+        if not self._frames:
+            asyncio.get_running_loop().call_soon(self.flush)
+        self._frames.append(frame)
+
+    def flush(self) -> None:
+        """Write the queued frames, unless the pipe has been closed."""
+        frames = self._frames
+        self._frames = []
+        if frames and not self._writer.is_closing():
+            self._writer.write(b"".join(frames))
+
+
+Writer: TypeAlias = asyncio.StreamWriter | CoalescingWriter
+
+
 async def read(reader: asyncio.StreamReader) -> bytes | None:
     """Return the next frame, or None if the peer has closed the pipe.
 
@@ -58,22 +87,22 @@ async def read(reader: asyncio.StreamReader) -> bytes | None:
         return None
 
 
-def write(writer: asyncio.StreamWriter, message: Message) -> None:
+def write(writer: Writer, message: Message) -> None:
     """Send a message, buffering it in memory until the peer reads it."""
     _write_frame(writer, encode(message))
 
 
-def write_delivery(writer: asyncio.StreamWriter, delivery: Delivery) -> None:
+def write_delivery(writer: Writer, delivery: Delivery) -> None:
     """Send a delivery to a worker, as :func:`write` does."""
     _write_frame(writer, _DELIVERY_MAGIC + _ENCODER.encode(delivery))
 
 
-def write_reset(writer: asyncio.StreamWriter) -> None:
+def write_reset(writer: Writer) -> None:
     """Send :data:`RESET`."""
     _write_frame(writer, RESET)
 
 
-def _write_frame(writer: asyncio.StreamWriter, frame: bytes) -> None:
+def _write_frame(writer: Writer, frame: bytes) -> None:
     writer.write(_LENGTH.pack(len(frame)) + frame)
 
 

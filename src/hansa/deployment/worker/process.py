@@ -607,6 +607,7 @@ class Worker:
         self._reset_timer: asyncio.TimerHandle | None = None  # set once a reset was requested
         self._failure_reason = ""  # why this handle killed the process, if it did
         self._grace = _EXIT_GRACE  # how long ``_listen`` lets the process outlive its pipe; ``stop`` sets it too
+        self._writer = pipe.CoalescingWriter(child.writer)
         pipe.write(child.writer, setup)
         self._listening = spawn("runs", self._listen())
 
@@ -623,17 +624,17 @@ class Worker:
     def give(self, delivery: Delivery) -> None:
         """Send a message to the worker. If the process is gone, the next worker receives it in its setup."""
         if self._is_writable():
-            pipe.write_delivery(self._child.writer, delivery)
+            pipe.write_delivery(self._writer, delivery)
 
     def signed(self, signature: bytes) -> None:
         """Deliver the signature that the program requested."""
         if self._is_writable():
-            pipe.write(self._child.writer, Signed(signature))
+            pipe.write(self._writer, Signed(signature))
 
     def set_paused(self, is_paused: bool) -> None:
         """Stop the party's clock, or let it continue."""
         if self._is_writable():
-            pipe.write(self._child.writer, Pause(is_paused))
+            pipe.write(self._writer, Pause(is_paused))
 
     def _is_writable(self) -> bool:
         is_stopped = self._receive is None  # its process may already serve another run
@@ -646,6 +647,7 @@ class Worker:
             grace: seconds between closing the pipe and killing the process.
         """
         self._receive = None
+        self._writer.flush()  # nothing of this run may follow a reset
         if self._is_reusable:
             await self._reset()
             return
