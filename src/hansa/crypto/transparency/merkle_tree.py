@@ -74,6 +74,7 @@ class MerkleTree:
     def __init__(self, entries: Iterable[bytes] = ()) -> None:
         # Level k holds the hashes of the complete subtrees of 2^k entries. Levels above 0 are computed lazily.
         self._levels: list[bytearray] = [bytearray()]
+        self._hashed_bytes = 0  # the length of level 0 when the other levels were last brought up to date
         self.extend(entries)
 
     def __len__(self) -> int:
@@ -91,6 +92,10 @@ class MerkleTree:
         """Compute any missing inner nodes and return all levels. Concurrent readers may call this."""
         level = 1
         children = self._levels[0]
+        leaf_bytes = len(children)
+        if leaf_bytes == self._hashed_bytes:
+            return self._levels
+
         while len(children) >= _PAIR_BYTES:
             if level == len(self._levels):
                 self._levels.append(bytearray())
@@ -107,6 +112,7 @@ class MerkleTree:
             level += 1
             children = parents
 
+        self._hashed_bytes = leaf_bytes
         return self._levels
 
     def root(self, size: int | None = None) -> bytes:
