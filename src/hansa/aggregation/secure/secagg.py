@@ -287,7 +287,8 @@ class SecureSum(SecureSumBase[S]):
             rounding = me.secret(ROUNDING_LABEL, occasion.round)
             layout = get_summed_layout(occasion)
             encoder = partial(self._encode_input, value, len(members), occasion.scalars, rounding, layout)
-            await contribute_in_session(me, answers, occasion, members, encoder)
+            size = value.values.size if isinstance(value, Integers) else None
+            await contribute_in_session(me, answers, occasion, members, encoder, size=size)
             return
 
         n_groups = _count_groups(occasion.cohort)

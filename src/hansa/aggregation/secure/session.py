@@ -48,7 +48,7 @@ from hansa.aggregation.secure.secure_sum_base import (
     validate_masked,
 )
 from hansa.core.message import encode
-from hansa.core.party import Party, broadcast, get_secure_sum_emulation
+from hansa.core.party import Brief, Party, broadcast, get_secure_sum_emulation
 from hansa.core.protocol import Excused, RoundContext
 from hansa.core.tensor import Array, Tensor
 from hansa.crypto.primitives.key_agreement import PrivateKey, public_key
@@ -65,6 +65,8 @@ _SESSION_ENTRY: Final = "secure sum/session"
 _SEEN_ENTRY: Final = "secure sum/seen"
 _SEEN_BYTES: Final = 8
 """The length of the prefix by which a binding is recorded. A collision only makes a new request look like a repeated one."""
+_MAX_BRIEF_MASK_WORDS: Final = 1 << 19
+"""The total length of a client's masks up to which adding them takes only milliseconds."""
 
 # The deadlines of the phases that may follow the first, as fractions of the round.
 _RENEWAL_END: Final = 0.8
@@ -101,9 +103,15 @@ def find_session_members(me: Party, min_size: int) -> list[str] | None:
 
 
 async def contribute_in_session(
-    me: Party, inbox: ClientInbox, context: RoundContext, members: list[str], encoder: Encoder
+    me: Party,
+    inbox: ClientInbox,
+    context: RoundContext,
+    members: list[str],
+    encoder: Encoder,
+    *,
+    size: int | None = None,
 ) -> None:
-    """Run a client's side of a sum over ``members``.
+    """Run a client's side of a sum over ``members``; ``size`` is the number of its codes, if the caller knows it.
 
     Raises:
         ExcusedFromRound: the server needs nothing more from this client.
@@ -113,8 +121,11 @@ async def contribute_in_session(
     binding = context.binding()
     session, is_repeat = _claim_session(me, binding, members)
 
+    is_small = size is not None and size * len(members) <= _MAX_BRIEF_MASK_WORDS
+    mask = Brief(_mask_if_possible) if is_small else _mask_if_possible
+
     # A replay finds the cache empty. All that follows therefore depends only on this result, which is journalled.
-    outcome = await me.compute(_mask_if_possible, session, is_repeat, context.round, binding, encoder)
+    outcome = await me.compute(mask, session, is_repeat, context.round, binding, encoder)
     has_masked = isinstance(outcome, Masked)
     is_repeat = not has_masked and bool(outcome)
     if isinstance(outcome, Masked):

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any, Literal, Protocol, TypeAlias, TypeVar, overload
+from functools import partial
+from typing import Any, Literal, Protocol, TypeAlias, TypeVar, final, overload
 
 from hansa.core.examples import Shard
 from hansa.core.message import Message
@@ -61,6 +62,15 @@ class BatchReceiver(Protocol):
     def take_many(self, senders: Sequence[str], messages: Sequence[Message]) -> bool:
         """Consume the messages as the loop would, if it would then receive again; else return False and change nothing."""
         ...
+
+
+@final
+class Brief(partial[R]):
+    """A function for :meth:`Party.compute` that takes only milliseconds.
+
+    A deployed party calls it in place, because the way to its compute thread and back would cost about as much as the call.
+    The result is journalled like any other. The party reads no message meanwhile, so a long function must not be marked.
+    """
 
 
 class Party(ABC):

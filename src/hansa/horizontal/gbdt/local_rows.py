@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias, TypeVar, final
 
@@ -10,13 +11,15 @@ import numpy as np
 from hansa.core.examples import Examples
 from hansa.core.message import Message
 from hansa.core.params import Params
-from hansa.core.party import Party
+from hansa.core.party import Brief, Party
 from hansa.core.tensor import Array, Tensor
 from hansa.learners.boosting.encoding import decode_trees
 from hansa.learners.boosting.grower import Tree, route_rows
 
 _Value = TypeVar("_Value")
 _CACHE_KEY: Final = "boosting/rows"
+_MAX_BRIEF_VALUES: Final = 1 << 18
+"""The size of a table up to which a pass over it takes only milliseconds."""
 _MAX_ROUTE_BYTES: Final = 64 << 20
 """The memory for the rows' leaves in a round's trees after the first, of which a forest has hundreds."""
 
@@ -82,8 +85,13 @@ class LocalRows:
 
     async def compute(self, me: Party, function: Callable[..., _Value], *arguments: object) -> _Value:
         """Run a function that uses the memo, as ``me.compute`` does."""
+
         # A simulation sends no closure to its worker processes, and takes the virtual duration from the examples.
-        return await me.compute(lambda _: function(*arguments), self.data)
+        def call(_: Examples) -> _Value:
+            return function(*arguments)
+
+        is_small = len(self.data) * math.prod(self.data.shape) <= _MAX_BRIEF_VALUES
+        return await me.compute(Brief(call) if is_small else call, self.data)
 
     def recall(self, name: str, inputs: tuple[Any, ...], compute: Callable[[], _Value]) -> _Value:
         """Return ``compute()``, or its last result if that had the same ``inputs``: all that it reads besides the rows."""
