@@ -1,5 +1,6 @@
 """A sum that needs every party takes one round trip, and none of its masks hides two inputs."""
 
+from contextlib import suppress
 from hashlib import sha256
 from itertools import combinations, count
 
@@ -14,6 +15,7 @@ from hansa.aggregation.secure.messages import Keys, Masked, RenewKeys, SessionKe
 from hansa.core.params import Params
 from hansa.core.protocol import RoundContext
 from hansa.core.tensor import Tensor
+from hansa.crypto.secagg.thresholds import NO_RENEWAL
 from hansa.simulation import Crash, FaultPlan, replay
 from hansa.simulation.engine.party import SimulatedParty
 from hansa.testing import LeastSquares, laws, regression
@@ -37,7 +39,8 @@ class Client(MaskingParty):
         context = RoundContext(round, bytes(32), MODEL, 60.0, quorum=len(names), cohort=len(names))
         context = structs.replace(context, **changes)
         zeros = Integers(np.zeros(4))
-        super().__init__(name, names, lambda me: hs.secure_sum().contribute(me, "server", context, zeros, {}))
+        with suppress(StopIteration):  # in a sum without renewal, the program ends with its first message
+            super().__init__(name, names, lambda me: hs.secure_sum().contribute(me, "server", context, zeros, {}))
 
     def secret(self, label, round):
         return sha256(f"{self.number}/{label}".encode()).digest()
@@ -112,6 +115,16 @@ def test_no_mask_repeats_after_a_retry_a_crash_or_a_change_of_members(caches):
     sent = [message for clients in sums for client in clients for message in client.sent]
     masks = [message.vector.array.tobytes() for message in sent if hasattr(message, "vector")]
     assert len(set(masks)) == len(masks) == 30
+
+
+def test_sum_without_renewal_masks_once_and_not_for_a_sum_with_one(caches):
+    told = {NO_RENEWAL: Tensor(np.ones(1))}
+    clients = ask(caches, 2, told=told)
+    assert is_unmasked(get_masks(clients))
+
+    _, *others = ask(caches, 2)
+    assert not is_unmasked(get_masks([clients[0], *others]))
+    assert [type(message) for message in Client("a", caches["a"], 2, told=told).sent] == [SessionKey]
 
 
 def test_sum_that_may_lack_a_member_has_keys_of_its_own(caches):

@@ -12,6 +12,7 @@ import hansa as hs
 from hansa.aggregation.secure.messages import Masked, SessionKey
 from hansa.deployment.wire.worker_messages import Began, Sent, Staged
 from hansa.deployment.worker.party import DeployedParty
+from hansa.horizontal.gbdt.tasks import LeafTask
 from tests.deployment.worker.cases import deploy, plan
 
 pytestmark = pytest.mark.slow
@@ -51,6 +52,27 @@ def test_crash_or_restore_after_every_report(party, inline, tmp_path):
         else:
             later_programs = dropwhile(lambda report: not isinstance(report, Began), reports[n_reports:])
             assert list_sent_tags(later_programs)[:1] in ([], [SessionKey.tag]), n_reports
+
+
+@pytest.mark.parametrize(
+    ("party", "inline"),
+    [
+        ("client-1", 100),
+        *(pytest.param(party, 1 << 16, marks=pytest.mark.extended) for party in ("client-1", "server")),
+    ],
+)
+def test_crash_after_every_report_of_sums_without_renewal(party, inline, tmp_path):
+    protocol = hs.FederatedGBDT(rounds=1, evaluation=hs.Evaluation(every=0, parties=0))
+    trees = hs.Plan(protocol, hs.learners.BoostedTrees(max_depth=2, min_samples_leaf=2), hs.secure_sum())
+    baseline = deploy(trees, tmp_path / "baseline", inline=inline)
+    assert list_sent_tags(baseline.parties["server"].reports)[-7:-1] == [LeafTask.tag] * 6
+
+    # These are the reports of the tree's two sums, and of the end of the setup.
+    n_total = len(baseline.parties[party].reports)
+    for n_reports in range(n_total - 20, n_total):
+        after = deploy(trees, tmp_path / str(n_reports), inline=inline, kill=(party, n_reports))
+        assert after.killed and not after.troubles and not after.failures, n_reports
+        assert after.results["server"].equals(baseline.results["server"]), n_reports
 
 
 def test_state_is_staged_before_the_client_waits_for_the_end_of_the_sum(tmp_path):

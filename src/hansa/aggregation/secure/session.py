@@ -21,6 +21,11 @@ rules keep it from learning anything by their difference:
 - A client signs whether it has seen c before, since its input may have changed. Nobody masks a second time with such a peer.
 - A crash erases that knowledge. Inputs with shares of DP noise, which differ every time, therefore never use a session.
 
+A protocol that can ask for the same inputs again may rule out a renewal, with the entry ``NO_RENEWAL`` in ``told``. Each
+client then sends one message, its masked input or else its new public key, and waits for nothing. If a key arrives, or the
+masks do not cancel, the server has no sum, and the protocol repeats its request under a new number and without that entry.
+Such a client does only a part of what it would do otherwise, so the server can learn nothing more.
+
 Sources: Kursawe, Danezis and Kohlweiss, "Privacy-Friendly Aggregation for the Smart-Grid", PETS 2011 (the low-overhead
 protocol), and Ács and Castelluccia, "I Have a DREAM!", Information Hiding 2011, derive each round's masks from pairwise
 keys. Pasquini, Francati and Ateniese (CCS 2022) bind masks to the model. The renewal is Hansa's own.
@@ -54,6 +59,7 @@ from hansa.core.tensor import Array, Tensor
 from hansa.crypto.primitives.key_agreement import PrivateKey, public_key
 from hansa.crypto.primitives.prg import add_keystreams, subkey
 from hansa.crypto.secagg.pairwise_masks import MAX_COMPLETE_GRAPH
+from hansa.crypto.secagg.thresholds import NO_RENEWAL, RenewalNeeded
 from hansa.errors import RunError
 
 MASKS_REMAIN: Final = "the masks do not cancel: a client masked with keys that are not in its roster"
@@ -119,6 +125,7 @@ async def contribute_in_session(
     """
     server = inbox.aggregator
     binding = context.binding()
+    may_renew = NO_RENEWAL not in context.told
     session, is_repeat = _claim_session(me, binding, members)
 
     is_small = size is not None and size * len(members) <= _MAX_BRIEF_MASK_WORDS
@@ -130,6 +137,9 @@ async def contribute_in_session(
     is_repeat = not has_masked and bool(outcome)
     if isinstance(outcome, Masked):
         await me.send(server, outcome)
+        if not may_renew:
+            return
+
         del outcome  # it may be as large as the model
         await inbox.next(RenewKeys)
 
@@ -141,6 +151,8 @@ async def contribute_in_session(
     signed_key = _mark_key(key, is_repeat)
     advert = SessionKey(context.round, key, is_repeat, await me.sign(_KEY_LABEL, binding + signed_key))
     await me.send(server, advert)
+    if not may_renew:
+        return
 
     # A crash can lose a large masked input from the journal after it was sent. The replay then suppresses the advert in
     # its place, and the server may still ask for it.
@@ -245,12 +257,17 @@ class SessionServer:
 
         Raises:
             QuorumNotReached: a client dropped out, or the masks do not cancel.
+            RenewalNeeded: they need one, and the context rules it out.
         """
         steps = self._steps
         steps.require(names, len(steps.request.invited))
 
         # If masks remain, the signatures of a key exchange show which client has another context.
-        if self._adverts or not self._is_unmasked(names):
+        needs_keys = bool(self._adverts) or not self._is_unmasked(names)
+        if NO_RENEWAL in steps.context.told:
+            if needs_keys:
+                raise RenewalNeeded
+        elif needs_keys:
             await self._sum_with_new_keys(names)
         else:
             await broadcast(steps.me, names, Excused(steps.round))

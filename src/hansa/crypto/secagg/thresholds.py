@@ -23,6 +23,12 @@ MIN_CLIENTS: Final = 3
 """The minimum size of a secure sum: of two clients, each could subtract its own update. Only a plan can waive it."""
 NO_RECOVERY: Final = "@no dropout recovery"
 """An entry of a round context's ``told`` that raises t to m. SecAgg then omits the phases that recover from dropouts."""
+NO_RENEWAL: Final = "@no key renewal"
+"""An entry of ``told`` that rules out a key exchange in a sum with session keys, so that no client waits for its end."""
+
+
+class RenewalNeeded(Exception):
+    """A sum with :data:`NO_RENEWAL` has no result, because the clients lack matching session keys."""
 
 
 def count_corrupt(cohort: int, fraction: float) -> int:

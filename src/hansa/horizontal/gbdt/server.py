@@ -52,7 +52,7 @@ from hansa.horizontal.engine.evaluation import (
     report,
 )
 from hansa.horizontal.engine.valuation import ValuesClients, add_trainings, add_valuation, choose_coalitions
-from hansa.horizontal.gbdt import compact
+from hansa.horizontal.gbdt import compact, single_answers
 from hansa.horizontal.gbdt.bagging_cyclic import OwnTrees, TreeTask, gather_trees
 from hansa.horizontal.gbdt.client import run_histogram_client, run_tree_client
 from hansa.horizontal.gbdt.dp_histograms import (
@@ -494,7 +494,17 @@ class _Server:
             last=False,
             aggregation=self.aggregation,
         )
-        return GroveState(round=0, params=params, best=best, sums=0, parties=list(self.clients), agreement=me.agreement)
+
+        # The offer is part of the checkpoint, so that a run that began under an earlier release replays its own requests.
+        parties = list(self.clients)
+        memory = {}
+        has_exact_histograms = self.noise is None and not self.protocol.apart
+        if has_exact_histograms and single_answers.is_worth_offering(me, self.aggregation, len(parties)):
+            memory[single_answers.KEY] = Tensor(np.ones(1))
+
+        return GroveState(
+            round=0, params=params, best=best, sums=0, parties=parties, memory=memory, agreement=me.agreement
+        )
 
     async def _run_round(self, state: GroveState) -> GroveState:
         """Run the next boosting round, again after each dropout; report it, and return the state after it."""
@@ -585,8 +595,14 @@ class _Server:
 
         memory = state.memory | setup.to_tensors() | checks.to_tensors()
         params = encode_trees(model)
-        if search.compact_parties == len(state.parties):
+
+        n_parties = len(state.parties)
+        single_parties, compact_parties = single_answers.split_acceptances(search.compact_parties, n_parties)
+        if compact_parties == n_parties:
             memory[compact.MASK_KEY] = compact.make_mask(params["edges"])
+        if single_parties != n_parties:
+            memory.pop(single_answers.KEY, None)
+
         return replaced(state, params=params, step=step, memory=memory)
 
     async def _divide_public_ranges(self, ranges: PublicRanges, state: GroveState) -> GroveState:

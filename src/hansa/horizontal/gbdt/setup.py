@@ -29,7 +29,7 @@ from hansa.core.disclosure import DisclosureError
 from hansa.core.examples import Examples
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import MessageError, RunError
-from hansa.horizontal.gbdt import compact
+from hansa.horizontal.gbdt import compact, single_answers
 from hansa.horizontal.gbdt.pooled_checks import merge_small_bins
 from hansa.horizontal.gbdt.site_checks import SiteChecks
 from hansa.horizontal.gbdt.tasks import BinTask
@@ -138,6 +138,7 @@ def count_for_binning(learner: BoostedTrees, data: Examples, task: BinTask, chec
     ]
 
     acceptance = compact.ACCEPTANCE if compact.OFFER_KEY in task.told else 0
+    acceptance += single_answers.make_acceptance(task)
     row_counts = np.array([len(y) + acceptance, (weights != 1).sum()])
     parts = [row_counts, sum_to_limbs(weights), *target_sums, *counts]
     return np.concatenate([part.ravel() for part in parts]).astype(np.float64)

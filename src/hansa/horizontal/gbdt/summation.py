@@ -22,7 +22,9 @@ from hansa.core.party import Party, broadcast
 from hansa.core.protocol import Aggregation
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import share_of
+from hansa.crypto.secagg.thresholds import NO_RENEWAL, RenewalNeeded
 from hansa.horizontal.engine.early_stopping import Best
+from hansa.horizontal.gbdt import single_answers
 from hansa.horizontal.gbdt.compact import MASK_KEY, OFFER_KEY
 from hansa.horizontal.gbdt.pooled_checks import CHECKS_KEY, PooledChecks
 from hansa.horizontal.gbdt.setup import SETUP_KEYS, Setup
@@ -31,7 +33,7 @@ from hansa.learners.boosting.grower import PRECISION
 
 CHANCES_KEY: Final = "setup/chances"
 """The entry of the checkpoint's ``memory`` that holds each feature's chance of a random split."""
-_OWN_KEYS: Final = (*SETUP_KEYS, CHECKS_KEY, MASK_KEY, CHANCES_KEY)
+_OWN_KEYS: Final = (*SETUP_KEYS, CHECKS_KEY, MASK_KEY, CHANCES_KEY, single_answers.KEY)
 """The entries of the checkpoint's ``memory`` that do not belong to the aggregation's stages."""
 
 
@@ -45,7 +47,7 @@ class GroveState(Message, frozen=True):
         sums: the sequence number of the last aggregation request.
         parties: the clients that have answered every request so far.
         step: the fixed-point unit of the gradients, as in :class:`LeafTask`.
-        memory: the state of the aggregation's stages, :attr:`setup`, :attr:`checks` and the mask of the bins to send.
+        memory: the state of the aggregation's stages, :attr:`setup`, :attr:`checks` and the agreed forms of the answers.
         agreement: identifies the run and the attempt.
         binned: whether the bin edges have been computed.
     """
@@ -121,6 +123,9 @@ class Summation:
         elif not state.binned:
             told[OFFER_KEY] = Tensor(np.ones(1))
 
+        if single_answers.KEY in state.memory:
+            told[NO_RENEWAL if state.binned else single_answers.KEY] = state.memory[single_answers.KEY]
+
         return TaskHeader(
             round=state.sums + 1,
             seconds=self.deadline,
@@ -136,7 +141,11 @@ class Summation:
         """
         await broadcast(self.me, state.parties, task)
         exact_sum = make_exact_sum(self.aggregation, task, size)
-        total, responders, memory = await exact_sum.collect(self.me, state.parties, state.stage_memory)
+        try:
+            total, responders, memory = await exact_sum.collect(self.me, state.parties, state.stage_memory)
+        except RenewalNeeded:  # a client has lost its session keys in a restart
+            told = {key: tensor for key, tensor in task.told.items() if key != NO_RENEWAL}
+            return await self.aggregate(state, replaced(task, round=task.round + 1, told=told), size)
 
         setup = {key: tensor for key, tensor in state.memory.items() if key in _OWN_KEYS}
         after = replaced(state, sums=task.round, parties=responders, memory={**memory, **setup})
