@@ -1,4 +1,4 @@
-"""Budgets for a network round of FedAvg with a hub and three nodes.
+"""Budgets for a network round, mostly of FedAvg, with a hub and three nodes.
 
 The machines are the production ones, in one event loop with in-memory streams and no commit timer, so that no count
 depends on timing. Packets stand for gRPC's work, which the system calls and the copies therefore exclude.
@@ -45,8 +45,9 @@ def run(homes, rounds):
     return outcome.cluster
 
 
-@pytest.mark.slow
-def test_transactions_statements_and_packets_per_round(homes, monkeypatch):
+@pytest.fixture
+def statements(monkeypatch):
+    """The number of SQL statements, by the name of the database."""
     statements = Counter()
     for name, method in (("read", SQLite.read), ("write", SQLite.write)):
 
@@ -55,6 +56,11 @@ def test_transactions_statements_and_packets_per_round(homes, monkeypatch):
             return method(engine, statement, values)
 
         monkeypatch.setattr(SQLite, name, count)
+    return statements
+
+
+@pytest.mark.slow
+def test_transactions_statements_and_packets_per_round(homes, statements):
     few, before = run(homes, FEW), statements.copy()
     statements.clear()
     many, rounds = run(homes, MANY), MANY - FEW
@@ -64,6 +70,25 @@ def test_transactions_statements_and_packets_per_round(homes, monkeypatch):
         check_budget((many.packets[node] - few.packets[node]) / rounds, 2.2)
     check_budget((statements["hub.db"] - before["hub.db"]) / rounds, 40)
     check_budget((statements["node.db"] - before["node.db"]) / rounds / NODES, 13)
+
+
+@pytest.mark.slow
+def test_transactions_statements_and_packets_per_secure_sum_of_histograms(homes, statements):
+    def grow(rounds):
+        protocol = hs.FederatedGBDT(rounds=rounds, evaluation=hs.Evaluation(every=0, parties=0))
+        plan = hs.Plan(protocol, hs.learners.BoostedTrees(max_depth=1, min_samples_leaf=5), hs.secure_sum())
+        statements.clear()
+        outcome = run_plan(homes, homes.folder.with_name(f"{homes.folder.name}-run"), plan.to_toml())
+        assert outcome.record.status == "completed", outcome.record.cause
+        return outcome.cluster, statements.copy()
+
+    # A tree of depth 1 takes one sum.
+    (few, before), (many, after), sums = grow(FEW), grow(MANY), MANY - FEW
+    for node in testbed.NAMES:
+        check_budget((many.commits[node] - few.commits[node]) / sums, 1.1)
+        check_budget((many.packets[node] - few.packets[node]) / sums, 2.2)
+    check_budget((after["hub.db"] - before["hub.db"]) / sums, 41)
+    check_budget((after["node.db"] - before["node.db"]) / sums / NODES, 15)
 
 
 @pytest.mark.slow
