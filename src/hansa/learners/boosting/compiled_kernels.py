@@ -14,18 +14,18 @@ import contextlib
 import logging
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, Final, final
+from typing import Any, Final, TypeVar, final
 
 import numba
 import numpy as np
 from llvmlite import ir
-from numba import boolean, float64, int32, intp, uint8
-from numba.extending import intrinsic, register_jitable
+from numba import boolean, extending, float64, int32, intp, uint8
 
 from hansa.core.file_locks import lock_file, unlock_file
 from hansa.core.tensor import Array
 from hansa.learners.boosting.numpy_kernels import Cut
 
+_Function = TypeVar("_Function", bound=Callable[..., Any])
 _BLOCK: Final = 4096
 """The number of rows that are processed together, so that their intermediate values stay in the CPU cache."""
 _COLUMNS_PER_PASS: Final = 4
@@ -127,7 +127,17 @@ def _compile(*argument_types: Any, boundscheck: bool = False) -> Callable[[Calla
     return lambda function: Kernel(function, argument_types, boundscheck)
 
 
-@intrinsic
+def _subroutine(function: _Function) -> _Function:
+    """Let kernels call a function, which is compiled with them."""
+    return extending.register_jitable(error_model="numpy")(function)
+
+
+def _intrinsic(function: Callable[..., Any]) -> Any:
+    """Let kernels call the LLVM instructions that a function generates."""
+    return extending.intrinsic(function)
+
+
+@_intrinsic
 def _count_below(_: Any, edges: Any, position: Any, value: Any) -> Any:
     """Count the entries of ``edges[position : position + 16]`` below a value, with vector instructions and no branch."""
 
@@ -181,7 +191,7 @@ def select_rows(row_leaves: Array, node_slots: Array) -> tuple[Array, Array]:
     return rows[:count], slots[:count]
 
 
-@intrinsic
+@_intrinsic
 def _add_row(_: Any, cells: Any, position: Any, gradient: Any, hessian: Any) -> Any:
     """Add (gradient, Hessian, 1, 0) to ``cells[position : position + 4]`` with one vector instruction, where Numba needs three."""
 
@@ -199,7 +209,7 @@ def _add_row(_: Any, cells: Any, position: Any, gradient: Any, hessian: Any) -> 
     return numba.void(cells, position, gradient, hessian), generate
 
 
-@register_jitable
+@_subroutine
 def _sort_by_slot(rows: Array, slots: Array, grad_hess: Array, n_slots: int) -> tuple[Array, Array, Array]:
     """Do a stable counting sort; return where each slot starts and the last one ends, the rows, and their ``grad_hess``."""
     starts = np.zeros(n_slots + 2, np.uintp)
@@ -274,7 +284,7 @@ def accumulate(codes: Array, columns: Array, rows: Array, slots: Array, grad_hes
     return True
 
 
-@register_jitable
+@_subroutine
 def _load_cells(cells: Array, histogram: Array, is_empty: bool) -> None:
     """Set a feature's working cells to its histogram so far, of shape (bins, 3)."""
     for position in range(_CELL * min(len(histogram), 256)):
@@ -285,7 +295,7 @@ def _load_cells(cells: Array, histogram: Array, is_empty: bool) -> None:
                 cells[_CELL * code + statistic] = histogram[code, statistic]
 
 
-@register_jitable
+@_subroutine
 def _store_cells(cells: Array, histogram: Array) -> None:
     for code in range(len(histogram)):
         for statistic in range(3):
@@ -317,7 +327,7 @@ def descend(codes: Array, column: Array, child: Array, left: Array, nodes: Array
                 is_unfinished |= column[successor] >= 0
 
 
-@register_jitable(error_model="numpy")
+@_subroutine
 def _score_leaf(gradient: float, hessian: float, max_step: float) -> float:
     """Return -(2 G w + H w^2) at the best leaf value w within the bound: G^2 / H if the bound does not bind."""
     if max_step != np.inf and abs(gradient) > max_step * hessian:
