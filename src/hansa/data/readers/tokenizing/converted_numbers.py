@@ -78,6 +78,6 @@ def count_leading_zeros(octets: Array, delimiter: str, offsets: Array | None = N
             is_boundary[:-1] |= starts[1:]
 
         is_leading[1:] &= is_boundary[:-2]
-        count += np.count_nonzero(is_leading[start - first :])
+        count += int(np.count_nonzero(is_leading[start - first :]))
 
-    return int(count)
+    return count
