@@ -20,9 +20,10 @@ FAMILIES = {
         "tests/releases/test_live_0_3.py::test_current_hub_with_nodes_and_commands_of_0_3",
         "tests/releases/test_live_0_3.py::test_hub_of_0_3_with_current_nodes_and_commands",
     ],
-    "hubs, nodes and commands of 0.4.0": [
-        "tests/releases/test_live_0_4.py::test_current_hub_with_nodes_and_commands_of_0_4",
-        "tests/releases/test_live_0_4.py::test_hub_of_0_4_with_current_nodes_and_commands",
+    # Each has a case for every such release, of which a run takes one.
+    "hubs, nodes and commands of 0.4.0 and later": [
+        "tests/releases/test_live_since_0_4.py::test_current_hub_with_former_nodes_and_commands",
+        "tests/releases/test_live_since_0_4.py::test_former_hub_with_current_nodes_and_commands",
     ],
     "a long guide runs as written": [
         "tests/docs/test_operate.py::test_tutorial_runs_as_written",

@@ -22,6 +22,10 @@ MARKERS: Final = {
     "runs/fedavg-interrupted/checkpoint.bin": b"hansa.checkpoint/3",
     "runs/quarantine/metrics.jsonl": b"in quarantine",
     "files/preprocessor.safetensors": b"hansa.model/2",
+    "runs/scales/model.safetensors": b"hansa.model/3",
+    "runs/estimated_clip/plan.toml": b"adaptive_clip",
+    "runs/fleet/plan.toml": b"verify_norms = true",
+    "homes/north/identity/hub.json": b'"defaults"',
     "files/model.enc": b"age-encryption.org/v1",
     "homes/hub/identity/format": b"hansa.home/1",
     "homes/north/identity/format": b"hansa.home/2",
@@ -41,7 +45,7 @@ def write_archive(file: Path) -> None:
         expected["federation"], address = store_federation()
         store_invitation(address)
         expected["commands"] = _store_plan_inputs() + _store_search() + _store_grid()
-        expected["commands"] += _store_model_files() + _store_audit_files()
+        expected["commands"] += _store_model_files() + _store_audit_files() + _store_payouts()
         write_text("expected.json", json.dumps(expected))
 
         for name, marker in MARKERS.items():
@@ -133,6 +137,9 @@ def _store_model_files() -> list[Table]:
         ),
         _record_answer("model", "check", "files/marked.safetensors", "--key", "files/mark.key"),
         _record_answer("predict", "files/preprocessor.safetensors", "tables/mixed.csv", "--probabilities"),
+        _record_answer("predict", "runs/scales/model.safetensors", "tables/untidy/north.csv", "--probabilities"),
+        _record_answer("predict", "runs/secure_trees", "tables/untidy/north.csv", "--probabilities"),
+        _record_answer("predict", "runs/transfer", "tables/shop.csv", "--probabilities"),
     ]
     Path("plain").unlink()
     return answers
@@ -146,4 +153,12 @@ def _store_audit_files() -> list[Table]:
         _record_answer("audit", "verify", "--log", "files/log", "--key", key),
         _record_answer("audit", "check", "files/proof", "--home", "homes/hub"),
         _record_answer("audit", "hub", "--home", "homes/north"),
+    ]
+
+
+def _store_payouts() -> list[Table]:
+    """Divide a budget by stored credits: those of a simulation, and those that the exported audit log confirms."""
+    return [
+        _record_answer("payouts", "runs/credits", "--budget", "100"),
+        _record_answer("payouts", "fetched/credits", "--budget", "100", "--log", "files/log", "--home", "homes/north"),
     ]

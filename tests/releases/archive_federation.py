@@ -6,18 +6,31 @@ import contextlib
 import json
 import sqlite3
 import time
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import hansa as hs
 from hansa.deployment.identity import Authority, make_invitation
-from tests.releases.archive_runs import BUNDLED_SCRIPT, CLIP, MEAN, MLP, SOFTMAX, make_plan
+from tests.releases.archive_fleet import GATEWAY, store_fleet
+from tests.releases.archive_runs import (
+    BUNDLED_SCRIPT,
+    CLIP,
+    CREDITS,
+    MEAN,
+    MLP,
+    SECURE_SUM,
+    SOFTMAX,
+    make_edition_plan,
+    make_plan,
+)
 from tests.releases.harness import (
     Table,
     ask_json,
     get_run,
     hash_tensors,
     list_metrics,
+    require_same,
     run_command,
     run_machine,
     wait_for,
@@ -26,6 +39,8 @@ from tests.releases.harness import (
 )
 
 NODES: Final = ("north", "south")
+PROFILES: Final = {"north": "", "south": 'profile = "trusted"'}
+"""Each node's line in ``[policy]``. Without a profile, north has a new node's rules, and remembers the rows of its answers."""
 
 # TLS and the hub's timeouts read the real clock, and the files are opened years from now. So all limits are a century.
 HUB_TOML: Final = """listen = "127.0.0.1:0"
@@ -49,14 +64,24 @@ options = {{ target = "ill" }}
 publish = true
 description = "Synthetic patients"
 
+[data.shares]
+source = "csv:../../tables/visits/{name}.csv?target=ill"
+person = "mrn"
+
 [data.scans]
 source = "site:"
+
+[data.registry]
+source = "csv:../../tables/people/{name}.csv"
+person = "mrn"
+tables.labs = "csv:../../tables/labs/{name}.csv"
 
 [bundles]
 enabled = true
 launcher = {{ command = ["{{python}}", "{{entry}}"] }}
 
 [policy]
+{profile}
 approval = "automatic"
 submitters = ["ada"]
 data = ["patients"]
@@ -72,6 +97,30 @@ submitters = ["ada"]
 data = ["scans"]
 learners = ["script"]
 digests = []
+approval = "manual"
+
+[[policy.rules]]
+submitters = ["ada"]
+data = ["registry"]
+protocols = ["analysis"]
+require = []
+digests = []
+
+[[policy.rules]]
+submitters = ["ada"]
+data = ["shares"]
+min_parties = 1
+per_site_output = true
+require = []
+digests = []
+
+[[policy.rules]]
+submitters = ["ada"]
+data = ["phones"]
+protocols = ["fleet"]
+allowed_models = ["sha256:*"]
+require = []
+digests = []
 
 [limits]
 run = "36500d"
@@ -79,7 +128,7 @@ run = "36500d"
 
 
 def store_federation(store_table: str = "") -> tuple[Table, str]:
-    """Store the homes of a hub, two nodes and a submitter, with runs in every state, and two backups.
+    """Store the homes of a hub, two nodes, a gateway and a submitter, with runs in every state, and two backups.
 
     Args:
         store_table: the ``[store]`` table of ``hub.toml``; empty for SQLite.
@@ -94,6 +143,8 @@ def store_federation(store_table: str = "") -> tuple[Table, str]:
         _enrol_members()
         with run_machine("node", "homes/north"), run_machine("node", "homes/south"):
             found = _store_ended_runs()
+            found["fleet"] = store_fleet()
+            found["approvals"] = ask_json("approvals", "--home", "homes/north")
             wait_for(Path("homes/north/hub.head").exists, "a head of the hub's log, which takes up to a minute")
             found["members"] = _list_members()
             found["catalogue"] = list_datasets()
@@ -145,16 +196,25 @@ def _write_plans() -> None:
     bundled = make_plan("fedavg", short, BUNDLED_SCRIPT, CLIP, MEAN)
     write_text("bundled.toml", f'name = "scans"\ncode = "bundle"\n{bundled}')
 
+    shares = make_edition_plan("fedavg", f"rounds = 2\n{CREDITS}", SOFTMAX, MEAN)
+    write_text("shares.toml", f'name = "shares"\n{shares}')
+
+    latest = '[variables]\nlatest = { table = "labs", take = "last", value = "c", time = "day" }\n'
+    query = make_edition_plan("analysis", 'query = { name = "statistics", columns = ["latest"] }', SECURE_SUM, latest)
+    write_text("query.toml", f'name = "registry"\npurpose = "Describe the last measurement"\n{query}')
+
 
 def _enrol_members() -> None:
-    for name, kind in (("north", "node"), ("south", "node"), ("former", "node"), ("ada", "submitter")):
+    kinds = dict.fromkeys((*NODES, GATEWAY, "former"), "node") | {"ada": "submitter"}
+    for name, kind in kinds.items():
         invitation = ask_json("invite", name, "--kind", kind, "--home", "homes/hub")
         run_command("join", invitation["token"], "--home", f"homes/{name}")
     run_command("revoke", "former", "--home", "homes/hub")
 
     digests = [hs.Plan.load(plan).digest for plan in ("federated.toml", "long.toml")]
     for name in NODES:
-        write_text(f"homes/{name}/node.toml", NODE_TOML.format(name=name, digests=json.dumps(digests)))
+        settings = NODE_TOML.format(name=name, digests=json.dumps(digests), profile=PROFILES[name])
+        write_text(f"homes/{name}/node.toml", settings)
 
 
 def _store_ended_runs() -> Table:
@@ -165,9 +225,15 @@ def _store_ended_runs() -> Table:
     )
 
     bundled = _submit("bundled.toml")
-    for name in NODES:
-        _approve(bundled, f"homes/{name}")
+    _approve(bundled, "--runs", "10", "--vary", "rounds")  # without --days, so that it holds when the archive is opened
     found["bundled"] = _finish(bundled, fetcher="ada", folder="fetched/bundled")
+
+    found["credits"] = _finish(_submit("shares.toml"), fetcher="ada", folder="fetched/credits")
+
+    query = _submit("query.toml")
+    _approve(query, "--definitions")
+    answer = read_answer(query)
+    found["query"] = _describe_run(query) | {"answer": answer}
 
     refused = _submit("unclipped.toml")
     assert wait_for_run(refused)["status"] == "failed"
@@ -190,9 +256,24 @@ def _start_long_run() -> str:
     return run
 
 
-def _approve(run: str, home: str) -> None:
-    wait_for(lambda: run in run_command("pending", "--json", "--home", home), f"{home} to ask its owner")
-    run_command("approve", run, "--home", home)
+def _approve(run: str, *flags: str) -> None:
+    for name in NODES:
+        wait_for(partial(is_pending, run, name), f"{name} to ask its owner")
+        run_command("approve", run, *flags, "--home", f"homes/{name}")
+
+
+def is_pending(run: str, node: str) -> bool:
+    """Return whether a node asks its owner about a run."""
+    return run in run_command("pending", "--json", "--home", f"homes/{node}")
+
+
+def read_answer(run: str) -> Table:
+    """Wait for a run of ``query.toml``, and return the count and the mean that it has found."""
+    view = wait_for_run(run)
+    require_same("completed", view["status"], f"status ({view['cause']})")
+
+    answer = hs.connect("homes/ada").job(run).result(progress=False).answer
+    return {statistic: float(answer[statistic]["latest"]) for statistic in ("count", "mean")}
 
 
 def _is_waiting_for_nodes(run: str) -> bool:

@@ -90,6 +90,39 @@ measured = "d > -1.5"
 [variables]
 total = "a + b"
 """
+UNTIDY_SITES: Final = """[data]
+source = "csv:tables/untidy/*.csv?target=ill"
+"""
+"""Each site has a file with a category and missing values, so that an edition lets the sites agree on a schema and scales."""
+LINKED: Final = """[variables.latest]
+table = "labs"
+take = "last"
+value = "c"
+time = "day"
+
+[data]
+source = "csv:"
+options = { target = "ill", person = "mrn" }
+sites.north = { path = "tables/people/north.csv", tables.labs = "csv:tables/labs/north.csv" }
+sites.south = { path = "tables/people/south.csv", tables.labs = "csv:tables/labs/south.csv" }
+sites.coast = { path = "tables/people/coast.csv", tables.labs = "csv:tables/labs/coast.csv" }
+"""
+EXAMPLE_BUDGET: Final = """[privacy]
+epsilon = 8.0
+
+[codebook]
+a = { range = [-4, 4] }
+b = { range = [-4, 4] }
+c = { range = [-4, 4] }
+d = { range = [-4, 4] }
+ill = { categories = ["no", "yes"] }
+"""
+CLIENT_BUDGET: Final = """[privacy]
+epsilon = 50.0
+delta = 1e-3
+unit = "client"
+"""
+"""A plan without ``clip`` estimates the norm, so its checkpoint holds that estimate."""
 
 OWN_CODE: Final = """import torch
 from torch import nn
@@ -137,8 +170,15 @@ def make_plan(protocol: str, settings: str, *tables: str) -> str:
     return "\n".join([header, *tables])
 
 
+def make_edition_plan(protocol: str, settings: str, *tables: str) -> str:
+    """Return the text of a plan as :func:`make_plan` does, with the edition "0.5" of the defaults."""
+    return 'defaults = "0.5"\n' + make_plan(protocol, settings, *tables)
+
+
 CLIP: Final = make_stage("clip", "bound = 5.0")
 MEAN: Final = make_stage("mean")
+SECURE_SUM: Final = make_stage("secure_sum")
+CREDITS: Final = 'attribution = { method = "retraining", seeds = 1 }'
 NOISED_MEAN: Final = make_stage("mean", 'weights = "uniform"') + make_stage("gaussian", "noise_multiplier = 0.1")
 QUARANTINE: Final = make_stage("quarantine", "strikes = 1.5\nfar = 2.5") + make_stage("median")
 
@@ -153,7 +193,7 @@ PLANS: Final = {
     "sklearn": make_plan("fedavg", ROUNDS, SKLEARN, ROWS),
     "ditto": make_plan("ditto", f"{ROUNDS}\npull = 0.3", SOFTMAX, ROWS),
     "top_k": make_plan("fedavg", ROUNDS, MLP, make_stage("top_k", "share = 0.2"), MEAN, ROWS),
-    "secure_sum": make_plan("fedavg", "rounds = 6\ncohort = 4", SOFTMAX, CLIP, make_stage("secure_sum"), ROWS),
+    "secure_sum": make_plan("fedavg", "rounds = 6\ncohort = 4", SOFTMAX, CLIP, SECURE_SUM, ROWS),
     "gaussian": make_plan("fedavg", ROUNDS, SOFTMAX, CLIP, NOISED_MEAN, ROWS),
     "quarantine": make_plan("fedavg", "rounds = 6\ncohort = 4", SOFTMAX, QUARANTINE, SKEWED_ROWS),
     "boosting": make_plan("boosting", "rounds = 6\nshown = true", TREES, ROWS),
@@ -165,9 +205,20 @@ PLANS: Final = {
     "loader": make_plan("fedavg", ROUNDS, TORCH, LOADED),
     "script": make_plan("fedavg", ROUNDS, SCRIPT, SITES),
     "bundle": 'code = "bundle"\n' + make_plan("fedavg", ROUNDS, BUNDLED_SCRIPT, SITES),
+    "scales": make_edition_plan("fedavg", "rounds = 6", MLP, SECURE_SUM, UNTIDY_SITES),
+    "secure_trees": make_edition_plan("boosting", "rounds = 6", TREES, SECURE_SUM, UNTIDY_SITES),
+    "private_trees": make_edition_plan("boosting", "rounds = 6", TREES, SECURE_SUM, EXAMPLE_BUDGET, ROWS),
+    "example_dp": make_edition_plan("fedavg", "rounds = 6", SOFTMAX, SECURE_SUM, EXAMPLE_BUDGET, ROWS),
+    "estimated_clip": make_plan("fedavg", "rounds = 6\ncohort = 4", SOFTMAX, CLIENT_BUDGET, ROWS),
+    "linked": make_edition_plan("fedavg", "rounds = 6", SOFTMAX, LINKED),
+    "fleet": make_edition_plan("fleet", 'population = "phones"\nrounds = 6\ncohort = 3', SOFTMAX, ROWS),
+    "credits": make_edition_plan("fedavg", f"rounds = 4\n{CREDITS}", SOFTMAX, SECURE_SUM, ROWS),
+    "transfer": make_edition_plan("transfer_learning", "", COLUMNS),
 }
 SCRIPT_PLANS: Final = ("script", "bundle")
 """Their models are bare tensors, which Hansa can neither rebuild nor predict with."""
+SHORT_PLANS: Final = ("transfer",)
+"""They end before the round in which the others are interrupted."""
 
 
 class Interruption:
@@ -200,12 +251,18 @@ def write_inputs() -> None:
         own_rows = rows[60 * number : 60 * (number + 1)]
         _write_table(f"rows/{name}", own_rows, ["a", "b", "c", "d", "ill"])
         _write_table(f"visits/{name}", own_rows, ["mrn", "a", "b", "c", "d", "ill"])
+        _write_linked_tables(name, own_rows)
+
+        with_gaps = [row if index % 7 else {**row, "a": ""} for index, row in enumerate(own_rows)]
+        _write_table(f"untidy/{name}", with_gaps, ["a", "b", "c", "ward", "ill"])
+
         if name == "hills":
             own_rows = [{**row, "d": f"{row['d']}e2"} for row in own_rows]
         _write_table(f"skewed/{name}", own_rows, ["a", "b", "c", "d", "ill"])
     _write_table("bank", rows[:100], ["id", "a", "b", "ill"])
     _write_table("shop", rows[10:110], ["id", "c", "d"])
-    _write_table("new", rows[240:], ["a", "b", "c", "d", "ward"])
+    new_rows = [{**row, "latest": row["c"]} for row in rows[240:]]
+    _write_table("new", new_rows, ["a", "b", "c", "d", "ward", "latest"])
 
     for row in rows[::7]:
         row["a"] = ""
@@ -213,6 +270,16 @@ def write_inputs() -> None:
 
     write_text("bundle/train.py", TRAINING_SCRIPT)
     write_text("bundle/bundled_model.py", BUNDLED_MODEL)
+
+
+def _write_linked_tables(site: str, rows: list[dict[str, str]]) -> None:
+    """Write a table with one row for each person, and one with two measurements of each."""
+    people = [{**row, "mrn": f"P{row['id']}"} for row in rows]
+    _write_table(f"people/{site}", people, ["mrn", "a", "b", "ill"])
+
+    earlier = [{**person, "day": "2020-01-01", "c": person["d"]} for person in people]
+    later = [{**person, "day": "2021-01-01"} for person in people]
+    _write_table(f"labs/{site}", earlier + later, ["mrn", "day", "c"])
 
 
 def _write_table(name: str, rows: list[dict[str, str]], columns: list[str]) -> None:
@@ -234,8 +301,9 @@ def _store_run(name: str, text: str) -> Table:
 
     folder = Path("runs", name)
     run = hs.simulate(plan, folder=folder).raise_if_failed()
-    interrupted = hs.simulate(plan, folder=f"{folder}-interrupted", trackers=[Interruption()])
-    assert interrupted.status == "interrupted", (name, interrupted.status)
+    if name not in SHORT_PLANS:
+        interrupted = hs.simulate(plan, folder=f"{folder}-interrupted", trackers=[Interruption()])
+        assert interrupted.status == "interrupted", (name, interrupted.status)
 
     for log in Path("runs").glob("*/logs/*.log"):
         log.unlink()  # a script's log names folders of this machine

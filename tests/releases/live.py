@@ -233,12 +233,15 @@ class Federation(contextlib.AbstractContextManager):
 
         return wait_for(get_if_reached)
 
-    def simulate(self, plan):
-        """Return the simulation of a plan on the nodes' data."""
+    def simulate(self, plan, parties=NODES):
+        """Return the simulation of a plan on the data of these nodes."""
         write_text(self.folder / "simulated.toml", plan)
         table = hansa.data.load(f"csv:{self.folder / 'rows.csv'}?target=ill")
         data = table.partition(Dirichlet(5.0), parties=len(NODES), seed=3, test=0.2)
         data.names = NODES
+        if parties != NODES:
+            shards = {name: data.shard(NODES.index(name)) for name in parties}
+            data = hansa.data.from_parties({name: (shard.train.x, shard.train.y) for name, shard in shards.items()})
         return hansa.simulate(hansa.Plan.load(self.folder / "simulated.toml"), data).raise_if_failed()
 
     def assert_fetched_model(self, release, home, run, expected):

@@ -20,7 +20,17 @@ from tests.releases.harness import HERE, scratch_folder, write_text
 FOLDER = HERE / "postgresql"
 PLACEHOLDER_URL = "postgresql://placeholder"
 """Stands in ``hub.toml`` for the address of the database, which the test fills in."""
-PACKED = ("dump.sql", "expected.json", "federated.toml", "bundled.toml", "bundle", "homes", "tables/rows")
+PACKED = (
+    "dump.sql",
+    "expected.json",
+    "federated.toml",
+    "bundled.toml",
+    "query.toml",
+    "bundle",
+    "homes",
+    "devices",
+    "tables",
+)
 
 
 def dump_database(url):

@@ -1,7 +1,8 @@
 """Starts hubs and nodes on the homes and backups of a release, and continues their runs.
 
 ``expected`` is the table that ``archive_federation.store_federation`` returned at that release. The catalogue and the
-runs 'bundled', 'refused' and 'waiting' exist from 0.3.0 on.
+runs 'bundled', 'refused' and 'waiting' exist from 0.3.0 on. The runs 'credits' and 'query', the standing approvals and
+the fleet exist from 0.5.0 on.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from typing import Final
 import msgspec
 
 import hansa as hs
-from tests.releases.archive_federation import list_datasets
+from tests.releases.archive_federation import is_pending, list_datasets, read_answer
 from tests.releases.harness import (
     Breaks,
     Broken,
@@ -31,11 +32,13 @@ from tests.releases.harness import (
     require_same,
     run_command,
     run_machine,
+    wait_for,
     wait_for_run,
     write_text,
 )
+from tests.releases.stored_fleet import check_fleet
 
-ENDED_RUNS: Final = ("completed", "at a node", "stopped", "bundled", "refused")
+ENDED_RUNS: Final = ("completed", "at a node", "stopped", "bundled", "refused", "credits", "query")
 CHECKSUM_BYTES: Final = 8
 
 
@@ -107,9 +110,20 @@ def check_nodes(expected: Table, breaks: Breaks) -> None:
         with breaks.step("a new run of a plan whose digest a node lists"):
             _check_completes(_submit("federated.toml"))
 
+        if "approvals" in expected:
+            with breaks.step("homes/north: its standing approvals"):
+                require_same(expected["approvals"], ask_json("approvals", "--home", "homes/north"), "approvals")
+
         if "bundled" in expected:
             with breaks.step("a new run of a bundle that the owners have approved"):
                 _check_completes(_submit("bundled.toml"))
+
+        if "query" in expected:
+            with breaks.step("the nodes' memory of the run 'query'"):
+                _check_answered_rows(expected["query"]["answer"])
+
+        if "fleet" in expected:
+            check_fleet(expected["fleet"], breaks)
 
 
 def _check_backups(expected: Table, breaks: Breaks) -> None:
@@ -128,6 +142,26 @@ def _check_backups(expected: Table, breaks: Breaks) -> None:
 
 def _submit(plan: str) -> str:
     return str(ask_json("submit", plan, "--parties", "north,south", "--home", "homes/ada")["run"])
+
+
+def _check_answered_rows(answer: Table) -> None:
+    """Check that a node notices an erasure since its answer, which takes the stored sketch, and repeats it without one."""
+    table = Path("tables/people/north.csv")
+    lines = table.read_text(encoding="utf-8").splitlines(keepends=True)
+    write_text(table, "".join(lines[:-1]))
+
+    run = _submit("query.toml")
+    try:
+        wait_for(
+            lambda: is_pending(run, "north") or get_run(run)["status"] in ("completed", "failed"), "north's answer"
+        )
+        require_same(True, is_pending(run, "north"), "whether north asks its owner after an erasure")
+    finally:
+        write_text(table, "".join(lines))
+        with contextlib.suppress(Broken):
+            run_command("stop", run, "--home", "homes/ada")
+
+    require_same(answer, read_answer(_submit("query.toml")), "answer")
 
 
 def _check_completes(run: str) -> None:

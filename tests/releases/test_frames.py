@@ -61,7 +61,9 @@ def test_released_tags_keep_their_encoding(version):
     assert find_changed(RECORDED[version], find_classes()) == set()
 
 
-@pytest.mark.parametrize(("version", "commit"), [("0.2.0", "386ca667"), ("0.3.0", "8f520e83"), ("0.4.0", "ebc13814")])
+@pytest.mark.parametrize(
+    ("version", "commit"), [("0.2.0", "386ca667"), ("0.3.0", "8f520e83"), ("0.4.0", "ebc13814"), ("0.5.0", "5e248edf")]
+)
 def test_frames_cover_every_released_tag(version, commit):
     tags = read_json(HERE / commit / "surface.json")["messages"]
     assert set(RECORDED[version]) == set(tags)

@@ -11,7 +11,8 @@ from hansa._compat.home.schema import STEP_1
 from hansa.deployment.store.backends.migrations import MIGRATIONS
 
 STEP_1_OF_0_1_0 = "854157397f48338c3547013022faab6d584dc5fff4e7ef0280a9016ea27f80cc"
-# The SHA-256 of each migration for SQLite and for PostgreSQL. Release 0.2.0 has 8, 0.3.0 has 12, and 0.4.0 has 21.
+# The SHA-256 of each migration for SQLite and for PostgreSQL. Release 0.2.0 has 8, 0.3.0 has 12, 0.4.0 has 21,
+# and 0.5.0 has 26.
 RELEASED = [
     (
         "c4f2b2c93f97f800ef1bd538f11e2ffa0aa7505ac509dd58dc85f0f24ec23361",
@@ -96,6 +97,26 @@ RELEASED = [
     (
         "bd5f01b62b3499a7e3b815482da71c25370131621e717fa0c14e3e0a6e86d66f",
         "761cd27652893858e28d495e99c54e3af61fe951bb692bfadb870f646e93a6fc",
+    ),
+    (
+        "7e9c4f72e61b445cec98fe7a1a98874839ce8b5222d52b7ea0d23b55bb748f1b",
+        "7ba3cbddff7a17108de11c8fab5fc68fc7b9453668e3b3be0c84396bfc35ff6f",
+    ),
+    (
+        "a9e98e75e19da7c1741be83d008f6e59a3dcd0b3a0c418a67a296a8d6a24750d",
+        "ab29950dcd552cdeacbf67e110e64c904c858fdc10e09a01953f12e9ca1a54ce",
+    ),
+    (
+        "8fc1807fa3357fe7f55eda85cd0a14e73171e2cd88d196b59703d9aa0ecf022e",
+        "12fdbd4c3f62166b3bfb2963a27ed8d83311dec6e602a806b94c7d2c3fba69e0",
+    ),
+    (
+        "7e8471fffed29001a888df284944c7bf169c6135e16d597d755a939135893555",
+        "c41e75fd763e06000ebb38308368620710bae2c3d9d52acf40ef8f0a13f7d191",
+    ),
+    (
+        "ced3e1f2cec89391e179a50daa01f9a19d15b80b251fbc8129551028c7ea2c8b",
+        "e84dd6a5efd4914c728750c2f50c284283a0bd91fbdf92ddde34a8c0ac58233c",
     ),
 ]
 

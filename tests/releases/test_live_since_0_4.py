@@ -1,0 +1,96 @@
+"""Hubs, nodes and commands of 0.4.0 and of later releases work together with today's, in both directions.
+
+Bundles, busy nodes and quarantine have had the same messages since 0.3.0, so the tests of that release cover them.
+"""
+
+import numpy as np
+import pytest
+
+import hansa as hs
+from tests.releases.live import CURRENT, NODES, SECURE_SUM, Federation, extract_release, make_fedavg
+from tests.releases.test_live_0_3 import check_refusals, check_secure_training, check_upgrade, make_query, start
+
+pytestmark = pytest.mark.slow
+
+COMMITS = {"0.4.0": "ebc13814", "0.5.0": "5e248edf"}
+BOOSTING = f"""seed = 7
+protocol = {{ name = "boosting", rounds = 3 }}
+learner = {{ name = "boosted_trees", max_depth = 3 }}
+{SECURE_SUM}"""
+
+
+@pytest.fixture
+def former(version, tmp_path_factory):
+    return extract_release(COMMITS[version], tmp_path_factory.mktemp("former"), version)
+
+
+@pytest.mark.parametrize("version", COMMITS)
+def test_current_hub_with_former_nodes_and_commands(tmp_path, version, former):
+    with Federation(tmp_path) as federation:
+        start(federation, hub=CURRENT, commands=former, nodes=dict.fromkeys(NODES, former) | {"east": CURRENT})
+        assert federation.list_versions(former)["north"] == version
+        check_everything(federation, former, version)
+
+
+@pytest.mark.parametrize("version", COMMITS)
+def test_former_hub_with_current_nodes_and_commands(tmp_path, version, former):
+    with Federation(tmp_path) as federation:
+        start(federation, hub=former, commands=CURRENT, nodes=dict.fromkeys(NODES, CURRENT) | {"east": former})
+        check_everything(federation, CURRENT, version)
+        check_upgrade(federation)
+
+
+def check_everything(federation, commands, version):
+    check_secure_training(federation, commands)
+    check_refusals(federation, commands)
+
+    # Both releases have an output checker, so they share an exact query with min_rows above 1.
+    query = federation.submit(commands, make_query(min_rows=5))
+    assert hs.connect(federation.folder / "ada").job(query).result(progress=False).answer["count"]["a"] == 240
+
+    # East has the hub's release. Without it, all parties have the other release, and with it the roster is mixed.
+    check_secure_boosting(federation, commands, parties=("north", "south", "west"))
+    check_secure_boosting(federation, commands, parties=NODES)
+
+    if version != "0.4.0":  # which has no editions of plans
+        check_starter_plan(federation)
+
+
+def check_secure_boosting(federation, commands, parties):
+    """The releases grow the trees of today's simulation. Histograms that they laid out differently would not add up to them."""
+    run = federation.submit(commands, BOOSTING, "--parties", ",".join(parties))
+    federation.assert_fetched_model(commands, "ada", run, federation.simulate(BOOSTING, parties).params)
+
+
+def check_starter_plan(federation):
+    """Today's starter names an edition that the former release does not know, and yet it runs there."""
+    federation.output(CURRENT, "ada", "init", "starter.toml", "--data", "rows.csv", "--target", "ill")
+    starter = (federation.folder / "starter.toml").read_text(encoding="utf-8")
+
+    run = federation.submit(CURRENT, starter, "--set", "protocol.rounds=10")
+    result = hs.connect(federation.folder / "ada").job(run).result(progress=False)
+    assert result.metrics["test_roc_auc"] > 0.9
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("version", ["0.4.0"])
+def test_session_keys_begin_after_the_last_upgrade_and_survive_a_kill(tmp_path, former):
+    plan = make_fedavg(rounds=60, aggregation=SECURE_SUM)
+    with Federation(tmp_path) as federation:
+        federation.start(CURRENT, CURRENT, dict.fromkeys(NODES, CURRENT) | {"east": former})
+        mixed = federation.submit(CURRENT, make_fedavg(aggregation=SECURE_SUM))
+        assert federation.wait_for_run(mixed).status == "completed"
+        assert "session-key" not in federation.read_audit_log("north")
+
+        federation.stop("east")
+        federation.start_nodes({"east": CURRENT})
+        run = hs.connect(tmp_path / "ada").job(name := federation.submit(CURRENT, plan))
+        assert federation.wait_for_run(name, round=3).status == "running"
+        federation.processes["east"].kill()
+        federation.processes["east"].wait()
+        federation.start_nodes({"east": CURRENT})
+
+        model = run.result(progress=False).params
+        np.testing.assert_allclose(model.flat, federation.simulate(plan).params.flat, atol=1e-4)
+        federation.stop("north")
+        assert federation.read_audit_log("north").count("secure-sum.session-key/") == 2
