@@ -100,7 +100,7 @@ def _prepare(release: Release, folder: Path) -> Path:
 
     folder.mkdir()
     (folder / "data").symlink_to(STUDY / "data")
-    edition = 'defaults = "0.5"\n' if release == CURRENT else ""
+    edition = 'defaults = "0.6"\n' if release == CURRENT else ""
     (folder / "study.toml").write_text(edition + (STUDY / "study.toml").read_text())
     return folder
 

@@ -1,10 +1,18 @@
-"""An edition's rows for stages fill the settings that a plan leaves open."""
+"""An edition fills the settings that a plan leaves open, and what users start from names the newest one."""
+
+import re
+import tomllib
 
 import pytest
 
 import hansa as hs
+from hansa.core.editions import LATEST_EDITION
 from hansa.core.pipeline import stages
+from hansa.deployment.guard.policy import defaults as policy_defaults
+from hansa.errors import PlanError
 from hansa.plan import editions, parse
+from hansa.remote.plan_source import pack, read_source
+from tests.releases.harness import ROOT
 
 PLAN = """
 defaults = "test"
@@ -31,3 +39,50 @@ def test_a_stage_object_gets_the_values_that_it_left_at_their_defaults(settings,
     aggregation = hs.clip(1.0) | hs.secure_sum(**settings)
     plan = hs.Plan(hs.FedAvg(cohort=4), hs.learners.Softmax(), aggregation, defaults="test")
     assert stages(plan.aggregation) == [hs.clip(1.0), hs.secure_sum(bits=bits)]
+
+
+def test_plans_and_policies_end_with_the_same_edition():
+    assert max(editions.EDITIONS.keys() - {"test"}) == max(policy_defaults.EDITIONS) == LATEST_EDITION
+
+
+def test_unknown_edition_names_the_known_ones():
+    with pytest.raises(PlanError, match=r'defaults must be "0.5" or "0.6"'):
+        parse(PLAN.format(settings="").replace('"test"', '"0.4"'), {})
+
+
+def test_starters_examples_and_pages_name_the_latest_edition():
+    patterns = ("src/**/*.toml", "src/**/*.tmpl", "src/hansa/cli/**/*.py", "docs/**/*.md", "README.md")
+    patterns += ("examples/*/*.toml", "examples/*/*/*.toml", "examples/*/*.py", "examples/*/*.md")
+    files = {file for pattern in patterns for file in ROOT.glob(pattern)} - {ROOT / "docs/reference/upgrading.md"}
+
+    named = {
+        (str(file.relative_to(ROOT)), edition)
+        for file in files
+        for edition in re.findall(r'defaults ?= ?"(\d+\.\d+)"', file.read_text(encoding="utf-8"))
+    }
+    assert len(named) > 50
+    assert {file for file, edition in named if edition != LATEST_EDITION} == set()
+
+
+RECORDED_PLANS = tomllib.loads((ROOT / "tests/releases/5e248edf/plans.toml").read_text(encoding="utf-8"))
+
+
+@pytest.mark.parametrize("has_new_rows", [False, True])
+@pytest.mark.parametrize(
+    "name", ["starter", "softmax", "stated_settings", "example_budget", "paillier", "linked_study"]
+)
+def test_submitted_text_has_the_same_meaning_for_a_hub_of_0_5(tmp_path, monkeypatch, name, has_new_rows):
+    if has_new_rows:
+        latest = editions.EDITIONS[LATEST_EDITION]
+        rows = (editions.Default("protocol", (), {"rounds": 7}), editions.Default("learner", (), {"batch_size": 5}))
+        monkeypatch.setitem(editions.EDITIONS, LATEST_EDITION, latest._replace(components=latest.components + rows))
+
+    file = tmp_path / "plan.toml"
+    file.write_text(RECORDED_PLANS[name].replace('"0.5"', f'"{LATEST_EDITION}"'))
+    source = read_source(file, [], print)
+    text, _ = pack(source, None, False, print)
+
+    monkeypatch.delitem(editions.EDITIONS, LATEST_EDITION)
+    assert parse(text, {})[0].to_toml() == source.plan.to_toml()
+    if name == "stated_settings":  # The hub would raise a quorum that the text does not state.
+        assert tomllib.loads(text)["protocol"]["quorum"] == 0.5

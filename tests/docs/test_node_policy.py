@@ -9,6 +9,7 @@ import pytest
 
 from docs.tools import settings_reference
 from docs.tools.replay.steps import File, read_steps
+from hansa.core.editions import LATEST_EDITION
 from hansa.deployment.machine.effective_settings import EffectiveSettings
 from hansa.deployment.machine.settings import load_node
 
@@ -31,7 +32,7 @@ def test_every_example_loads(tmp_path: Path) -> None:
     assert any(policy.rules for policy in policies)
 
 
-@pytest.mark.parametrize(("name", "text"), [("node", '[policy]\ndefaults = "0.5"'), ("hub", "")])
+@pytest.mark.parametrize(("name", "text"), [("node", f'[policy]\ndefaults = "{LATEST_EDITION}"'), ("hub", "")])
 def test_reference_has_every_default_of_a_new_home(tmp_path, name, text):
     (page,) = settings_reference.pages().values()
     (tmp_path / f"{name}.toml").write_text(text)

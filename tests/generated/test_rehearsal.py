@@ -114,7 +114,7 @@ def write_case(folder, *parts):
         tables.setdefault("target", "sick")
 
     tables["data"] = {"source": "csv:*.csv", "options": options, **tables.get("data", {})}
-    (folder / "plan.toml").write_text(to_toml({"defaults": "0.5", "aggregation": [{"name": "secure_sum"}], **tables}))
+    (folder / "plan.toml").write_text(to_toml({"defaults": "0.6", "aggregation": [{"name": "secure_sum"}], **tables}))
     for site in SIZES:
         make_table(site).to_csv(folder / f"{site}.csv", index=False, sep=";" if site == "west" else ",")
 

@@ -12,6 +12,7 @@ from unittest import mock
 import pytest
 import yaml
 
+from hansa.core.editions import LATEST_EDITION
 from hansa.deployment.machine.gateway_settings import GatewaySettings
 from hansa.deployment.machine.settings import (
     HubSettings,
@@ -56,7 +57,8 @@ def test_settings_file_is_mounted_unchanged(values: dict[str, str], text: str) -
 @pytest.mark.parametrize("values", [{"address": "wss://h/hansa"}, {**GATEWAYS, "gateway.settings.spool": "8000000000"}])
 def test_earlier_image_gets_the_same_settings_without_variables(values: dict[str, str]) -> None:
     earlier = render("x", image="registry:5000/hansa:0.4.0", **values).stdout
-    current = render("x", settings=template_gateway() if "role" in values else "", **values).stdout
+    gateway = template_gateway().replace(f'defaults = "{LATEST_EDITION}"', 'defaults = "0.4"')  # that image's newest
+    current = render("x", settings=gateway if "role" in values else "", **values).stdout
 
     assert read_settings(earlier, reads_variables=False) == read_settings(current)
 

@@ -12,6 +12,7 @@ import hansa as hs
 from hansa.analytics import Analysis, Cox, PerSite, Regression, Statistics, Study
 from hansa.core.disclosure import OutputChecker, Subset
 from hansa.core.disclosure.checker import NEW_NODE_CHECKER
+from hansa.core.editions import LATEST_EDITION
 from hansa.deployment.offline_node import OfflineNode
 from hansa.errors import ConfigError, ResumeError
 from hansa.learners import Softmax
@@ -95,7 +96,7 @@ def test_plan_without_obstacles_gets_one_line():
 def test_study_names_what_is_rounded_and_merged(tmp_path):
     lenient = ask(STUDY)
     assert lenient.results["server"].tables["model"].kind == "regression"
-    assert lenient.rehearsal == (find_line(lenient, 'defaults = "0.5"'),)
+    assert lenient.rehearsal == (find_line(lenient, f'defaults = "{LATEST_EDITION}"'),)
 
     for run in (ask(STUDY, defaults="0.5"), ask(STUDY, node=write_node(tmp_path))):
         assert run.results["server"].tables["model"].kind == "regression"

@@ -18,6 +18,7 @@ import numpy.typing as npt
 
 from hansa.core import fitted_steps
 from hansa.core.disclosure import OutputChecker
+from hansa.core.editions import LATEST_EDITION
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import EXAMPLES
 from hansa.core.site import Site
@@ -517,7 +518,7 @@ def suggest_remedy(step: str) -> str:
     if step.startswith(fitted_steps.MEAN_IMPUTATION):
         return (
             "give every numeric column a fill in a codebook, even one without missing values, or use missing=drop. With"
-            ' defaults = "0.5", a public range serves as both fill and scale, as in age = { range = [18, 100] }'
+            f' defaults = "{LATEST_EDITION}", a public range serves as both fill and scale, as in age = {{ range = [18, 100] }}'
         )
     if step.startswith(fitted_steps.STANDARDIZATION):
         return "remove it, and give each numeric column a mean and a std in a codebook instead"

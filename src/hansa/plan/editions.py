@@ -1,7 +1,7 @@
 """Editions of a plan's defaults.
 
 A better default would change what an existing plan means. So the defaults come in editions, each named after the release
-that introduced it, and a plan selects one with ``defaults = "0.5"``. An edition is only a table of values. They are written
+that introduced it, and a plan selects one with ``defaults = "0.6"``. An edition is only a table of values. They are written
 into the plan as it is read, so its text and digest show them, and no other code knows which edition they came from.
 """
 
@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from hansa.config import registry, schema
 from hansa.config.spellings import renames_of
+from hansa.core.editions import LATEST_EDITION
 from hansa.core.pipeline import stages
 from hansa.core.pipeline_typing import compose
 from hansa.core.privacy.events import is_mechanism
@@ -123,72 +124,82 @@ _WITH_ANY_OPTIMIZER: Final = (
 )
 """The algorithms whose formulas do not assume that the local optimizer is SGD."""
 _GOSSIP: Final = ("d_psgd", "exact_diffusion", "d2", "push_sum", "gosgd", "choco")
-LATEST: Final = "0.5"
-EDITIONS: Final[Mapping[str, Edition]] = {
-    "0.5": Edition(
-        preparation={"missing": AUTO, "standardize": AUTO},
-        # One statistic needs far less than a training, and should leave a device's budget to those.
-        budgets={"fleet_statistics": {"epsilon": 1.0, "delta": 1e-8}},
-        components=(
-            # Rounds and their participants. A quorum of two thirds is never one site of several, which a node refuses.
-            # Boosting, queries and drivers already wait for every site.
-            Default("protocol", ("fedavg", "fedsgd", "fedprox", "qfedavg", "scaffold", "fednova"), {"quorum": 0.66}),
-            Default("protocol", ("fedavgm", "fedadagrad", "fedadam", "fedyogi"), {"quorum": 0.66}),
-            # Thirty rounds of these algorithms' small or single steps would leave a model almost untrained.
-            Default("protocol", _GOSSIP, {"steps": 10}, when=_reads_table),
-            Default("protocol", ("pfedme",), {"local_learning_rate": 0.02}, when=_reads_table),
-            # Queries, alone or in a study. Statisticians compare a median survival time with R's.
-            Default("protocol", ("analysis",), {"query.median_method": "midpoint"}),
-            Default("protocol", ("analysis",), {"query.analyses.*.median_method": "midpoint"}),
-            # New nodes allow only the published scheme of homomorphic aggregation.
-            Default("aggregation", ("encrypted_sum",), {"scheme": "paillier"}),
-            # Fleets. An app of 0.4.0 scales its own inputs, which a prefix would do a second time.
-            Default("protocol", ("fleet",), {"prefix": True}),
-            # Without a proof of its norm, one device's faulty report can outweigh its whole cohort.
-            Default("protocol", ("fleet", "fleet_statistics"), {"verify_norms": True}),
-            # Evaluation
-            Default("protocol", (), {"evaluation.compare.early_stopping": True}),
-            Default("learner", ("boosted_trees", "xgboost", "lightgbm"), {"metrics": [AUTO]}, when=_is_evaluated),
-            Default("learner", ("softmax", "linear", "mlp"), {"metrics": [AUTO]}, when=_evaluates_tables),
-            # Contribution valuation. The scores of single rounds do not follow the worth of the data.
-            Default("protocol", (), {"attribution.method": "retraining"}),
-            # Boosted trees. Each level separates only one category of a column, so the trees are deep, and sampling the
-            # features offsets their variance. Private trees split at random, and need larger leaves and steps.
-            Default("learner", ("boosted_trees",), {"max_depth": 8, "colsample_bynode": 0.5}, is_private=False),
-            Default("learner", ("boosted_trees",), {"max_depth": 4, "learning_rate": 0.3}, is_private=True),
-            # Linear models and MLPs. The squared error has unbounded gradients, so the largest stable rate of SGD depends on
-            # the table. Adam's steps are bounded. Other algorithms get SGD with the cautious rate of a linear regression,
-            # unless the plan says that it classifies.
-            Default("learner", ("linear", "mlp"), {"loss": "auto"}, when=_reads_table),
-            Default("learner", ("mlp",), {"optimizer": {"name": "sgd", "learning_rate": 0.01}}, when=_reads_table),
-            Default(
-                "learner",
-                ("linear", "mlp"),
-                {"optimizer": {"name": "sgd", "learning_rate": 0.1}},
-                when=_classifies_tables,
-            ),
-            Default("learner", ("softmax",), {"optimizer": _anneal("sgd", 0.1, 1e-3)}, when=_averages_tables),
-            Default("learner", ("linear",), {"optimizer": _anneal("adam", 0.02, 1e-3)}, when=_averages_tables),
-            Default("learner", ("mlp",), {"optimizer": _anneal("adam", 0.005, 0.02)}, when=_averages_tables),
-            # One epoch makes a poor teacher or local model, and FedGKT trains whole networks from their initialization.
-            Default("learner", ("softmax", "linear", "mlp"), {"epochs": 30}, is_private=False, when=_trains_once),
-            Default("protocol", ("fedgkt",), {"distillation.optimizer": {"name": "adam", "learning_rate": 0.01}}),
-            # Differential privacy. With d standardized columns, an example's gradient has a norm near sqrt(d), and a far
-            # smaller clip norm would silence a rare class. Large batches divide the noise, and their few steps need a high rate.
-            Default("privacy", (), {"unit": "example"}, when=_has_few_parties),
-            Default("privacy", (), {"population": "all"}, when=_samples_clients),
-            Default(
-                "learner",
-                ("linear", "softmax", "mlp"),
-                {"batch_size": 256, "dp_sgd": {"max_grad_norm": 4.0}, "optimizer": _anneal("sgd", 0.5)},
-                is_private=True,
-                when=_protects_rows,
-            ),
-            # The squared error has four times the largest curvature of the cross-entropy.
-            Default("learner", ("linear", "mlp"), {"optimizer": _anneal("sgd", 0.125)}, True, _regresses_privately),
+_EDITION_0_5: Final = Edition(
+    preparation={"missing": AUTO, "standardize": AUTO},
+    # One statistic needs far less than a training, and should leave a device's budget to those.
+    budgets={"fleet_statistics": {"epsilon": 1.0, "delta": 1e-8}},
+    components=(
+        # Rounds and their participants. A quorum of two thirds is never one site of several, which a node refuses.
+        # Boosting, queries and drivers already wait for every site.
+        Default("protocol", ("fedavg", "fedsgd", "fedprox", "qfedavg", "scaffold", "fednova"), {"quorum": 0.66}),
+        Default("protocol", ("fedavgm", "fedadagrad", "fedadam", "fedyogi"), {"quorum": 0.66}),
+        # Thirty rounds of these algorithms' small or single steps would leave a model almost untrained.
+        Default("protocol", _GOSSIP, {"steps": 10}, when=_reads_table),
+        Default("protocol", ("pfedme",), {"local_learning_rate": 0.02}, when=_reads_table),
+        # Queries, alone or in a study. Statisticians compare a median survival time with R's.
+        Default("protocol", ("analysis",), {"query.median_method": "midpoint"}),
+        Default("protocol", ("analysis",), {"query.analyses.*.median_method": "midpoint"}),
+        # New nodes allow only the published scheme of homomorphic aggregation.
+        Default("aggregation", ("encrypted_sum",), {"scheme": "paillier"}),
+        # Fleets. An app of 0.4.0 scales its own inputs, which a prefix would do a second time.
+        Default("protocol", ("fleet",), {"prefix": True}),
+        # Without a proof of its norm, one device's faulty report can outweigh its whole cohort.
+        Default("protocol", ("fleet", "fleet_statistics"), {"verify_norms": True}),
+        # Evaluation
+        Default("protocol", (), {"evaluation.compare.early_stopping": True}),
+        Default("learner", ("boosted_trees", "xgboost", "lightgbm"), {"metrics": [AUTO]}, when=_is_evaluated),
+        Default("learner", ("softmax", "linear", "mlp"), {"metrics": [AUTO]}, when=_evaluates_tables),
+        # Contribution valuation. The scores of single rounds do not follow the worth of the data.
+        Default("protocol", (), {"attribution.method": "retraining"}),
+        # Boosted trees. Each level separates only one category of a column, so the trees are deep, and sampling the
+        # features offsets their variance. Private trees split at random, and need larger leaves and steps.
+        Default("learner", ("boosted_trees",), {"max_depth": 8, "colsample_bynode": 0.5}, is_private=False),
+        Default("learner", ("boosted_trees",), {"max_depth": 4, "learning_rate": 0.3}, is_private=True),
+        # Linear models and MLPs. The squared error has unbounded gradients, so the largest stable rate of SGD depends on
+        # the table. Adam's steps are bounded. Other algorithms get SGD with the cautious rate of a linear regression,
+        # unless the plan says that it classifies.
+        Default("learner", ("linear", "mlp"), {"loss": "auto"}, when=_reads_table),
+        Default("learner", ("mlp",), {"optimizer": {"name": "sgd", "learning_rate": 0.01}}, when=_reads_table),
+        Default(
+            "learner",
+            ("linear", "mlp"),
+            {"optimizer": {"name": "sgd", "learning_rate": 0.1}},
+            when=_classifies_tables,
         ),
+        Default("learner", ("softmax",), {"optimizer": _anneal("sgd", 0.1, 1e-3)}, when=_averages_tables),
+        Default("learner", ("linear",), {"optimizer": _anneal("adam", 0.02, 1e-3)}, when=_averages_tables),
+        Default("learner", ("mlp",), {"optimizer": _anneal("adam", 0.005, 0.02)}, when=_averages_tables),
+        # One epoch makes a poor teacher or local model, and FedGKT trains whole networks from their initialization.
+        Default("learner", ("softmax", "linear", "mlp"), {"epochs": 30}, is_private=False, when=_trains_once),
+        Default("protocol", ("fedgkt",), {"distillation.optimizer": {"name": "adam", "learning_rate": 0.01}}),
+        # Differential privacy. With d standardized columns, an example's gradient has a norm near sqrt(d), and a far
+        # smaller clip norm would silence a rare class. Large batches divide the noise, and their few steps need a high rate.
+        Default("privacy", (), {"unit": "example"}, when=_has_few_parties),
+        Default("privacy", (), {"population": "all"}, when=_samples_clients),
+        Default(
+            "learner",
+            ("linear", "softmax", "mlp"),
+            {"batch_size": 256, "dp_sgd": {"max_grad_norm": 4.0}, "optimizer": _anneal("sgd", 0.5)},
+            is_private=True,
+            when=_protects_rows,
+        ),
+        # The squared error has four times the largest curvature of the cross-entropy.
+        Default("learner", ("linear", "mlp"), {"optimizer": _anneal("sgd", 0.125)}, True, _regresses_privately),
     ),
-}
+)
+"""It is released, so its values never change."""
+_EDITION_0_6: Final = Edition(
+    preparation={**_EDITION_0_5.preparation},
+    budgets={**_EDITION_0_5.budgets},
+    components=(
+        *_EDITION_0_5.components,
+        # The rows that 0.6 adds follow here, so that they override those of 0.5.
+    ),
+)
+
+FIRST_EDITION: Final = "0.5"
+"""The edition that every release with editions knows."""
+EDITIONS: Final[Mapping[str, Edition]] = {"0.5": _EDITION_0_5, "0.6": _EDITION_0_6}
 
 
 def apply_edition(name: str, fields: Mapping[str, Any], document: Mapping[str, Any] | None = None) -> dict[str, Any]:
@@ -204,7 +215,8 @@ def apply_edition(name: str, fields: Mapping[str, Any], document: Mapping[str, A
         PlanError: the edition is unknown.
     """
     if name not in EDITIONS:
-        raise PlanError([f'defaults must be "{LATEST}", not {name!r}; remove it for the defaults of earlier releases'])
+        known = " or ".join(f'"{edition}"' for edition in EDITIONS)
+        raise PlanError([f'defaults must be {known}, not {name!r}; write "{LATEST_EDITION}" in a new plan'])
 
     edition = EDITIONS[name]
     is_private = fields.get("privacy") is not None

@@ -110,7 +110,7 @@ class Plan:
         optional_columns: the columns that some sites may lack. Such a site reads them as missing in every row.
         preparation: how each site turns its table's rows into examples, in a simulation and at a node alike. It takes
             the modelling options of a table source, such as ``{"drop": ["notes"], "missing": "drop"}``.
-        defaults: the edition of the defaults, ``"0.5"``; empty for those of earlier releases. The plan takes the edition's
+        defaults: the edition of the defaults, such as ``"0.6"``; empty for those before 0.5.0. The plan takes the edition's
             value for each setting that has its class's default, and this field is then empty.
         adapted_parts: each part that a plan may adapt, such as an aggregation that gains noise, as it was passed
             and as it is now. The plan fills this in itself; see :meth:`get_original`.

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple, final
 
 import numpy as np
 
+from hansa.core.editions import LATEST_EDITION
 from hansa.core.escaping import printable
 from hansa.core.examples import Examples, Shard
 from hansa.core.table import Column, ColumnError, Table
@@ -115,7 +116,7 @@ def _warn_of_source_options(plan: Plan) -> Iterator[str]:
     if doubtful:
         yield (
             f"nodes may not apply {', '.join(doubtful)} from the plan's [data], unlike its simulation; with"
-            ' defaults = "0.5" they do'
+            f' defaults = "{LATEST_EDITION}" they do'
         )
 
 

@@ -24,6 +24,7 @@ from hansa.deployment.placement import Deployment, Placement
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.errors import ConfigError, MissingExtra, PlanError
 from hansa.plan import Plan
+from hansa.plan.editions import EDITIONS, FIRST_EDITION
 from hansa.simulation.initial_model import save_bundle_model, save_initial_model
 from hansa.simulation.settings import Simulation, build_settings
 
@@ -34,6 +35,8 @@ Roles: TypeAlias = Mapping[str, str | Sequence[str] | Mapping[str, Any]]
 
 _FLEET_PROTOCOLS: Final = ("fleet", "fleet_statistics")
 _DRIVER_PROTOCOLS: Final = ("driver", "flower")
+_EDITION_TABLES: Final = ("protocol", "learner", "aggregation", "privacy", "preparation")
+"""The tables of a plan in which an edition sets values."""
 
 
 @final
@@ -202,6 +205,11 @@ def read_source(given: Plan | Path, overrides: Sequence[str], notify: Notify) ->
             raise
         notify(f"plan not validated locally: {missing}")
 
+    portable_table = _replace_later_edition(table, plan)
+    if portable_table != table:
+        table = portable_table
+        text = plans.to_toml(table)
+
     # The text holds only the digest of a ``Plan``'s code bundle.
     if isinstance(given, Plan) and plan is not None and plan.code and plan.code == given.code:
         plan = replace(plan, bundle=given.bundle)
@@ -222,6 +230,32 @@ def read_source(given: Plan | Path, overrides: Sequence[str], notify: Notify) ->
         settings=build_settings(other_tables),
         missing=missing,
     )
+
+
+def _replace_later_edition(table: dict[str, Any], plan: Plan | None) -> dict[str, Any]:
+    """Return tables with the same meaning that name no edition after the first.
+
+    The hub reads the submitted text, and rejects an edition that is newer than itself, even if it knows all the settings.
+
+    Args:
+        table: the plan's tables.
+        plan: what they mean; None if this machine cannot parse them, and so cannot apply the edition either.
+    """
+    edition = EDITIONS.get(str(table.get("defaults")))
+    if edition == EDITIONS[FIRST_EDITION]:
+        return {**table, "defaults": FIRST_EDITION}
+    if edition is None or plan is None:
+        return table
+
+    resolved = _to_tables(plan)
+    portable = {key: value for key, value in table.items() if key != "defaults"}
+    portable |= {key: resolved[key] for key in _EDITION_TABLES if key in resolved}
+
+    # A resolved table omits a value that equals its class's default, but the hub adapts only an unstated deadline or quorum.
+    stated = to_canonical(table)["protocol"]
+    if isinstance(stated, Mapping):
+        portable["protocol"] = {**stated, **resolved["protocol"]}
+    return portable
 
 
 def _find_missing_extra(label: str, table: Mapping[str, Any]) -> MissingExtra | None:

@@ -15,11 +15,11 @@ from hansa.config import schema
 from hansa.config.built_in_entries import OFFLINE_NODE
 from hansa.core.disclosure import OutputChecker
 from hansa.core.disclosure.checker import NEW_NODE_CHECKER
+from hansa.core.editions import LATEST_EDITION
 from hansa.data import FederatedData
 from hansa.errors import ConfigError, PolicyRefused, join_names
 from hansa.plan import Plan
 from hansa.plan.deadlines import find_deadline, has_default_deadline
-from hansa.plan.editions import LATEST
 from hansa.plan.queries import only_queries
 from hansa.presentation.answer_view import AnswerView, format_path
 from hansa.presentation.plots.choice import COLLECTIONS
@@ -29,7 +29,7 @@ from hansa.simulation.estimates import list_estimates
 from hansa.simulation.plan_data import MAX_SITES, has_site_tables, is_rehearsal, list_queried_columns
 from hansa.simulation.settings import Simulation
 
-_HINT: Final = f'hint: nodes apply further rules; add defaults = "{LATEST}" to the plan to rehearse them'
+_HINT: Final = f'hint: nodes apply further rules; add defaults = "{LATEST_EDITION}" to the plan to rehearse them'
 _MAX_DRAWN_SITES: Final = 10
 _MIN_ROWS: Final = "min_rows"
 """The setting that a note or a remark names if the output checker has changed a result."""

@@ -10,6 +10,7 @@ from typing import Final
 import numpy as np
 
 from hansa.core.capabilities import get_capabilities
+from hansa.core.editions import LATEST_EDITION
 from hansa.core.examples import LocalData
 from hansa.core.model.scaling import UNSCALED
 from hansa.core.pipeline import stages
@@ -129,7 +130,7 @@ def _list_scale_warnings(plan: Plan, data: FederatedData) -> list[str]:
     elif plan.preparation or plan.dp_unit or not plan.protocol.agrees_on_scaling:
         remedy = "the sites of this plan do not agree on scales, so give it a mean and a std in the codebook"
     else:
-        remedy = 'add defaults = "0.5" to the plan, and the sites agree on scales'
+        remedy = f'add defaults = "{LATEST_EDITION}" to the plan, and the sites agree on scales'
     return [f"gradient descent can lose much accuracy, because {name} has values near {magnitudes[name]:.1g}; {remedy}"]
 
 

@@ -14,12 +14,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from hansa.config.toml import inline, to_toml
+from hansa.core.editions import LATEST_EDITION
 from hansa.core.plurals import format_count
 from hansa.core.table.spelling import fold
 from hansa.data.option_values import parse_list
 from hansa.data.train_test_split import get_split_column
 from hansa.errors import DataError, join_names, nearest
-from hansa.plan.editions import LATEST
 from hansa.plan.plan import Plan, parse
 from hansa.starter.choices import Choice, choose_task, choose_uses, warn_of_rare_classes
 from hansa.starter.data_table import STAND_IN_SITES, Located, locate_tables
@@ -79,7 +79,7 @@ class Draft:
         name = _name_after(self.target.name)
         purpose = f"Train a model that predicts {self.target.name[:200]}."
         blocks = [
-            to_toml({"defaults": LATEST, "name": name, "purpose": purpose, "target": self.target.name}),
+            to_toml({"defaults": LATEST_EDITION, "name": name, "purpose": purpose, "target": self.target.name}),
             _METHOD.format(
                 linear="linear" if self.preparation["task"] == "regression" else "softmax",
                 stopping="" if private else _STOPPING,  # under DP, the sites report no metrics

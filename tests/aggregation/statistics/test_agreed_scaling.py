@@ -11,6 +11,7 @@ from sklearn.metrics import mean_squared_error, r2_score
 import hansa as hs
 from hansa.aggregation.statistics import agreed_scaling, moments
 from hansa.core.disclosure import OutputChecker
+from hansa.core.editions import LATEST_EDITION
 from hansa.core.model.scaling import Scaling
 from hansa.core.params import Params
 from hansa.core.protocol import RoundContext
@@ -259,7 +260,7 @@ def test_arrays_are_left_alone():
 def test_plan_without_the_edition_gets_a_hint(make_plan):
     plan = make_plan(learner='"softmax"', protocol='"fedavg", rounds = 1', target="sold")
     source = dataclasses.replace(plan.data, options={"missing": "drop"})
-    with pytest.warns(UserWarning, match='defaults = "0.5"'):
+    with pytest.warns(UserWarning, match=f'defaults = "{LATEST_EDITION}"'):
         hs.simulate(dataclasses.replace(plan, preparation={}, data=source))
 
 

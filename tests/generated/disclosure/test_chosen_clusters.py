@@ -16,7 +16,7 @@ PATIENTS = PATIENTS.assign(number=np.arange(600), ward=np.arange(600) // 20, lin
 
 
 def fit(query, clusters, *, is_checked):
-    edition = {"defaults": "0.5"} if is_checked else {}
+    edition = {"defaults": "0.6"} if is_checked else {}
     plan = hs.Plan(Analysis(query=query, min_rows=5), aggregation=SECURE, variables={"unit": clusters}, **edition)
     return hs.simulate(plan, hs.data.load(split_by_site(PATIENTS)), progress=False).raise_if_failed().results["server"]
 

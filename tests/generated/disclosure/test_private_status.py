@@ -34,7 +34,7 @@ COMPLETING = {
     "integer target": LINEAR + NUMBERS + 'target = "grade"\n',
     "derived target": LINEAR + 'variables.y = "bmi * hiv"\ntarget = "y"\nfeatures = ["age"]\n',
     "either task": LINEAR.replace('"linear"', '"mlp", loss = "auto"') + 'target = "bmi"\nfeatures = ["age"]\n',
-    "edition": 'defaults = "0.5"\naggregation = [{ name = "mean" }]\n' + SOFTMAX + NUMBERS + RANGES,
+    "edition": 'defaults = "0.6"\naggregation = [{ name = "mean" }]\n' + SOFTMAX + NUMBERS + RANGES,
     "bound classes": SOFTMAX + CITIES,
     "condition": SOFTMAX + 'variables.y = "bmi > 25"\ntarget = "y"\nfeatures = ["age"]\n',
     "complete rows": SOFTMAX + NUMBERS + 'preparation.missing = "drop"\n',

@@ -72,7 +72,7 @@ def list_sites(name):
 def write_plan(folder, name, model=""):
     """Write a plan for both ``hansa simulate`` and ``hansa submit``; ``model`` names the run of its input."""
     choices = get_choices(name)
-    tables = {"defaults": "0.5", "name": name.replace("_", "-"), "protocol": {"name": name, **choices.settings}}
+    tables = {"defaults": "0.6", "name": name.replace("_", "-"), "protocol": {"name": name, **choices.settings}}
     if model:
         tables["inputs"] = {choices.input: f"run:{model}"}
 

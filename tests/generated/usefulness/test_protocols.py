@@ -158,7 +158,7 @@ def score_adapters_alone(nodes, name):
     accuracies = []
     for site in SITES:
         data = DataSpec(f"csv:sites/{site}.csv", partition=hs.data.IID(), parties=1)
-        plan = hs.Plan(hs.FedAvg(), learner, data=data, target="digit", defaults="0.5")
+        plan = hs.Plan(hs.FedAvg(), learner, data=data, target="digit", defaults="0.6")
         run = hs.simulate(plan, progress=False).raise_if_failed()
         accuracies.append(np.mean(run.predict(new) == new["digit"]))
     return np.mean(accuracies)

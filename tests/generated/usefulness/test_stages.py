@@ -113,7 +113,7 @@ def train(folder, aggregation, sizes, has_codebook):
         data=DataSpec(f"csv:{folder}/{len(sizes)}.csv?party=site"),
         target="kind",
         codebook=codebook if has_codebook else {},
-        defaults="0.5",
+        defaults="0.6",
     )
     run = hs.simulate(plan, progress=False, emulate_secure_sums=aggregation.is_secure).raise_if_failed()
     return np.mean(run.predict(new) == new["kind"])

@@ -17,6 +17,7 @@ from hansa.cli.needs import model_needs
 from hansa.cli.output import Json, Quiet, emit, show, show_step, write
 from hansa.config.extras import NET, require, source_needs
 from hansa.core.csv_output import format_csv
+from hansa.core.editions import LATEST_EDITION
 from hansa.core.escaping import unmistakable
 from hansa.core.platforms import require_posix
 from hansa.core.plurals import format_count
@@ -109,7 +110,7 @@ def _print_table(result: Predictions, *, probabilities: bool, out: Path | None, 
     if skipped:
         hint(
             f"warning: no prediction for {skipped:,} of {len(result.values):,} rows, because the model cannot replace their"
-            ' missing values; fill them in, or train with defaults = "0.5" and without the option missing'
+            f' missing values; fill them in, or train with defaults = "{LATEST_EDITION}" and without the option missing'
         )
 
     if json:

@@ -25,6 +25,7 @@ from hansa.cli.plan_file import CodeFolder, Overrides, override_code, read_plan
 from hansa.config.bundles.folder import describe_bundle
 from hansa.config.extras import require
 from hansa.config.toml import inline
+from hansa.core.editions import LATEST_EDITION
 from hansa.core.plurals import format_count
 from hansa.data import ByColumn, FederatedData
 from hansa.data.readers.detection.record import describe_record
@@ -179,7 +180,7 @@ def _check_data(plan: Plan, data: FederatedData) -> None:
     if is_undercounted and plan.protocol.terms().sampling == "uniform":
         hint(
             f'the budget counts {plan.protocol.terms().min_parties} of the {len(data)} parties; with population = "all",'
-            ' which defaults = "0.5" sets, it needs less noise'
+            f' which defaults = "{LATEST_EDITION}" sets, it needs less noise'
         )
 
     spec = plan.data

@@ -19,6 +19,7 @@ from typing import Any, final
 import numpy as np
 
 from hansa.config.source_strings import TABLE_SCHEMES, redact, split_source
+from hansa.core.editions import LATEST_EDITION
 from hansa.core.examples import Examples, Shard
 from hansa.core.study import list_unapplied, restrict_study
 from hansa.core.table import Table
@@ -253,7 +254,7 @@ def _partition(dataset: Dataset, binding: Binding, request: DataRequest) -> Fede
         raise DataError(
             f"{dataset.name}: standardize=global needs all sites' rows, but this site has only its own; give"
             " each column a mean and a std in the codebook, or use standardize=party. Without DP, the sites of a FedAvg"
-            ' plan with defaults = "0.5" agree on the scales themselves'
+            f' plan with defaults = "{LATEST_EDITION}" agree on the scales themselves'
         )
     return dataset.partition(IID(), parties=1, seed=binding.seed, test=binding.test)
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from hansa.config.toml import read_toml_text
+from hansa.core.editions import LATEST_EDITION
 from hansa.core.platforms import WINDOWS, require_posix
 from hansa.core.site import EXCHANGE_FOLDER
 from hansa.core.trusted_folder import open_exchange_folder
@@ -33,7 +34,7 @@ from hansa.deployment.daemon.lifecycle import (
 )
 from hansa.deployment.guard.policy import describe_unbound, find_empty_allowlists
 from hansa.deployment.identity.coordinator_names import is_coordinator_name
-from hansa.deployment.identity.credentials import has_identity
+from hansa.deployment.identity.credentials import has_identity, read_defaults_edition
 from hansa.deployment.identity.files import write_private
 from hansa.deployment.machine.disk_usage import account_periodically
 from hansa.deployment.machine.gpus import select_gpus
@@ -103,7 +104,7 @@ def gateway_settings(home: Path, listen: str = "") -> NodeSettings:
     """
     address = Address.of(listen) if listen else None
     file = home / NODE_FILE
-    if has_identity(home) and (not file.exists() or file.read_bytes() == template_node().encode()):
+    if has_identity(home) and (not file.exists() or _is_unedited(file)):
         import tomlkit
 
         document: Any = tomlkit.parse(template_gateway())
@@ -124,6 +125,13 @@ def gateway_settings(home: Path, listen: str = "") -> NodeSettings:
             "file to get a gateway's settings and policy"
         )
     return settings
+
+
+def _is_unedited(file: Path) -> bool:
+    """Return whether a file is still as a node got it when it joined, perhaps under an earlier edition of the defaults."""
+    latest_line = f'defaults = "{LATEST_EDITION}"'
+    joined_line = f'defaults = "{read_defaults_edition(file.parent)}"'
+    return file.read_bytes().replace(joined_line.encode(), latest_line.encode()) == template_node().encode()
 
 
 def _add_gateway_tables(file: Path) -> None:

@@ -21,11 +21,12 @@ import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Final, Literal, final
+from typing import Final, final
 
 import msgspec
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from hansa.core.editions import LATEST_EDITION
 from hansa.core.platforms import retry_while_in_use
 from hansa.deployment.identity.certificates import BACKDATE, Certificate, read_anchor, read_undated
 from hansa.deployment.identity.files import naming_files, private_folder, read_private, write_private
@@ -50,7 +51,8 @@ NODE_HOME_FORMAT: Final = "hansa.home/2"
 """The format of a home with an edition of the policy's defaults. Earlier releases would ignore those, so they reject it."""
 _FIRST_DEFAULTS: Final = "0.3"
 _STRICTEST_DEFAULTS: Final = "0.4"
-_CURRENT_DEFAULTS: Final = "0.5"
+_RECORDED_DEFAULTS: Final = ("", "0.4", "0.5", "0.6")
+"""The editions that ``hub.json`` may name."""
 _RENEW_AT: Final = 2 / 3
 """The share of its lifetime after which a certificate is renewed."""
 
@@ -141,7 +143,7 @@ class Credentials:
             invitation=invitation,
         )
         is_node = certificate.identity.kind == "node"
-        hub = _Hub(credentials.addresses, invitation, _CURRENT_DEFAULTS if is_node else "")
+        hub = _Hub(credentials.addresses, invitation, LATEST_EDITION if is_node else "")
         contents = {
             MARKER_FILE: _make_marker(hub),
             _AUTHORITY_FILE: authority_pem,
@@ -281,7 +283,7 @@ class _Hub(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_default
 
     addresses: tuple[str, ...]
     invitation: str = ""
-    defaults: Literal["", "0.4", "0.5"] = ""
+    defaults: str = ""
 
 
 def _read_hub(home: Path) -> _Hub:
@@ -291,6 +293,12 @@ def _read_hub(home: Path) -> _Hub:
         hub = msgspec.json.decode(read_private(file), type=_Hub)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise StoreError(f"{file} is damaged ({error}); restore it from its backup") from None
+
+    if hub.defaults not in _RECORDED_DEFAULTS:
+        raise StoreError(
+            f"{file} names the unknown edition {hub.defaults[:20]!r} of the defaults; upgrade Hansa if this node joined"
+            " with a newer release, or else restore the file from its backup"
+        )
 
     if not hub.defaults and read_folder_format(home / _FOLDER) == NODE_HOME_FORMAT:
         return msgspec.structs.replace(hub, defaults=_STRICTEST_DEFAULTS)

@@ -23,12 +23,13 @@ from hansa.config.programs import Program
 from hansa.config.respell import to_standard
 from hansa.config.spellings import renames_of
 from hansa.config.toml import Lines, describe_error, read_toml_text
+from hansa.core.editions import LATEST_EDITION
 from hansa.core.proxies import parse_proxy
 from hansa.data.site.binding import Binding
 from hansa.deployment.audit_log.witness_quorum import AskedWitnesses
 from hansa.deployment.bundles.settings import BundleSettings
 from hansa.deployment.guard.policy import ANY, HubPolicy, Policy
-from hansa.deployment.guard.policy.defaults import EDITIONS, fill_defaults
+from hansa.deployment.guard.policy.defaults import fill_defaults
 from hansa.deployment.guard.policy.registered_names import (
     check_policy_table,
 )
@@ -572,7 +573,7 @@ def parse(kind: type[Kind], text: str, path: Path, *, will_join: bool = False) -
     edition = ""
     if kind is NodeSettings and isinstance(policy, Mapping):
         is_new = will_join and not has_identity(path.parent)
-        home_edition = list(EDITIONS)[-1] if is_new else read_defaults_edition(path.parent)
+        home_edition = LATEST_EDITION if is_new else read_defaults_edition(path.parent)
         edition = str(policy.get("defaults", home_edition))
         table["policy"] = fill_defaults(policy, home_edition, note)
 

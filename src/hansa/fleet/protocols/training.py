@@ -108,7 +108,7 @@ class Fleet(FleetProtocol):
         release: when apps get the model: ``"on_completion"``, after ``"every_round"`` from the initial model on, or, if it is
             ``"manual"``, only through ``hansa fleet release``. A run that only evaluates releases nothing by itself.
         prefix: whether devices get the scaling of ``[data]`` and a frozen encoder as a forward-only graph. Apps then give
-            raw values, and need the SDKs of 0.5.0. ``defaults = "0.5"`` turns it on.
+            raw values, and need the SDKs of 0.5.0. ``defaults = "0.6"`` turns it on.
 
     The other arguments are those of :class:`~hansa.fleet.protocols.settings.FleetProtocol`.
     """

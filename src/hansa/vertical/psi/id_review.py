@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from hansa.core.editions import LATEST_EDITION
 from hansa.core.plurals import format_count
 from hansa.core.tensor import Array
 from hansa.data.dataset import Dataset
@@ -127,7 +128,7 @@ def _describe_unusable(dataset: Dataset, key: Sequence[str], may_drop: bool) -> 
             if faults:
                 raise DataError(
                     f"{dataset.name}: the id in {_locate(dataset, row)} {faults[0]}; correct it or the plan's key, or"
-                    ' leave such rows out with missing=drop in the source or defaults = "0.5" in the plan'
+                    f' leave such rows out with missing=drop in the source or defaults = "{LATEST_EDITION}" in the plan'
                 )
 
     if len(unusable) == len(ids):

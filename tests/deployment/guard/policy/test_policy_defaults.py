@@ -9,17 +9,20 @@ import pytest
 
 from hansa.config.spellings import renames_of
 from hansa.core.disclosure import DisclosureRules
+from hansa.core.editions import LATEST_EDITION
+from hansa.deployment.daemon.node import gateway_settings
 from hansa.deployment.guard.policy import Policy, PolicyRule, comparison
 from hansa.deployment.guard.policy.comparison import list_relaxed_settings, list_weaker_settings
 from hansa.deployment.guard.policy.defaults import SAFE_POLICY
-from hansa.deployment.identity.credentials import Credentials
-from hansa.deployment.machine.settings import load_node
+from hansa.deployment.identity.credentials import Credentials, read_defaults_edition
+from hansa.deployment.machine.settings import load_node, template_node
 from hansa.deployment.operations.backup import take
 from hansa.deployment.operations.doctor.policy import check_policy
 from hansa.deployment.operations.restore import restore
 from hansa.deployment.store import Database
 from hansa.errors import ConfigError, HansaError
 from tests.deployment.federation import _template
+from tests.releases.harness import ROOT
 
 
 @pytest.fixture
@@ -41,6 +44,11 @@ def remove_edition(home):
     hub = json.loads(file.read_text())
     del hub["defaults"]
     file.write_text(json.dumps(hub))
+
+
+def set_edition(home, edition):
+    file = home / "identity/hub.json"
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"defaults": edition}))
 
 
 def load(home, text=""):
@@ -68,11 +76,11 @@ def test_written_value_wins_in_either_spelling(home):
 def test_old_home_keeps_its_defaults_until_it_opts_in(old_home):
     Credentials.load(old_home, time.time()).joined_by("2a")
     assert load(old_home).policy == Policy()
-    assert load(old_home, '[policy]\ndefaults = "0.5"\n').policy == SAFE_POLICY
+    assert load(old_home, f'[policy]\ndefaults = "{LATEST_EDITION}"\n').policy == SAFE_POLICY
     assert load(old_home, '[policy]\ndefaults = "0.4"\n').policy.disclosure.max_parameters_per_row == 0.1
 
 
-@pytest.mark.parametrize("value", ['"0.6"', "0.4", '["0.4"]'])
+@pytest.mark.parametrize("value", ['"9.9"', "0.4", '["0.4"]'])
 def test_unknown_edition_is_an_error(home, value):
     with pytest.raises(ConfigError, match=r'line 2: \[policy\] defaults must be "0.3" or "0.4"'):
         load(home, f"[policy]\ndefaults = {value}\n")
@@ -127,7 +135,34 @@ def test_doctor_names_a_dataset_that_is_not_offered(home, header):
 def test_doctor_tells_an_old_home_how_to_opt_in(old_home):
     *settings, remedy = list_doctor_warnings(old_home, 'submitters = ["ada"]\ndata = ["x"]\n')
     assert len(settings) == len(list_weaker_settings(Policy())) > 3
-    assert 'defaults = "0.4"' in remedy
+
+    advice = f'the safe defaults, write defaults = "{LATEST_EDITION}"'
+    assert advice in remedy
+    assert advice in (ROOT / "docs/reference/upgrading.md").read_text(encoding="utf-8").replace("`", "")
+
+
+def test_home_of_0_5_keeps_its_edition_without_a_warning(home):
+    assert read_defaults_edition(home) == LATEST_EDITION
+    set_edition(home, "0.5")
+    Credentials.load(home, time.time()).joined_by("2a")
+
+    policy = load(home).policy
+    assert (policy.edition, policy.trust_hub, policy.disclosure.max_parameters_per_row) == ("0.5", False, 0.33)
+    assert list_doctor_warnings(home, 'submitters = ["ada"]\ndata = ["x"]\n') == []
+
+
+@pytest.mark.parametrize("edition", ["9.9", "0.3"])
+def test_home_with_an_unknown_edition_is_rejected(home, edition):
+    set_edition(home, edition)
+    with pytest.raises(HansaError, match=rf"hub\.json names the unknown edition '{edition}'.*upgrade Hansa"):
+        load(home)
+
+
+@pytest.mark.parametrize("edition", ["0.5", LATEST_EDITION])
+def test_unedited_home_becomes_a_gateway_whenever_it_joined(home, edition):
+    set_edition(home, edition)
+    load(home, template_node().replace(LATEST_EDITION, edition))
+    assert "fleet" in gateway_settings(home, "127.0.0.1:0").policy.protocols
 
 
 def test_every_setting_is_compared():

@@ -14,17 +14,23 @@ from typing import Any, Final
 
 from hansa.config import schema
 from hansa.core.disclosure.rules import NEW_NODE_RULES
+from hansa.core.editions import LATEST_EDITION
 from hansa.deployment.guard.policy.table import Policy
 
 _SINCE_0_4: Final = {"trust_hub": False, "published_constructions_only": True, "check_every_delta": True}
+_SINCE_0_5: Final = {**_SINCE_0_4, "disclosure": {"max_parameters_per_row": 0.33}}
 EDITIONS: Final[Mapping[str, Mapping[str, Any]]] = {
     "0.3": {},
     "0.4": {**_SINCE_0_4, "disclosure": {}},  # an empty table switches on every rule of the output checker
-    "0.5": {**_SINCE_0_4, "disclosure": {"max_parameters_per_row": NEW_NODE_RULES.max_parameters_per_row}},
+    "0.5": _SINCE_0_5,
+    "0.6": {**_SINCE_0_5},
 }
-"""The settings that each edition adds to a ``[policy]`` table that lacks them, as TOML would give them."""
+"""The settings that each edition adds to a ``[policy]`` table that lacks them, as TOML would give them.
 
-SAFE_POLICY: Final = Policy(**{**EDITIONS["0.5"], "disclosure": NEW_NODE_RULES})
+The values of a released edition never change, so none of them may refer to a constant that describes a new node.
+"""
+
+SAFE_POLICY: Final = Policy(**{**EDITIONS[LATEST_EDITION], "disclosure": NEW_NODE_RULES})
 """The policy of a new node whose file sets nothing."""
 
 

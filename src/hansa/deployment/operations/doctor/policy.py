@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 from hansa.config import registry
 from hansa.config.sandbox import find_sandbox_problem
+from hansa.core.editions import LATEST_EDITION
 from hansa.deployment.bundles.settings import BundleSettings
 from hansa.deployment.guard.policy import ANY, Policy, describe_unbound, find_empty_allowlists
 from hansa.deployment.guard.policy.comparison import WeakerSetting, list_weaker_settings
@@ -74,12 +75,13 @@ def _check_weaker_settings(policy: Policy) -> Iterator[Diagnostic]:
             if f"policy.{key}" in variant.lines.numbers:
                 location = variant.lines.place(f"policy.{key}")
             else:
-                location = "default of 0.3"
+                location = f"default of {policy.edition or '0.3'}"
                 is_old_default = True
             yield Diagnostic("warning", "policy", f"{location}: {setting}")
 
     if is_old_default:
-        yield Diagnostic("warning", "policy", 'for the safe defaults, write defaults = "0.4" in [policy] of node.toml')
+        advice = f'for the safe defaults, write defaults = "{LATEST_EDITION}" in [policy] of node.toml'
+        yield Diagnostic("warning", "policy", advice)
 
 
 def _describe_approval(policy: Policy) -> str:
