@@ -163,13 +163,14 @@ def check_bundle(federation, commands, nodes):
     assert job.result(progress=False).params["w"].tolist() == [2.0]
 
 
-def check_refusals(federation, commands):
-    """The hub reports each node's reason, and finds the remedy that fits it."""
+def check_refusals(federation, commands, version="0.3.0"):
+    """The hub reports each node's reason, and finds the remedy that fits it. ``version`` is that of the former release."""
     forbidden = federation.wait_for_run(federation.submit(commands, make_fedavg(aggregation=TOP_K)))
     assert (forbidden.status, forbidden.round) == ("failed", None)
     assert "top_k" in forbidden.cause
     is_hub_current = commands != CURRENT
-    assert ("change the plan" if is_hub_current else "--min-parties") in forbidden.remedy
+    predates_0_5 = not is_hub_current and version in ("0.3.0", "0.4.0")
+    assert ("--min-parties" if predates_0_5 else "change the plan") in forbidden.remedy
 
     # Only north is asked, so the remedy must come from the refusal of the other release's node.
     run = federation.submit(commands, make_fedavg(cohort=1), "--parties", "north", "--no-check", data="unknown")

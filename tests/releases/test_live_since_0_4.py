@@ -42,7 +42,7 @@ def test_former_hub_with_current_nodes_and_commands(tmp_path, version, former):
 
 def check_everything(federation, commands, version):
     check_secure_training(federation, commands)
-    check_refusals(federation, commands)
+    check_refusals(federation, commands, version)
 
     # Both releases have an output checker, so they share an exact query with min_rows above 1.
     query = federation.submit(commands, make_query(min_rows=5))
