@@ -240,8 +240,8 @@ class Federation(contextlib.AbstractContextManager):
         data = table.partition(Dirichlet(5.0), parties=len(NODES), seed=3, test=0.2)
         data.names = NODES
         if parties != NODES:
-            shards = {name: data.shard(NODES.index(name)) for name in parties}
-            data = hansa.data.from_parties({name: (shard.train.x, shard.train.y) for name, shard in shards.items()})
+            examples = {name: data.shard(NODES.index(name)).train for name in parties}
+            data = hansa.data.from_parties({name: (train.x, train.y) for name, train in examples.items()}, test=0.0)
         return hansa.simulate(hansa.Plan.load(self.folder / "simulated.toml"), data).raise_if_failed()
 
     def assert_fetched_model(self, release, home, run, expected):
