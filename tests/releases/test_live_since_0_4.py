@@ -7,8 +7,16 @@ import numpy as np
 import pytest
 
 import hansa as hs
+from tests.releases.harness import run_command, wait_for
 from tests.releases.live import CURRENT, NODES, SECURE_SUM, Federation, extract_release, make_fedavg
-from tests.releases.test_live_0_3 import check_refusals, check_secure_training, check_upgrade, make_query, start
+from tests.releases.test_live_0_3 import (
+    check_refusals,
+    check_secure_training,
+    check_upgrade,
+    list_waits,
+    make_query,
+    start,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -68,8 +76,16 @@ def check_starter_plan(federation):
     starter = (federation.folder / "starter.toml").read_text(encoding="utf-8")
 
     run = federation.submit(CURRENT, starter, "--set", "protocol.rounds=10")
-    result = hs.connect(federation.folder / "ada").job(run).result(progress=False)
-    assert result.metrics["test_roc_auc"] > 0.9
+    job = hs.connect(federation.folder / "ada").job(run)
+
+    # A node asks its owner about a plan that names its own target, even under automatic approval.
+    wait_for(lambda: list_waits(job) == {"approval": NODES})
+    for name in NODES:
+        run_command("approve", run, "--home", federation.folder / name)
+
+    view = federation.wait_for_run(run)
+    assert view.status == "completed", view.cause
+    assert job.result(progress=False).metrics["test_roc_auc"] > 0.9
 
 
 @pytest.mark.extended
