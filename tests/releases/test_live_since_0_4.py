@@ -85,7 +85,7 @@ def check_starter_plan(federation):
 
     view = federation.wait_for_run(run)
     assert view.status == "completed", view.cause
-    assert job.result(progress=False).metrics["test_roc_auc"] > 0.9
+    assert job.result(progress=False).metrics["party_roc_auc"] > 0.9
 
 
 @pytest.mark.extended
