@@ -499,7 +499,7 @@ class _Server:
         parties = list(self.clients)
         memory = {}
         has_exact_histograms = self.noise is None and not self.protocol.apart
-        if has_exact_histograms and single_answers.is_worth_offering(me, self.aggregation, len(parties)):
+        if has_exact_histograms and single_answers.is_worth_offering(self.aggregation, len(parties)):
             memory[single_answers.KEY] = Tensor(np.ones(1))
 
         return GroveState(

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from hansa.core.party import Party, get_secure_sum_emulation
 from hansa.core.protocol import Aggregation
 from hansa.horizontal.gbdt.compact import ACCEPTANCE
 from hansa.horizontal.gbdt.tasks import BinTask
@@ -26,9 +25,9 @@ _MAX_PARTIES: Final = 1000
 """The number of clients up to which the sum of their acceptances is exact in float64."""
 
 
-def is_worth_offering(me: Party, aggregation: Aggregation[Any, Any], n_parties: int) -> bool:
+def is_worth_offering(aggregation: Aggregation[Any, Any], n_parties: int) -> bool:
     """Return whether the clients of a run with exact histograms may have to wait for the end of each sum."""
-    return aggregation.is_secure and get_secure_sum_emulation(me) != "direct" and n_parties <= _MAX_PARTIES
+    return aggregation.is_secure and n_parties <= _MAX_PARTIES
 
 
 def make_acceptance(task: BinTask) -> int:
