@@ -53,7 +53,8 @@ from hansa.aggregation.secure.secure_sum_base import (
     validate_masked,
 )
 from hansa.core.message import encode
-from hansa.core.party import Brief, Party, broadcast, get_secure_sum_emulation
+from hansa.core.party import Party, broadcast, get_secure_sum_emulation
+from hansa.core.party.interface import Brief
 from hansa.core.protocol import Excused, RoundContext
 from hansa.core.tensor import Array, Tensor
 from hansa.crypto.primitives.key_agreement import PrivateKey, public_key

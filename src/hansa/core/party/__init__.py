@@ -5,7 +5,6 @@ interface, so the same program runs in either.
 """
 
 from hansa.core.party.interface import BatchReceiver as BatchReceiver
-from hansa.core.party.interface import Brief as Brief
 from hansa.core.party.interface import Party as Party
 from hansa.core.party.interface import SecureSumEmulation as SecureSumEmulation
 from hansa.core.party.interface import Senders as Senders
@@ -26,7 +25,6 @@ from hansa.core.party.warm_start import require_fits as require_fits
 
 __all__ = [
     "BatchReceiver",
-    "Brief",
     "HasParams",
     "Named",
     "Party",

@@ -11,7 +11,8 @@ import numpy as np
 from hansa.core.examples import Examples
 from hansa.core.message import Message
 from hansa.core.params import Params
-from hansa.core.party import Brief, Party
+from hansa.core.party import Party
+from hansa.core.party.interface import Brief
 from hansa.core.tensor import Array, Tensor
 from hansa.learners.boosting.encoding import decode_trees
 from hansa.learners.boosting.grower import Tree, route_rows
