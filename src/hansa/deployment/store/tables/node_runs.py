@@ -21,6 +21,7 @@ from hansa.deployment.store.tables.data_versions import DataVersionTable
 from hansa.deployment.store.tables.definitions import DefinitionTable
 from hansa.deployment.store.tables.result_holds import HoldTable
 from hansa.deployment.store.tables.row_sketches import SketchTable
+from hansa.deployment.store.tables.runs import decode_description
 from hansa.deployment.wire import translation
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.data_version import DataVersion
@@ -145,7 +146,7 @@ class NodeRunTable:
         """Return the description of a run's plan, if it could be read here."""
         rows = self._db.read("SELECT described FROM node_runs WHERE run = ?", run)
         if rows and rows[0][0] is not None:
-            return decode(rows[0][0], Described, own=True)
+            return decode_description(rows[0][0])
         return None
 
     def shape(self, run: str) -> DataShape | None:

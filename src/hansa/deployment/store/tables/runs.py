@@ -397,8 +397,8 @@ def _find_end_of_page(sizes: Sequence[tuple[int, int]], after: int) -> int:
 
 
 @lru_cache(maxsize=16)
-def _decode_description(frame: bytes) -> Described:
-    """Decode a plan's description. Cached, because the hub reads a run's record several times per round."""
+def decode_description(frame: bytes) -> Described:
+    """Decode a plan's description. Cached, because a hub or node reads a run's record several times per round."""
     return decode(frame, Described, own=True)
 
 
@@ -436,7 +436,7 @@ def _decode_record(run: str, name: str, kind: str, owner: str, *rest: Any) -> Re
         run=run,
         name=name,
         owner=(kind, owner),
-        described=_decode_description(bytes(described)),
+        described=decode_description(bytes(described)),
         request=request,
         status=status,
         cause=cause,
