@@ -11,7 +11,7 @@ import hansa as hs
 from hansa.cli.plan_summary import explanation
 from hansa.config import registry, schema
 from hansa.core.privacy.events import GaussianEvent
-from hansa.deployment.worker.setup import describe
+from hansa.deployment.worker.description import describe
 from hansa.errors import ConfigError
 from hansa.plan import DataSpec, parse
 from hansa.plan.party_counts import resolve_shares

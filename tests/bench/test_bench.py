@@ -49,6 +49,7 @@ _SLOW_PREFIXES = (
     "data/expressions",
     "data/linked",
     "data/tables",
+    "cli/first_run",
     "cli/starter",
     "crypto/norm_proof",
     "crypto/committed_sum",

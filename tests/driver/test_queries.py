@@ -31,6 +31,7 @@ from hansa.deployment.wire.plan_summary import PlanSummary, summary_of
 from hansa.deployment.worker import setup
 from hansa.deployment.worker.data import loading
 from hansa.deployment.worker.data.binding import PLAN, Binding
+from hansa.deployment.worker.description import describe
 from hansa.driver import api
 from hansa.driver.runners import ThreadRunner
 from hansa.errors import ConfigError, DataError, PolicyRefused
@@ -258,8 +259,8 @@ def test_frozen_limit_refuses_only_a_driver_with_queries(setting):
 
 
 def test_training_with_queries_resumes_only_with_its_parties():
-    assert find_constraint(setup.describe(make_plan(queries={}).to_toml())) is None
-    assert not find_constraint(setup.describe(make_plan().to_toml())).allows_leaving
+    assert find_constraint(describe(make_plan(queries={}).to_toml())) is None
+    assert not find_constraint(describe(make_plan().to_toml())).allows_leaving
 
 
 def test_summary_stores_the_queries_only_if_there_are_any():

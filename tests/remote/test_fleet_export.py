@@ -9,7 +9,7 @@ from hansa.cli.fleet.plan_devices import PlanDevices
 from hansa.config.toml import tables_of
 from hansa.core.params import Params
 from hansa.deployment.wire import versions
-from hansa.deployment.worker.setup import describe
+from hansa.deployment.worker.description import describe
 from hansa.device.local_model import LocalModel, ModelGraphs
 from hansa.device.task import LocalTraining
 from hansa.errors import ConfigError

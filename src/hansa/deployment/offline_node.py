@@ -36,8 +36,8 @@ from hansa.deployment.wire.plan_summary import DRIVER_ROLE, summary_of
 from hansa.deployment.wire.reasons import DatasetNotBound, Obstacle, format_obstacles
 from hansa.deployment.wire.releases import RELEASE_PROTOCOL
 from hansa.deployment.wire.worker_messages import Described, Unusable
+from hansa.deployment.worker.description import describe
 from hansa.deployment.worker.review.measuring import count_rows
-from hansa.deployment.worker.setup import describe
 from hansa.errors import ConfigError
 from hansa.plan import Plan
 

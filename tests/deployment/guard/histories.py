@@ -14,8 +14,8 @@ from hansa.deployment.store import Database, NodeRunTable
 from hansa.deployment.store.tables.node_runs import DataReview
 from hansa.deployment.wire.packets import Offer
 from hansa.deployment.wire.row_sketches import SketchRequest
+from hansa.deployment.worker.description import describe
 from hansa.deployment.worker.review.sketching import sketch_plan
-from hansa.deployment.worker.setup import describe
 
 
 class History:

@@ -27,8 +27,8 @@ from hansa.deployment.node.review.sections import review_run
 from hansa.deployment.wire import versions
 from hansa.deployment.worker.data.binding import Binding
 from hansa.deployment.worker.data.loading import load_serialized
+from hansa.deployment.worker.description import describe
 from hansa.deployment.worker.inline import InlineWorkers
-from hansa.deployment.worker.setup import describe
 from hansa.errors import ConfigError, PolicyRefused
 from hansa.learners import Softmax
 from tests.deployment.federation import ANYTHING, DATA, drive, federation

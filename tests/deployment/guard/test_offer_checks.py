@@ -17,7 +17,7 @@ from hansa.deployment.guard.policy import Policy
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.wire.packets import Offer, Start
 from hansa.deployment.wire.reasons import DatasetNotBound
-from hansa.deployment.worker.setup import describe
+from hansa.deployment.worker.description import describe
 from hansa.errors import MessageRefused, PolicyRefused
 
 PLAN = '[protocol]\nname = "fleet_statistics"\npopulation = "phones"\ncohort = 1000\nmeans = { age = [0, 100] }\n'

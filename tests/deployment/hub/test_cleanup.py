@@ -14,7 +14,7 @@ from hansa.deployment.store import Database, Mailbox, NodeRunTable, Parcel, RunT
 from hansa.deployment.wire.packets import MAX_PACKET, Offer, Trouble
 from hansa.deployment.wire.plan_summary import PlanSummary
 from hansa.deployment.wire.worker_messages import Body, Described
-from hansa.deployment.worker.setup import describe
+from hansa.deployment.worker.description import describe
 from tests.deployment.federation import PLAN, drive, federation
 
 RUN = "0" * 16

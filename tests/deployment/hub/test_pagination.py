@@ -17,7 +17,7 @@ from hansa.deployment.hub.pagination import MAX_PAGE_BYTES, page, truncate_to_fi
 from hansa.deployment.transport import hub_client as dial
 from hansa.deployment.wire import api
 from hansa.deployment.wire.packets import MAX_PACKET
-from hansa.deployment.worker.setup import describe
+from hansa.deployment.worker.description import describe
 from hansa.errors import ConfigError, HansaError
 from tests.deployment.federation import PLAN, Federation, drive, federation
 

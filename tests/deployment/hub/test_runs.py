@@ -23,7 +23,7 @@ from hansa.deployment.machine.settings import HubLimits, HubSettings, NodeLimits
 from hansa.deployment.wire import api
 from hansa.deployment.wire.packets import Answer, End, Finished, Report, Trouble
 from hansa.deployment.wire.worker_messages import Described
-from hansa.deployment.worker.setup import describe
+from hansa.deployment.worker.description import describe
 from hansa.errors import ConfigError, NotAuthorized
 from tests.deployment.federation import ANYTHING, PLAN, TWO, Federation, drive, federation, iris, refusal
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace as replace_struct
 from hansa.deployment.guard.offer_checks import list_offer_obstacles
 from hansa.deployment.machine.settings import NodeSettings, parse
 from hansa.deployment.node.refusals.proposal import propose_edit
-from hansa.deployment.worker.setup import describe
+from hansa.deployment.worker.description import describe
 from hansa.errors import ConfigError
 
 PLAN = '[protocol]\nname = "fedavg"\nrounds = 30\ncohort = 3\nquorum = 1.0\n[learner]\nname = "softmax"\n'

@@ -10,7 +10,7 @@ from hansa.deployment.transport import handshake
 from hansa.deployment.wire import versions
 from hansa.deployment.wire.packets import SOFTWARE
 from hansa.deployment.wire.versions import Peer
-from hansa.deployment.worker.setup import describe
+from hansa.deployment.worker.description import describe
 from hansa.errors import VersionMismatch
 from tests.deployment.federation import ANYTHING, drive, federation
 

@@ -10,7 +10,7 @@ from hansa.deployment.machine.gateway_settings import GatewaySettings
 from hansa.deployment.machine.settings import NodeSettings, parse, template_gateway
 from hansa.deployment.wire.packets import Offer
 from hansa.deployment.wire.worker_messages import Described
-from hansa.deployment.worker.setup import describe
+from hansa.deployment.worker.description import describe
 from hansa.errors import PolicyRefused
 
 pytestmark = pytest.mark.slow

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Mapping
-from functools import cached_property
+from functools import cached_property, lru_cache
 from hashlib import blake2b
 from typing import Any, Final, TypeAlias
 
 import msgspec
+import numpy as np
 
 from hansa.core.params import Params
 from hansa.core.party import Party
@@ -85,7 +86,7 @@ class RoundContext(_PlannedRound, frozen=True, dict=True):
 
         for name, tensor in sorted(self.told.items()):
             array = tensor.array
-            hasher.update(_length_prefix(f"{name} {array.dtype.str} {array.shape}".encode()))
+            hasher.update(_label_tensor(name, array.dtype, array.shape))
             hasher.update(array.ravel().view("u1").data)
 
         return hasher.digest()
@@ -93,6 +94,12 @@ class RoundContext(_PlannedRound, frozen=True, dict=True):
 
 LocalStep: TypeAlias = Callable[[Party, RoundContext], Coroutine[Any, Any, Update]]
 """Computes the update that a party without state from earlier rounds would contribute to a round."""
+
+
+@lru_cache(maxsize=256)
+def _label_tensor(name: str, dtype: np.dtype[Any], shape: tuple[int, ...]) -> bytes:
+    """Return what precedes a tensor in a binding. Formatting it takes longer than hashing a small tensor."""
+    return _length_prefix(f"{name} {dtype.str} {shape}".encode())
 
 
 def _length_prefix(data: bytes) -> bytes:

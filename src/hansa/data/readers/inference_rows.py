@@ -42,7 +42,6 @@ from hansa.data.readers.csv import CsvDialect
 from hansa.data.readers.derived.variables import derive_new_rows, list_input_columns
 from hansa.data.readers.encoding.recipe import parse_new_rows
 from hansa.data.readers.formats.files import detect_scheme, read_new_rows
-from hansa.data.readers.formats.sql import read_query
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table_evidence import recall_formats
 from hansa.data.readers.table_options import TableOptions
@@ -174,6 +173,8 @@ def _read_table(source: Any, recipe: Mapping[str, Any], options: TableOptions) -
         return read_new_rows(source, options, reader_options), source.name
 
     if str(source).startswith("sql:"):
+        from hansa.data.readers.formats.sql import read_query
+
         location, _, query = str(source).removeprefix("sql:").partition("?")
         return read_query(location, dict(parse_qsl(query)), replace(options, drop=())), "the query"
 

@@ -25,6 +25,7 @@ from hansa.deployment.wire.charges import make_placeholders
 from hansa.deployment.wire.packets import Offer, Start
 from hansa.deployment.wire.reasons import DatasetNotBound, Obstacle
 from hansa.deployment.wire.worker_messages import Described
+from hansa.device.task import HELPER
 from hansa.errors import IdentityError, MessageRefused, PolicyRefused
 
 MAX_WAITING_RUNS: Final = 1000
@@ -225,9 +226,6 @@ def list_policy_obstacles(
 
     # The policy is checked for each machine that runs a server, or once without one if the plan has none.
     servers = {offer.hosts[name] for name, role in plan.roles.items() if not role.owns and not role.many}
-
-    from hansa.device.task import HELPER
-
     helper = offer.hosts.get(HELPER, "") if plan.summary.terms.has_devices else ""
     if helper == me:  # a helper's owner need not list that node itself
         servers = servers - {me} or servers

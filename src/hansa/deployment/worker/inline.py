@@ -14,8 +14,9 @@ from hansa.config import registry
 from hansa.core.message import Message
 from hansa.core.site import SupportsSite
 from hansa.deployment.wire.worker_messages import Delivery, Described, Measured, Receiver, Setup, Unusable
+from hansa.deployment.worker.description import describe
 from hansa.deployment.worker.party import DeployedParty, Runtime
-from hansa.deployment.worker.setup import Load, describe, measure_binding, prepare, unusable
+from hansa.deployment.worker.setup import Load, measure_binding, prepare, unusable
 from hansa.errors import ConfigError, DataError
 
 

@@ -40,9 +40,10 @@ from hansa.deployment.wire.worker_messages import Delivery, Describe, Measure, P
 from hansa.deployment.worker import fork_server, pipe, windows_sockets
 from hansa.deployment.worker.data.connections import CONNECTIONS
 from hansa.deployment.worker.data.table_cache import caching_tables
+from hansa.deployment.worker.description import describe
 from hansa.deployment.worker.party import DeployedParty, Runtime
 from hansa.deployment.worker.preloading import preload, preload_paths
-from hansa.deployment.worker.setup import EMPTY, Load, describe, measure_binding, prepare, unusable
+from hansa.deployment.worker.setup import EMPTY, Load, measure_binding, prepare, unusable
 from hansa.errors import ConfigError, MessageError
 
 if not WINDOWS:

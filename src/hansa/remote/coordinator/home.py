@@ -36,7 +36,7 @@ from hansa.deployment.store.inspection import Inspection
 from hansa.deployment.wire import api
 from hansa.deployment.wire.bodies import read
 from hansa.deployment.wire.worker_messages import Described, Result, Unusable
-from hansa.deployment.worker.setup import describe
+from hansa.deployment.worker.description import describe
 from hansa.errors import ConfigError
 
 READY_FILE: Final = "ready"

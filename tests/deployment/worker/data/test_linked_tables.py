@@ -20,8 +20,8 @@ from hansa.deployment.wire.versions import Peer, explain_outdated
 from hansa.deployment.worker.data import binding as bindings
 from hansa.deployment.worker.data.bound_data import read_bound_data
 from hansa.deployment.worker.data.connections import list_sources
+from hansa.deployment.worker.description import describe
 from hansa.deployment.worker.review.table_schema import describe_schema
-from hansa.deployment.worker.setup import describe
 from hansa.errors import ConfigError, DataError
 from tests.deployment.guard.histories import History
 
