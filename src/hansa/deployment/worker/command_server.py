@@ -57,7 +57,7 @@ class CommandServer:
             own_socket.sendall(json.dumps([str(log), *arguments]).encode() + b"\n")
             socket.send_fds(self._control, [b"\0"], [command_socket.fileno()])
 
-            event = Event.EXITED
+            event, pid = self._read_notice(timeout=None)
             while event == Event.EXITED:
                 event, pid = self._read_notice(timeout=None)
             if event == Event.FAILED:
@@ -119,4 +119,4 @@ def fork_for_commands(descriptor: int) -> list[str]:
     with open(log, "w", encoding="utf-8") as errors:
         os.dup2(errors.fileno(), sys.stderr.fileno())
 
-    return arguments
+    return [str(argument) for argument in arguments]

@@ -16,7 +16,7 @@ from hansa.crypto.attestation.sgx import read_enclave
 from hansa.crypto.attestation.tdx import read_td_report
 from hansa.crypto.attestation.test_issuer import make_test_evidence
 from hansa.crypto.attestation.vendor_chain import parse_pem_chain
-from hansa.deployment.guard.policy import Policy, attestation
+from hansa.deployment.guard.policy import Policy
 from hansa.deployment.guard.policy.attestation import RequiredEvidence
 from hansa.deployment.machine.settings import NodeSettings, parse
 from hansa.deployment.wire.api import Evidence
@@ -75,7 +75,7 @@ def test_gpu_report_is_required_and_verified(monkeypatch: pytest.MonkeyPatch) ->
     evidence = Evidence("test-issuer", machine, gpu=report, gpu_certificates=chain)
     with pytest.raises(TrustError, match="another nonce"):
         required.verify(evidence, bytes(64), DAY)
-    monkeypatch.setattr(attestation, "gpu_nonce", lambda _: report[4:36])
+    monkeypatch.setattr("hansa.crypto.attestation.gpu_nonce", lambda _: report[4:36])
     required.verify(evidence, bytes(64), DAY)
     with pytest.raises(TrustError, match="measurement 2"):
         replace(required, gpu={"2": ("00" * 48,)}).verify(evidence, bytes(64), DAY)
