@@ -120,7 +120,8 @@ def iterate_blocks(x: Array, rows: Array | None) -> Iterator[Array]:
         block = slice(start, start + _BLOCK_ROWS)
         if rows is None:
             yield x[block]
-        elif x.flags.c_contiguous:  # ``take`` is faster than indexing, but would first copy any other table
+        elif isinstance(x, np.ndarray) and x.flags.c_contiguous:
+            # ``take`` is faster than indexing, but would first copy any other table, or build all of a lazy one.
             yield x.take(rows[block], axis=0)
         else:
             yield x[rows[block]]
