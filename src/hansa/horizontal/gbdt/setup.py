@@ -162,7 +162,7 @@ def count_for_binning(
         raise MessageError(f"a search in {len(task.ends.array)} columns, and this party has {n_columns}")
 
     # ``data.x`` would copy the whole table, and a single column would use only a few bytes of each cache line.
-    small_width = _SMALL_COPY_BYTES // max(len(data) * table.itemsize, 1)
+    small_width = _SMALL_COPY_BYTES // max(len(data) * table.dtype.itemsize, 1)
     width = max(math.ceil(table.shape[1] / _COLUMN_GROUPS), small_width)
 
     @lru_cache(maxsize=1)
