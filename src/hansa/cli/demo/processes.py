@@ -15,11 +15,11 @@ from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Final, TypeAlias, final
 
-from hansa.deployment.worker.command_server import CommandServer, ForkedCommand
 from hansa.errors import StoreError
 
 if TYPE_CHECKING:
     from hansa.deployment.identity import Credentials, MemberKind
+    from hansa.deployment.worker.command_server import CommandServer, ForkedCommand
 
 Child: TypeAlias = "subprocess.Popen[str] | ForkedCommand"
 
@@ -96,7 +96,10 @@ class LocalFederation:
         self._nodes: list[Child] = []
         self._server: CommandServer | None = None
         if sys.platform == "linux":
-            self._server = CommandServer(children, [sys.executable, "-m", "hansa.cli.demo.daemons", str(os.getpid())])
+            from hansa.deployment.worker import command_server
+
+            command = [sys.executable, "-m", "hansa.cli.demo.daemons", str(os.getpid())]
+            self._server = command_server.CommandServer(children, command)
 
     def start(self, name: str, nodes: Mapping[str, Sequence[str]], hub_settings: str = "") -> None:
         """Start the hub, and then the nodes, without waiting for those.
