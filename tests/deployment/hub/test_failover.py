@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 import signal
 import time
 from pathlib import Path
@@ -76,7 +75,8 @@ def test_run_survives_loss_of_leader_spool_with_s3_replica(
             ending = asyncio.ensure_future(follow_to_end(pair, await pair.submit(), rounds))
             await rounds.get()
             os.kill(pair.leader.pid, signal.SIGSTOP)  # so that the other hub never sees the folder
-            shutil.rmtree(tmp_path / "fed" / "hub" / "spool")
+            # The leader's worker still runs and may add a file, so the folder must go in one atomic step.
+            (tmp_path / "fed" / "hub" / "spool").rename(tmp_path / "lost-spool")
             await pair.kill()
             assert await ending == reference
 
