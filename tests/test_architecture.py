@@ -1,4 +1,4 @@
-"""The structural rules that neither import-linter nor Ruff can check; theirs are in pyproject.toml."""
+"""The structural rules that neither import-linter nor Ruff can check; theirs are in .importlinter and pyproject.toml."""
 
 import ast
 from pathlib import Path

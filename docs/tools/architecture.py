@@ -10,10 +10,11 @@ from __future__ import annotations
 import ast
 import inspect
 import re
-import tomllib
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
+
+from importlinter.api import read_configuration
 
 from hansa.config import registry
 from hansa.core.learner import batching, interface, optional
@@ -28,9 +29,9 @@ _REGION: Final = re.compile(r"(?<=<!-- generated: )(\w+) -->\n.*?(?=<!-- end -->
 
 
 def read_contracts() -> dict[str, dict[str, Any]]:
-    """Return the import-linter contracts of ``pyproject.toml`` by their IDs."""
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
-    return {contract["id"]: contract for contract in project["tool"]["importlinter"]["contracts"]}
+    """Return the contracts of ``.importlinter`` by their IDs."""
+    configuration = read_configuration(str(ROOT / ".importlinter"))
+    return {contract["id"]: contract for contract in configuration["contracts_options"]}
 
 
 def summarize(docstring: str) -> str:

@@ -1,15 +1,15 @@
 """``SECURITY.md`` names the same guard as the import contract."""
 
 import re
-import tomllib
 from pathlib import Path
+
+from docs.tools.architecture import read_contracts
 
 ROOT = Path(__file__).resolve().parents[3]
 
 
 def test_page_lists_the_modules_of_the_contract():
-    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
-    (guard,) = [contract for contract in contracts if contract["id"] == "guard"]
+    guard = read_contracts()["guard"]
 
     first_cells = re.findall(r"(?m)^\| (`.*?`) \|", (ROOT / "SECURITY.md").read_text())
     paths = re.findall(r"`(.*?)`", "".join(first_cells))
