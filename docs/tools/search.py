@@ -1,7 +1,7 @@
-"""The MkDocs hook that lets the search answer a question in the reader's own words.
+"""The MkDocs hook that sets up the manual's search.
 
-It ranks guides above the reference, whose thousands of names would otherwise fill the results. It also adds the subject
-index of ``docs/search.toml``, and replaces the theme's ranking with that of ``search_worker.js``.
+It ranks guides above the reference, whose thousands of names would otherwise fill the results. It also adds the
+synonyms and other systems' terms from ``docs/search.toml``, and installs ``search_worker.js``, which reads them.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ def on_page_markdown(markdown: str, *, page: Any, **_: Any) -> str:
 
 
 def on_post_build(config: Any) -> None:
-    """Add the synonyms and the subjects to the theme's search index, and replace the worker that reads it."""
+    """Add the synonyms and the foreign terms to the theme's search index, and replace the worker that reads it."""
     site = Path(config["site_dir"])
     table = tomllib.loads(_TABLE.read_text(encoding="utf-8"))
 
     index_file = site / "search/search_index.json"
     index = json.loads(index_file.read_text(encoding="utf-8"))
-    index["config"]["synonyms"] = table.pop("synonyms")
-    add_subjects(index["docs"], table)
+    index["config"]["synonyms"] = table["synonyms"]
+    add_foreign_terms(index["docs"], table["terms"])
     index_file.write_text(json.dumps(index), encoding="utf-8")
 
     (worker_file,) = site.glob("assets/javascripts/workers/search.*.js")
@@ -47,16 +47,16 @@ def on_post_build(config: Any) -> None:
     worker_file.write_text("\n".join(scripts), encoding="utf-8")
 
 
-def add_subjects(sections: list[dict[str, Any]], subjects: dict[str, dict[str, str]]) -> None:
-    """Give each section its entry of ``subjects``, whose keys are a page's file and then an anchor.
+def add_foreign_terms(sections: list[dict[str, Any]], systems: dict[str, dict[str, list[str]]]) -> None:
+    """Give each section the terms that other systems have for its subject.
 
     Raises:
         PluginError: an entry names no section.
     """
     by_address = {section["location"]: section for section in sections}
-    for page, entries in subjects.items():
-        for anchor, phrases in entries.items():
-            address = f"{page.removesuffix('.md')}.html#{anchor}".removesuffix("#")
-            if address not in by_address:
-                raise PluginError(f"docs/search.toml: {page} has no section {anchor!r}; move or delete that entry")
-            by_address[address]["subjects"] = phrases
+    for entries in systems.values():
+        for link, terms in entries.items():
+            section = by_address.get(link.replace(".md", ".html"))
+            if section is None:
+                raise PluginError(f"docs/search.toml: the manual has no section {link}; move or delete that entry")
+            section.setdefault("foreignTerms", []).extend(terms)

@@ -1,7 +1,7 @@
 // The manual's search: BM25 over sections, with Lunr's stemmer and stop words. `search.py` prepends Lunr to this file.
 //
-// It replaces the theme's worker, which suits names but not questions: that one takes every word for a prefix, and shows
-// only one section of a page.
+// It replaces the theme's worker, which knows no synonyms, takes every word for a prefix, and shows only one section of
+// a page.
 
 // The types of the theme's messages.
 const SETUP = 0;
@@ -11,16 +11,14 @@ const RESULT = 3;
 
 const WORD = /[\p{L}\p{N}_]+/gu;
 const BETWEEN_PARTS = /_|(?<=\p{Ll})(?=\p{Lu})/u;
-const FILLERS = ["available", "between", "during", "possible", "vs"];
-// The stemmer would confuse these with "applicant", "communication", "contribution" and "import".
-const UNSTEMMED = ["application", "community", "contribute", "importance"];
+// The stemmer would confuse these with "applicant", "contribution" and "import".
+const UNSTEMMED = ["application", "contribute", "importance"];
 const TITLE_WEIGHT = 4;
-const SUBJECT_WEIGHT = 2;
 const PAIR_WEIGHT = 0.3;
 const MAX_RESULTS = 30;
 const MAX_EXCERPT_LENGTH = 320;
 
-const stems = new Map(FILLERS.map((word) => [word, ""]));
+const stems = new Map(); // by word
 const synonymGroups = new Map(); // by stem
 const sections = new Map(); // by address
 let index;
@@ -71,8 +69,8 @@ function getPage(section) {
 
 /** Returns a section's terms. A term of greater weight is repeated, as in BM25F (Robertson, Zaragoza and Taylor, 2004). */
 function describe(section) {
-  const subjects = section.subjects?.split(";") ?? [];
-  const labels = [...Array(TITLE_WEIGHT).fill(stripTags(section.title)), ...Array(SUBJECT_WEIGHT).fill(subjects).flat()];
+  const titles = [stripTags(section.title), ...(section.foreignTerms ?? [])];
+  const labels = Array(TITLE_WEIGHT).fill(titles).flat();
   const prose = stripTags(`${getPage(section).title} ${section.text}`);
   const texts = [...labels, prose];
 
@@ -95,17 +93,6 @@ function setUp({ config, docs }) {
   builder.b(0.15); // Lunr's default would favour the reference's many sections of one line.
   docs.forEach((section) => builder.add(section, { boost: section.boost }));
   index = builder.build();
-}
-
-/** Returns an unknown word such as "timeseries" in two parts, if the manual has them side by side. */
-function splitCompound(word) {
-  if (!stem(word) || generalize(stem(word)) in index.invertedIndex) return word;
-
-  for (let cut = 3; cut <= word.length - 3; cut++) {
-    const parts = `${word.slice(0, cut)} ${word.slice(cut)}`;
-    if (listPairs(parts).some((pair) => pair in index.invertedIndex)) return parts;
-  }
-  return word;
 }
 
 /** Returns Lunr's matches for a question, the best first. */
@@ -142,8 +129,7 @@ function makeExcerpt(section, wanted) {
 }
 
 /** Returns the results in the theme's form: each is a section, followed by its page. */
-function search(typed) {
-  const question = typed.replace(WORD, splitCompound);
+function search(question) {
   const wanted = new Set(listTerms(question));
   const words = (question.match(WORD) ?? []).filter(stem);
   const terms = Object.fromEntries(words.map((word) => [word, true])); // the theme highlights these on the page
