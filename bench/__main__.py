@@ -153,9 +153,7 @@ SUITES: Final[dict[str, Callable[[Size], Iterable[Figure]]]] = {
     "fleet/browser": device_training.measure,
     "console/page": console.measure_page,
     "console/round": console.measure_viewers,
-    "jobs/trees/simulated": trees.measure_simulated,
-    "jobs/trees/nodes": trees.measure_on_nodes,
-    "jobs/trees/floor": trees.measure_against_floor,
+    "jobs/trees": trees.measure_on_nodes,
     "jobs/rows": scale.measure_rows,
     "jobs/sites": scale.measure_sites,
     "scaling/time": scaling.measure_time,
@@ -200,6 +198,7 @@ HEADLINE: Final = (
     "simulation/secure_sum",
     "learners/jax",
     "learners/boosting",
+    "horizontal/pooled_boosting",
     "vertical/schemes",
     "data/tables",
     "deployment/query",
@@ -210,6 +209,7 @@ HEADLINE: Final = (
     "peers/deployed/small",
     "peers/deployed/large/nvflare",
     "peers/xgboost",
+    "peers/xgboost_federated",
 )
 
 

@@ -199,11 +199,7 @@ LABELS: Final = {
     "data/linked/wide/csv/memory": "Linked CSV file of 10,000,000 x 20, peak memory",
     "analytics/statistics": "Summary statistics",
     "analytics/stroke": "The stroke study, rehearsed",
-    "analytics/stroke/cpu": "The stroke study, rehearsed, CPU time",
-    "analytics/stroke/r": "The stroke study, rehearsed, against R",
     "analytics/stroke_nodes": "The stroke study on nodes",
-    "analytics/stroke_nodes/cpu": "The stroke study on nodes, CPU time",
-    "analytics/stroke_nodes/r": "The stroke study on nodes, against R",
     "analytics/study": "A study of 14 analyses on a hub and four nodes",
     "analytics/regression": "Logistic regression with SecAgg, 1,000,000 rows",
     "analytics/regression/plain": "Logistic regression without SecAgg, 1,000,000 rows",
@@ -219,7 +215,6 @@ LABELS: Final = {
     "vertical/mpc_regression/counts": "MPC Poisson regression",
     "vertical/mpc_regression/numbers": "Beaver triples for one epoch, no dealer",
     "vertical/schemes": "SecureBoost under a new node's policy",
-    "vertical/schemes/plaintext": "SecureBoost under a new node's policy, against plaintext",
     "vertical/schemes/estimate": "A rehearsal's estimate of that time",
     "vertical/schemes/paillier": "Looser policy: Paillier with short exponents",
     "vertical/schemes/okamoto-uchiyama": "Looser policy: Okamoto-Uchiyama",
@@ -302,11 +297,7 @@ LABELS: Final = {
     "console/page/size": "Run page, size",
     "console/round": "Round with 100 viewers",
     "console/round/viewers": "Console CPU with 100 viewers",
-    "jobs/trees/simulated": "100 secure trees, simulated",
-    "jobs/trees/nodes": "100 secure trees on three nodes",
-    "jobs/trees/floor": "Simulated trees, against their lower bound",
-    "jobs/trees/floor/nodes": "Trees on nodes, against their lower bound",
-    "jobs/trees/floor/latency": "Trees at 50 ms, against their lower bound",
+    "jobs/trees": "100 secure trees on three nodes",
     "jobs/rows/100000/memory": "Node memory, 100,000 rows",
     "jobs/rows/1000000": "Default job, 1,000,000 rows a site",
     "jobs/rows/1000000/memory": "Node memory, 1,000,000 rows",
@@ -444,7 +435,8 @@ def as_row(figure: Figure, suite: str) -> str:
     value = _format_number(figure.value)
     reference = _format_number(figure.reference_value)
     baseline = f"{figure.reference}: {reference}"
-    ratio = format(figure.ratio, ".2g" if figure.ratio < 0.1 else ".2f" if figure.ratio < 100 else ",.0f")
+    # The summary inverts ratios below 1, so they need a digit more than it shows.
+    ratio = format(figure.ratio, ".3g" if figure.ratio < 1 else ".2f" if figure.ratio < 100 else ",.0f")
     return f"| `{suite}` | {figure.label} | {value} {figure.unit} | {baseline} | {ratio} |"
 
 

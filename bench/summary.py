@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
-
-from bench.figure import Figure
+from typing import Final, NamedTuple
 
 PAGE: Final = Path(__file__).resolve().parents[1] / "docs" / "reference" / "results.md"
-LINK: Final = "[summary](../docs/reference/results.md#speed)"
-"""What the other tables show in place of a ratio that the summary has."""
 TOLERANCE: Final = 1.1
 """Two speeds within this factor count as equal, since repeated measurements differ by more."""
 
@@ -31,12 +27,16 @@ class Row:
     baseline: str
     section: str
 
-    @property
-    def start(self) -> str:
-        """The cells before the ratio, by which the row is found in the page."""
-        return f"| [{self.work}](../../bench/performance.md#{self.section}) | {self.baseline} |"
+
+class Result(NamedTuple):
+    """Hansa's value divided by the baseline's, and the unit of both."""
+
+    ratio: float
+    unit: str
 
 
+_HEADER: Final = "| work | baseline | Hansa's speed |\n| -- | -- | -- |\n"
+_TABLE: Final = re.compile(r"^\| work +\|.*\n(\|.*\n)*", re.MULTILINE)
 _LOOP: Final = "a tight PyTorch loop"
 _SIMULATION: Final = "simulation-throughput"
 _ARCHITECTURES: Final = "recurrent-attention-and-residual-models"
@@ -70,9 +70,7 @@ ROWS: Final = {
         "XGBoost's federated mode, which sums in the open",
         "a-hundred-secure-trees",
     ),
-    "vertical/schemes/plaintext": Row(
-        "SecureBoost under a new node's policy", "Hansa on the joined table", "vertical-fl"
-    ),
+    "vertical/schemes": Row("SecureBoost under a new node's policy", "Hansa on the joined table", "vertical-fl"),
     "peers/xgboost/transfer": Row(
         "SecureBoost with oblivious transfer, under a looser policy", "XGBoost on the joined table", _PEERS
     ),
@@ -80,18 +78,18 @@ ROWS: Final = {
 """The rows, by the name of their figure."""
 
 
-def describe_ratio(figure: Figure) -> str:
+def describe_ratio(result: Result) -> str:
     """Say how Hansa's speed compares, since a high ratio is good for a throughput and bad for a time.
 
-    >>> describe_ratio(Figure("a", 50.0, "updates/s", "a loop", 20.0))
+    >>> describe_ratio(Result(2.5, "updates/s"))
     '2.5 times as fast'
-    >>> describe_ratio(Figure("a", 50.0, "ms", "a loop", 20.0))
+    >>> describe_ratio(Result(2.5, "ms"))
     'takes 2.5 times as long'
-    >>> describe_ratio(Figure("a", 19.0, "updates/s", "a loop", 20.0))
+    >>> describe_ratio(Result(0.95, "updates/s"))
     'about equal (0.95 times as fast)'
     """
-    is_throughput = figure.unit.endswith("/s")
-    speedup = figure.ratio if is_throughput else 1 / figure.ratio
+    is_throughput = result.unit.endswith("/s")
+    speedup = result.ratio if is_throughput else 1 / result.ratio
 
     if speedup > TOLERANCE:
         return f"{_format_factor(speedup)} times as fast"
@@ -104,22 +102,19 @@ def _format_factor(factor: float) -> str:
     return f"{factor:.1f}" if factor < 10 else f"{factor:,.0f}"
 
 
-def update_summary(page: str, figures: Iterable[Figure]) -> str:
-    """Return ``page`` with new ratios in the rows of those ``figures`` that the summary shows.
+def update_summary(page: str, results: Mapping[str, Result]) -> str:
+    """Return ``page`` with its table written from ``results``, which has an entry for each of :data:`ROWS`.
 
     Raises:
-        SystemExit: the page lacks one of these rows.
+        SystemExit: the page has no such table.
     """
-    for figure in figures:
-        row = ROWS.get(figure.name)
-        if row is None:
-            continue
+    old_table = _TABLE.search(page)
+    if old_table is None:
+        raise SystemExit(f"the summary has no table; add one that starts with:\n{_HEADER}")
 
-        old_line = re.search(rf"^{re.escape(row.start)}.*$", page, re.MULTILINE)
-        if old_line is None:
-            raise SystemExit(f"the summary has no row for {figure.name}; add one that starts with: {row.start}")
+    table = _HEADER
+    for name, row in ROWS.items():
+        link = f"[{row.work}](../../bench/performance.md#{row.section})"
+        table += f"| {link} | {row.baseline} | {describe_ratio(results[name])} |\n"
 
-        new_line = f"{row.start} {describe_ratio(figure)} |"
-        page = page[: old_line.start()] + new_line + page[old_line.end() :]
-
-    return page
+    return page[: old_table.start()] + table + page[old_table.end() :]

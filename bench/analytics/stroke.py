@@ -1,6 +1,6 @@
-"""analytics/stroke: the 26 analyses of the International Stroke Trial at four sites, against release 0.4.0 and R.
+"""analytics/stroke: the 26 analyses of the International Stroke Trial at four sites, against R on the pooled rows.
 
-Both releases run through the command line at their defaults, so every time includes the start of Python. On nodes it runs
+Hansa runs through the command line at its defaults, so every time includes the start of Python. On nodes it runs
 from ``hansa submit``, through the four owners' ``hansa approve``, to the end of ``hansa fetch``.
 """
 
@@ -25,7 +25,7 @@ from bench.figure import Disagreement, Figure, Figures, Size, Unavailable
 from bench.memory import list_process_tree, read_cpu_time, require_proc
 from bench.quality.heart import FOLDER
 from tests.releases.harness import wait_for
-from tests.releases.live import CURRENT, Federation, Release, extract_release
+from tests.releases.live import CURRENT, Federation
 
 STUDY: Final = FOLDER.parents[1] / "studies" / "stroke"
 _FURTHER_ANALYSES: Final = "# 2. What such a paper"
@@ -54,20 +54,20 @@ class Clock(NamedTuple):
 
 
 def measure_rehearsal(size: Size) -> Figures:
-    """Time ``hansa analyze`` under both releases."""
-    return _compare_releases("analytics/stroke", _rehearse, size)
+    """Time ``hansa analyze``."""
+    return _compare_with_r("analytics/stroke", _rehearse, size)
 
 
 def measure_nodes(size: Size) -> Figures:
-    """Time the study on a hub and four new nodes of each release."""
-    return _compare_releases("analytics/stroke_nodes", _run_on_nodes, size)
+    """Time the study on a hub and four new nodes."""
+    return _compare_with_r("analytics/stroke_nodes", _run_on_nodes, size)
 
 
-def _compare_releases(name: str, run: Callable[[Release, Path], Clock], size: Size) -> Figures:
-    """Return the times of ``run`` against those of 0.4.0, and against R's if it is installed with the script's packages.
+def _compare_with_r(name: str, run: Callable[[Path], Clock], size: Size) -> Figures:
+    """Return the wall time of ``run`` against R's.
 
     Raises:
-        Unavailable: the study or the release is missing.
+        Unavailable: the study, R or one of the script's packages is missing.
     """
     require_proc()
     if not STUDY.is_dir():
@@ -75,73 +75,60 @@ def _compare_releases(name: str, run: Callable[[Release, Path], Clock], size: Si
     if size.quick:
         raise Unavailable("the stroke study has no quick size")
 
-    with tempfile.TemporaryDirectory() as scratch:
-        try:
-            release = extract_release("ebc13814", Path(scratch, "release"), version="0.4.0")
-        except pytest.skip.Exception as error:
-            raise Unavailable("the git history lacks release 0.4.0") from error
-
-        before = run(release, _prepare(release, Path(scratch, "before")))
-        now = run(CURRENT, _prepare(CURRENT, Path(scratch, "now")))
-
-    figures = [
-        Figure(name, now.wall, "s", "Hansa 0.4.0", before.wall),
-        Figure(f"{name}/cpu", now.cpu, "s", "Hansa 0.4.0", before.cpu),
-    ]
     pooled = _run_r()
-    if pooled is not None:
-        figures.append(Figure(f"{name}/r", now.wall, "s", "R, pooled rows", pooled.wall))
-    return figures
+    with tempfile.TemporaryDirectory() as scratch:
+        federated = run(_prepare(Path(scratch, "study")))
+    return [Figure(name, federated.wall, "s", "R, pooled rows", pooled.wall)]
 
 
-def _prepare(release: Release, folder: Path) -> Path:
-    """Write the plan into a new folder, and compile the release, as its installation would."""
-    subprocess.run([sys.executable, "-m", "compileall", "-q", release.source], check=True)
+def _prepare(folder: Path) -> Path:
+    """Write the plan into a new folder, and compile Hansa, as its installation would."""
+    subprocess.run([sys.executable, "-m", "compileall", "-q", CURRENT.source], check=True)
 
     folder.mkdir()
     (folder / "data").symlink_to(STUDY / "data")
-    edition = 'defaults = "0.6"\n' if release == CURRENT else ""
+    edition = 'defaults = "0.6"\n'
     (folder / "study.toml").write_text(edition + (STUDY / "study.toml").read_text())
     return folder
 
 
-def _run_hansa(release: Release, folder: Path, *words: str) -> str:
+def _run_hansa(folder: Path, *words: str) -> str:
     """Return what a command prints."""
     command = [sys.executable, "-m", "hansa", *words]
-    done = subprocess.run(command, cwd=folder, env=release.env, capture_output=True, text=True, check=False)
+    done = subprocess.run(command, cwd=folder, env=CURRENT.env, capture_output=True, text=True, check=False)
     if done.returncode:
         raise Disagreement(f"hansa {words[0]} failed: {done.stderr}")
     return done.stdout
 
 
-def _rehearse(release: Release, folder: Path) -> Clock:
+def _rehearse(folder: Path) -> Clock:
     start = Clock.read()
-    answer = json.loads(_run_hansa(release, folder, "analyze", "study.toml", "--json"))
+    answer = json.loads(_run_hansa(folder, "analyze", "study.toml", "--json"))
     elapsed = start.measure_elapsed()
 
     _require_agreement(list(answer["tables"]["primary"]["columns"]["coefficient"].values()))
     return elapsed
 
 
-def _run_on_nodes(release: Release, folder: Path) -> Clock:
+def _run_on_nodes(folder: Path) -> Clock:
     sites = {file.stem: file for file in sorted(STUDY.glob("data/*.csv"))}
     with Federation(folder) as federation:
-        federation.start_hub(release)
-        _run_hansa(release, folder, "invite", *sites, "submitter/ada", "--home", "hub")
+        federation.start_hub(CURRENT)
+        _run_hansa(folder, "invite", *sites, "submitter/ada", "--home", "hub")
         for name in ("ada", *sites):
-            _run_hansa(release, folder, "join", f"{name}.invitation", "--home", name)
+            _run_hansa(folder, "join", f"{name}.invitation", "--home", name)
         for site, file in sites.items():
             _offer_rows(folder / site / "node.toml", file)
-        federation.start_nodes(dict.fromkeys(sites, release))
+        federation.start_nodes(dict.fromkeys(sites, CURRENT))
         wait_for(_is_idle)
 
         start = Clock.read()
-        submitted = _run_hansa(release, folder, "submit", "study.toml", "--data", "rows", "--json", "--home", "ada")
+        submitted = _run_hansa(folder, "submit", "study.toml", "--data", "rows", "--json", "--home", "ada")
         run = json.loads(submitted)["run"]
         for site in sites:
-            _run_hansa(release, folder, "approve", run, "--home", site)
-        _run_hansa(release, folder, "watch", run, "--home", "ada")
-        _run_hansa(release, folder, "fetch", run, "--out", "results", "--home", "ada")
+            _run_hansa(folder, "approve", run, "--home", site)
+        _run_hansa(folder, "watch", run, "--home", "ada")
+        _run_hansa(folder, "fetch", run, "--out", "results", "--home", "ada")
         elapsed = start.measure_elapsed()
 
     (table,) = (folder / "results").rglob("*primary.csv")
@@ -163,18 +150,17 @@ def _offer_rows(settings: Path, file: Path) -> None:
     settings.write_text(f'{text}\n[data.rows]\nsource = "csv:{file}"\n')
 
 
-def _run_r() -> Clock | None:
-    """Time R on the plan's analyses; None without R or one of the script's packages."""
+def _run_r() -> Clock:
+    """Time R on the plan's analyses."""
     if shutil.which("Rscript") is None:
-        return None
+        raise Unavailable("R is not installed")
 
     script = (STUDY / "pooled.R").read_text()
     script = script[: script.index(_FURTHER_ANALYSES)]
     start = Clock.read()
     done = subprocess.run(["Rscript", "-", STUDY / "data"], input=script, capture_output=True, text=True, check=False)
     if done.returncode:
-        print(f"R is left out: {done.stderr.strip()}", file=sys.stderr)
-        return None
+        raise Unavailable(f"R failed: {' '.join(done.stderr.split())}")
     return start.measure_elapsed()
 
 

@@ -1,4 +1,4 @@
-"""A hub and new nodes of any release. Each owner binds a file, admits the submitters, and approves each run."""
+"""A hub and new nodes. Each owner binds a file, admits the submitters, and approves each run."""
 
 from __future__ import annotations
 
@@ -53,11 +53,7 @@ def start_nodes(services: Services, files: Sequence[Path], round_trip: float = 0
         settings = settings_file.read_text(encoding="utf-8")
         settings = settings.replace("\nsubmitters = []", '\nsubmitters = ["*"]')
         settings = settings.replace("\ndata = []", '\ndata = ["rows"]')
-        for setting, name in {"protocols": "boosting", "learners": "boosted_trees"}.items():
-            if f'"{name}"' not in settings:  # a new node of release 0.4.0 does not allow trees
-                settings = settings.replace(f"\n{setting} = [", f'\n{setting} = ["{name}", ')
-
-        settings = f'hubs = ["127.0.0.1:{port}"]\n' + settings.replace("\nhubs = []", "\n")  # 0.4.0 writes that line
+        settings = f'hubs = ["127.0.0.1:{port}"]\n' + settings
         settings += f'\n[data.rows]\nsource = "csv:{file}"\n'
         settings_file.write_text(settings, encoding="utf-8")
         start_daemon(services, site, "node")

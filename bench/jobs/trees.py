@@ -1,16 +1,15 @@
-"""jobs/trees/... and peers/xgboost_federated: 100 secure trees of depth 6 on 4,000 rows of ``mlc-churn`` at three sites.
+"""jobs/trees and peers/xgboost_federated: 100 secure trees of depth 6 on 4,000 rows of ``mlc-churn`` at three sites.
 
 The figures are wall times. A job of one tree precedes each and is not timed, so that no side pays for compiling its
-bytecode or for starting its services. The plan names no edition, because release 0.4.0 must grow the same trees from it.
+bytecode or for starting its services.
 """
 
 from __future__ import annotations
 
 import json
-import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -18,8 +17,6 @@ from typing import Final, NamedTuple
 
 import numpy as np
 import pandas as pd
-import pytest
-from safetensors.numpy import load_file
 
 from bench import peers
 from bench.federation import free_ports
@@ -27,9 +24,7 @@ from bench.figure import Disagreement, Figure, Figures, Size, Unavailable
 from bench.jobs.namespace import measure_in_namespace
 from bench.jobs.nodes import HANSA, add_latency, start_nodes, train_on_nodes
 from bench.peers.deployed.services import open_services
-from hansa.core.params import Params
-from hansa.core.tensor import Array
-from tests.releases.live import CURRENT, Release, extract_release
+from tests.releases.live import CURRENT
 
 TABLE: Final = Path(__file__).resolve().parents[3] / "shared/data/ordinary-tables/mlc-churn.csv.gz"
 # The wheel xgboost-cpu lacks the federated plugin. The full one also requires NCCL, which only GPUs use.
@@ -39,7 +34,7 @@ XGBOOST: Final = peers.Peer(
     "xgboost_federated_run.py",
     time.perf_counter,
 )
-_FLOOR: Final = (sys.executable, Path(__file__).with_name("floor_run.py"))
+_ENVIRONMENT: Final = {"PYTHONPATH": str(CURRENT.source), "PYTHONDONTWRITEBYTECODE": ""}
 _ROUND_TRIP: Final = 0.05
 _SITE_ROWS: Final = {"north": slice(0, 2000), "south": slice(2000, 3250), "west": slice(3250, 4000)}
 _MAX_LOSS_GAP: Final = 0.08
@@ -56,7 +51,7 @@ rounds = {trees}
 name = "boosted_trees"
 
 [[aggregation]]
-name = "clip"  # release 0.4.0 requires it, but it does not change histograms
+name = "clip"  # it does not change histograms
 clip_norm = 1.0
 
 [[aggregation]]
@@ -69,18 +64,12 @@ source = "csv:{folder}/*.csv"
 
 class _Timing(NamedTuple):
     seconds: float
-    model: Params | Mapping[str, Array]
     loss: float = float("nan")
 
 
-def measure_simulated(size: Size) -> Figures:
-    """Compare ``hansa simulate`` with that of release 0.4.0."""
-    return measure_in_namespace(partial(_compare_releases, "jobs/trees/simulated", _time_simulation, size.of(100, 3)))
-
-
 def measure_on_nodes(size: Size) -> Figures:
-    """Compare the time from submission to model with that on a hub and nodes of release 0.4.0."""
-    return measure_in_namespace(partial(_compare_releases, "jobs/trees/nodes", _time_nodes, size.of(100, 3)))
+    """Compare the time from submission to model with that of ``hansa simulate``."""
+    return measure_in_namespace(partial(_compare_with_simulation, size.of(100, 3)))
 
 
 def measure_against_xgboost(size: Size) -> Figures:
@@ -89,43 +78,17 @@ def measure_against_xgboost(size: Size) -> Figures:
     return measure_in_namespace(partial(_compare_with_xgboost, python, size.of(100, 3)))
 
 
-def measure_against_floor(size: Size) -> Figures:
-    """Compare each of those three times with that of the work which the job cannot avoid."""
-    return measure_in_namespace(partial(_compare_with_floor, size.of(100, 3)))
-
-
-def _compare_with_floor(trees: int) -> Figures:
+def _compare_with_simulation(trees: int) -> Figures:
     with _write_sites() as files:
-        ours = _time_simulation(CURRENT, files, trees)
-        figures = [Figure("jobs/trees/floor", ours.seconds, "s", "lower bound", _time_simulated_floor(trees))]
-
-        for name, round_trip in {"nodes": 0.0, "latency": _ROUND_TRIP}.items():
-            ours = _time_nodes(CURRENT, files, trees, round_trip)
-            floor = _time_deployed_floor(trees, round_trip)
-            figures.append(Figure(f"jobs/trees/floor/{name}", ours.seconds, "s", "lower bound", floor))
-    return figures
-
-
-def _compare_releases(name: str, time_job: Callable[[Release, Sequence[Path], int], _Timing], trees: int) -> Figures:
-    with _write_sites() as files:
-        try:
-            release = extract_release("ebc13814", files[0].with_name("release"), version="0.4.0")
-        except pytest.skip.Exception as reason:
-            raise Unavailable(str(reason)) from None
-
-        ours = time_job(CURRENT, files, trees)
-        theirs = time_job(release, files, trees)
-
-    for tensor in ("edges", "start", "ends", "column", "child", "left", "value"):
-        if not np.array_equal(ours.model[tensor], theirs.model[tensor]):
-            raise Disagreement(f"the trees differ from those of release 0.4.0 in the tensor {tensor!r}")
-    return [Figure(name, ours.seconds, "s", "Hansa 0.4.0", theirs.seconds)]
+        simulated = _time_simulation(files, trees)
+        deployed = _time_nodes(files, trees)
+    return [Figure("jobs/trees", deployed.seconds, "s", "the simulation", simulated.seconds)]
 
 
 def _compare_with_xgboost(python: Path, trees: int) -> Figures:
     with _write_sites() as files:
         theirs = _time_xgboost(python, files, trees)
-        ours = _time_nodes(CURRENT, files, trees, _ROUND_TRIP)
+        ours = _time_nodes(files, trees, _ROUND_TRIP)
 
     if not abs(ours.loss - theirs.loss) <= _MAX_LOSS_GAP:
         raise Disagreement(f"the test loss is {ours.loss:.3f}, and that of XGBoost {theirs.loss:.3f}")
@@ -154,48 +117,23 @@ def _write_plan(files: Sequence[Path], trees: int) -> Path:
     return plan_file
 
 
-def _select_release(release: Release) -> dict[str, str]:
-    return {"PYTHONPATH": str(release.source), "PYTHONDONTWRITEBYTECODE": ""}
-
-
-def _time_simulation(release: Release, files: Sequence[Path], trees: int) -> _Timing:
-    with open_services(_select_release(release)) as services:
+def _time_simulation(files: Sequence[Path], trees: int) -> _Timing:
+    with open_services(_ENVIRONMENT) as services:
         services.run("simulate", *HANSA, "simulate", _write_plan(files, 1), "--out", "warm-up")
 
         start = time.perf_counter()
         services.run("simulate", *HANSA, "simulate", _write_plan(files, trees), "--out", "run")
-        return _Timing(time.perf_counter() - start, load_file(services.folder / "run" / "model.safetensors"))
+        return _Timing(time.perf_counter() - start)
 
 
-def _time_nodes(release: Release, files: Sequence[Path], trees: int, round_trip: float = 0.0) -> _Timing:
-    with open_services(_select_release(release)) as services:
+def _time_nodes(files: Sequence[Path], trees: int, round_trip: float = 0.0) -> _Timing:
+    with open_services(_ENVIRONMENT) as services:
         start_nodes(services, files, round_trip)
         train_on_nodes(services, _write_plan(files, 1))
 
         start = time.perf_counter()
-        model, loss = train_on_nodes(services, _write_plan(files, trees))
-        return _Timing(time.perf_counter() - start, model, loss)
-
-
-def _time_simulated_floor(trees: int) -> float:
-    with open_services(_select_release(CURRENT)) as services:
-        start = time.perf_counter()
-        services.run("simulate", *_FLOOR, "simulate", trees)
-        return time.perf_counter() - start
-
-
-def _time_deployed_floor(trees: int, round_trip: float) -> float:
-    with open_services(_select_release(CURRENT)) as services:
-        (server_port,) = free_ports(1)
-        services.start("server", *_FLOOR, "server", server_port, trees)
-        services.wait_for_output("server", "listening")
-        port = add_latency(services, server_port, round_trip)
-
-        for site in _SITE_ROWS:
-            services.start(site, *_FLOOR, "site", port, trees)
-
-        services.wait_for_output("server", "trained")
-        return float((services.folder / "seconds").read_text(encoding="ascii"))
+        _model, loss = train_on_nodes(services, _write_plan(files, trees))
+        return _Timing(time.perf_counter() - start, loss)
 
 
 def _time_xgboost(python: Path, files: Sequence[Path], trees: int) -> _Timing:
@@ -216,4 +154,4 @@ def _time_xgboost(python: Path, files: Sequence[Path], trees: int) -> _Timing:
 
         services.wait_for_output(files[0].stem, "trained")
         result = json.loads((services.folder / "0.json").read_text(encoding="ascii"))
-        return _Timing(result["seconds"], {}, result["loss"])
+        return _Timing(result["seconds"], result["loss"])

@@ -1,7 +1,7 @@
 """Train SecureBoost at its defaults, and print its CPU time and a digest of its predictions as JSON.
 
 The arguments are a file with the arrays ``guest``, ``host`` and ``y``, the number of trees, the scheme and the security
-level. The script uses only the public API, so that it also runs with the source of an earlier commit.
+level.
 """
 
 from __future__ import annotations

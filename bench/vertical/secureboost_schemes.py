@@ -1,17 +1,14 @@
 """vertical/schemes: SecureBoost's default trees under a new node's policy, and under the schemes that it refuses.
 
-Each training runs in a process of its own, so that it pays for its key and its tables. The baseline of textbook Paillier
-is the same training with the source of :data:`REFERENCE_COMMIT`, which computes each randomizer as ``r ** n``.
+Each training runs in a process of its own, so that it pays for its key and its tables.
 """
 
 from __future__ import annotations
 
-import io
 import json
 import os
 import subprocess
 import sys
-import tarfile
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,7 +18,7 @@ import numpy as np
 
 import hansa as hs
 from bench.clock import time_interleaved
-from bench.figure import Disagreement, Figure, Size, Unavailable
+from bench.figure import Disagreement, Figure, Size
 from bench.learners.boosting import make_table
 from bench.quality.vertical import read_features
 from hansa.core.durations import Workload
@@ -29,7 +26,6 @@ from hansa.core.examples import Examples
 from hansa.crypto.he.additive import Level
 from hansa.crypto.parallel import CORES_VARIABLE
 
-REFERENCE_COMMIT: Final = "c87137381"
 ROOT: Final = Path(__file__).resolve().parents[2]
 _SCRIPT: Final = Path(__file__).with_name("secureboost_run.py")
 
@@ -40,7 +36,7 @@ def measure(size: Size) -> Iterator[Figure]:
     Raises:
         Disagreement: two trainings gave different trees.
     """
-    if size.quick:  # a smoke test needs neither the data set nor the git history
+    if size.quick:  # a smoke test does not need the data set
         x, y = make_table(100)
         guest, host = np.split(x, [18], axis=1)
     else:
@@ -54,8 +50,8 @@ def measure(size: Size) -> Iterator[Figure]:
         np.savez(table, guest=guest, host=host, y=y)
         digests = set()
 
-        def train(scheme: str, source: Path = ROOT / "src") -> float:
-            environment = {**os.environ, "PYTHONPATH": str(source), CORES_VARIABLE: "1"}
+        def train(scheme: str) -> float:
+            environment = {**os.environ, "PYTHONPATH": str(ROOT / "src"), CORES_VARIABLE: "1"}
             command = [sys.executable, str(_SCRIPT), str(table), str(rounds), scheme, level]
             result = json.loads(subprocess.run(command, env=environment, stdout=subprocess.PIPE, check=True).stdout)
             digests.add(result["digest"])
@@ -63,14 +59,12 @@ def measure(size: Size) -> Iterator[Figure]:
                 raise Disagreement(f"the trees under {scheme} differ from those of the other trainings")
             return float(result["seconds"]) / rounds
 
-        reference = train("textbook-paillier", ROOT / "src" if size.quick else _extract_reference(Path(folder)))
         published = train("textbook-paillier")
-        yield Figure("vertical/schemes", published, "s/tree", f"commit {REFERENCE_COMMIT}", reference)
 
         trees = hs.learners.GradientBoosting(rounds=rounds)
         joined = np.concatenate([guest, host], axis=1)[: round(0.8 * len(y))]  # SecureBoost holds out the rest
         seconds = time_interleaved({"": lambda: trees.train(joined, y[: len(joined)].astype(np.int64))}, size.of(3, 1))
-        yield Figure("vertical/schemes/plaintext", published, "s/tree", "plaintext, joined table", seconds[""] / rounds)
+        yield Figure("vertical/schemes", published, "s/tree", "plaintext, joined table", seconds[""] / rounds)
 
         ids = np.arange(len(y))
         workload = Workload({"guest": [Examples(guest, y, ids=ids)], "host": [Examples(host, ids=ids)]}, rounds, 1, 0)
@@ -80,20 +74,3 @@ def measure(size: Size) -> Iterator[Figure]:
 
         for scheme in ("paillier", "okamoto-uchiyama", "oblivious_transfer"):
             yield Figure(f"vertical/schemes/{scheme}", train(scheme), "s/tree", "a new node's policy", published)
-
-
-def _extract_reference(folder: Path) -> Path:
-    """Write the source of the reference commit into a folder, and return the directory to import it from.
-
-    Raises:
-        Unavailable: the git history lacks that commit.
-    """
-    try:
-        command = ["git", "archive", REFERENCE_COMMIT, "src"]
-        archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError) as error:
-        raise Unavailable(f"commit {REFERENCE_COMMIT} is not in this checkout's git history") from error
-
-    with tarfile.open(fileobj=io.BytesIO(archive)) as source:
-        source.extractall(folder, filter="data")
-    return folder / "src"

@@ -1,16 +1,19 @@
 """Progress lines, and the manual's tables."""
 
 import re
+import shutil
 import threading
 
 import pytest
 
 from bench import progress, publish, summary
-from bench.figure import LABELS, Figure, as_json
+from bench.__main__ import HEADLINE
+from bench.figure import Figure, as_json
 
 PAGE = """\
 | `peers/flower` (c) | old | 1 s | x: 1 | 1 |
 | | old | 1 s | x: 1 | 1 |
+|  | old | 1 s | x: 1 | 1 |
 | `peers/flower_sum` | kept | 1 s | x: 1 | 1 |
 | `vertical/psi` | old | 1 s | x: 1 | 1 |
 """
@@ -22,7 +25,7 @@ def test_only_rows_of_measured_suites_are_replaced():
         "| `peers/flower` | FedAvg, logistic regression | 6.0 s | y: 2.0 | 3.00 |",
         "| `peers/flower_sum` | kept | 1 s | x: 1 | 1 |",
         "| `vertical/psi` | ECDH-PSI | 6.0 s | y: 2.0 | 3.00 |",
-        "| | KKRT-PSI | 6.0 s | y: 2.0 | 3.00 |",
+        "|  | KKRT-PSI | 6.0 s | y: 2.0 | 3.00 |",
     ]
 
 
@@ -31,25 +34,49 @@ def test_suite_without_a_row_is_not_dropped_silently():
         publish.replace_rows(PAGE, [Figure("peers/heu/paillier", 1.0, "s", "y", 1.0)])
 
 
-def test_ratio_of_the_summary_stands_only_there():
-    page = f"{summary.ROWS['data/tables'].start} old |\n\n| `data/tables` | old | 1 s | x: 1 | 1 |\n"
-    figures = [Figure("data/tables", 6.0, "s", "y", 2.0)]
-
-    first_line, _, last_line = summary.update_summary(publish.replace_rows(page, figures), figures).splitlines()
-    assert first_line.endswith("| pandas | takes 3.0 times as long |")
-    assert last_line.endswith(f"| 6.0 s | y: 2.0 | {summary.LINK} |")
+@pytest.fixture
+def copied_pages(tmp_path, monkeypatch):
+    for module in (publish, summary):
+        copy = shutil.copy(module.PAGE, tmp_path / module.PAGE.name)
+        monkeypatch.setattr(module, "PAGE", copy)
 
 
-@pytest.mark.parametrize("name", summary.ROWS)
-def test_summary_agrees_with_the_values_in_the_page(name):
-    page = publish.PAGE.read_text(encoding="utf-8")
-    row = rf"\| {re.escape(LABELS[name])} \| ([\d.,]+) (\S+) \| .*: ([\d.,]+) \| {re.escape(summary.LINK)} \|"
-    ((value, unit, reference_value),) = re.findall(row, page)
-    figure = Figure(name, float(value.replace(",", "")), unit, "", float(reference_value.replace(",", "")))
+def test_new_result_reaches_its_table_and_the_summary(copied_pages, tmp_path):
+    figures = [
+        Figure("peers/deployed/small/flower", 6.0, "s", "flower 1", 60.0),
+        Figure("peers/deployed/small/nvflare", 6.0, "s", "nvflare 2", 2.0),
+    ]
+    file = tmp_path / "results.json"
+    file.write_text("\n".join(map(as_json, figures)))
+    publish.main([file])
 
-    (shown,) = re.findall(rf"{re.escape(summary.ROWS[name].start)} (.*) \|", summary.PAGE.read_text(encoding="utf-8"))
-    shown_factor, factor = (float(re.search(r"[\d.]+", text)[0]) for text in (shown, summary.describe_ratio(figure)))
-    assert shown_factor == pytest.approx(factor, rel=0.1)  # the values are rounded
+    assert "| 6.0 s | nvflare 2: 2.0 | 3.00 |" in publish.PAGE.read_text(encoding="utf-8")
+    assert re.search(r"small model\].* takes 3.0 times as long", summary.PAGE.read_text(encoding="utf-8"))
+
+
+def test_summary_is_current(copied_pages):
+    before = summary.PAGE.read_text(encoding="utf-8")
+    publish.main([])
+    assert summary.PAGE.read_text(encoding="utf-8") == before, "run `python -m bench.publish`"
+
+
+def test_summary_needs_each_of_its_rows():
+    with pytest.raises(SystemExit, match="ECDH-PSI"):
+        publish.read_result(PAGE, "vertical/psi")
+
+
+def test_headline_measures_every_row_of_the_summary():
+    prefixes = tuple(f"{suite}/" for suite in HEADLINE)
+    assert [name for name in summary.ROWS if not f"{name}/".startswith(prefixes)] == []
+
+
+def test_every_row_prints_its_ratio():
+    rows = re.findall(r"\| ([\d.,]+) [^|]*\| [^|]*: ([\d.,]+) \| (.*) \|", publish.PAGE.read_text(encoding="utf-8"))
+    assert rows
+
+    for row in rows:
+        value, baseline, ratio = (float(cell.replace(",", "")) for cell in row)
+        assert ratio == pytest.approx(value / baseline, rel=0.1), row  # all three are rounded
 
 
 def test_running_suite_prints_progress(monkeypatch):

@@ -21,7 +21,7 @@ def test_figure_is_self_contained_and_matches_alt_text() -> None:
     assert ET.fromstring(svg).tag.endswith("svg") and not re.search("href|url\\(|<script", svg)
     stated = re.findall(
         r"([0-9]+)%",
-        re.findall(r"!\[(.*?)\]\(../images/run.svg\)", (ROOT / "docs/reference/results.md").read_text("utf-8"))[0],
+        re.findall(r"!\[([^]]*)\]\(../images/run.svg\)", (ROOT / "docs/reference/results.md").read_text("utf-8"))[0],
     )
     assert [round(percent) for percent in percentages(svg)] == list(map(int, stated))
 
