@@ -325,10 +325,20 @@ def test_pooled_files_print_hint(capfd: pytest.CaptureFixture[str]) -> None:
         assert capfd.readouterr().err.count("each file is a party") == output
 
 
+@pytest.mark.parametrize("page", ["README.md", "docs/start/first-model.md"])
+def test_help_shows_every_command_of_the_main_job(page, capfd):
+    text = (Path(__file__).parents[2] / page).read_text(encoding="utf-8")
+    typed = set(re.findall(r"^\w*\$ hansa ([a-z][a-z-]*)", text, re.MULTILINE))
+    shown = set(re.findall(r"^  ([a-z-]+)  ", ran(capfd, "--help"), re.MULTILINE))
+
+    assert "submit" in typed
+    assert typed <= shown
+
+
 def test_help_shows_the_main_commands(capfd):
     text = ran(capfd, "--help")
     names = re.findall(r"^  ([a-z]+)  ", text, re.MULTILINE)
-    assert " ".join(names) == "demo init simulate predict submit runs fetch hub invite node console doctor"
+    assert " ".join(names) == "demo init simulate predict submit approve runs fetch hub invite node console doctor"
     assert "hansa help --all" in text
 
     assert "\n  explain " in ran(capfd, "help", "--all")

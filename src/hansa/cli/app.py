@@ -122,7 +122,7 @@ ENTRIES: Final = {name: entry for commands in PANELS.values() for name, entry in
 
 MAIN_PANELS: Final[Mapping[str, Sequence[str]]] = {
     "On your machine": ("demo", "init", "simulate", "predict"),
-    "Across sites": ("submit", "runs", "fetch"),
+    "Across sites": ("submit", "approve", "runs", "fetch"),
     "Run a federation": ("hub", "invite", "node", "console", "doctor"),
 }
 """The commands of the main job, which are all that ``hansa --help`` shows."""
