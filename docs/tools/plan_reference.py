@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator
 from typing import Any
 
 from docs.tools.docstrings import markdown
-from hansa.config import catalog, registry, schema, spellings
+from hansa.config import catalog, registry, schema
 from hansa.config.settings import REQUIRED, parse_descriptions, settings
 from hansa.config.source_strings import TABLE_SCHEMES
 from hansa.config.stability import find_evidence
@@ -70,13 +70,6 @@ TABLE_OPTIONS_INTRODUCTION = """\
 
 A plan can also set these in its `[preparation]` table, which applies at every node: {in_plans}.
 With `defaults = "0.6"`, `missing` and `standardize` follow from the learner. [File formats and databases](../data-sources.md) says how values are read."""
-
-FORMER_SPELLINGS = """\
-# Former spellings
-
-Earlier releases spelled these names and settings differently. Both spellings are valid; [Compatibility](upgrading.md#former-spellings) says where
-each one appears.
-"""
 
 
 def render_settings(component: Any, omit: Collection[str] = ()) -> Iterator[str]:
@@ -176,38 +169,10 @@ def render_group(group: str) -> str:
     return "\n".join(lines)
 
 
-def render_former_spellings() -> str:
-    """Return the page that lists every former spelling with its standard one."""
-    lines = [FORMER_SPELLINGS, "## Names", "", "| Group | Former | Standard |", "|---|---|---|"]
-    for group, names in spellings.NAMES.items():
-        lines += [f"| {group} | `{former}` | `{standard}` |" for standard, former in names.items()]
-
-    lines += ["", "## Settings", "", "| Table | Python class | Former | Standard |", "|---|---|---|---|"]
-    for class_name, renames in spellings.COMPONENTS.items():
-        tables = ", ".join(_name_table(table) for table in renames.tables)
-        if not tables:  # no file has such a table
-            continue
-
-        pairs = list(renames.settings.items())
-        for setting, values in renames.values.items():
-            pairs += [(f'{setting} = "{standard}"', f'{setting} = "{former}"') for standard, former in values.items()]
-        lines += [f"| {tables} | `{class_name}` | `{former}` | `{standard}` |" for standard, former in pairs]
-
-    return "\n".join(lines) + "\n"
-
-
-def _name_table(table: str) -> str:
-    group, _, name = table.partition(".")
-    if group in registry.GROUPS:
-        return f"`{registry.standard_name(group, name)}`"
-    return table if " " in table else f"`{table}`"
-
-
 def pages() -> dict[str, str]:
     """Return the Markdown of each page by its address."""
     return {
         "reference/plan-file.md": render_plan_file(),
-        "reference/former-spellings.md": render_former_spellings(),
         **{f"reference/components/{group}.md": render_group(group) for group in GROUPS},
     }
 
@@ -218,5 +183,4 @@ def navigation() -> list[dict[str, Any]]:
     return [
         {"Plan file": "reference/plan-file.md"},
         {"Components": components},
-        {"Former spellings": "reference/former-spellings.md"},
     ]

@@ -13,6 +13,7 @@ import pytest
 import typer
 from typer.main import get_command
 
+from docs.tools.former_names import render_former_names
 from hansa._compat.command_line import RENAMED_COMMANDS, RENAMED_FLAGS, REPLACED_COMMANDS
 from hansa.cli.app import PANELS, application, main
 from hansa.deployment import client
@@ -108,9 +109,8 @@ def test_former_line_calls_the_standard_command_with_the_same_arguments(former, 
 def test_former_command_is_tested_documented_and_hidden(command, capfd):
     *group, name = command.split()
     assert any(set(command.split()) <= set(line.split()) for line in EQUIVALENT_LINES)
-    assert re.search(
-        rf"^\| `hansa .*\b{name}\b.* \| ", (ROOT / "docs/reference/upgrading.md").read_text(), re.MULTILINE
-    )
+    guide = (ROOT / "docs/reference/upgrading.md").read_text(encoding="utf-8")
+    assert f"| `hansa {command}" in guide or f"| `hansa` | `{command}` |" in render_former_names()
     assert f"\n  {name} " not in run(capfd, "help", "--all", *group)[1]
     assert f"'{name}'" not in run(capfd, *group, f"{name}x")[1]  # among the suggestions
 

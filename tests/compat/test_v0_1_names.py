@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 
 import hansa as hs
+from docs.tools.former_names import render_former_names
 from hansa._compat.v0_1 import tables
 from hansa._compat.v0_1.renames import resolve
 from hansa.deployment import HubSettings, Metrics, NodeSettings, Policy, identity, store, worker
@@ -167,7 +168,8 @@ def test_import_hansa_loads_only_the_tables():
 
 def test_upgrade_page_covers_the_tables_and_the_accepted_breaks():
     page = (ROOT / "docs" / "reference" / "upgrading.md").read_text(encoding="utf-8")
-    words = {*re.findall(r"\w+", " ".join(re.findall(r"`([^`\n]+)`", page)))}
+    generated = render_former_names().partition("\n## Names of 0.1.0\n")[2]
+    words = {*re.findall(r"\w+", " ".join(re.findall(r"`([^`]+)`", page + generated)))}
     former = {
         old
         for table in (tables.NAMES, tables.METHODS, tables.ATTRIBUTES, tables.KEYWORDS)

@@ -14,6 +14,7 @@ from hansa.plan import editions, parse
 from hansa.remote.plan_source import pack, read_source
 from tests.releases.harness import ROOT
 
+NAMED_EDITION = r'defaults\s*=\s*"(\d+\.\d+)"'
 PLAN = """
 defaults = "test"
 protocol = {{ name = "fedavg", cohort = 4 }}
@@ -50,15 +51,15 @@ def test_unknown_edition_names_the_known_ones():
         parse(PLAN.format(settings="").replace('"test"', '"0.4"'), {})
 
 
-def test_starters_examples_and_pages_name_the_latest_edition():
-    patterns = ("src/**/*.toml", "src/**/*.tmpl", "src/hansa/cli/**/*.py", "docs/**/*.md", "README.md")
+def test_source_examples_and_pages_name_the_latest_edition():
+    patterns = ("src/**/*.toml", "src/**/*.tmpl", "src/**/*.py", "src/**/*.html", "docs/**/*.md", "README.md")
     patterns += ("examples/*/*.toml", "examples/*/*/*.toml", "examples/*/*.py", "examples/*/*.md")
-    files = {file for pattern in patterns for file in ROOT.glob(pattern)} - {ROOT / "docs/reference/upgrading.md"}
+    files = {file for pattern in patterns for file in ROOT.glob(pattern)}
 
     named = {
         (str(file.relative_to(ROOT)), edition)
         for file in files
-        for edition in re.findall(r'defaults ?= ?"(\d+\.\d+)"', file.read_text(encoding="utf-8"))
+        for edition in re.findall(NAMED_EDITION, file.read_text(encoding="utf-8"))
     }
     assert len(named) > 50
     assert {file for file, edition in named if edition != LATEST_EDITION} == set()

@@ -6,7 +6,6 @@ import inspect
 import json
 import pickle
 import re
-import runpy
 import tomllib
 from collections.abc import Mapping
 from importlib.metadata import EntryPoint
@@ -17,6 +16,7 @@ import numpy as np
 import pytest
 
 import hansa as hs
+from docs.tools.former_names import render_former_names
 from hansa.attacks.poisoning import Attack
 from hansa.cli.plan_file import read_plan
 from hansa.cli.plan_summary import explanation
@@ -43,7 +43,6 @@ from hansa.vertical import PSI, SplitLearning
 from tests.cli.submission import load_submission
 from tests.config.spelling_cases import ALIAS, PLANS, spelled
 
-ROOT = Path(__file__).parents[2]
 RELEASED = json.loads(Path(__file__).with_name("spelling_digests.json").read_text(encoding="utf-8"))
 NAMES = [(group, *pair) for group, names in spellings.NAMES.items() for pair in names.items()]
 SIMULATIONS = {
@@ -602,6 +601,6 @@ def test_a_learner_with_only_loss_and_slope_trains_in_split_learning():
 
 
 def test_the_manual_lists_every_former_spelling():
-    page = runpy.run_path(str(ROOT / "docs/tools/plan_reference.py"))["render_former_spellings"]()
+    page = render_former_names()
     for _, standard, former in (*NAMES, *SETTINGS):
         assert f"| `{former}` | `{standard}` |" in page

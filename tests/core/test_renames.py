@@ -3,11 +3,11 @@
 import dataclasses
 import inspect
 import pickle
+import pkgutil
 import pydoc
 import re
 import typing
 from importlib import import_module
-from operator import attrgetter
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -16,6 +16,7 @@ import numpy as np
 import pytest
 
 import hansa as hs
+from docs.tools.former_names import render_former_names
 from hansa._compat import fingerprints
 from hansa.aggregation.robust import Combined, Rule
 from hansa.analytics import Answer
@@ -461,17 +462,17 @@ def test_a_checkpoint_of_0_2_0_matches_a_simulation_with_a_network_partition():
 
 
 def test_the_manual_lists_every_rename_and_each_renamed_class_keeps_its_former_name():
-    manual = (SOURCE.parents[1] / "docs" / "reference" / "upgrading.md").read_text(encoding="utf-8")
+    manual = render_former_names()
 
     for names in vars(table).values():
         if isinstance(names, table.FormerNames):
             for renamed in (names.members, names.fields, *names.parameters.values()):
                 for standard, former in renamed.items():
-                    assert f"`{former}` → `{standard}`" in manual
+                    assert f"`{former}` | `{standard}`" in manual
 
-    rows = re.findall(r"^\| `(hansa[\w.]*)` \| (.*→.*) \|$", manual.partition("\n## Former names\n")[2], re.MULTILINE)
-    assert rows
-    for package, cell in rows:
-        for former, standard in re.findall(r"`([\w.]+)` → `([\w.]+)`", cell):
-            if former != "FALSE_CLAIM":  # each kind of watermark has its own, in its module
-                assert attrgetter(former)(import_module(package)) is attrgetter(standard)(import_module(package))
+    section = manual.partition("\n## Classes and functions\n")[2].partition("\n## ")[0]
+    rows = re.findall(r"^\| `(.*)` \| `(.*)` \| `(.*)` \|$", section, re.MULTILINE)
+    assert ("hansa.deployment", "Finding", "Diagnostic") in rows
+    for module, former, standard in rows:
+        path = standard if "." in standard else f"{module}:{standard}"
+        assert pkgutil.resolve_name(f"{module}:{former}") is pkgutil.resolve_name(path)

@@ -138,7 +138,9 @@ def test_doctor_tells_an_old_home_how_to_opt_in(old_home):
 
     advice = f'the safe defaults, write defaults = "{LATEST_EDITION}"'
     assert advice in remedy
-    assert advice in (ROOT / "docs/reference/upgrading.md").read_text(encoding="utf-8").replace("`", "")
+
+    guide = (ROOT / "docs/reference/upgrading.md").read_text(encoding="utf-8")
+    assert advice in " ".join(guide.replace("`", "").split())
 
 
 def test_home_of_0_5_keeps_its_edition_without_a_warning(home):
