@@ -27,6 +27,11 @@ ROOT = Path(__file__).resolve().parent.parent
 SOURCE = ROOT / "src"
 DATA = ROOT.parent / "shared" / "data"
 
+# By itself, pytest explains failed assertions only in test files, and not in the support modules that they import.
+pytest.register_assert_rewrite(
+    *(f"tests.{folder.name}" for folder in ROOT.glob("tests/*/") if f"tests.{folder.name}" not in sys.modules)
+)
+
 # A hub syncs what it accepts to disk before it replies, which would dominate the deployment tests, so use tmpfs unless
 # the user has set TMPDIR.
 TMPFS = Path("/dev/shm")

@@ -1,11 +1,13 @@
 """The structural rules that neither import-linter nor Ruff can check; theirs are in .importlinter and pyproject.toml."""
 
 import ast
+import re
 from pathlib import Path
 
 import grimp
 
-SRC = Path(__file__).resolve().parent.parent / "src" / "hansa"
+ROOT = Path(__file__).resolve().parent.parent
+SRC = ROOT / "src" / "hansa"
 
 
 def test_numpy_never_loads_pickles():
@@ -30,3 +32,24 @@ def test_no_cycle_passes_through_a_package_init():
         for module in graph.find_modules_that_directly_import(package)
         if module.startswith(f"{package}.") and (chain := graph.find_shortest_chain(package, module))
     ]
+
+
+def find_named_test_modules(source):
+    """Return the test modules that ``source`` imports, or names in an import path such as a plan's."""
+    modules = set(re.findall(r"\btests(?:\.\w+)*?\.test_\w+", source))
+    for package, names in re.findall(r"from (tests[\w.]*) import (\([^)]*|.*)", source):
+        modules.update(f"{package}.{name}" for name in re.findall(r"\btest_\w+", names))
+    return modules
+
+
+def test_no_file_imports_a_test_file():
+    """What two files share belongs in a support module, so that a test file can change without breaking another."""
+    paths = [path for folder in ("tests", "bench", "docs") for path in (ROOT / folder).rglob("*.py")]
+    modules = {".".join(path.relative_to(ROOT).with_suffix("").parts): path for path in paths}
+    assert __name__ in modules
+
+    violations = []
+    for module, path in modules.items():
+        named = find_named_test_modules(path.read_text(encoding="utf-8"))
+        violations += [f"{module} imports {other}" for other in named if other in modules and other != module]
+    assert not violations

@@ -27,7 +27,7 @@ from hansa.core.update import Bounded, Encoded, Update
 from hansa.errors import ConfigError, NonFinite, PlanError
 from hansa.privacy.statement import statement
 from hansa.testing import LeastSquares, SmallData, laws, regression
-from tests.aggregation.test_weighted_mean import collect
+from tests.aggregation.single_round import collect
 
 DATA = regression((8, 9, 7, 10, 6), features=5)
 LEARNER = LeastSquares()

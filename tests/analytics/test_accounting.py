@@ -25,10 +25,10 @@ from hansa.deployment.worker.result import wrap_message
 from hansa.presentation.accounting import AbsentLabel, Exclusion
 from hansa.simulation import Crash, FaultPlan
 from hansa.simulation.engine.party import SimulatedParty
-from tests.analytics.test_categories import SECURE, ask, read_apart
+from tests.analytics.separate_tables import SECURE, ask, read_apart
 from tests.deployment.federation import drive
 from tests.generated.disclosure.hospitals import SITES
-from tests.generated.disclosure.test_real_nodes import make_policy, start_hospitals
+from tests.generated.disclosure.real_nodes import make_policy, start_hospitals
 from tests.generated.sampling import sample
 
 # A simulation also warns of a column that a criterion finds empty, or without a label.

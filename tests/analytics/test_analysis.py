@@ -30,7 +30,7 @@ from hansa.analytics.analysis import Question
 from hansa.errors import ConfigError, PlanError, RunError
 from hansa.simulation import Crash, FaultPlan
 from hansa.testing import laws
-from tests.analytics.test_queries import AGE, DATA, GRID, NAMES, ROWS, TIME, X, Y, answer
+from tests.analytics.query_data import AGE, DATA, GRID, NAMES, ROWS, TIME, X, Y, answer
 
 SECURE: Any = hs.clip(1.0) | hs.secure_sum()
 NOISY: Any = hs.clip(1000.0) | hs.skellam(1.0) | hs.secure_sum()

@@ -8,7 +8,6 @@ from lifelines import CoxPHFitter
 
 import hansa as hs
 from hansa.analytics import (
-    Analysis,
     Contingency,
     Cox,
     DistinctValues,
@@ -21,12 +20,12 @@ from hansa.analytics import (
 )
 from hansa.data.raw import skip_features
 from hansa.errors import DataError
+from tests.analytics.separate_tables import ask, read_apart
 from tests.deployment.federation import drive
 from tests.generated.disclosure.hospitals import SITES
-from tests.generated.disclosure.test_real_nodes import ask_nodes, make_policy, start_hospitals
+from tests.generated.disclosure.real_nodes import ask_nodes, make_policy, start_hospitals
 from tests.generated.sampling import sample
 
-SECURE = hs.clip(1.0) | hs.secure_sum()
 GRADES = ["low", "medium", "high"]
 VOCABULARIES = {
     "capitals": (("female", "male"), ("female", "male"), ("FEMALE", "MALE")),
@@ -66,16 +65,6 @@ def draw_site(index, words=("a", "b")):
 
 def draw_sites(vocabularies):
     return {site: draw_site(index, words) for index, (site, words) in enumerate(zip(SITES, vocabularies, strict=True))}
-
-
-def read_apart(frames):
-    """Return the data as nodes have it: no site's table is parsed together with another's."""
-    return hs.data.from_parties({site: hs.data.load(frame) for site, frame in frames.items()})
-
-
-def ask(query, data, min_rows=5, aggregation=SECURE, **settings):
-    plan = hs.Plan(Analysis(query=query, min_rows=min_rows), aggregation=aggregation, **settings)
-    return hs.simulate(plan, data).raise_if_failed().results["server"]
 
 
 def assert_same_answer(answer, expected):

@@ -24,8 +24,8 @@ from tests.analytics.cohorts import (
     split_by_site,
 )
 from tests.deployment.federation import drive
-from tests.generated.disclosure.test_real_nodes import ask_nodes as ask_real_nodes
-from tests.generated.disclosure.test_real_nodes import make_policy, start_hospitals
+from tests.generated.disclosure.real_nodes import ask_nodes as ask_real_nodes
+from tests.generated.disclosure.real_nodes import make_policy, start_hospitals
 
 pytestmark = pytest.mark.filterwarnings("ignore:::(lifelines|statsmodels|autograd|formulaic|patsy)")
 STRATA = [(), ("site",), ("site", "stage"), ("stage",), ("stage", "female")]

@@ -17,8 +17,8 @@ from tests.analytics.cohorts import (
     split_by_site,
 )
 from tests.deployment.federation import drive
-from tests.generated.disclosure.test_real_nodes import ask_nodes as ask_real_nodes
-from tests.generated.disclosure.test_real_nodes import make_policy, start_hospitals
+from tests.generated.disclosure.real_nodes import ask_nodes as ask_real_nodes
+from tests.generated.disclosure.real_nodes import make_policy, start_hospitals
 
 ROWS = COHORT.assign(
     cause=np.array(["censored", "relapse", "death"])[COHORT.died * (1 + COHORT.female)],

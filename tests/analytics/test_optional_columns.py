@@ -15,29 +15,7 @@ from hansa.data.forms import Tables
 from hansa.data.raw import skip_features
 from hansa.deployment.guard.policy.defaults import SAFE_POLICY
 from hansa.errors import HansaError
-
-OPTIONAL = ["lactate", "ward", "seen", "days", "risk", "treated"]
-
-
-def make_tables(sites=3, covering=2):
-    """Return tables that differ in case mix. Only the last sites have the optional columns."""
-    tables = {}
-    for index in range(sites):
-        rng = np.random.default_rng(index)
-        lactate = rng.normal(2 + index / 4, 1, 120)
-        columns = {
-            "age": rng.normal(55 + 3 * index, 9, 120),
-            "arm": rng.choice(["a", "b"], 120),
-            "died": (lactate + rng.normal(0, 1, 120) > 2.3).astype(int),
-            "lactate": lactate,
-            "ward": rng.choice(["icu", "day", "home"], 120),
-            "seen": (np.datetime64("2020-01-01") + rng.integers(0, 700, 120)).astype(str),
-            "days": rng.integers(1, 100, 120),
-            "risk": rng.uniform(0.1, 0.9, 120),
-            "treated": rng.integers(0, 2, 120),
-        }
-        tables[f"site{index}"] = pd.DataFrame(columns).drop(columns=OPTIONAL if index < sites - covering else [])
-    return tables
+from tests.analytics.separate_tables import OPTIONAL, make_tables
 
 
 def ask(query, tables, *, options=None, **settings):

@@ -8,7 +8,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from scipy import stats
 
 import hansa as hs
 from hansa.aggregation import Contribution
@@ -35,7 +34,8 @@ from hansa.errors import MessageRefused, PlanError, RunError
 from hansa.plan import NoLearner
 from hansa.privacy.statement import statement
 from hansa.testing import FakeParty, laws
-from tests.analytics.test_queries import AGE, DATA, TIME, X, answer
+from tests.analytics.gaussian_mechanism import gaussian_delta
+from tests.analytics.query_data import AGE, DATA, TIME, X, answer
 
 NOISE = RecordLevelDP(epsilon=1.0, delta=1e-6)
 BOUNDED_QUERIES: Any = [
@@ -49,12 +49,6 @@ BOUNDED_QUERIES: Any = [
     FrequencySketch("time", 10, width=64),
     DataQuality(("age", "ward"), (40.0, 0.0), (70.0, 1.0)),
 ]
-
-
-def gaussian_delta(std: float, epsilon: float) -> float:
-    """Return the exact delta of the Gaussian mechanism with sensitivity 1 (Balle and Wang, ICML 2018)."""
-    half, shift = 1 / (2 * std), epsilon * std
-    return float(stats.norm.cdf(half - shift) - math.exp(epsilon) * stats.norm.cdf(-half - shift))
 
 
 @pytest.mark.parametrize("epsilon", [0.1, 1.0, 5.0])

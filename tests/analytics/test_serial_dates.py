@@ -12,7 +12,7 @@ from hansa.errors import DataError, RunError
 from hansa.plan import DataSpec
 from tests.deployment.federation import drive
 from tests.generated.disclosure.hospitals import SITES
-from tests.generated.disclosure.test_real_nodes import ask_nodes, make_policy, start_hospitals
+from tests.generated.disclosure.real_nodes import ask_nodes, make_policy, start_hospitals
 
 SERIALS = 45123 + np.arange(40)
 DATES = pd.date_range("2023-07-16", periods=40).strftime("%Y-%m-%d")  # Excel shows 45123 as 16 July 2023

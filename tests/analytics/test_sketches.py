@@ -19,7 +19,7 @@ from hansa.analytics import (
     RecordLevelDP,
 )
 from hansa.errors import ConfigError, RunError
-from tests.analytics.test_queries import AGE, DATA, SECURE, TIME, WARD, answer
+from tests.analytics.query_data import AGE, DATA, SECURE, TIME, WARD, answer
 
 
 def test_heavy_hitters_match_pooled_counts() -> None:

@@ -6,7 +6,6 @@ import sys
 
 import numpy as np
 import pytest
-from safetensors.numpy import load_file
 
 import hansa as hs
 from hansa import client
@@ -14,6 +13,7 @@ from hansa.artifacts import adapter_folder
 from hansa.client.description import Description
 from hansa.core.params import Params
 from hansa.errors import ConfigError
+from tests.artifacts.adapters import assert_same_adapter
 from tests.learners.script.in_thread import simulate_script
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="scripts need POSIX")
@@ -108,15 +108,6 @@ def train_with_trainer(model, folder):
     trainer = Trainer(model, settings, train_dataset=[{"input_ids": row, "labels": row} for row in TOKENS])
     client.patch(trainer)
     trainer.train()
-
-
-def assert_same_adapter(exported, saved):
-    tensors, expected = (load_file(folder / "adapter_model.safetensors") for folder in (exported, saved))
-    np.testing.assert_equal(tensors, expected)
-    assert any(tensor.any() for name, tensor in tensors.items() if "lora_B" in name)
-
-    config, expected = (json.loads((folder / "adapter_config.json").read_text()) for folder in (exported, saved))
-    assert config == expected | {"target_modules": sorted(expected["target_modules"]), "inference_mode": True}
 
 
 @pytest.mark.slow

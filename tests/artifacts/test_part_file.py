@@ -14,7 +14,6 @@ from safetensors.numpy import load_file, save_file
 from hansa.artifacts import part_file, party_states
 from hansa.artifacts.saved_run import read_run
 from hansa.core.message import Message, encode
-from hansa.core.params import Params
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import ConfigError
 from hansa.vertical.engine.aligned_rows import Alignment
@@ -22,22 +21,9 @@ from hansa.vertical.engine.checkpoint import Resumable
 from hansa.vertical.engine.training_schema import TrainedOn
 from hansa.vertical.linear.model import RegressionPart
 from hansa.vertical.split_learning.protocol import NetworkPart
+from tests.artifacts.model_parts import make_parts
 
 KINDS = (Alignment, NetworkPart)
-
-
-def make_parts(seed: int) -> dict[str, NetworkPart]:
-    """Return the model parts of two parties after training."""
-    alignment = Alignment(2, Tensor(np.array([1, 0])), bytes(32), b"\xff" * 32)
-    network = Params.of({"b": np.zeros(0), "w": np.array([[seed, -0.0, np.nan]])}, buffers=["b"])
-    moment = Tensor(np.array([0.1 + seed]))
-    trained_on = TrainedOn(["shop"], [b"\x00column"], names=["größe"])
-    parts = {
-        name: NetworkPart(3, network, top, [[moment, Tensor(np.array(seed))]], moment, moment, alignment, "{}", trained_on, None, blind=bytes([seed]) * 32)
-        for name, top in {"guest": network, "shop": None}.items()
-    }  # fmt: skip
-    digests = [part.digest(name) for name, part in parts.items()]
-    return {name: replace(part, digests=digests) for name, part in parts.items()}
 
 
 def test_parts_round_trip_and_load_with_safetensors(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from safetensors.numpy import load_file
 
 pytest.importorskip("grpc")
 
-from tests.cli.federation.test_members import DATASET, PLAN, POLICY, Federation
+from tests.cli.federation.processes import DATASET, PLAN, POLICY, Federation
 
 
 @pytest.mark.slow

@@ -23,6 +23,7 @@ from hansa.core.tensor import Tensor
 from hansa.deployment.node import predictions
 from hansa.monitoring import RoundRecord, Tracker
 from hansa.vertical import PredictionAnswer, RowAnswer
+from tests.cli.invocation import ran
 
 VALID_PLAN = Path(__file__).with_name("good.toml")
 
@@ -30,15 +31,6 @@ VALID_PLAN = Path(__file__).with_name("good.toml")
 @pytest.fixture(autouse=True)
 def _inside(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-
-
-def ran(capfd: pytest.CaptureFixture[str], *arguments: str, code: int = 0) -> str:
-    """Run a command, check its exit code, and return its standard output."""
-    with pytest.raises(SystemExit) as exit_info:
-        main(list(arguments))
-    out, err = capfd.readouterr()
-    assert (exit_info.value.code or 0) == code, err
-    return out
 
 
 def test_simulate_writes_run_folder(capfd: pytest.CaptureFixture[str]) -> None:

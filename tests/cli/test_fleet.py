@@ -15,7 +15,7 @@ from hansa.deployment.machine.gateway_settings import GatewaySettings
 from hansa.device.statistics import Mean
 from hansa.device.task import Work
 from hansa.fleet.gateway.tokens import TokenVerifier, load_keys
-from tests.cli.test_commands import ran
+from tests.cli.invocation import ran
 from tests.device.documents import TRUST, make_privacy
 from tests.device.mock_gateway import MockGateway, serve
 from tests.fleet.gateway.running import SECRET

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from hansa.cli.app import main
-from tests.cli.test_commands import ran
+from tests.cli.invocation import ran
 from tests.fleet.phones import PROTOCOL, WITHOUT_DP, write_plan
 
 pytestmark = pytest.mark.slow

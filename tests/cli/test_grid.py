@@ -9,8 +9,8 @@ from xml.etree import ElementTree as ET
 import pandas as pd
 import pytest
 
-from tests.cli.test_commands import ran
-from tests.search.test_grid import PLAN_TEXT
+from tests.cli.invocation import ran
+from tests.search.plans import PLAN_TEXT
 
 GRID_TABLE = """
 [grid]

@@ -18,15 +18,9 @@ from hansa.errors import ConfigError, PlanError
 from hansa.learners import Script
 from hansa.plan import parse
 from hansa.privacy.statement import statement
+from tests.config.project_files import write
 
 MAGIC = b"hansa-bundle/1\n"
-
-
-def write(folder, files):
-    for path, content in files.items():
-        (folder / path).parent.mkdir(parents=True, exist_ok=True)
-        (folder / path).write_bytes(content if isinstance(content, bytes) else content.encode())
-    return folder
 
 
 def encode(entries):

@@ -92,7 +92,7 @@ def test_entries_with_crashes_are_those_of_the_network_suite():
 
 
 def test_entries_that_cite_the_suite_of_components_are_those_that_it_runs():
-    from tests.generated.protocols import test_components_over_network as suite
+    from tests.generated.protocols import network_components as suite
 
     learners = [*suite.LEARNERS, *suite.FRAMEWORK_LEARNERS]
     for group, names in (("learners", learners), ("stages", suite.STAGES), ("queries", suite.QUERIES)):

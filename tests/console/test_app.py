@@ -8,21 +8,18 @@ import os
 import re
 import time
 import zipfile
-from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-import anyio
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
 from hansa.artifacts.result_table import describe_answer
 from hansa.artifacts.saved_run import IncrementalReader, read_run
-from hansa.console.app import COOKIE, Console
+from hansa.console.app import Console
 from hansa.console.cached_value import CachedValue
 from hansa.console.feed import Cursor, Feed, curves
 from hansa.console.folders import Folders
@@ -43,59 +40,9 @@ from hansa.errors import (
 )
 from hansa.reporting.answer_files import render_archive
 from hansa.reporting.report import report
+from tests.console.asgi_client import HOST, INJECTION, Browser, Clock
 from tests.monitoring.folders import CURVE, record, write
 from tests.presentation.answers import STUDY
-
-HOST = "127.0.0.1:8080"
-INJECTION = "<img src=x onerror=alert(1)>"
-
-
-@dataclass
-class Browser:
-    """A minimal ASGI client with one cookie."""
-
-    console: Console
-    cookie: str = ""
-    headers: Mapping[str, str] = field(default_factory=lambda: {"host": HOST, "origin": f"http://{HOST}"})
-
-    def ask(self, path: str, method: str = "GET", body: bytes = b"", **headers: str) -> tuple[int, dict[str, str], str]:
-        path, _, query = path.partition("?")
-        sent: list[dict[str, Any]] = []
-        request_headers = {**self.headers, "cookie": f"{COOKIE}-8080={self.cookie}", **headers}
-        scope = {
-            "type": "http", "method": method, "path": path, "raw_path": path.encode(), "query_string": query.encode(), "root_path": "",
-            "headers": [(name.encode(), value.encode()) for name, value in request_headers.items() if value], "scheme": "http",
-            "asgi": {"spec_version": "2.4"}, "http_version": "1.1", "server": ("127.0.0.1", 8080), "client": ("127.0.0.1", 5), "state": {},
-        }  # fmt: skip
-
-        async def receive() -> dict[str, Any]:
-            return {"type": "http.request", "body": body, "more_body": False}
-
-        async def send(event: Any) -> None:
-            sent.append(event)
-
-        async def asking() -> None:
-            await self.console.app(scope, receive, send)
-
-        anyio.run(asking)
-        received = {name.decode(): value.decode() for name, value in sent[0]["headers"]}
-        return (
-            sent[0]["status"],
-            received,
-            b"".join(event.get("body", b"") for event in sent[1:]).decode(errors="replace"),
-        )
-
-
-class Clock:
-    time = 0.0
-
-    def __call__(self) -> float:
-        return self.time
-
-
-@pytest.fixture
-def clock() -> Clock:
-    return Clock()
 
 
 @pytest.fixture(scope="module")
@@ -104,17 +51,6 @@ def secret_runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     cursor = write(tmp_path_factory.mktemp("secret"), CURVE, status={"name": "outside"})
     write(cursor / "runs" / "run", CURVE, status={"name": "a secret"})
     return cursor
-
-
-@pytest.fixture
-def browser(tmp_path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch) -> Browser:
-    """Return the owner's logged-in browser, with caching disabled."""
-    for name in ("PERIOD", "_TTL_FACTOR"):
-        monkeypatch.setattr(f"hansa.console.cached_value.{name}", 0.0)
-    sessions = Sessions(clock)
-    return Browser(
-        Console(Folders(tmp_path), sessions, frozenset({HOST}), lambda _: None), sessions.open(sessions.link())
-    )
 
 
 def test_runs_are_paginated_filtered_and_shown(browser: Browser, tmp_path: Path) -> None:

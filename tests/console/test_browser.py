@@ -11,7 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from queue import Queue
 from threading import Thread
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
@@ -21,7 +21,8 @@ from hansa.crypto.transparency.signed_note import read_checkpoint, sign_checkpoi
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.process.address import Address
-from tests.console.test_audit import hub_home
+from tests.console.accessibility import require_accessible
+from tests.console.hub_homes import hub_home
 from tests.monitoring.folders import record, write
 from tests.offline import CHROMIUM, CHROMIUM_ARGUMENTS
 
@@ -46,19 +47,6 @@ def link(tmp_path: Path) -> Iterator[str]:
     server.stop()
     serving.join(30)
     assert not serving.is_alive()
-
-
-def require_accessible(page: Page) -> None:
-    """Run axe at phone width in light mode, and at desktop width in dark mode."""
-    from axe_playwright_python.sync_playwright import Axe
-
-    viewports: tuple[tuple[int, Literal["light", "dark"]], ...] = ((320, "light"), (1000, "dark"))
-    for width, scheme in viewports:
-        page.set_viewport_size({"width": width, "height": 900})
-        page.emulate_media(color_scheme=scheme)
-        page.wait_for_function("document.documentElement.scrollWidth <= innerWidth")  # charts are redrawn
-        result = Axe().run(page)
-        assert result.violations_count == 0, result.generate_report()
 
 
 def check_audit_log(page: Page, hub: Path) -> None:

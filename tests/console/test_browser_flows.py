@@ -3,33 +3,25 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
-from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from queue import Queue
-from threading import Thread
 from typing import TYPE_CHECKING
 
 import pytest
 
 pytest.importorskip("grpc")
 
-from hansa.console import Server
-from hansa.console.hub_runs import HubRuns
-from hansa.console.member import Member
-from hansa.console.member_logins import MemberLogins
 from hansa.deployment import client
 from hansa.deployment.guard.release.owner_messages import ListReleases, ReleaseList
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.identity.invitation import read_invitation
 from hansa.deployment.identity.login_tokens import create_login_token
 from hansa.deployment.node import owner_socket
-from hansa.deployment.process.address import Address
 from hansa.deployment.process.logs import Log
 from hansa.deployment.wire import api
-from tests.console.test_browser import require_accessible
+from tests.console.accessibility import require_accessible
+from tests.console.live_console import finish, serving
 from tests.deployment.federation import ANYTHING, DATA, PATIENCE, PLAN, TWO, certify, drive, federation
 from tests.offline import CHROMIUM, CHROMIUM_ARGUMENTS
 
@@ -41,33 +33,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(CHROMIUM is None, reason="nee
 FEDAVG = PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 2")
 
 
-@contextlib.contextmanager
-def serving(home: Path, credentials: Credentials) -> Iterator[str]:
-    """Serve a home's console, and yield its owner's login link."""
-    links: Queue[str] = Queue()
-    logins = MemberLogins(home, lambda: credentials) if credentials.identity.kind == "operator" else None
-    member, source = Member(home, lambda: credentials), HubRuns(lambda: credentials)
-    server = Server(source, Address("127.0.0.1", 0), links.put, member, guests=logins)
-    thread = Thread(target=server.run)
-    thread.start()
-    try:
-        yield links.get(timeout=PATIENCE)
-    finally:
-        server.stop()
-        thread.join(PATIENCE)
-
-
 def submit(home: Path, credentials: Credentials, plan: str) -> str:
     """Submit a plan, and wait until the node in ``home`` asks its owner."""
     run = client.ask(credentials, api.Submit(plan, data=DATA), api.Submitted).run
     while not owner_socket.list_pending(home).runs:
         time.sleep(0.1)
     return run
-
-
-def finish(credentials: Credentials, run: str) -> api.RunView:
-    client.watch(credentials, run, lambda _: None)
-    return client.find_run(credentials, run)
 
 
 def check_release(page: Page, home: Path, olga: Credentials, run: str) -> None:

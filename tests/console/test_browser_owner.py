@@ -25,9 +25,9 @@ from hansa.deployment.process.logs import Log
 from hansa.deployment.wire import api
 from hansa.deployment.worker.data.loading import load_serialized
 from hansa.deployment.worker.inline import InlineWorkers
-from tests.console.test_browser import require_accessible
-from tests.console.test_browser_flows import finish, serving
-from tests.console.test_requests import log_in
+from tests.console.accessibility import require_accessible
+from tests.console.asgi_client import log_in
+from tests.console.live_console import finish, serving
 from tests.deployment.federation import PATIENCE, certify, drive, federation, iris
 from tests.offline import CHROMIUM, CHROMIUM_ARGUMENTS
 

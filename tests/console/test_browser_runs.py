@@ -11,10 +11,10 @@ import pytest
 
 from hansa.console import Folders, Server
 from hansa.deployment.process.address import Address
-from tests.console.test_browser import require_accessible
-from tests.console.test_run_table import write_sweep
+from tests.console.accessibility import require_accessible
+from tests.monitoring.folders import write_sweep
 from tests.offline import CHROMIUM, CHROMIUM_ARGUMENTS
-from tests.reporting.test_answers import analyze
+from tests.reporting.queries import analyze
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(CHROMIUM is None, reason="needs Chromium")]
 

@@ -28,10 +28,11 @@ from hansa.deployment.wire.catalogue import ColumnEntry, DatasetEntry, NodeEntry
 from hansa.deployment.wire.definitions import DefinitionApproval, Definitions
 from hansa.deployment.wire.releases import HeldResult
 from hansa.privacy.statement import statement
-from tests.console.test_audit import hub_home
-from tests.console.test_requests import RUN, log_in
-from tests.deployment.node.test_review import make_facts
-from tests.reporting.test_report import Page, write_run_named
+from tests.console.asgi_client import RUN, log_in
+from tests.console.hub_homes import hub_home
+from tests.deployment.node.reviews import make_facts
+from tests.monitoring.folders import write_run_named
+from tests.reporting.html_page import Page
 
 NAME = "\"'><xss>\u202e\" xss='"
 QUOTED = quote(NAME)

@@ -41,7 +41,7 @@ from hansa.deployment.oidc.provider import AuthorizationRequest, Provider
 from hansa.deployment.oidc.settings import CALLBACK_PATH, OidcSettings
 from hansa.deployment.wire import api
 from hansa.errors import ConfigError, IdentityError, NotAuthorized
-from tests.console.test_app import HOST, Browser
+from tests.console.asgi_client import HOST, Browser
 from tests.deployment.federation import TWO, certify, drive, federation
 
 KEY, OTHER_KEY = (rsa.generate_private_key(65537, 2048) for _ in range(2))

@@ -21,8 +21,8 @@ pytest.importorskip("authlib")
 
 from hansa.deployment.oidc.settings import CALLBACK_PATH
 from hansa.plan import to_toml
-from tests.cli.federation.test_members import PLAN, Federation, Process
-from tests.console.test_browser import require_accessible
+from tests.cli.federation.processes import PLAN, Federation, Process
+from tests.console.accessibility import require_accessible
 from tests.deployment.faults.process_cluster import free_port
 from tests.generated.protocols.cluster import PATIENCE, until
 from tests.offline import CHROMIUM, CHROMIUM_ARGUMENTS

@@ -21,7 +21,7 @@ from hansa.deployment import client
 from hansa.deployment.audit_log.reader import records
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.wire import api
-from tests.console.test_app import HOST, Browser
+from tests.console.asgi_client import HOST, Browser
 from tests.deployment.federation import ANYTHING, DATA, PLAN, TWO, certify, drive, federation
 
 DAY = 86400.0

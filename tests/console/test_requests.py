@@ -12,26 +12,14 @@ import pytest
 
 pytest.importorskip("grpc")
 
-from hansa.console.app import Console
 from hansa.console.approval.page import render_requests
-from hansa.console.folders import Folders
 from hansa.console.member import Member
-from hansa.console.sessions import Sessions
 from hansa.deployment.guard.run_facts import DataFacts
 from hansa.deployment.node import owner_messages
 from hansa.deployment.node.owner_messages import PendingList, PendingRun
-from tests.console.test_app import HOST, Browser
-from tests.deployment.node.test_owner_socket import running
-from tests.deployment.node.test_review import make_facts
-
-RUN = "00ff00ff00ff00ff"
-
-
-def log_in(member: Member, folder: Path) -> Browser:
-    """Return a browser in which a member's console is open."""
-    sessions = Sessions(lambda: 0.0)
-    console = Console(Folders(folder), sessions, frozenset({HOST}), lambda _: None, member=member)
-    return Browser(console, sessions.open(sessions.link()))
+from tests.console.asgi_client import RUN, log_in
+from tests.deployment.node.fake_node import running
+from tests.deployment.node.reviews import make_facts
 
 
 def test_owner_approves_and_refuses(tmp_path: Path) -> None:

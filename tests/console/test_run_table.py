@@ -22,20 +22,8 @@ from hansa.deployment.outputs import fetching
 from hansa.deployment.wire import api
 from hansa.deployment.wire.releases import Hold
 from hansa.deployment.wire.summaries import RunSummaries, SummarizeRuns
-from tests.console.test_app import INJECTION, Browser, browser, clock  # noqa: F401 - fixtures
-from tests.monitoring.folders import PLAN, record, write
-
-# ruff: noqa: F811
-
-
-def write_sweep(folder: Path, runs: int) -> None:
-    """Write runs whose final accuracy rises with their number, and whose best accuracy falls."""
-    for n in range(runs):
-        curve = [
-            record(r, {"test_accuracy": a, "test_loss": 1 - a}) for r, a in enumerate((0.0, 0.9 - n / 1e3, n / 1e3))
-        ]
-        status = {"status": "failed" if n % 10 == 0 else "completed", "began": 1.7e9 + n}
-        write(folder / f"run-{n}", curve, PLAN.replace("seed = 7", f"seed = {n % 3}"), status)
+from tests.console.asgi_client import INJECTION, Browser
+from tests.monitoring.folders import PLAN, record, write, write_sweep
 
 
 def list_names(browser: Browser, **query: Any) -> list[str]:

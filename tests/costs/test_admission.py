@@ -2,7 +2,7 @@
 
 from hansa.deployment.wire.data_shape import DataShape
 from tests.deployment.federation import drive, federation
-from tests.deployment.hub.test_pagination import add_run
+from tests.deployment.hub.stored_runs import add_run
 
 USUAL, OTHER = (DataShape((4,), False, (), classes, "names") for classes in (3, 2))
 

@@ -13,8 +13,8 @@ from hansa.core.disclosure.row_sets import ContentSketcher
 from hansa.deployment.guard.ledger import query_history
 from hansa.deployment.wire import api
 from tests.deployment.federation import TWO, drive, federation
-from tests.deployment.guard.test_definitions import ANY, NODE, from_age, settle, start_clinic, submit
-from tests.deployment.hub.test_runs import FEDAVG
+from tests.deployment.guard.clinic import ANY, NODE, from_age, settle, start_clinic, submit
+from tests.deployment.hub.runs import FEDAVG
 
 pytestmark = pytest.mark.slow
 

@@ -18,8 +18,8 @@ from hansa.deployment.worker.data.cache_folder import CacheFolder
 from hansa.deployment.worker.process import Workers
 from hansa.monitoring import run_folder
 from hansa.presentation.plots import rendering
-from tests.deployment.worker.test_process import run, run_and_preload
-from tests.remote.test_federation import use_federation
+from tests.deployment.worker.subprocesses import run, run_and_preload
+from tests.remote.local_federation import use_federation
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ import pytest
 
 from hansa.crypto.transparency.merkle_tree import verify_consistency, verify_inclusion
 from hansa.errors import AuditError
-from tests.crypto.transparency.test_merkle_tree import ENTRIES, ROOTS
+from tests.crypto.transparency.vectors import ENTRIES, ROOTS
 
 INCLUSION = {
     (0, 1): "",

@@ -12,7 +12,7 @@ NAMES = {
     "protocols": {
         "fine_tune": "examples.custom_protocols.fine_tuning:FineTune",
         "vertical_linear": "examples.custom_protocols.vertical_from_scratch:VerticalLinear",
-        "usurped": "tests.custom_protocols.test_role_impersonation:Usurped",
+        "usurped": "tests.custom_protocols.impersonation:Usurped",
     },
 }
 

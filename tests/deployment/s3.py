@@ -67,3 +67,12 @@ def bucket(folder: Path) -> Iterator[Bucket]:
     finally:
         process.kill()
         process.wait()
+
+
+def use_bucket(served: Bucket, monkeypatch: pytest.MonkeyPatch) -> Bucket:
+    monkeypatch.setenv("HOME", "/nowhere")
+    for name, value in served.variables.items():
+        monkeypatch.setenv(name, value)
+    for path in served.objects():
+        path.unlink()
+    return served

@@ -28,10 +28,10 @@ from hansa.deployment.wire import api
 from hansa.errors import ConfigError, IdentityError, MessageRefused, NotAuthorized
 from hansa.remote.coordinator.home import create_home, write_settings
 from tests.cli.submission import load_submission
-from tests.config.test_bundles import write
+from tests.config.project_files import write
 from tests.deployment.federation import ANYTHING, DATA, PLAN, TWO, certify, drive, federation, iris
-from tests.deployment.guard.test_ledger_recovery import QUERY
-from tests.deployment.hub.test_runs import FEDAVG, get_record, wait_for_round
+from tests.deployment.guard.limited_queries import QUERY
+from tests.deployment.hub.runs import FEDAVG, get_record, wait_for_round
 
 pytestmark = pytest.mark.slow
 

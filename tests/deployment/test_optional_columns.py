@@ -1,7 +1,5 @@
 """Nodes that lack an optional column answer and train as a rehearsal does, and keep their history of queries."""
 
-import dataclasses
-
 import numpy as np
 import pandas as pd
 import pytest
@@ -9,19 +7,18 @@ import pytest
 import hansa as hs
 from hansa.analytics import Analysis, Statistics
 from hansa.data.site.binding import Binding
-from hansa.deployment.guard.policy.defaults import SAFE_POLICY
 from hansa.deployment.guard.policy.query_checks import find_differencing
 from hansa.deployment.wire.definitions import summarize_study
 from hansa.deployment.wire.plan_summary import Answered
 from hansa.simulation.plan_data import prepare_data
-from tests.analytics.test_optional_columns import OPTIONAL, make_tables
+from tests.analytics.separate_tables import OPTIONAL, make_tables
+from tests.deployment.approved_runs import POLICY, run_approved
 from tests.deployment.federation import drive
 from tests.deployment.table_sites import start_sites
-from tests.generated.disclosure.test_real_nodes import read_answer
+from tests.generated.disclosure.real_nodes import read_answer
 
 pytestmark = pytest.mark.slow
 
-POLICY = dataclasses.replace(SAFE_POLICY, protocols=("*",), learners=("*",), submitters=("*",), data=("*",))
 LEARNERS = {
     "softmax": 'protocol = { name = "fedavg", rounds = 5 }\nlearner.name = "softmax"',
     "trees": 'protocol = { name = "boosting", rounds = 3 }\nlearner.name = "boosted_trees"',
@@ -36,19 +33,6 @@ def make_query(columns=("age", "lactate"), optional_columns=OPTIONAL, **settings
 def make_training(learner):
     settings = f'defaults = "0.5"\ntarget = "died"\noptional_columns = {OPTIONAL}\nvariables.unit = "UPPER(ward)"'
     return hs.plan.parse(f'{settings}\naggregation = [{{ name = "secure_sum" }}]\n{LEARNERS[learner]}', {})[0]
-
-
-async def run_approved(fed, plan):
-    run = await fed.submit(plan.to_toml())
-
-    def approve_until_ended():
-        for node in fed.nodes.values():
-            if node.runs.state(run) == "pending":
-                node.offers.approve(run)
-        return fed.hub.runs.table.get(run).status in ("completed", "failed", "stopped")
-
-    await fed.until(approve_until_ended)
-    return run
 
 
 def test_new_nodes_answer_twice_and_train(tmp_path):

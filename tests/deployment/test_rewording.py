@@ -20,10 +20,15 @@ from hansa.deployment.wire.waiting import Wait, find_waits
 from hansa.errors import ConfigError, QuorumNotReached
 from hansa.simulation.engine.party import SimulatedParty
 from tests.deployment.federation import ANYTHING, DATA, TWO, drive, federation, iris
-from tests.deployment.hub.lifecycle import test_failures
-from tests.deployment.hub.lifecycle.test_slots import ONE_ROUND, ONE_SLOT, OTHERS, ask_owner_of_third, submit_unapproved
-from tests.deployment.hub.test_quarantine_release import QUARANTINE_PLAN, wait_for_verdict
-from tests.deployment.hub.test_runs import FEDAVG, LONG, get_record, wait_for_round
+from tests.deployment.hub.lifecycle import failing_roles
+from tests.deployment.hub.lifecycle.waiting_runs import (
+    ONE_ROUND,
+    ONE_SLOT,
+    OTHERS,
+    ask_owner_of_third,
+    submit_unapproved,
+)
+from tests.deployment.hub.runs import FEDAVG, LONG, QUARANTINE_PLAN, get_record, wait_for_round, wait_for_verdict
 from tests.deployment.rewording import REWORDED, reword
 
 
@@ -106,17 +111,17 @@ def test_unknown_code_counts_as_waiting_for_a_person(tmp_path):
 @pytest.mark.parametrize("server", ["hub", "node-3"])
 @pytest.mark.slow
 def test_failure_is_traced_to_its_cause(case, server, tmp_path, monkeypatch):
-    plan, roles, party, _ = test_failures.CASES[case]
-    test_failures.sabotage(monkeypatch, party, "raises")
+    plan, roles, party, _ = failing_roles.CASES[case]
+    failing_roles.sabotage(monkeypatch, party, "raises")
     roles = roles or {"client": ("node-0", "node-1", "node-2", "node-3")}
 
     async def scenario():
-        async with test_failures.deploy(tmp_path, case == "host") as fed:
+        async with failing_roles.deploy(tmp_path, case == "host") as fed:
             placements = {role: api.RolePlacement(nodes) for role, nodes in roles.items()}
             view = await fed.end(await fed.submit(plan, server=server, roles=placements))
             assert (view.status, view.party) == ("failed", party) and "its disk caught fire" in view.cause, view
 
-    drive(scenario(), test_failures.PATIENCE)
+    drive(scenario(), failing_roles.PATIENCE)
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from hansa.distillation import Distillation, FedDF, FedGKT, FedMD, OneShot
 from hansa.distillation.training import distil
 from hansa.errors import ConfigError
 from hansa.learners import MLP, Softmax
-from tests.distillation.test_distillation import blobs, simulate
+from tests.distillation.blobs import blobs, simulate
 
 ROUNDS = 10
 

@@ -30,35 +30,13 @@ from hansa.errors import ConfigError, DataError, PlanError
 from hansa.learners import MLP, BoostedTrees, DPSGDConfig, Linear, Softmax
 from hansa.privacy.statement import statement
 from hansa.testing import FakeParty, laws
+from tests.distillation.blobs import DATA, SMALL, blobs, parties, simulate
 
-CENTERS = np.array([[2.0, 0.0], [-1.0, 1.7], [-1.0, -1.7]])
 DISTILLATION = Distillation(epochs=2, optimizer=hs.SGD(0.1))
-SMALL = MLP(hidden=(8,), epochs=2, optimizer=hs.SGD(0.1))
-
-
-def blobs(rows: int | str = 90, spread: float = 0.6, seed: int = 3) -> hs.data.Dataset:
-    """Return three Gaussian classes at the corners of a triangle."""
-    rng = np.random.default_rng(seed)
-    y = np.arange(int(rows)) % 3  # a source URL passes the number as a string
-    return hs.data.arrays(CENTERS[y] + spread * rng.normal(size=(len(y), 2)), y)
 
 
 def wide() -> hs.data.Dataset:
     return hs.data.arrays(np.zeros((4, 5)), np.zeros(4, np.int64))
-
-
-def parties(count: int, partition: hs.data.Partitioner | None = None) -> hs.data.FederatedData:
-    return blobs(30 * count).partition(partition or hs.data.IID(), parties=count)
-
-
-DATA = parties(4)
-
-
-def simulate(
-    protocol: Distilling, aggregation: Any = None, data: Any = DATA, learner: Any = SMALL, **settings: Any
-) -> hs.Run:
-    plan = hs.Plan(protocol, learner, hs.mean() if aggregation is None else aggregation)
-    return hs.simulate(plan, data, progress=False, **settings).raise_if_failed()
 
 
 def train_locally(data: hs.data.FederatedData, party: int, trainings: int, learner: Any = SMALL) -> Params:

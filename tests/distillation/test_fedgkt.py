@@ -20,7 +20,7 @@ from hansa.errors import PlanError, QuorumNotReached
 from hansa.learners import MLP, Softmax
 from hansa.testing import laws
 from hansa.testing.interception import tampered
-from tests.distillation.test_distillation import DATA
+from tests.distillation.blobs import DATA
 
 DISTILLATION = Distillation(epochs=3, optimizer=hs.SGD(0.1))
 HEAD = MLP(hidden=(16,), classes=3)

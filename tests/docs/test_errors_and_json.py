@@ -10,7 +10,7 @@ from docs.tools.replay.reader import open_page
 from hansa import errors
 from hansa.cli import app, main
 from hansa.deployment.wire.api import RunViewV1
-from tests.test_documents import ROOT
+from tests.docs.pages import ROOT
 
 PAGE = (ROOT / "docs" / "reference" / "errors-and-json.md").read_text(encoding="utf-8")
 PLAN = """

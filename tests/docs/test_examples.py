@@ -6,9 +6,9 @@ import pytest
 
 from docs.tools.replay.reader import open_page
 from docs.tools.replay.steps import File, read_steps
-from tests.test_documents import PAGES, ROOT, page_name
+from tests.docs.pages import PAGES, ROOT, page_name
+from tests.docs.tutorials import follow_to_the_end
 
-DOCS = ROOT / "docs"
 # Newcomers begin with these, so CI follows all of them, and only a sample of the other pages.
 TUTORIALS = {"first-model.md", "join.md", "review.md", "cohorts.md", "predict.md", "drivers.md", "extend.md"}
 # These need a browser or downloaded data, or have further results to check, so tests of their own follow them.
@@ -37,12 +37,6 @@ RUNNABLE = [
     for page in PAGES
     if has_examples(page) and page.name not in FOLLOWED_ELSEWHERE and not page.is_relative_to(ROOT / "examples")
 ]
-
-
-def follow_to_the_end(reader):
-    reader.follow()
-    differences = reader.describe_differences()
-    assert not differences, f"{differences}\nIf that is intended, run `python -m docs.tools.replay --update PAGE`."
 
 
 @pytest.mark.slow

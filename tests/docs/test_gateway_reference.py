@@ -10,7 +10,7 @@ pytest.importorskip("prometheus_client", reason="needs the extra 'site'")
 
 from docs.tools import gateway_reference
 from hansa.deployment.machine.gateway_settings import GatewaySettings
-from tests.test_documents import ROOT
+from tests.docs.pages import ROOT
 
 pytestmark = pytest.mark.slow
 

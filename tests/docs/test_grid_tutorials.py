@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from docs.tools.replay.reader import open_page
-from tests.docs.test_examples import follow_to_the_end
+from tests.docs.tutorials import follow_to_the_end
 
 DOCS = Path(__file__).parents[2] / "docs"
 DECIMAL = re.compile(r"\d+(?:\.\d+)?(?=[^<]*>)|\d+\.\d+")  # Within a tag, a coordinate may happen to be whole.

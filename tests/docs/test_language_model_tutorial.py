@@ -3,15 +3,8 @@
 import pytest
 
 from docs.tools.replay.reader import open_page
-from tests.docs.test_examples import DOCS, follow_to_the_end
-
-BASE = "distilbert/distilgpt2"
-
-
-def skip_without_base_model():
-    hub = pytest.importorskip("huggingface_hub")
-    if not isinstance(hub.try_to_load_from_cache(BASE, "model.safetensors"), str):
-        pytest.skip("the base model is not cached; `make install` downloads it")
+from tests.docs.pages import DOCS
+from tests.docs.tutorials import follow_to_the_end, skip_without_base_model
 
 
 @pytest.mark.slow

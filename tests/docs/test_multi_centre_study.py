@@ -20,16 +20,9 @@ from hansa.deployment.worker.data import binding
 from hansa.deployment.worker.data.loading import load_serialized
 from hansa.deployment.worker.inline import InlineWorkers
 from tests.deployment.federation import drive, federation, rename_parties
+from tests.docs.multi_centre_study import META_ANALYSIS, PAGE, SITES
 
 pytestmark = pytest.mark.slow
-
-PAGE = Path(__file__).parents[2] / "docs" / "analyse" / "study.md"
-SITES = ("north", "south", "west")
-META_ANALYSIS = """
-[protocol.query.analyses.sites]
-name = "meta_analysis"
-model = { name = "regression", family = "logistic", formula = "readmitted ~ treated + age10" }
-"""
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from docs.tools.notebooks import DOCS, TUTORIALS, cut_to_one_machine, has_notebo
 from docs.tools.replay.comparison import matches
 from docs.tools.replay.machines import Machines
 from docs.tools.replay.steps import Cell, read_steps
-from tests.docs.test_language_model_tutorial import skip_without_base_model
+from tests.docs.tutorials import skip_without_base_model
 
 NOTEBOOKS = {name: cut_to_one_machine((DOCS / name).read_text(encoding="utf-8")) for name in TUTORIALS}
 

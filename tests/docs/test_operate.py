@@ -20,7 +20,8 @@ from hansa.deployment.machine.settings import HubSettings, NodeSettings
 from hansa.deployment.node import owner_socket
 from hansa.deployment.process.address import Address
 from tests.conftest import DATA
-from tests.docs.test_examples import DOCS, follow_to_the_end
+from tests.docs.pages import DOCS
+from tests.docs.tutorials import follow_to_the_end
 
 PAGE = DOCS / "deploy/first-federation.md"
 TEXT = PAGE.read_text(encoding="utf-8")

@@ -14,7 +14,7 @@ from hansa.deployment.worker.data.loading import load_serialized
 from hansa.deployment.worker.inline import InlineWorkers
 from hansa.remote import Federation, RemoteRun
 from tests.deployment.federation import ANYTHING, drive, federation, rename_parties
-from tests.test_documents import ROOT, blocks
+from tests.docs.pages import ROOT, blocks
 
 HOSPITALS = ("cleveland", "hungarian", "switzerland", "va")
 

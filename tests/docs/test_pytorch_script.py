@@ -5,7 +5,8 @@ import sys
 import pytest
 
 from docs.tools.replay.reader import open_page
-from tests.docs.test_examples import DOCS, follow_to_the_end
+from tests.docs.pages import DOCS
+from tests.docs.tutorials import follow_to_the_end
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ import pytest
 
 from bench.fleet.browser import find_obstacle, launch_chromium
 from docs.tools.redirects import TABLE, write_redirects
-from tests.test_documents import GENERATED, ROOT
+from tests.docs.pages import GENERATED, ROOT
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import pytest
 from docs.tools.replay.reader import open_page
 from docs.tools.replay.steps import read_steps
 from tests.analytics.r_oracle import run_r
-from tests.docs.test_multi_centre_study import META_ANALYSIS, PAGE, SITES
+from tests.docs.multi_centre_study import META_ANALYSIS, PAGE, SITES
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="the commands need a POSIX shell")]
 

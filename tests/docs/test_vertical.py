@@ -15,7 +15,8 @@ from sklearn.metrics import roc_auc_score
 import hansa as hs
 from docs.tools.replay.reader import open_page
 from docs.tools.replay.steps import File, read_steps
-from tests.docs.test_examples import DOCS, follow_to_the_end
+from tests.docs.pages import DOCS
+from tests.docs.tutorials import follow_to_the_end
 
 PAGE = DOCS / "analyse" / "vertical.md"
 APPLICANTS = [f"C{number}" for number in range(600, 700)]

@@ -8,8 +8,8 @@ from bench.fleet.browser import find_obstacle, launch_chromium
 from docs.tools.replay.process import TIMEOUT
 from docs.tools.replay.reader import open_page
 from docs.tools.replay.steps import Command, Options, Session
-from tests.docs.test_examples import DOCS, follow_to_the_end
-from tests.test_documents import ROOT
+from tests.docs.pages import DOCS, ROOT
+from tests.docs.tutorials import follow_to_the_end
 
 
 def press(page, button, output, expected):

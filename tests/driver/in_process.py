@@ -13,7 +13,7 @@ from hansa.deployment.worker.data import loading
 from hansa.deployment.worker.data.binding import Binding
 from hansa.deployment.worker.inline import InlineWorkers
 from tests.deployment.federation import ANYTHING, DATA, federation
-from tests.deployment.node.test_review import flatten
+from tests.deployment.node.reviews import flatten
 
 COORDINATOR = "node-3"
 OWNER = "node-0"

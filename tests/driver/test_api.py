@@ -1,7 +1,6 @@
 """A driver's calls give what Hansa's own protocols, or plain NumPy, give."""
 
 import threading
-from functools import cache
 
 import numpy as np
 import pytest
@@ -13,14 +12,7 @@ from hansa.core.rng import Key
 from hansa.errors import ConfigError, PlanError
 from hansa.privacy import PrivacyBudget
 from hansa.simulation import Crash, FaultPlan
-
-LEARNER = hs.learners.Softmax(batch_size=8, metrics=("accuracy", "f1"))
-LENGTH = "sepal length (cm)"
-
-
-@cache
-def iris(parties=4):
-    return hs.data.load("sklearn:iris").partition(hs.data.Dirichlet(5.0), parties=parties, seed=1, test=0.3)
+from tests.driver.iris import LEARNER, LENGTH, iris
 
 
 def average(fed):

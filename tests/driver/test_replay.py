@@ -8,7 +8,7 @@ import pytest
 import hansa as hs
 from hansa.analytics import Statistics
 from hansa.testing import laws
-from tests.driver.test_api import LEARNER, LENGTH, iris
+from tests.driver.iris import LEARNER, LENGTH, iris
 
 
 class Workflow:

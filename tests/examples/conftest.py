@@ -23,8 +23,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.docs.pages import blocks
 from tests.examples.readme import EXAMPLES, find_missing_line, is_close, read_numbers, read_picture, read_readme
-from tests.test_documents import blocks
 
 GENERATED = shutil.ignore_patterns("data", "runs", "results", "result.svg", "__pycache__", "node_modules")
 """What a run leaves in an example's folder. The copy lacks it, so that a test cannot pass on an earlier run's files."""

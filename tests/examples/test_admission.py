@@ -8,7 +8,7 @@ import hansa as hs
 from tests.examples.admission import check_admission
 from tests.examples.conftest import run_python
 from tests.examples.readme import EXAMPLES
-from tests.simulation.test_rehearsal import make_tables
+from tests.simulation.site_tables import make_tables
 
 pytestmark = pytest.mark.slow
 

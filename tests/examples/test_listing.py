@@ -4,8 +4,8 @@ import re
 
 import pytest
 
+from tests.docs.pages import blocks
 from tests.examples.readme import EXAMPLES, read_readme
-from tests.test_documents import blocks
 
 FOLDERS = sorted(page.parent.name for page in EXAMPLES.glob("*/README.md"))
 FOR_DEVELOPERS = {"custom_protocols", "phone_app", "third_party", "typescript"}

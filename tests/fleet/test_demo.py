@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.console.test_browser import require_accessible
+from tests.console.accessibility import require_accessible
 from tests.offline import CHROMIUM, CHROMIUM_ARGUMENTS
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.test_commands import ran
+from tests.cli.invocation import ran
 from tests.fleet.federation import federation
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "sensors"

@@ -45,9 +45,9 @@ from hansa.errors import AuditError
 from hansa.learners import Softmax
 from tests.crypto.attestation import fake_hardware as fake
 from tests.crypto.attestation import real_evidence as real
-from tests.crypto.primitives.test_streaming_aead import decrypt_bytes, encrypt_as_0_2_0, encrypt_bytes
-from tests.crypto.transparency.test_opentimestamps import FILE, TEXT
-from tests.crypto.transparency.test_tiled_log import KEY, PUBLIC, build_log
+from tests.crypto.primitives.encrypted_streams import decrypt_bytes, encrypt_as_0_2_0, encrypt_bytes
+from tests.crypto.transparency.tiled_logs import KEY, PUBLIC, build_log
+from tests.crypto.transparency.vectors import FILE, TEXT
 from tests.fuzzing.mutations import Mutator, mutate_bytes, mutate_cbor, mutate_der, mutate_json, mutate_text
 
 

@@ -11,6 +11,7 @@ import hansa as hs
 from hansa.export import export
 from tests.generated import horizontal, vertical
 from tests.generated.horizontal import FULL_BATCH, plan_trees, predict, train
+from tests.generated.joint_protocols import JOINT
 from tests.generated.relations import RELATIONS
 from tests.generated.sampling import sample
 from tests.generated.tables import SITES, generate
@@ -61,7 +62,6 @@ VERTICAL = {
     "vertical_regression": lambda: vertical.REGRESSIONS["vertical_regression"](test=0.0, epochs=3),
     "secureboost": lambda: vertical.make_secureboost("log_loss"),
 }
-JOINT = {"joint_prediction": hs.vertical.JointPrediction, "online_prediction": hs.vertical.OnlinePrediction}
 JOINT_CASES = [(name, route, kind) for name in VERTICAL for route in JOINT for kind in ("missing", *KINDS[1:])]
 
 

@@ -25,36 +25,16 @@ from hansa.testing import loopback
 from tests.ci.seed import EXHAUSTIVE, shuffle
 from tests.generated.pairwise_components import (
     ROWS,
-    build,
-    build_pipeline,
-    list_fields,
     list_names,
     make_columns,
     write_table,
 )
+from tests.generated.pairwise_plans import DEFAULTS, SLOW_STAGES, SOURCES, load, make_plan
 from tests.generated.sampling import sample
 
 SAMPLED_ROWS = 30
 MIN_ACCURACY = 0.85
 """FedAvg reaches 1.0 with every classifier here, and chance is 0.5."""
-SOURCES = {
-    "plain": "",
-    "weight": "&weight=extra",
-    "ids": "&ids=extra",
-    "split_by": "&split_by=time:extra",
-    "test": "&test={folder}/held_out.csv",
-    "ordinal": "&categories=ordinal",
-    "standardize": "&standardize=global",
-    "impute": "&missing=mean",
-    "keep": "&missing=keep",
-}
-SLOW_STAGES = {"proven_sum", "encrypted_sum"}
-"""These run one round, which is too short for the accuracy oracle."""
-DEFAULTS = {
-    "protocol": "fedavg", "stage": "mean", "learner": "mlp", "dtype": "float32", "source": "plain",
-    "runtime": "simulator", "use": "none",
-}  # fmt: skip
-"""The cheapest level of each factor, which fills a combination wherever no other level covers a new pair."""
 
 
 def list_levels():
@@ -67,21 +47,6 @@ def list_levels():
         "runtime": ["simulator", "loopback"],
         "use": ["none", "predict", "export", "resume", "warm_start"],
     }
-
-
-def make_plan(protocol, learner, stage, dtype, **changes):
-    settings = {} if dtype == "float32" else {"dtype": dtype}
-    if not settings.keys() <= list_fields("learners", learner).keys():
-        raise ConfigError(f"{learner} has no dtype")
-    changes |= {"bagging": True} if protocol == "boosting" and learner != "boosted_trees" else {}
-    if stage == "correlated_gaussian" and "sampling" in list_fields("protocols", protocol):
-        changes["sampling"] = build("samplings", "turns")
-    if stage in SLOW_STAGES and "rounds" in list_fields("protocols", protocol):
-        changes["rounds"] = 1
-    built = build("protocols", protocol, **changes)
-    if "learner" not in built.uses and learner == DEFAULTS["learner"] and not settings:
-        return hs.Plan(built, aggregation=build_pipeline(stage))
-    return hs.Plan(built, build("learners", learner, **settings), build_pipeline(stage))
 
 
 @functools.cache
@@ -148,12 +113,6 @@ def tables(tmp_path_factory):
         write_table(folder / f"{name}.csv", columns)
     write_table(folder / "held_out.csv", make_columns(56, seed=1))
     return folder
-
-
-@functools.cache
-def load(tables, source):
-    dataset = hs.data.load(f"csv:{tables}/{source}.csv?target=y&party=site" + SOURCES[source].format(folder=tables))
-    return dataset.partition(hs.data.ByColumn("site"))
 
 
 def simulate(plan, data, tables, **options):

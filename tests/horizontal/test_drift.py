@@ -28,7 +28,7 @@ from hansa.horizontal.optimization.moon import compute_contrastive_gradient
 from hansa.testing import FakeParty, LeastSquares, SmallData, regression
 from hansa.testing.small_data import Vector
 from tests.horizontal.helpers import QUIET, model, run, values
-from tests.horizontal.test_oracles import (
+from tests.horizontal.reference_sgd import (
     BATCH,
     EPOCHS,
     RATE,

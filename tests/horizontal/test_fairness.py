@@ -11,7 +11,7 @@ import hansa as hs
 from hansa.testing import LeastSquares, regression
 from hansa.testing.small_data import Vector
 from tests.horizontal.helpers import model, run
-from tests.horizontal.test_oracles import SIZES, assert_matches, initial_model, local_sgd, settings
+from tests.horizontal.reference_sgd import SIZES, assert_matches, initial_model, local_sgd, settings
 
 DATA = regression(SIZES)
 

@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 
 from hansa.aggregation import Contribution, mean
-from hansa.core.rng import Key
 from hansa.errors import ConfigError, PlanError
 from hansa.horizontal.engine.client import PartyState
 from hansa.horizontal.engine.round import RoundState
@@ -22,24 +21,26 @@ from hansa.horizontal.optimization.scaffold import Scaffold
 from hansa.learners.optimizers import SGD, Adam
 from hansa.learners.schedules import Exponential, StepDecay
 from hansa.simulation import Run
-from hansa.testing import LeastSquares, SmallData, regression, row_order
+from hansa.testing import LeastSquares, SmallData, regression
 from hansa.testing.laws import TOLERANCE
 from hansa.testing.small_data import Vector
-from tests.horizontal.helpers import QUIET, model, run
-
-SIZES = (7, 16, 4, 11, 9)
-ROUNDS = 6
-RATE, BATCH, EPOCHS = 0.05, 4, 2
+from tests.horizontal.helpers import model, run
+from tests.horizontal.reference_sgd import (
+    RATE,
+    ROUNDS,
+    SIZES,
+    assert_matches,
+    batches,
+    gradient,
+    initial_model,
+    local_sgd,
+    settings,
+)
 
 
 @pytest.fixture(scope="module")
 def data() -> SmallData:
     return regression(SIZES)
-
-
-def initial_model(seed: int = 0) -> Vector:
-    model: Vector = Key.root(seed).child("server/init").generator().normal(size=3)
-    return model
 
 
 def cohorts(outcome: Run) -> dict[int, list[str]]:
@@ -49,27 +50,6 @@ def cohorts(outcome: Run) -> dict[int, list[str]]:
         if isinstance(message, Contribution):
             result.setdefault(message.round, []).append(sender)
     return result
-
-
-def gradient(w: Vector, x: Vector, y: Vector) -> Vector:
-    value: Vector = x.T @ (x @ w - y) / len(y)
-    return value
-
-
-def batches(name: str, round: int, count: int) -> list[Any]:
-    orders = [row_order(name, round, count, epoch) for epoch in range(EPOCHS)]
-    return [order[start : start + BATCH] for order in orders for start in range(0, count, BATCH)]
-
-
-def settings(**more: Any) -> dict[str, Any]:
-    return {"rounds": ROUNDS, "cohort": len(SIZES), "evaluation": QUIET, **more}
-
-
-def local_sgd(w: Vector, x: Vector, y: Vector, name: str, round: int, mu: float = 0.0) -> Vector:
-    v = w.copy()
-    for rows in batches(name, round, len(y)):
-        v = v - RATE * (gradient(v, x[rows], y[rows]) + mu * (v - w))
-    return v
 
 
 def reference_fedavg(
@@ -82,11 +62,6 @@ def reference_fedavg(
         locals_ = [local_sgd(w, x, y, f"client-{k}", t, mu) for k, (x, y) in enumerate(data.arrays)]
         w = server(w, sum(p_k * (v - w) for p_k, v in zip(p / p.sum(), locals_, strict=True)), t)
     return w
-
-
-def assert_matches(result: Vector, expected: Vector) -> None:
-    np.testing.assert_allclose(result, expected, rtol=0, atol=TOLERANCE)
-    assert np.abs(expected - initial_model()).max() > 0.1, "the oracle did not move, so it proves nothing"
 
 
 def test_fedavg_is_the_weighted_average_of_local_models(data: SmallData) -> None:

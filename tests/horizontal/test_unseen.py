@@ -14,7 +14,7 @@ from hansa.errors import ConfigError, PlanError
 from hansa.horizontal import EvaluateTask, Fixed, Hierarchical, PersonalizationBaselines, TrainTask, Weighted
 from hansa.reporting.model_comparison import render_model_comparison
 from hansa.testing import regression
-from tests.horizontal.engine.test_local_baselines import DECAYED_LEARNER, LEARNER, make_client_data
+from tests.horizontal.engine.baseline_clients import DECAYED_LEARNER, LEARNER, make_client_data
 
 DATA = hs.data.from_parties({f"p{number}": make_client_data((0.2, 0.3, 0.5), 30) for number in range(8)})
 WITH_UNSEEN = hs.Evaluation(parties=2, unseen=3, compare=PersonalizationBaselines(("common", "tuned")))

@@ -26,7 +26,7 @@ from hansa.privacy.statement import statement
 from hansa.remote.federation import _read_plan
 from hansa.remote.roster import fix_roster
 from hansa.testing import LeastSquares, laws, loopback, regression
-from tests.generated.protocols.test_fresh_secrets import find_stale_keys
+from tests.generated.protocols.stale_keys import find_stale_keys
 
 DATA = regression((6, 9, 8, 7))
 slow = pytest.mark.slow

@@ -10,11 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from hansa.cli.local.init import TEMPLATE
+from tests.installation.local_commands import LOCAL_COMMANDS, PLAN
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the imitation runs on Linux")
 
-PLAN = TEMPLATE.format(name="plan.toml").replace("rounds = 40", "rounds = 2").replace('"digits"', '"цифры"')
 PRELUDE = """
 import sys
 from hansa.cli import main
@@ -24,19 +23,6 @@ def hansa(*arguments, code=0):
         main(arguments)
     except SystemExit as end:
         assert (end.code or 0) == code, (arguments, end.code)
-"""
-LOCAL_COMMANDS = """
-from pathlib import Path
-hansa("explain", "plan.toml")
-hansa("simulate", "plan.toml", "--out", "one")
-hansa("simulate", "plan.toml", "--out", "two", "--workers", "2")
-assert Path("one/model.safetensors").read_bytes() == Path("two/model.safetensors").read_bytes()
-hansa("simulate", "plan.toml", "--resume", "one", "--set", "protocol.rounds=3")
-hansa("simulate", "plan.toml", "--out", "two", "--replace", "--workers", "0")
-hansa("compare", "one", "two")
-hansa("report", "one")
-hansa("export", "one", "card.md")
-hansa("partition", "plan.toml", "parties")
 """
 
 

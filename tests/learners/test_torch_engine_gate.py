@@ -16,7 +16,7 @@ from hansa.learners.optimizers import SGD, Adam
 from hansa.learners.torch import Torch, training
 from hansa.learners.torch.accelerators.batched.engine import Batched
 from hansa.learners.torch.accelerators.layerwise.engine import Layerwise
-from tests.learners.test_torch_random_models import BATCH, CLASSES, WIDTH, make_parties, reference_fit
+from tests.learners.torch_reference import BATCH, CLASSES, WIDTH, make_parties, reference_fit
 
 LIMIT = 1.5
 """No weight reaches this in an engine's trial. The tests start from larger ones, as a late round does."""

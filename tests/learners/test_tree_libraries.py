@@ -18,7 +18,7 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, PlanError
 from hansa.learners import LightGBM, XGBoost
-from tests.horizontal.gbdt.test_server import QUIET, SECURE, table
+from tests.horizontal.gbdt.tables import QUIET, SECURE, table
 
 XGB: Any = {"eta": 0.4, "max_depth": 3, "min_child_weight": 2}
 LGBM: Any = {"learning_rate": 0.4, "num_leaves": 6, "min_data_in_leaf": 5}

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from hansa.reporting.report import report
+from tests.monitoring.folders import write_run_named
 from tests.offline import CHROMIUM, CHROMIUM_ARGUMENTS
-from tests.reporting.test_report import write_run_named
 
 FRAME = """<!doctype html><pre id="found"></pre><iframe src="report.html" style="width:{width}px;height:900px"></iframe><script>
 addEventListener("load", () => {{

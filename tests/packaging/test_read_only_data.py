@@ -11,8 +11,8 @@ import pytest
 import hansa as hs
 from hansa.config.source_strings import TABLE_SCHEMES, add_scheme
 from hansa.data import memory_mapped
-from tests.data.lazy.test_folder_source import write_images
-from tests.data.readers.test_formats import FRAME, WRITERS
+from tests.data.lazy.image_folders import write_images
+from tests.data.readers.table_formats import FRAME, WRITERS
 from tests.packaging.containers import WORKDIR, Container, Engine
 
 pytestmark = pytest.mark.slow

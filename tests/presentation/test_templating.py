@@ -12,7 +12,8 @@ from hansa.artifacts.saved_run import read_run
 from hansa.monitoring.display import Notebook, render_summary
 from hansa.presentation.template_environment import ENVIRONMENT
 from hansa.presentation.templating import render
-from tests.reporting.test_report import Page, write_run_named
+from tests.monitoring.folders import write_run_named
+from tests.reporting.html_page import Page
 
 PACKAGE = Path(hansa.__file__).parent
 

@@ -34,7 +34,7 @@ from hansa.privacy import BLT, PrivacyBudget
 from hansa.privacy.statement import statement
 from hansa.testing import FakeParty, Intercepted
 from tests.required_settings import is_required
-from tests.simulation.test_amnesia import LEARNERS, build_minimal_protocol
+from tests.simulation.minimal_protocols import LEARNERS, build_minimal_protocol
 
 SOFTMAX = hs.learners.Softmax(classes=2, optimizer=hs.SGD(0.3), batch_size=5)
 SETTINGS = {

@@ -11,10 +11,10 @@ import pytest
 import hansa as hs
 from hansa.data.site.binding import Binding
 from tests.conftest import DATA
+from tests.deployment.approved_runs import POLICY, run_approved
 from tests.deployment.federation import drive
 from tests.deployment.table_sites import start_sites
-from tests.deployment.test_optional_columns import POLICY, run_approved
-from tests.generated.disclosure.test_real_nodes import read_answer
+from tests.generated.disclosure.real_nodes import read_answer
 
 STUDY = DATA.parent / "studies" / "stroke"
 PATIENCE = 1500

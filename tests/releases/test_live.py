@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from hansa.deployment.wire.packets import SOFTWARE
-from tests.deployment.bundles.test_runs import write_project
+from tests.deployment.bundles.projects import write_project
 from tests.releases.harness import TIMEOUT, wait_for
 from tests.releases.live import CURRENT, LEARNER, NODES, SECURE_SUM, Federation, extract_release, make_fedavg
 

@@ -7,14 +7,20 @@ import pytest
 
 import hansa as hs
 from hansa.deployment.wire.packets import SOFTWARE
-from hansa.deployment.wire.waiting import find_waits
 from tests.releases.harness import wait_for, write_text
-from tests.releases.live import CURRENT, LEARNER, NODES, SECURE_SUM, Federation, extract_release, make_fedavg
+from tests.releases.live import CURRENT, LEARNER, NODES, Federation, extract_release, make_fedavg
+from tests.releases.live_checks import (
+    OUTLIER,
+    check_refusals,
+    check_secure_training,
+    check_upgrade,
+    list_waits,
+    make_query,
+    start,
+)
 
 pytestmark = pytest.mark.slow
 
-# In the spellings of 0.3.0, so that commands of both releases can submit them.
-TOP_K = '[[aggregation]]\nname = "top_k"\nshare = 0.5\n[[aggregation]]\nname = "mean"\n'
 QUARANTINE = '[[aggregation]]\nname = "quarantine"\nstrikes = 1.5\nfar = 2.5\n[[aggregation]]\nname = "median"\n'
 BUNDLE = {
     "plan.toml": """code = "."
@@ -30,19 +36,6 @@ while task := client.receive():
     client.send({"w": task.tensors["w"] + 1}, examples=1)
 """,
 }
-MORE_SETTINGS = """forbid = ["top_k"]
-min_rows = 1
-[data.skewed]
-source = "csv:../{skewed_table}?target=ill"
-publish = true
-[data.scans]
-source = "site:"
-[bundles]
-enabled = true
-launcher = {{ command = ["{{python}}", "{{entry}}"] }}
-"""
-OUTLIER = "west"
-"""The node whose dataset 'skewed' has another scale."""
 
 
 @pytest.fixture(scope="module")
@@ -74,15 +67,6 @@ def test_hub_of_0_3_with_current_nodes_and_commands(federation, v3):
     assert OUTLIER in federation.ask(CURRENT, "ada", "logs", quarantined_run, "--quarantine")
 
 
-def start(federation, hub, commands, nodes):
-    federation.enrol(hub, commands, nodes)
-    federation.write_rows("large.csv", scale=100)
-    for name in nodes:
-        skewed_table = "large.csv" if name == OUTLIER else "rows.csv"
-        federation.extend_settings(name, MORE_SETTINGS.format(skewed_table=skewed_table))
-    federation.start_nodes(nodes)
-
-
 def check_everything(federation, commands, nodes):
     """Run all checks, and return the name of a run that has a party in quarantine."""
     check_secure_training(federation, commands)
@@ -92,24 +76,6 @@ def check_everything(federation, commands, nodes):
     check_refusals(federation, commands)
     check_busy_nodes(federation, commands)
     return check_quarantine(federation, commands)
-
-
-def check_upgrade(federation):
-    """Both releases have the same rules for secure aggregation, so a run continues through the upgrade."""
-    run = federation.submit(CURRENT, make_fedavg(rounds=10_000, aggregation=SECURE_SUM))
-    federation.wait_for_run(run, round=2)
-    federation.stop("hub", "east")
-    federation.start_hub(CURRENT)
-    reached = federation.wait_for_run(run, round=2).round
-    federation.start_nodes({"east": CURRENT})
-    continued = federation.wait_for_run(run, round=reached + 2)
-    assert continued.status == "running", continued.cause
-
-
-def check_secure_training(federation, commands):
-    plan = make_fedavg(aggregation=SECURE_SUM)
-    run = federation.submit(commands, plan)
-    federation.assert_fetched_model(commands, "ada", run, federation.simulate(plan).params)
 
 
 def check_corrected_algorithms(federation, commands):
@@ -146,11 +112,6 @@ def check_query(federation, commands):
     assert "an exact query with min_rows above 1 needs protocol 3" in refused.cause
 
 
-def make_query(min_rows):
-    query = '{ name = "statistics", columns = ["a"] }'
-    return f'[protocol]\nname = "analysis"\nmin_rows = {min_rows}\nquery = {query}\n{SECURE_SUM}'
-
-
 def check_bundle(federation, commands, nodes):
     for name, text in BUNDLE.items():
         write_text(federation.folder / "bundle" / name, text)
@@ -161,23 +122,6 @@ def check_bundle(federation, commands, nodes):
     for name, release in nodes.items():
         federation.output(release, name, "approve", run)
     assert job.result(progress=False).params["w"].tolist() == [2.0]
-
-
-def check_refusals(federation, commands, version="0.3.0"):
-    """The hub reports each node's reason, and finds the remedy that fits it. ``version`` is that of the former release."""
-    forbidden = federation.wait_for_run(federation.submit(commands, make_fedavg(aggregation=TOP_K)))
-    assert (forbidden.status, forbidden.round) == ("failed", None)
-    assert "top_k" in forbidden.cause
-    is_hub_current = commands != CURRENT
-    predates_0_5 = not is_hub_current and version in ("0.3.0", "0.4.0")
-    assert ("--min-parties" if predates_0_5 else "change the plan") in forbidden.remedy
-
-    # Only north is asked, so the remedy must come from the refusal of the other release's node.
-    run = federation.submit(commands, make_fedavg(cohort=1), "--parties", "north", "--no-check", data="unknown")
-    unbound = federation.wait_for_run(run)
-    assert unbound.status == "failed"
-    assert "--data NAME" in unbound.remedy
-    assert "north" in federation.output(commands, "ada", "logs", run)
 
 
 def check_busy_nodes(federation, commands):
@@ -209,9 +153,3 @@ def check_quarantine(federation, commands):
     assert federation.wait_for_run(at_node).status == "completed"
     assert federation.ask(commands, "ada", "logs", at_node, "--quarantine")[OUTLIER]["since"] == 2
     return at_node
-
-
-def list_waits(job):
-    """Return the nodes for which a run is waiting, by reason."""
-    job.refresh()
-    return {wait.reason: tuple(sorted(wait.nodes)) for wait in find_waits(job.view)}

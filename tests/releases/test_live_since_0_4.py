@@ -9,7 +9,7 @@ import pytest
 import hansa as hs
 from tests.releases.harness import run_command, wait_for
 from tests.releases.live import CURRENT, NODES, SECURE_SUM, Federation, extract_release, make_fedavg
-from tests.releases.test_live_0_3 import (
+from tests.releases.live_checks import (
     check_refusals,
     check_secure_training,
     check_upgrade,

@@ -15,7 +15,7 @@ from hansa.presentation.answer_view import make_view
 from hansa.reporting.methods.estimators import describe_estimator
 from hansa.reporting.methods.withheld import list_withheld
 from tests.presentation import answers
-from tests.reporting.test_report import Page
+from tests.reporting.html_page import Page
 
 AGES = queries.Statistics(("age",), low=(0.0,), high=(120.0,))
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import re
 import xml.etree.ElementTree as ET
-from html.parser import HTMLParser
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -21,7 +20,8 @@ from hansa.errors import ConfigError
 from hansa.monitoring.run_folder import RunFolder, add_baselines
 from hansa.presentation import svg_charts
 from hansa.reporting.report import report
-from tests.monitoring.folders import CURVE, record, write
+from tests.monitoring.folders import CURVE, record, write, write_run_named
+from tests.reporting.html_page import Page
 
 INJECTIONS = [
     "<script>alert(1)</script>",
@@ -32,83 +32,12 @@ INJECTIONS = [
     "a\x00b\x1b[31m\u202ekcab",
     "]]><!--",
 ]
-VOID = {"meta", "br", "img", "link", "input", "hr"}
-
-
-class Page(HTMLParser):
-    """An HTML parser that collects tags, attributes and text, and asserts that tags are balanced."""
-
-    def __init__(self, page: str) -> None:
-        HTMLParser.__init__(self)
-        self.tags: set[str] = set()
-        self.attributes: list[tuple[str, str | None]] = []
-        self.words: list[str] = []
-        self.open: list[str] = []
-        self.feed(page)
-        self.close()
-        assert not self.open
-
-    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        self.tags.add(tag)
-        self.attributes += attrs
-        if tag not in VOID:
-            self.open.append(tag)
-
-    def handle_startendtag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        self.tags.add(tag)
-        self.attributes += attrs
-
-    def handle_endtag(self, tag: str) -> None:
-        assert self.open.pop() == tag
-
-    def handle_data(self, data: str) -> None:
-        self.words.append(data)
-
-    @property
-    def text(self) -> str:
-        return "\n".join(word for word in self.words if word.strip())
 
 
 def structure(page: str) -> tuple[set[str], set[str]]:
     """Return a page's tags and attribute names, which an injected name must not extend."""
     parsed = Page(page)
     return parsed.tags, {name for name, _ in parsed.attributes}
-
-
-def write_run_named(folder: Path, name: str) -> Path:
-    """Write a run folder that uses ``name`` for every string field."""
-    parties = {name: {name: 0.5, "accuracy": 0.5, "examples": 3}, "other": {"accuracy": 1.0, "examples": 2}}
-    metrics: dict[str, Any] = {name: 1.0, f"test_{name}": 0.5}
-    records = [
-        record(0, metrics, note=name, parties=parties),
-        record(1, {name: 2.0, f"test_{name}": None}, note=name, parties=parties, time=3.0),
-    ]
-    message = {"receiver": name, "senders": name, "message": name, "discloses": name, "models": 1}
-    plan = {"protocol": {"name": name}, "learner": {"model": name}, "data": {"source": name}, name: name}
-    statement = {
-        "method": name,
-        "model": name,
-        "disclosures": [message],
-        "protections": [[name, name]],
-        "guarantee": name,
-        "threats": [name],
-        "settings": plan,
-    }
-    status = {
-        "status": name,
-        "cause": name,
-        "remedy": name,
-        "name": name,
-        "digest": name,
-        "failures": {name: name},
-        "baselines": {name: {name: 1.0}, "central": {name: 0.5}},
-        "settings": {name: {name: name}, "owner": name},
-        "members": {name: name, f"{name}2": ""},
-        "statement": statement,
-    }
-    write(folder, records, plan=name.replace("\x00", ""), status=status, traffic={name: {"messages": 1, "bytes": 2}})
-    (folder / "environment.json").write_text('{"system": "</pre><script>"}')
-    return folder
 
 
 @pytest.mark.parametrize("name", INJECTIONS)

@@ -18,22 +18,8 @@ import hansa as hs
 from hansa.errors import ConfigError
 from hansa.monitoring.run_folder import RunFolder
 from hansa.simulation import Device, Devices, FaultPlan
+from tests.search.plans import PLAN_TEXT
 
-PLAN_TEXT = """
-[protocol]
-name = "fedavg"
-rounds = 3
-cohort = 2
-
-[learner]
-name = "softmax"
-optimizer = { name = "sgd", learning_rate = 0.1 }
-
-[data]
-source = "sklearn:iris"
-partition = { name = "dirichlet", alpha = 1.0 }
-parties = 3
-"""
 LEARNER = hs.learners.Softmax(optimizer=hs.SGD(0.1))
 PLAN = hs.Plan(hs.FedAvg(rounds=3, cohort=2), LEARNER)
 SLOW_DEVICES = Devices(kinds=((0.5, Device(examples_per_second=10.0)), (0.5, Device(examples_per_second=100.0))))

@@ -17,6 +17,7 @@ from hansa.deployment.offline_node import OfflineNode
 from hansa.errors import ConfigError, ResumeError
 from hansa.learners import Softmax
 from hansa.testing import laws
+from tests.simulation.site_tables import make_tables
 
 SECURE = hs.clip(1.0) | hs.secure_sum()
 STUDY = Study(
@@ -30,17 +31,6 @@ defaults = "0.5"
 protocol = { name = "analysis", query = { name = "statistics", columns = ["age"] } }
 data.source = "csv:*.csv"
 """
-
-
-def make_tables(west=60):
-    rng = np.random.default_rng(0)
-    ranges = {"grade": (0, 3), "age": (40, 85), "days": (1, 99), "died": (0, 2)}
-    tables = {
-        site: pd.DataFrame({name: rng.integers(*bounds, size) for name, bounds in ranges.items()})
-        for site, size in {"north": 60, "south": 60, "west": west}.items()
-    }
-    tables["north"].loc[0, ["grade", "age"]] = 3, 99
-    return tables
 
 
 def ask(query, *, node="", west=60, **settings):

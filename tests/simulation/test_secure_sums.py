@@ -28,7 +28,7 @@ from hansa.reporting.compare import compare as compare_folders
 from hansa.simulation import Crash, Device, Devices, FaultPlan, secure_sums
 from hansa.simulation.engine import scheduler
 from hansa.testing import LeastSquares, laws, regression
-from tests.horizontal.engine.test_extra_tensors import Summaries
+from tests.horizontal.engine.extra_tensors import Summaries
 
 stages = hs.aggregation
 QUIET = hs.Evaluation(every=0, parties=0)

@@ -19,8 +19,8 @@ from hansa.deployment.wire.worker_messages import Ended, Result, Saved
 from hansa.deployment.worker.inline import InlineWorkers
 from hansa.vertical import PSI, Alignment, GuestTrees, SecureBoost
 from tests.deployment.worker.owner import Owner
-from tests.vertical.psi.test_protocol import BANK, PHONE, table
-from tests.vertical.secureboost.test_protocol import SMALL_TREES, data
+from tests.vertical.psi.cases import BANK, PHONE, table
+from tests.vertical.secureboost.cases import SMALL_TREES, data
 
 M = TypeVar("M", bound=Message)
 

@@ -7,7 +7,7 @@ from sklearn import metrics
 import hansa as hs
 from hansa.vertical import JointCorrelation, JointPrediction, MPCRegression, SplitLearning
 from hansa.vertical.engine.metrics import compute_metrics
-from tests.vertical.linear.test_pooled_fit import predict, split, train
+from tests.vertical.linear.default_fits import predict, split, train
 
 RNG = np.random.default_rng(0)
 X, COUNTS = RNG.normal(size=(90, 4)) @ RNG.normal(size=(4, 4)), RNG.integers(0, 4, 90)

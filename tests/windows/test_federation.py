@@ -20,7 +20,7 @@ from hansa.deployment import client
 from hansa.deployment.node import owner_messages, owner_socket
 from hansa.deployment.wire import api
 from hansa.errors import ConfigError
-from tests.remote.coordinator.test_runs import SITES, start, wait_until
+from tests.remote.coordinator.processes import SITES, start, wait_until
 from tests.windows.wine import PATIENCE, Windows, to_windows
 
 pytestmark = pytest.mark.slow

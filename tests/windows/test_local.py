@@ -6,7 +6,7 @@ import textwrap
 import pytest
 from safetensors.numpy import load_file
 
-from tests.installation.test_platforms import LOCAL_COMMANDS, PLAN
+from tests.installation.local_commands import LOCAL_COMMANDS, PLAN
 
 pytestmark = pytest.mark.slow
 

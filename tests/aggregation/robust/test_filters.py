@@ -17,8 +17,8 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import ConfigError
 from hansa.testing import laws
-from tests.aggregation.robust.test_round import DATA, plan
-from tests.aggregation.test_weighted_mean import collect, update
+from tests.aggregation.robust.rules import DATA, plan
+from tests.aggregation.single_round import collect, update
 
 
 def train(rule: Any, division: Any, attacks: Any = (), rounds: int = 12) -> Any:

@@ -15,24 +15,15 @@ from hansa.aggregation.robust import NNM, Krum
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
 from hansa.core.params import Params
-from hansa.core.protocol import Aggregation
 from hansa.core.rng import Key
 from hansa.core.tensor import Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError, QuorumNotReached
 from hansa.horizontal import TrainTask
-from hansa.testing import LeastSquares, SmallData, laws, regression
+from hansa.testing import SmallData, laws, regression
 from hansa.testing.small_data import Vector
-from tests.aggregation.test_weighted_mean import collect, update
-
-DATA = regression((8, 9, 7, 10, 6), features=5)
-LEARNER = LeastSquares()
-ROUNDS = 3
-
-
-def plan(aggregation: Aggregation[Any, Any], learner: Any = LEARNER, rounds: int = ROUNDS) -> hs.Plan:
-    protocol = hs.FedAvg(rounds=rounds, cohort=5, quorum=1.0, evaluation=hs.Evaluation(parties=0))
-    return hs.Plan(protocol, learner, aggregation)
+from tests.aggregation.robust.rules import DATA, LEARNER, ROUNDS, plan
+from tests.aggregation.single_round import collect, update
 
 
 def updates(w: Vector, round: int) -> list[Vector]:

@@ -16,43 +16,11 @@ from sklearn.cluster import HDBSCAN
 from sklearn.metrics.pairwise import cosine_distances, cosine_similarity
 
 import hansa as hs
-from hansa.aggregation.robust import Combined, Rule, RuleContext, Vectors, order_statistics
-from hansa.core.protocol import NOTHING, StageState
+from hansa.aggregation.robust import RuleContext, Vectors, order_statistics
+from hansa.core.protocol import NOTHING
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
-
-RULES: Mapping[str, Callable[[int], Any]] = {
-    "median": lambda f: hs.median(),
-    "trimmed_mean": hs.trimmed_mean,
-    "meamed": hs.meamed,
-    "krum": hs.krum,
-    "multi_krum": hs.multi_krum,
-    "bulyan": hs.bulyan,
-    "geometric_median": lambda f: hs.geometric_median(),
-    "mda": hs.mda,
-    "caf": hs.caf,
-    "dnc": hs.dnc,
-    "norm_bound": lambda f: hs.norm_bound(),
-    "leave_out": lambda f: hs.norm_bound(1.5, leave_out=True),
-    "fltrust": lambda f: hs.fltrust("client-0"),
-    "centered_clip": lambda f: hs.centered_clip(4.0),
-    "flame": lambda f: hs.flame(0.0),
-    "foolsgold": lambda f: hs.foolsgold(),
-}
-"""A factory for each rule, given the number f of Byzantine clients to tolerate."""
-
-
-def combine(rule: Any, rows: Array, state: StageState = NOTHING) -> Combined:
-    assert isinstance(rule, Rule)
-    parties = [f"client-{i}" for i in range(len(rows))]
-    return rule.combine(
-        Vectors([np.array(row) for row in rows]),
-        RuleContext(parties, rule.count_byzantine(len(rows)), Key.root(0), state),
-    )
-
-
-def aggregate(rule: Any, rows: Array) -> Array:
-    return combine(rule, rows).delta
+from tests.aggregation.robust.rules import RULES, SELF_CONTAINED_RULES, aggregate, combine
 
 
 def krum_scores(rows: Array, f: int) -> Array:
@@ -216,20 +184,6 @@ def test_rule_matches_byzfl(name: str) -> None:
     np.testing.assert_allclose(aggregate(RULES[name](2), np.array(rows)), BYZFL[name], atol=1e-5)
     trimmed = aggregate(hs.trimmed_mean(2), mix(hs.nnm(2), np.array(rows)))
     np.testing.assert_allclose(trimmed, [0.01397, -0.62905, -0.16492], atol=1e-5)
-
-
-SELF_CONTAINED_RULES = [
-    "median",
-    "trimmed_mean",
-    "meamed",
-    "krum",
-    "multi_krum",
-    "bulyan",
-    "geometric_median",
-    "mda",
-    "caf",
-]
-"""Rules that use no reference point besides the updates and tolerate arbitrary outliers."""
 
 
 @pytest.mark.rotating(2)

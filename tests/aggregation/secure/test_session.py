@@ -19,8 +19,7 @@ from hansa.crypto.secagg.thresholds import NO_RENEWAL
 from hansa.simulation import Crash, FaultPlan, replay
 from hansa.simulation.engine.party import SimulatedParty
 from hansa.testing import LeastSquares, laws, regression
-from tests.aggregation.secure.test_lying_server import MODEL
-from tests.aggregation.secure.test_without_recovery import MaskingParty, is_unmasked
+from tests.aggregation.secure.scripted_parties import MODEL, MaskingParty, is_unmasked
 
 NAMES = ["a", "b", "c", "d"]
 DATA = regression((6, 9, 7))

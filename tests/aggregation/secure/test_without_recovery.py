@@ -11,7 +11,7 @@ from hansa.core.tensor import Tensor
 from hansa.core.update import Bounded, Update
 from hansa.crypto.secagg.thresholds import NO_RECOVERY
 from hansa.simulation import Crash, FaultPlan
-from tests.aggregation.secure.test_lying_server import Round, ScriptedParty
+from tests.aggregation.secure.scripted_parties import MaskingParty, Round, is_unmasked
 
 ROWS = np.column_stack([np.random.default_rng(0).normal(size=(160, 2)), np.arange(160) % 2])
 KEY_COLUMNS = ("masking", "sealing", "signature")
@@ -21,13 +21,6 @@ def simulate(query, quorum=1.0, **options):
     data = hs.data.arrays(ROWS, np.arange(160) % 2, features=["x", "z", "group"]).partition(hs.data.IID(), parties=4)
     plan = hs.Plan(Analysis(query=query, quorum=quorum), aggregation=hs.clip(1.0) | hs.secure_sum())
     return hs.simulate(plan, data, progress=False, **options)
-
-
-class MaskingParty(ScriptedParty):
-    """A scripted client that really computes its masks."""
-
-    async def compute(self, function, *arguments):
-        return function(*arguments)
 
 
 class RoundWithoutRecovery(Round):
@@ -45,10 +38,6 @@ class RoundWithoutRecovery(Round):
         """Return the vector that a client sends when it gets this roster; None if it rejects the roster."""
         masked = self.start(name).reply(self.list_keys(messages.KeyRoster, roster, *KEY_COLUMNS))
         return None if masked is None else masked.vector.array
-
-
-def is_unmasked(vectors):
-    return not np.sum(vectors, axis=0, dtype=vectors[0].dtype).any()
 
 
 def test_only_the_sum_of_a_whole_roster_is_unmasked():

@@ -2,7 +2,8 @@ import numpy as np
 import pytest
 
 from hansa.analytics import Cox, Regression, Statistics
-from tests.analytics.disclosure.test_leverage_checks import PATIENTS, ask, run
+from tests.analytics.disclosure.checked_queries import ask, run
+from tests.generated.disclosure.patients import PATIENTS
 
 LOGISTIC = Regression(formula="died ~ planned", family="logistic")
 COX = Cox(columns=("planned",), time="days", event="died", strata="site")

@@ -15,7 +15,7 @@ from hansa.driver import api
 from hansa.driver.runners import ThreadRunner
 from hansa.presentation.answer_view import make_view
 from tests.generated.disclosure.hospitals import MIN_ROWS, POLICY, change_rules, make_plan, simulate_at_nodes
-from tests.generated.disclosure.test_leverage_oracle import divide_among_sites, make_patients
+from tests.generated.disclosure.patients import divide_among_sites, make_patients
 
 PATIENTS = make_patients().assign(ill=lambda frame: 1 * (frame.cd4 < 600))
 MEAN = Statistics(("cd4",))

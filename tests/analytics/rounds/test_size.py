@@ -1,7 +1,7 @@
 import pytest
 
 from hansa.analytics import Regression, Statistics, Study
-from tests.analytics.disclosure.test_leverage_checks import ask, run
+from tests.analytics.disclosure.checked_queries import ask, run
 
 VARIABLES = {f"s{period}": f"cd4 * MOD(days, {period})" for period in range(11, 92)}
 pytestmark = pytest.mark.slow

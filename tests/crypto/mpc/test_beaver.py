@@ -19,18 +19,9 @@ from hansa.crypto.mpc.beaver import (
     sum_shares,
     truncation_correction,
 )
+from tests.crypto.mpc.shares import seed, share_additively
 
 PARTIES = st.integers(2, 4)
-
-
-def seed(party: int) -> bytes:
-    return party.to_bytes(32, "big")
-
-
-def share_additively(numbers: Array, parties: int) -> list[Array]:
-    """Split integers into additive shares modulo 2^64; all but the first are pseudorandom."""
-    others = [expand_seed(seed(party), "shares", *numbers.shape) for party in range(1, parties)]
-    return [numbers.view(np.uint64) - sum_shares(others), *others]
 
 
 def truncation_pairs(parties: int, bits: int, size: int) -> list[TruncationPair]:

@@ -17,7 +17,7 @@ from hansa.crypto.mpc.secure_comparison import (
     finish_comparison,
     start_comparison,
 )
-from tests.crypto.mpc.test_beaver import seed, share_additively
+from tests.crypto.mpc.shares import seed, share_additively
 
 NUMBERS = st.integers(-(MAX_DIFFERENCE // 2), MAX_DIFFERENCE // 2) | st.integers(-3, 3)
 

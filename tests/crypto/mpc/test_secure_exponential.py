@@ -20,7 +20,7 @@ from hansa.crypto.mpc.secure_exponential import (
     finish_exponential,
     start_exponential,
 )
-from tests.crypto.mpc.test_beaver import seed, share_additively
+from tests.crypto.mpc.shares import seed, share_additively
 
 FRAC_BITS = 28
 

@@ -8,46 +8,18 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable
-from hashlib import blake2b
 from pathlib import Path
 
 import pytest
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from hansa.crypto import agreed_key, public_key, seal
-from hansa.crypto.primitives.prg import keystream, subkey
+from hansa.crypto import public_key
+from hansa.crypto.primitives.prg import keystream
 from hansa.crypto.primitives.streaming_aead import CHUNK, decrypt, encrypt, format_identity, format_recipient
 from hansa.errors import ConfigError, SealError
+from tests.crypto.primitives.encrypted_streams import SECRETS, decrypt_bytes, encrypt_as_0_2_0, encrypt_bytes
 
-SECRETS = [bytes([i]) * 32 for i in (1, 2, 3)]
 BLOCK = CHUNK + 16
 Encryptor = Callable[[bytes], bytes]
-
-
-def encrypt_bytes(plain: bytes) -> bytes:
-    """Encrypt for the first two of the three recipients."""
-    out = io.BytesIO()
-    encrypt(io.BytesIO(plain), out, [public_key(secret) for secret in SECRETS[:2]])
-    return out.getvalue()
-
-
-def encrypt_as_0_2_0(plain: bytes, keys: tuple[bytes, bytes] = (bytes(32), bytes(32))) -> bytes:
-    """Write the former format, wrapping ``keys`` for the first two recipients."""
-    sender = bytes([9]) * 32
-    public, head = public_key(sender), b"hansa-encrypted-v1\n\2" + public_key(sender)
-    for key, recipient in zip(keys, map(public_key, SECRETS[:2]), strict=True):
-        head += seal(agreed_key(sender, recipient, public + recipient, "hansa encrypted stream"), key, b"")
-    head += blake2b(head, digest_size=32, key=subkey(keys[0], "header")).digest()
-    chunks = [plain[start : start + CHUNK] for start in range(0, len(plain), CHUNK)] or [b""]
-    cipher = AESGCM(subkey(keys[0], "chunks"))
-    nonces = (index.to_bytes(11, "big") + bytes([index == len(chunks) - 1]) for index in range(len(chunks)))
-    return head + b"".join(cipher.encrypt(nonce, chunk, None) for nonce, chunk in zip(nonces, chunks, strict=True))
-
-
-def decrypt_bytes(encrypted: bytes, secret: bytes = SECRETS[0]) -> bytes:
-    out = io.BytesIO()
-    decrypt(io.BytesIO(encrypted), out, secret)
-    return out.getvalue()
 
 
 both_formats = pytest.mark.parametrize("write", [encrypt_bytes, encrypt_as_0_2_0])

@@ -16,17 +16,9 @@ from hansa.crypto.transparency.opentimestamps import (
     write_timestamp,
 )
 from hansa.errors import AuditError
+from tests.crypto.transparency.vectors import FILE, TEXT
 
-TEXT = b"a signed head\n"
 PENDING_TAG = bytes.fromhex("83dfe30d2ef90c8e")
-# Written by python-opentimestamps 0.4.5 with two calendars. The first has a pending attestation and, from the same
-# hash, one for block 840,000.
-FILE = bytes.fromhex(
-    "004f70656e54696d657374616d7073000050726f6f6600bf89e2e884e892940108cbf1275bd6b7d95412315c42855c98f871aa65d2b70c61074beca9f94fea0384"
-    "fff028" + "01" * 40 + "08ff0083dfe30d2ef90c8e121168747470733a2f2f612e6578616d706c65"
-    "f1c801" + "02" * 200 + "0808000588960d73d7190103c0a233"
-    "f001030083dfe30d2ef90c8e121168747470733a2f2f622e6578616d706c65"
-)  # fmt: skip
 
 
 def test_reference_file_round_trips() -> None:

@@ -5,36 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from hansa.crypto.transparency.inclusion_proof import open_proof
-from hansa.crypto.transparency.merkle_tree import MerkleTree
-from hansa.crypto.transparency.signed_note import Checkpoint, open_checkpoint, read_key, sign_checkpoint, write_key
-from hansa.crypto.transparency.tiled_log import TiledLog, tile_path
+from hansa.crypto.transparency.signed_note import Checkpoint, open_checkpoint, read_key, write_key
+from hansa.crypto.transparency.tiled_log import TiledLog
 from hansa.errors import AuditError
+from tests.crypto.transparency.tiled_logs import OTHER, PUBLIC, Files, build_log
 
-KEY, OTHER = (Ed25519PrivateKey.from_private_bytes(bytes([n]) * 32) for n in (1, 2))
-PUBLIC = KEY.public_key()
 ENTRIES = [b"record %d" % n for n in range(600)]
-Files = dict[str, bytes]
-
-
-def build_log(entries: list[bytes], key: Ed25519PrivateKey = KEY, origin: str = "hearts") -> Files:
-    """Build the files of a log from its Merkle tree, as C2SP tlog-tiles specifies."""
-    tree = MerkleTree(entries)
-    log_files = {"checkpoint": sign_checkpoint(Checkpoint(origin, len(entries), tree.root()), key).encode()}
-    level, count = 0, len(entries)
-    while count:
-        for index in range(-(-count // 256)):
-            width = min(256, count - 256 * index)
-            log_files[f"tile/{level}/{tile_path(index, width)}"] = tree.tile(level, index, width)
-            if not level:
-                bundle = entries[256 * index : 256 * index + width]
-                log_files[f"tile/entries/{tile_path(index, width)}"] = b"".join(
-                    len(entry).to_bytes(2, "big") + entry for entry in bundle
-                )
-        level, count = level + 1, count // 256
-    return log_files
 
 
 def open_log(served: Files) -> TiledLog:

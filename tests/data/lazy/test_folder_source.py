@@ -10,16 +10,7 @@ import hansa as hs
 from hansa.deployment.worker.data import binding, loading
 from hansa.deployment.worker.review import measuring
 from hansa.errors import DataError
-
-
-def write_images(root, **counts):
-    for name, count in counts.items():
-        (root / name).mkdir(parents=True)
-        for index in range(count):
-            pixels = np.random.default_rng(index).integers(0, 60, (12, 16, 3), np.uint8)
-            pixels[..., "abc".find(name[0])] += 150
-            Image.fromarray(pixels).save(root / name / f"{index}.png")
-    return f"folder:{root}"
+from tests.data.lazy.image_folders import write_images
 
 
 def test_pixels_of_every_mode_are_upright_and_scaled(tmp_path):

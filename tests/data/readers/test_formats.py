@@ -3,10 +3,8 @@
 import datetime as dt
 import gzip
 import json
-import sqlite3
 import traceback
 import zipfile
-from contextlib import closing
 from pathlib import Path
 
 import numpy as np
@@ -21,49 +19,9 @@ from hansa.data.readers.row_screening import screen_rows
 from hansa.deployment.worker.data import binding, loading
 from hansa.errors import ConfigError, DataError
 from hansa.plan import parse
+from tests.data.readers.table_formats import FRAME, WRITERS, pd, pyreadstat, write_sqlite
 
-pd = pytest.importorskip("pandas")
-pyreadstat = pytest.importorskip("pyreadstat")
 openpyxl = pytest.importorskip("openpyxl")
-
-FRAME = pd.DataFrame(
-    {
-        "age": range(40, 52),
-        "dose": [1.234, 2.5, -0.125] * 4,
-        "ward": ["north", "south"] * 6,
-        "ill": [0, 1, 1] * 4,
-    }
-)
-
-
-def write_sqlite(frame, path):
-    with closing(sqlite3.connect(path)) as connection:
-        frame.to_sql("visits", connection, index=False)
-
-
-def write_stream(frame, path):
-    import pyarrow as pa
-
-    table = pa.table(frame)
-    with pa.ipc.new_stream(str(path), table.schema) as writer:
-        writer.write_table(table)
-
-
-WRITERS = {
-    "xlsx": lambda frame, path: frame.to_excel(path, index=False),
-    "dta": lambda frame, path: frame.to_stata(path, write_index=False, version=118),
-    "114.dta": lambda frame, path: frame.to_stata(path, write_index=False, version=114),
-    "sav": pyreadstat.write_sav,
-    "zsav": lambda frame, path: pyreadstat.write_sav(frame, path, compress=True),
-    "xpt": pyreadstat.write_xport,
-    "jsonl": lambda frame, path: frame.to_json(path, orient="records", lines=True),
-    "jsonl.gz": lambda frame, path: frame.to_json(path, orient="records", lines=True),
-    "json": lambda frame, path: frame.to_json(path, orient="records", indent=2),
-    "feather": lambda frame, path: frame.to_feather(path),
-    "arrows": write_stream,
-    "parquet": lambda frame, path: frame.to_parquet(path),
-    "sqlite": write_sqlite,
-}
 
 
 @pytest.fixture(autouse=True)

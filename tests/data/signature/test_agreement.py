@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -22,28 +21,9 @@ from hansa.deployment.worker.data.output_checks import OUTPUT_CHECKER
 from hansa.deployment.worker.review.measuring import measure
 from hansa.errors import ConfigError
 from hansa.export import export
+from tests.data.signature.binding import bind
 
 FLOOR = {OUTPUT_CHECKER: {"min_rows": 5}}
-
-
-def bind(
-    path: Path,
-    wards: Sequence[str] = ("day", "icu"),
-    *,
-    classes: Sequence[str] = ("no", "yes"),
-    rare: Sequence[str] = (),
-    header: str = "age,ward,sick",
-    options: dict[str, Any] | None = None,
-    **settings: Any,
-) -> Binding:
-    """Write 36 rows that cycle through the wards and classes, and then the ``rare`` lines."""
-    lines = [header]
-    for row in range(36):
-        cells = {"age": row + 0.5, "ward": wards[row % len(wards)], "sick": classes[row // 3 % len(classes)]}
-        lines.append(",".join(str(cells.get(name.lower(), row % 7)) for name in header.split(",")))
-
-    path.write_text("\n".join([*lines, *rare]) + "\n")
-    return Binding(f"csv:{path}", test=0.0, options={"target": "sick", **(options or {})}, **settings)
 
 
 def describe(binding: Binding, request: DataRequest = AS_BOUND, **arguments: Any) -> RunSchema:

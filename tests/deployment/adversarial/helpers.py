@@ -8,12 +8,13 @@ import socket
 import ssl
 import time
 from collections.abc import AsyncIterator, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import grpc
 import grpc.aio
+import msgspec
 
 from hansa.core.message import Message, decode, encode
 from hansa.deployment.identity import Authority, Credentials, SealingKeys, make_request, make_tls_key, read_request
@@ -22,7 +23,7 @@ from hansa.deployment.identity.keys import private_pem
 from hansa.deployment.identity.names import MemberKind
 from hansa.deployment.transport import rpc
 from hansa.deployment.wire import packets
-from hansa.deployment.wire.packets import Hello, Lane, Welcome
+from hansa.deployment.wire.packets import Hello, Lane, Sending, Welcome
 from tests.deployment.federation import Federation
 
 FEDAVG_PLAN = """
@@ -213,3 +214,38 @@ async def assert_still_serving(fed: Federation) -> None:
     run = await fed.submit(FEDAVG_PLAN, parties=tuple(names), least=2)
     view = await fed.end(run)
     assert view.status == "completed", (view.status, view.cause, view.party)
+
+
+def load_credentials(fed: Federation, name: str) -> Credentials:
+    return replace(Credentials.load(fed.folder / name, fed.clock()), addresses=(str(fed.address),))
+
+
+@contextlib.asynccontextmanager
+async def connect_as(fed: Federation, name: str, **fields: Any) -> AsyncIterator[ScriptedNode]:
+    """Open a link stream as ``name``, raising the hub's error if it is rejected."""
+    try:
+        async with scripted_node(fed, tls_identity(load_credentials(fed, name)), hello(**fields)) as node:
+            assert isinstance(await node.stream.read(), bytes)
+            yield node
+    except grpc.aio.AioRpcError as error:
+        raise rpc.from_grpc(error, str(fed.address)) from None
+
+
+def forge_frame(kind: type[Message], /, **fields: Any) -> bytes:
+    """Encode arbitrary ``fields`` under the tag of ``kind``, bypassing validation."""
+
+    forged_type = msgspec.defstruct(
+        "Forged",
+        [(name, Any) for name in fields],
+        bases=(Message,),
+        frozen=True,
+        namespace={"tag": kind.tag, "discloses": "-"},
+    )
+    return encode(cast(Message, forged_type(**fields)))
+
+
+def sending(**changed: Any) -> bytes:
+    defaults: dict[str, Any] = {
+        "run": "", "seq": 1, "sender": "", "receiver": "", "sealed": False, "kind": "t/1", "size": 1, "inline": b"x", "offset": 0,
+    }  # fmt: skip
+    return forge_frame(Sending, **{**defaults, **changed})

@@ -41,8 +41,14 @@ from hansa.deployment.wire.packets import (
 from hansa.deployment.wire.sealing import Envelope, seal
 from hansa.deployment.wire.worker_messages import Described
 from hansa.deployment.worker.description import describe
-from tests.deployment.adversarial.helpers import FEDAVG_PLAN, assert_no_traceback, capture_logs, unbatch
-from tests.deployment.adversarial.test_link_protocol import forge_frame, sending
+from tests.deployment.adversarial.helpers import (
+    FEDAVG_PLAN,
+    assert_no_traceback,
+    capture_logs,
+    forge_frame,
+    sending,
+    unbatch,
+)
 from tests.deployment.federation import ANYTHING, Federation, drive, federation
 
 RUN = "00000000000000aa"

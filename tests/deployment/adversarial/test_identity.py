@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -17,7 +16,7 @@ import pytest
 from hansa.core.message import encode
 from hansa.deployment.audit_log.reader import records
 from hansa.deployment.hub import hub
-from hansa.deployment.identity import Credentials, SealingKeys, make_request, make_tls_key, read_invitation
+from hansa.deployment.identity import SealingKeys, make_request, make_tls_key, read_invitation
 from hansa.deployment.identity.enrolment import Enrolment
 from hansa.deployment.identity.invitation import Invitation
 from hansa.deployment.transport import rpc
@@ -26,21 +25,18 @@ from hansa.deployment.wire import api, packets
 from hansa.errors import HansaError, IdentityError, LinkError, NotAuthorized, VersionMismatch
 from tests.deployment.adversarial.helpers import (
     FEDAVG_PLAN,
-    ScriptedNode,
     assert_no_traceback,
     assert_still_serving,
     capture_logs,
     channel,
+    connect_as,
     hello,
     issue_identity,
+    load_credentials,
     scripted_node,
     tls_identity,
 )
-from tests.deployment.federation import Federation, drive, federation
-
-
-def load_credentials(fed: Federation, name: str) -> Credentials:
-    return replace(Credentials.load(fed.folder / name, fed.clock()), addresses=(str(fed.address),))
+from tests.deployment.federation import drive, federation
 
 
 def refusals(lines: list[Any]) -> list[str]:
@@ -70,17 +66,6 @@ def test_revoked_node_is_disconnected_and_cannot_reconnect(tmp_path: Path) -> No
             fed.ended.clear()
 
     drive(scenario())
-
-
-@contextlib.asynccontextmanager
-async def connect_as(fed: Federation, name: str, **fields: Any) -> AsyncIterator[ScriptedNode]:
-    """Open a link stream as ``name``, raising the hub's error if it is rejected."""
-    try:
-        async with scripted_node(fed, tls_identity(load_credentials(fed, name)), hello(**fields)) as node:
-            assert isinstance(await node.stream.read(), bytes)
-            yield node
-    except grpc.aio.AioRpcError as error:
-        raise rpc.from_grpc(error, str(fed.address)) from None
 
 
 def test_node_that_ignores_farewell_is_disconnected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,9 +7,8 @@ import contextlib
 import random
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
-import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -28,34 +27,16 @@ from tests.deployment.adversarial.helpers import (
     assert_still_serving,
     capture_logs,
     channel,
+    forge_frame,
     hello,
     scripted_node,
+    sending,
     tls_identity,
 )
 from tests.deployment.federation import Federation, drive, federation
 
 RUN = "00000000000000ff"
 BIG = (1 << 63) - 1
-
-
-def forge_frame(kind: type[Message], /, **fields: Any) -> bytes:
-    """Encode arbitrary ``fields`` under the tag of ``kind``, bypassing validation."""
-
-    forged_type = msgspec.defstruct(
-        "Forged",
-        [(name, Any) for name in fields],
-        bases=(Message,),
-        frozen=True,
-        namespace={"tag": kind.tag, "discloses": "-"},
-    )
-    return encode(cast(Message, forged_type(**fields)))
-
-
-def sending(**changed: Any) -> bytes:
-    defaults: dict[str, Any] = {
-        "run": "", "seq": 1, "sender": "", "receiver": "", "sealed": False, "kind": "t/1", "size": 1, "inline": b"x", "offset": 0,
-    }  # fmt: skip
-    return forge_frame(Sending, **{**defaults, **changed})
 
 
 def control(message: Message, seq: int = 1) -> bytes:

@@ -16,7 +16,7 @@ from hansa.crypto.transparency.signed_note import read_checkpoint, sign_checkpoi
 from hansa.deployment.audit_log.ethereum import UNLOCATED, Anchored, Node, anchor_on_ethereum, check_on_ethereum
 from hansa.deployment.audit_log.opentimestamps import store_checkpoint
 from hansa.errors import AuditError, ConfigError, HansaError, IdentityError, LinkError
-from tests.deployment.audit_log.test_opentimestamps import make_checkpoint
+from tests.deployment.audit_log.checkpoints import make_checkpoint
 from tests.deployment.machine.chain import Chain, serving
 
 

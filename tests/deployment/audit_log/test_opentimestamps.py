@@ -9,22 +9,16 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from hansa.crypto.transparency import opentimestamps
 from hansa.crypto.transparency.opentimestamps import read_timestamp, write_branches
-from hansa.crypto.transparency.signed_note import Checkpoint, sign_checkpoint
 from hansa.deployment.audit_log import opentimestamps as anchoring
 from hansa.deployment.audit_log.mirror import reader
 from hansa.deployment.audit_log.opentimestamps import anchor
 from hansa.errors import AuditError, LinkError
+from tests.deployment.audit_log.checkpoints import make_checkpoint
 
-KEY = Ed25519PrivateKey.from_private_bytes(bytes(32))
 PENDING, BITCOIN = bytes.fromhex("83dfe30d2ef90c8e"), bytes.fromhex("0588960d73d71901")
-
-
-def make_checkpoint(size: int, root: bytes = bytes(32)) -> str:
-    return sign_checkpoint(Checkpoint("log", size, root), KEY)
 
 
 class Calendar:

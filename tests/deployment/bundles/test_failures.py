@@ -18,10 +18,10 @@ from hansa.deployment.node import owner_socket
 from hansa.deployment.node.owner_handlers import handle_owner_request
 from hansa.errors import ConfigError, RunError
 from hansa.learners.script.bundle_code import Launch
-from tests.config.test_bundles import write
-from tests.deployment.bundles.test_runs import ENABLED, PLAN, review, start, submit
+from tests.config.project_files import write
+from tests.deployment.bundles.projects import ENABLED, PLAN, review, start, submit
 from tests.deployment.federation import ANYTHING, drive
-from tests.deployment.guard.test_approvals import BOTH, INES, JAN, sign
+from tests.deployment.guard.approvers import BOTH, INES, JAN, sign
 
 MODEL = "import numpy as np\ndef build():\n    return {'w': np.zeros(1, np.float32)}\n"
 HELPERS = """import json

@@ -11,8 +11,8 @@ import pytest
 import tomlkit
 
 from hansa.config.sandbox import find_sandbox_problem
-from tests.artifacts.test_adapter_folder import assert_same_adapter
-from tests.config.test_bundles import write
+from tests.artifacts.adapters import assert_same_adapter
+from tests.config.project_files import write
 from tests.deployment.faults.process_cluster import free_port
 from tests.generated.protocols.cluster import Cluster, CommandFailed, Machine, until
 

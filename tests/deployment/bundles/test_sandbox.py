@@ -13,8 +13,8 @@ from hansa.config.programs import Program
 from hansa.config.sandbox import Sandbox, find_sandbox_problem
 from hansa.deployment.bundles.settings import BundleSettings
 from hansa.deployment.worker.data.binding import Binding
-from tests.config.test_bundles import write
-from tests.deployment.bundles.test_runs import PLAN, finish, review, start, submit, write_project
+from tests.config.project_files import write
+from tests.deployment.bundles.projects import PLAN, finish, review, start, submit, write_project
 from tests.deployment.federation import DATA, drive
 
 pytestmark = pytest.mark.slow

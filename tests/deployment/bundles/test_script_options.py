@@ -3,10 +3,10 @@
 import pytest
 
 from hansa.plan import Plan
-from tests.config.test_bundles import write
-from tests.deployment.bundles.test_runs import FEDAVG, finish, review, start, submit
+from tests.config.project_files import write
+from tests.deployment.bundles.projects import FEDAVG, finish, review, start, submit
 from tests.deployment.federation import drive
-from tests.learners.script.test_nvflare import SCRIPT
+from tests.learners.script.scripts import SCRIPT
 
 pytestmark = pytest.mark.slow
 

@@ -18,9 +18,9 @@ from hansa.deployment.process.logs import Log
 from hansa.deployment.wire import api
 from hansa.deployment.worker.data.binding import Binding
 from hansa.errors import ConfigError
-from tests.config.test_bundles import write
-from tests.console.test_requests import log_in
-from tests.deployment.bundles.test_runs import FEDAVG, start, submit
+from tests.config.project_files import write
+from tests.console.asgi_client import log_in
+from tests.deployment.bundles.projects import FEDAVG, start, submit
 from tests.deployment.federation import ANYTHING, DATA, drive
 
 pytestmark = pytest.mark.slow

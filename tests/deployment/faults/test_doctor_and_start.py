@@ -16,10 +16,9 @@ from hansa.deployment.identity.files import write_private
 from hansa.errors import HansaError, StoreError
 from tests.ci.seed import choose
 from tests.deployment.faults import used_homes
-from tests.deployment.faults.test_damaged_files import empty, flip_bit, invert_bytes, truncate
+from tests.deployment.faults.file_damage import empty, flip_bit, invert_bytes, truncate
 from tests.deployment.faults.used_homes import HUB, NODE
-from tests.deployment.s3 import bucket
-from tests.deployment.store.backends.test_blob_replicas import use_bucket
+from tests.deployment.s3 import bucket, use_bucket
 
 pytestmark = pytest.mark.slow
 

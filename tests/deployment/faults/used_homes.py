@@ -33,7 +33,7 @@ from hansa.deployment.worker.inline import InlineWorkers
 from hansa.errors import ConfigError, HansaError
 from hansa.remote.download import download
 from tests.cli.submission import load_submission
-from tests.config.test_bundles import write
+from tests.config.project_files import write
 from tests.deployment.federation import ANYTHING, DATA, TWO, Federation, drive, federation
 
 HUB = "hub"

@@ -19,7 +19,7 @@ from hansa.deployment.store.tables.data_keys import find_names
 from hansa.deployment.worker.data import loading
 from hansa.deployment.worker.inline import InlineWorkers
 from tests.deployment.federation import ANYTHING, DATA, TWO, drive, federation
-from tests.deployment.guard.test_ledger_recovery import NODE, NOISY, ask, remove
+from tests.deployment.guard.limited_queries import NODE, NOISY, ask, remove
 
 TABLE = "dose,target\n" + "".join(f"{number % 7},{number % 2}\n" for number in range(40))
 

@@ -17,7 +17,7 @@ from hansa.deployment.wire import api
 from hansa.deployment.worker.data.binding import Binding
 from hansa.deployment.worker.inline import InlineWorkers
 from tests.deployment.federation import ANYTHING, DATA, drive, federation
-from tests.deployment.node.test_slow_data import delay_loading
+from tests.deployment.node.slow_data import delay_loading
 
 pytestmark = pytest.mark.slow
 

@@ -19,7 +19,7 @@ from hansa.errors import ConfigError
 from hansa.export.model_card import model_card
 from hansa.privacy.data_versions import list_data_versions
 from hansa.vertical import VerticalRegression
-from tests.console.test_requests import log_in
+from tests.console.asgi_client import log_in
 from tests.deployment.federation import ANYTHING, DATA, PLAN, TWO, drive, federation
 
 pytestmark = pytest.mark.slow

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from dataclasses import replace
 
-import numpy as np
-import pandas as pd
 import pytest
 
 import hansa as hs
-from hansa.analytics import Analysis, RecordLevelDP, Statistics
+from hansa.analytics import RecordLevelDP
 from hansa.cli.federation import approvals as approval_commands
 from hansa.cli.federation import standing_approvals as definition_commands
 from hansa.console.member import Member
@@ -21,73 +18,30 @@ from hansa.deployment.audit_log.run_terms import TermsTracker
 from hansa.deployment.guard.policy import Policy, RunRequest, check
 from hansa.deployment.guard.policy.comparison import list_relaxed_settings, list_weaker_settings
 from hansa.deployment.guard.policy.query_checks import count_queries
-from hansa.deployment.machine.settings import HubSettings, NodeSettings
 from hansa.deployment.node import owner_socket
 from hansa.deployment.node.review.sections import review_run
 from hansa.deployment.wire import versions
-from hansa.deployment.worker.data.binding import Binding
-from hansa.deployment.worker.data.loading import load_serialized
 from hansa.deployment.worker.description import describe
-from hansa.deployment.worker.inline import InlineWorkers
 from hansa.errors import ConfigError, PolicyRefused
 from hansa.learners import Softmax
-from tests.deployment.federation import ANYTHING, DATA, drive, federation
+from tests.deployment.federation import ANYTHING, DATA, drive
+from tests.deployment.guard.clinic import (
+    ANY,
+    APPROVED,
+    NODE,
+    from_age,
+    make_query,
+    read_warning,
+    settle,
+    start_clinic,
+    submit,
+)
 
-APPROVED = replace(ANYTHING, expressions="approved", disclosure=DisclosureRules())
-ANY = replace(APPROVED, expressions="any")
 OLDER = {"cohort": {"older": "age >= 50"}, "variables": {"decades": "age / 10"}}
-NODE = "node-0"
-
-
-def make_query(column="cd4", noise=None, **study):
-    query = Statistics((column,), low=(0.0,), high=(2000.0,)) if noise else Statistics((column,))
-    return hs.Plan(Analysis(query=query, record_level_dp=noise), **study)
 
 
 def make_training(**study):
     return hs.Plan(hs.FedAvg(rounds=1, cohort=1), Softmax(), **study)
-
-
-def from_age(years, **settings):
-    return make_query(cohort={"old enough": f"age >= {years}"}, **settings)
-
-
-@contextlib.asynccontextmanager
-async def start_clinic(folder, policy, nodes=(NODE,), **options):
-    """Yield a federation whose nodes each have one patient of every age from 20 to 79, with two visits."""
-    ages = np.repeat(np.arange(20, 80), 2)
-    table = {"mrn": ages + 1000, "age": ages, "cd4": 300 + np.arange(120) * 37 % 900, "room": 1, "ill": ages % 2}
-    pd.DataFrame(table).to_csv(folder / "clinic.csv", index=False)
-
-    binding = Binding(f"csv:{folder / 'clinic.csv'}", options={"target": "ill", **options}, person="mrn")
-    async with federation(folder / "homes", start=[]) as fed:
-        await fed.stop_hub()
-        await fed.start_hub(HubSettings())  # without its test set, which has other columns
-
-        for name in nodes:
-            fed.workers[name] = InlineWorkers(load_serialized)
-            await fed.start_node(name, NodeSettings(data={DATA: binding}, policy=policy))
-        yield fed
-
-
-async def submit(fed, plan, parties=(NODE,)):
-    """Return the run of a plan, and "completed", the cause of its failure, or "pending" once its owner can review it."""
-    run = await fed.submit(plan.to_toml(), parties=list(parties))
-    return run, await settle(fed, run)
-
-
-async def settle(fed, run):
-    runs = fed.nodes[NODE].runs
-
-    def is_pending():
-        return runs.state(run) == "pending" and runs.review(run) is not None
-
-    await fed.until(lambda: is_pending() or runs.state(run) in ("ended", "refused"))
-    if is_pending():
-        return "pending"
-
-    view = await fed.end(run)
-    return view.cause or view.status
 
 
 def read_section(fed, run):
@@ -95,12 +49,6 @@ def read_section(fed, run):
     (offer,) = (offer for offer in fed.nodes[NODE].offers.pending() if offer.run == run)
     (section,) = (section for section in review_run(offer) if section.key == "definitions")
     return [" | ".join((item.label, *item.names, *item.points)) for item in section.items]
-
-
-def read_warning(fed, run):
-    """Return what a pending run's screen says about earlier queries."""
-    (offer,) = (offer for offer in fed.nodes[NODE].offers.pending() if offer.run == run)
-    return " ".join(section.lead for section in review_run(offer) if section.key == "differencing")
 
 
 def check_plan(policy, plan):
@@ -208,7 +156,7 @@ def test_definitions_are_approved_once_listed_and_revoked(tmp_path, capsys):
 
 @pytest.mark.slow
 def test_console_approves_lists_and_revokes_definitions(tmp_path):
-    from tests.console.test_requests import log_in
+    from tests.console.asgi_client import log_in
 
     home = tmp_path / "homes" / NODE
     plan = make_query(cohort={"<b>older</b>": "age >= 50"})

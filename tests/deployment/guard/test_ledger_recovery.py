@@ -22,26 +22,10 @@ from hansa.deployment.wire import api
 from hansa.deployment.wire.charges import Charge, describe_query
 from hansa.deployment.wire.packets import Start
 from hansa.deployment.wire.plan_summary import Answered, summary_of
-from tests.deployment.federation import ANYTHING, DATA, PLAN, TWO, Federation, drive, federation
+from tests.deployment.federation import ANYTHING, DATA, PLAN, TWO, drive, federation
+from tests.deployment.guard.limited_queries import NODE, NOISY, QUERY, ask, remove
 
-NODE = "node-0"
-QUERY = """
-[protocol]
-name = "analysis"
-query = { name = "histogram", column = "target", edges = [0.5, 1.5] }
-"""
-NOISY = QUERY + "record_level_dp = { epsilon = 1.0 }\n"
 SECURE = QUERY + '[[aggregation]]\nname = "clip"\nbound = 1.0\n[[aggregation]]\nname = "secure_sum"\n'
-
-
-async def ask(fed: Federation) -> api.RunView:
-    return await fed.end(await fed.submit(NOISY, parties=(NODE,)))
-
-
-def remove(home: Path, *patterns: str) -> None:
-    for pattern in patterns:
-        for file in home.glob(pattern):
-            file.unlink()
 
 
 @pytest.mark.slow

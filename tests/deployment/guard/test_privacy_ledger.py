@@ -30,30 +30,9 @@ from hansa.errors import PolicyRefused, StoreError
 from hansa.privacy import GaussianEvent, SelfComposed, account
 from hansa.privacy.renyi_filter import Expense, expense, lifetime
 from tests.deployment.federation import ANYTHING, DATA, Federation, drive, federation
+from tests.deployment.guard.private_plan import PLAN
 from tests.deployment.store.databases import open_sqlite
 
-PLAN = """
-[protocol]
-name = "fedavg"
-rounds = 3
-cohort = 2
-quorum = 1.0
-deadline = 20.0
-[learner]
-name = "softmax"
-batch_size = 8
-[[aggregation]]
-name = "clip"
-bound = 1.0
-[[aggregation]]
-name = "mean"
-weights = "uniform"
-[[aggregation]]
-name = "gaussian"
-noise_multiplier = 4.0
-[privacy]
-epsilon = 2.0
-"""
 COST = expense(Allowance(2.0, 1e-5, GaussianEvent(4.0), rounds=3, population=2))
 """The privacy cost of one run of the plan: epsilon 1.70, or 2.71 for two runs."""
 ALLOWED = 4

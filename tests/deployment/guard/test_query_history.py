@@ -12,17 +12,8 @@ from hansa.core.disclosure import DisclosureRules
 from hansa.deployment.guard.policy import Policy
 from hansa.deployment.wire import api
 from tests.deployment.federation import drive
+from tests.deployment.guard.clinic import ANY, NODE, from_age, make_query, read_warning, settle, start_clinic, submit
 from tests.deployment.guard.histories import History
-from tests.deployment.guard.test_definitions import (
-    ANY,
-    NODE,
-    from_age,
-    make_query,
-    read_warning,
-    settle,
-    start_clinic,
-    submit,
-)
 
 CHECKED = Policy(profile="checked")
 MEAN = Statistics(("cd4",))

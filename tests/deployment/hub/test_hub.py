@@ -7,7 +7,6 @@ import time
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -17,29 +16,13 @@ from hansa.deployment import daemon
 from hansa.deployment.identity import read_invitation
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.machine.supervisor import INLINE, RunSpec
-from hansa.deployment.store import Record
 from hansa.deployment.transport import hub_client as dial
 from hansa.deployment.wire import api
 from hansa.deployment.wire.packets import Sending
 from hansa.deployment.wire.worker_messages import Body
 from hansa.errors import ConfigError, HansaError, IdentityError, NotAuthorized, StoreError
-from tests.deployment.federation import PLAN, TWO, Federation, drive, federation, refusal
-
-FEDAVG = PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 2")
-
-
-async def start_long_run(fed: Federation, **fields: Any) -> str:
-    cohort = len(fields.get("parties", fed.names))
-    plan = FEDAVG.replace("rounds = 3", "rounds = 400").replace("cohort = 2", f"cohort = {cohort}")
-    run = await fed.submit(plan, **fields)
-    await fed.until(lambda: get_record(fed, run).round, "it runs")
-    return run
-
-
-def get_record(fed: Federation, run: str) -> Record:
-    record = fed.hub.runs.table.get(run)
-    assert record is not None
-    return record
+from tests.deployment.federation import TWO, drive, federation, refusal
+from tests.deployment.hub.long_run import FEDAVG, get_record, start_long_run
 
 
 def make_sending(run: str, sender: str, receiver: str, sealed: bool) -> Sending:

@@ -17,29 +17,11 @@ from hansa.deployment.hub.pagination import MAX_PAGE_BYTES, page, truncate_to_fi
 from hansa.deployment.transport import hub_client as dial
 from hansa.deployment.wire import api
 from hansa.deployment.wire.packets import MAX_PACKET
-from hansa.deployment.worker.description import describe
 from hansa.errors import ConfigError, HansaError
-from tests.deployment.federation import PLAN, Federation, drive, federation
+from tests.deployment.federation import drive, federation
+from tests.deployment.hub.stored_runs import ADA, BOB, add_run, run_id
 
 M = TypeVar("M", bound=Message)
-ADA, BOB = ("submitter", "ada"), ("submitter", "bob")
-FEDAVG: Any = describe(PLAN.format(name="fedavg"))
-
-
-def run_id(number: int) -> str:
-    return f"{number:016x}"
-
-
-def add_run(
-    fed: Federation, number: int, owner: tuple[str, str] = ADA, hosts: tuple[str, ...] = (), at: float = 0.0
-) -> str:
-    """Insert a failed run into the hub's table, and return its ID."""
-    table, run = fed.hub.runs.table, run_id(number)
-    table.add(run, f"trial {number}", owner, FEDAVG, b"", at or 1000.0 + number)
-    table.set(run, status="failed", cause="no quorum", ended=2000.0)
-    for host in hosts:
-        table.add_seat(run, host, host)
-    return run
 
 
 async def list_all_pages(caller: Any, **fields: Any) -> list[str]:

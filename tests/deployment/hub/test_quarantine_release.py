@@ -9,33 +9,12 @@ from pathlib import Path
 import pytest
 
 from hansa.cli.federation.quarantine import list_quarantined, release
-from hansa.core.patterns.progress import decode_progress, read_codes
-from hansa.core.protocol import Quarantined
 from hansa.deployment import client
 from hansa.deployment.identity import Credentials
 from hansa.deployment.wire import api
 from hansa.errors import ConfigError, NotAuthorized
-from tests.deployment.federation import PLAN, Federation, drive, federation
-
-QUARANTINE_PLAN = (
-    PLAN.format(name="fedavg").replace("rounds = 3", "rounds = 2000")
-    + '[[aggregation]]\nname = "quarantine"\n[[aggregation]]\nname = "median"\n'
-)
-
-
-async def wait_for_verdict(
-    fed: Federation, run: str, after: int, party: str = "", quarantined: bool = True
-) -> tuple[int, str]:
-    """Wait for a round after ``after`` in which a party is in quarantine, or is not; return both."""
-    while True:
-        for event in fed.hub.runs.table.events(run, 0, 10**6):
-            report = None if event.progress is None else decode_progress(event.progress)
-            if report is not None and report.round > after:
-                for name, verdict in report.verdicts.items():
-                    if party in ("", name) and isinstance(read_codes(report).get(name), Quarantined) == quarantined:
-                        assert quarantined or not verdict.reason
-                        return report.round, name
-        await asyncio.sleep(0.2)
+from tests.deployment.federation import drive, federation
+from tests.deployment.hub.runs import QUARANTINE_PLAN, wait_for_verdict
 
 
 @pytest.mark.slow

@@ -39,9 +39,9 @@ from hansa.deployment.wire.summaries import RunSummaries, SummarizeRuns
 from hansa.deployment.wire.waiting import Wait, describe_wait, find_waits
 from hansa.errors import ConfigError, NotAuthorized, PolicyRefused
 from hansa.remote.job import Job
-from tests.console.test_requests import log_in
+from tests.console.asgi_client import log_in
 from tests.deployment.federation import ANYTHING, PLAN, TWO, Federation, drive, federation, iris
-from tests.deployment.guard.test_approvals import BOTH, EVE, INES, JAN, sign
+from tests.deployment.guard.approvers import BOTH, EVE, INES, JAN, sign
 
 MANUAL = replace(ANYTHING, release="manual")
 TRAINING = PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 2")

@@ -26,11 +26,7 @@ from hansa.deployment.wire.worker_messages import Described
 from hansa.deployment.worker.description import describe
 from hansa.errors import ConfigError, NotAuthorized
 from tests.deployment.federation import ANYTHING, PLAN, TWO, Federation, drive, federation, iris, refusal
-
-FEDAVG = PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 2")
-"""For :data:`TWO`."""
-LONG = FEDAVG.replace("rounds = 3", "rounds = 400")
-
+from tests.deployment.hub.runs import FEDAVG, LONG, get_answers, get_record, wait_for_round
 
 FEDBUFF = PLAN.format(name="fedbuff").replace("cohort = 4", "concurrency = 3\nbuffer = 1")
 SECURE_BOOSTING = """
@@ -46,21 +42,6 @@ def with_sampling(sampler: str, cohort: int) -> str:
 
 def with_cohort(plan: str, cohort: int) -> str:
     return plan.replace("cohort = 2", f"cohort = {cohort}")
-
-
-async def wait_for_round(fed: Federation, run: str, number: int) -> None:
-    """Wait until a run reaches round ``number``."""
-    await fed.until(lambda: (get_record(fed, run).round or 0) >= number, f"round {number}")
-
-
-def get_record(fed: Federation, run: str) -> Any:
-    record = fed.hub.runs.table.get(run)
-    assert record is not None
-    return record
-
-
-def get_answers(fed: Federation, run: str) -> list[str]:
-    return [seat.answer for seat in fed.hub.runs.table.seats(run)]
 
 
 def refuse_all(fed: Federation, name: str) -> Callable[[], Any]:

@@ -25,7 +25,7 @@ from hansa.deployment.wire.catalogue import ListNodes, NodeList
 from hansa.deployment.worker.data.binding import Binding
 from hansa.plan import parse
 from hansa.remote.plan_check import check_plan
-from tests.data.signature.test_agreement import bind
+from tests.data.signature.binding import bind
 from tests.deployment.federation import ANYTHING, DATA, Federation, drive
 from tests.deployment.table_sites import fetch_run, start_sites
 

@@ -34,8 +34,7 @@ from hansa.deployment.wire import api
 from hansa.deployment.wire.packets import Lane, Offer, Start
 from hansa.deployment.wire.worker_messages import Body
 from hansa.errors import ConfigError, IdentityError, LinkError, MessageError, SealError
-from tests.deployment.adversarial.helpers import hello
-from tests.deployment.adversarial.test_identity import connect_as
+from tests.deployment.adversarial.helpers import connect_as, hello
 from tests.deployment.federation import PLAN, TWO, Federation, drive, federation, iris
 
 FEDAVG = PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 2")

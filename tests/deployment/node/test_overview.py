@@ -10,7 +10,7 @@ from hansa.deployment.node.owner_messages import PendingRun
 from hansa.deployment.node.review.overview import split_review
 from hansa.errors import PlanError
 from hansa.privacy.statement import statement
-from tests.deployment.node.test_review import ANALYSIS, FEDAVG, SECURE, flatten, make_facts, parse
+from tests.deployment.node.reviews import ANALYSIS, FEDAVG, SECURE, flatten, make_facts, parse
 
 BOOSTING = (
     'defaults = "0.5"\n[protocol]\nname = "boosting"\nreveal_histograms = true\n[learner]\nname = "boosted_trees"\n'

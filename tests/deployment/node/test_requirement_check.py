@@ -15,8 +15,8 @@ from hansa.deployment.machine.settings import HubPolicy, HubSettings
 from hansa.deployment.node import requirement_check
 from hansa.deployment.node.owner_handlers import handle_owner_request
 from hansa.errors import ConfigError
-from tests.config.test_bundles import write
-from tests.deployment.bundles.test_runs import review, start, submit, write_project
+from tests.config.project_files import write
+from tests.deployment.bundles.projects import review, start, submit, write_project
 from tests.deployment.federation import ANYTHING, TWO, drive, federation
 
 pytestmark = pytest.mark.slow

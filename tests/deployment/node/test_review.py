@@ -14,7 +14,6 @@ from msgspec.structs import replace as replace_struct
 pytest.importorskip("grpc")
 
 from hansa import clip, mean, secure_sum
-from hansa import plan as plans
 from hansa.deployment.audit_log.activity import LogIndex
 from hansa.deployment.audit_log.reader import records
 from hansa.deployment.guard.run_facts import BudgetFacts, DataFacts, RoleFacts, RunFacts
@@ -28,26 +27,14 @@ from hansa.deployment.wire.api import RolePlacement
 from hansa.deployment.worker.data.binding import Binding
 from hansa.privacy.statement import statement
 from tests.deployment.federation import ANYTHING, Federation, drive, federation, iris
-from tests.horizontal.engine.test_extra_tensors import EXTRAS, make_plan
+from tests.deployment.node.reviews import ANALYSIS, FEDAVG, SECURE, flatten, make_facts, parse
+from tests.horizontal.engine.extra_tensors import EXTRAS, make_plan
 
-FEDAVG = '[protocol]\nname = "fedavg"\nrounds = 1\ncohort = 3\nquorum = 1.0\n[learner]\nname = "softmax"\n'
-SECURE = '[[aggregation]]\nname = "clip"\nbound = 10.0\n[[aggregation]]\nname = "secure_sum"\n'
 PRIVACY = '[privacy]\nunit = "example"\nepsilon = {}\ndelta = 1e-5\n'
-ANALYSIS = '[protocol]\nname = "analysis"\nquery = { name = "statistics", columns = ["age"] }\n'
 NOISY_ANALYSIS = ANALYSIS.replace(" }", ", low = [20.0], high = [90.0] }") + "record_level_dp = { epsilon = 1.0 }\n"
 SECUREBOOST = '[protocol]\nname = "secureboost"\ntrees = { rounds = 1, depth = 1, bins = 4 }\n'
 GOSSIP = '[protocol]\nname = "d_psgd"\nrounds = 1\n[learner]\nname = "softmax"\n'
 VERTICAL = {"guest": RolePlacement(("node-1",), "labels"), "host": RolePlacement(("node-0",), "columns")}
-
-
-def parse(folder: Path, text: str) -> plans.Plan:
-    (folder / "plan.toml").write_text(text)
-    return plans.Plan.load(folder / "plan.toml")
-
-
-def flatten(section, details: bool = False) -> str:
-    items = [item for item in section.items if details or not item.is_detail]
-    return " ".join([section.lead, *(" ".join([item.label, item.text, *item.points, *item.names]) for item in items)])
 
 
 @pytest.mark.parametrize(
@@ -85,28 +72,6 @@ def test_remaining_budget_names_runs_that_it_does_not_count() -> None:
     assert "0.5 then remains" in counted.lead and "without" not in flatten(counted)
     gap = describe_cost(BudgetFacts(1.5, 3.0, 4.5, 5.0, "", 2), "hearts")
     assert "not counted" in gap.lead and "2 earlier runs used hearts without a privacy budget" in flatten(gap)
-
-
-def make_facts(data: DataFacts, min_rows: int = 5) -> RunFacts:
-    """Return the facts of a client whose server is the hub."""
-    return RunFacts(
-        node="node-0",
-        digest="",
-        asked=0.0,
-        attempt=1,
-        rounds=1,
-        roles={"server": RoleFacts(("hub",), 0, here=False), "client": RoleFacts((), 4, here=True)},
-        data=data,
-        budget=None,
-        related=None,
-        code=(),
-        programs=(),
-        is_query=False,
-        is_vertical=False,
-        reports_metrics=True,
-        is_canonical=True,
-        min_rows=min_rows,
-    )
 
 
 @pytest.mark.parametrize(

@@ -1,23 +1,10 @@
 """A node that is still loading its data is waited for, until its owner's timeout."""
 
-import asyncio
-
 from hansa.deployment.guard import offers
 from hansa.deployment.machine.settings import NodeLimits
-from hansa.deployment.worker.inline import InlineWorkers
 from tests.deployment.federation import TWO, drive, federation
-from tests.deployment.hub.test_runs import FEDAVG, get_answers, get_record
-
-
-def delay_loading(monkeypatch):
-    loaded, measure = asyncio.Event(), InlineWorkers.measure
-
-    async def measure_later(self, data):
-        await loaded.wait()
-        return await measure(self, data)
-
-    monkeypatch.setattr(InlineWorkers, "measure", measure_later)
-    return loaded
+from tests.deployment.hub.runs import FEDAVG, get_answers, get_record
+from tests.deployment.node.slow_data import delay_loading
 
 
 def test_hub_waits_beyond_its_join_window(tmp_path, monkeypatch):

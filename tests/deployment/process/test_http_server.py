@@ -7,7 +7,7 @@ import contextlib
 import io
 import resource
 import urllib.request
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 
 import pytest
 
@@ -16,17 +16,7 @@ from hansa.deployment.process.logs import write_logs
 from hansa.deployment.process.metrics import Metrics
 from hansa.errors import ConfigError
 from hansa.monitoring.app import App, Receive, Send
-
-LONG = 600.0
-"""A timeout that no test reaches, in seconds."""
-
-
-def run(test: Callable[[], Awaitable[None]]) -> None:
-    async def bounded() -> None:
-        async with asyncio.timeout(60):
-            await test()
-
-    asyncio.run(bounded())
+from tests.deployment.process.raw_http import LONG, connect, exchange, get, run, status
 
 
 def listener(
@@ -38,33 +28,6 @@ def listener(
 ) -> HttpServer:
     app = App(reasons, (metrics or Metrics()).text)
     return HttpServer("127.0.0.1:0", app, timeout=timeout, connections=connections)
-
-
-async def connect(health: HttpServer) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    host, _, port = health.address.rpartition(":")
-    return await asyncio.open_connection(host, int(port))
-
-
-async def exchange(health: HttpServer, request: bytes) -> bytes:
-    """Send ``request``, and return everything received until the connection closes."""
-    reader, writer = await connect(health)
-    writer.write(request)
-    try:
-        return await reader.read()
-    finally:
-        writer.close()
-
-
-def get(path: str) -> bytes:
-    return f"GET {path} HTTP/1.1\r\nHost: h\r\n\r\n".encode()
-
-
-def status(response: bytes) -> int:
-    line, _, rest = response.partition(b"\r\n")
-    head, _, body = rest.partition(b"\r\n\r\n")
-    assert f"content-length: {len(body)}".encode() in head
-    assert b"connection: close" in head.lower()
-    return int(line.split()[1])
 
 
 def test_health_readiness_and_metrics_endpoints() -> None:

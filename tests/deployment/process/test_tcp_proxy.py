@@ -10,7 +10,7 @@ import pytest
 from hansa.deployment.process.http_server import HttpServer
 from hansa.deployment.process.tcp_proxy import Relay
 from hansa.monitoring.app import PATHS, App
-from tests.deployment.process.test_http_server import LONG, connect, exchange, get, run, status
+from tests.deployment.process.raw_http import LONG, connect, exchange, get, run, status
 
 
 @pytest.mark.parametrize("wait", [0.0, pytest.param(1.2, marks=pytest.mark.slow)])

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from hansa.deployment.machine.settings import HubSettings
 from hansa.deployment.wire import api
 from tests.deployment.federation import PLAN, Federation, drive, federation
-from tests.deployment.hub.test_runs import wait_for_round
-from tests.deployment.store.tables.test_mailbox import Machine
+from tests.deployment.hub.runs import wait_for_round
+from tests.deployment.store.tables.mailboxes import Machine
 
 RUN, OTHER = "00000000000000aa", "00000000000000bb"
 FEDAVG = PLAN.format(name="fedavg")

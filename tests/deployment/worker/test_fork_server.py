@@ -15,8 +15,8 @@ from hansa.deployment.wire.worker_messages import Lost, Ready
 from hansa.deployment.worker import process
 from hansa.deployment.worker.preload_choice import _FOR_QUERIES, _LEARNERS
 from hansa.deployment.worker.process import Workers
-from tests.deployment.worker.test_process import ROOT, TIMEOUT, Collector, has_exited, run, run_and_preload, setup
-from tests.deployment.worker.test_recovery import PLANS
+from tests.deployment.worker.baselines import PLANS
+from tests.deployment.worker.subprocesses import ROOT, TIMEOUT, Collector, has_exited, run, run_and_preload, setup
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="only Linux forks its workers")]
 

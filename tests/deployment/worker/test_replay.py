@@ -16,7 +16,7 @@ from hansa.deployment.identity.keys import SealingKeys
 from hansa.deployment.identity.signed_statements import sign_statement, verify_statement
 from hansa.deployment.wire.worker_messages import Ended, Kept, Sent, Setup, Sign, Step, Stepped, Unusable
 from hansa.errors import IdentityError
-from tests.deployment.worker.test_party import Ask, Harness, Part, Program, State
+from tests.deployment.worker.party_harness import Ask, Harness, Part, Program, State
 
 LARGE, SMALL = 1 << 14, 4
 

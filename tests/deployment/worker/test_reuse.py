@@ -8,7 +8,7 @@ import pytest
 from hansa.deployment.wire.worker_messages import Ready, Sent
 from hansa.deployment.worker import process, reuse
 from hansa.deployment.worker.process import Workers
-from tests.deployment.worker.test_process import ROOT, Collector, has_exited, run, setup
+from tests.deployment.worker.subprocesses import ROOT, Collector, has_exited, run, setup
 
 pytestmark = pytest.mark.slow
 

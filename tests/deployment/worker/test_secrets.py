@@ -7,7 +7,7 @@ from pathlib import Path
 
 from hansa.core.party import Party
 from hansa.deployment.wire.worker_messages import Sent, Unusable
-from tests.deployment.worker.test_party import Harness, Part, run
+from tests.deployment.worker.party_harness import Harness, Part, run
 
 
 def test_unjournaled_randomness_halts_replay(tmp_path: Path) -> None:

@@ -3,7 +3,6 @@
 import contextlib
 import copy
 import json
-import subprocess
 import sys
 import warnings
 from pathlib import Path
@@ -13,6 +12,7 @@ import numpy as np
 import pytest
 
 import hansa as hs
+from tests.driver.flower.scripts import hansa
 
 pytestmark = pytest.mark.slow
 CONFIG = {"strategy": "FedAvg", "lr": 0.1, "failing": ""}
@@ -65,13 +65,6 @@ def run_on_flower(folder, server, **config):
     with contextlib.chdir(folder / "flower"):
         copy.copy(getattr(apps, server))(grid, Context(1, 1, {}, RecordDict(), config))
     return read_result(folder / "flower")
-
-
-def hansa(folder, *words):
-    done = subprocess.run(
-        [sys.executable, "-m", "hansa", *words], cwd=folder, capture_output=True, text=True, timeout=600, check=False
-    )
-    return done.returncode, done.stdout + done.stderr
 
 
 def run_on_hansa(folder, server, *options, status=0, **config):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
@@ -18,8 +18,7 @@ from hansa.errors import ConfigError
 from hansa.export.protection.trigger_set import TriggerSet
 from hansa.export.protection.watermark import P_VALUE_THRESHOLD, Watermark, watermark_p_value
 from hansa.learners import MLP, SGD
-
-Tensors = Mapping[str, Array]
+from tests.export.protection.modifications import Tensors, prune, quantize_int8
 
 
 def secret(number: int) -> bytes:
@@ -33,17 +32,6 @@ def model(shape: tuple[int, ...] = (200, 150)) -> Params:
 
 def is_detected(mark: Watermark, tensors: Tensors) -> bool:
     return watermark_p_value(mark.matches(tensors)) <= P_VALUE_THRESHOLD
-
-
-def prune(tensors: Tensors) -> Tensors:
-    """Zero the smaller half of each matrix's weights, by magnitude."""
-    return {n: np.where(abs(t) < np.median(abs(t)), 0, t) if t.ndim > 1 else t for n, t in tensors.items()}
-
-
-def quantize_int8(tensors: Tensors) -> Tensors:
-    """Quantize each tensor to 255 levels."""
-    steps = {name: abs(tensor).max() / 127 for name, tensor in tensors.items()}
-    return {name: np.round(tensor / steps[name]) * steps[name] for name, tensor in tensors.items()}
 
 
 def test_detection_threshold_is_229_bits() -> None:

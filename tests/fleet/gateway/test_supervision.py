@@ -30,7 +30,7 @@ from hansa.fleet.diagnostics import check_gateway
 from hansa.fleet.gateway.supervision import prepare_gateway
 from hansa.fleet.gateway.tokens import issue_token
 from hansa.fleet.intake.folder import find_damage
-from tests.deployment.faults.test_damaged_files import DAMAGES
+from tests.deployment.faults.file_damage import DAMAGES
 from tests.fleet.gateway.running import run_gateway, wait_until
 
 SETTINGS = GatewaySettings(listen=Address("127.0.0.1", 7500))

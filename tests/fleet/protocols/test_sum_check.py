@@ -15,7 +15,7 @@ from hansa.fleet.protocols.settings import FleetTerms
 from hansa.fleet.protocols.sum_check import bound_sum_norm
 from hansa.privacy import BLT, Banded, Tree
 from hansa.testing.interception import tampered
-from tests.fleet.protocols.test_training import LEARNER, make_devices, make_fleet, simulate
+from tests.fleet.protocols.simulated_fleet import LEARNER, make_devices, make_fleet, simulate
 
 
 def swap_bytes(rounds):

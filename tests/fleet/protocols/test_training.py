@@ -11,36 +11,14 @@ from hansa.aggregation import helper_sum, stages
 from hansa.device.task import Task
 from hansa.errors import ConfigError, QuorumNotReached
 from hansa.fleet.protocols import helper, messages
-from hansa.horizontal import Fleet, RoundRobin
-from hansa.learners import SGD, Linear, ServerAdam, ServerSGD, Softmax
+from hansa.horizontal import RoundRobin
+from hansa.learners import SGD, Linear, ServerAdam, ServerSGD
 from hansa.plan import parse
 from hansa.privacy import BLT, PrivacyBudget
 from hansa.privacy.statement import statement
 from hansa.testing import laws
 from hansa.testing.interception import attempted_anew, tampered
-
-LEARNER = Softmax(optimizer=SGD(0.5, momentum=0.5), batch_size=4, epochs=2)
-
-
-def make_devices(count, features=5):
-    rng = np.random.default_rng(0)
-    weights = rng.normal(size=(features, 3))
-    parties = {}
-    for index in range(count):
-        x = rng.normal(size=(10 + index % 7, features)).astype(np.float32)
-        parties[f"phone-{index}"] = x, (x @ weights).argmax(axis=1)
-    return hs.data.from_parties(parties, test=0.2)
-
-
-def make_fleet(**settings):
-    defaults = {"population": "phones", "rounds": 3, "cohort": 4, "over_selection": 1, "deadline": 10.0}
-    return Fleet(**{**defaults, **settings})
-
-
-def simulate(plan, data, **settings):
-    run = hs.simulate(plan, data, **settings)
-    run.raise_if_failed()
-    return run
+from tests.fleet.protocols.simulated_fleet import LEARNER, make_devices, make_fleet, simulate
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from hansa.fleet.protocols.settings import FleetTerms
 from hansa.plan import parse
 from hansa.testing import laws
 from hansa.testing.interception import tampered
-from tests.fleet.protocols.test_training import LEARNER, make_devices, make_fleet, simulate
+from tests.fleet.protocols.simulated_fleet import LEARNER, make_devices, make_fleet, simulate
 
 pytestmark = pytest.mark.slow
 

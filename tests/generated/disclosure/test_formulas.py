@@ -8,7 +8,7 @@ import pytest
 from hansa.analytics import Answer, Correlation, Regression
 from tests.deployment.federation import drive
 from tests.generated.disclosure.hospitals import POLICY, ask, change_rules, make_plan, make_tables
-from tests.generated.disclosure.test_real_nodes import ask_nodes, make_policy, read_answer, start_hospitals
+from tests.generated.disclosure.real_nodes import ask_nodes, make_policy, read_answer, start_hospitals
 
 pytest.importorskip("formulaic")
 pytestmark = pytest.mark.slow

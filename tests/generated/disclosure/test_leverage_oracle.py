@@ -11,16 +11,15 @@ from dataclasses import replace
 from importlib import import_module
 
 import numpy as np
-import pandas as pd
 import pytest
 
 import hansa as hs
 from hansa.analytics import Correlation, GroupComparison, Regression, Statistics, Study, TableOne
 from tests.conftest import DATA
 from tests.generated.disclosure.hospitals import POLICY, SITES, make_plan, simulate_at_nodes
+from tests.generated.disclosure.patients import PATIENTS, divide_among_sites, make_patients
 from tests.generated.sampling import sample
 
-PATIENTS = 240
 DIRECTIONS = 16
 """The other patients change together, in this many random ways. Too few could show a leak where there is none."""
 VARIABLES = {"copy": "CASE WHEN age = 97 THEN 0 ELSE cd4 END", "younger": "CASE WHEN age < 97 THEN cd4 END"}
@@ -64,33 +63,6 @@ def ledger_class():
     if not path.is_file():
         pytest.skip("the reference implementation of leverage is not available")
     return runpy.run_path(str(path))["Ledger"]
-
-
-def make_patients():
-    """Return the table, whose first row is the planted patient's."""
-    rng = np.random.default_rng(0)
-    is_her = np.arange(PATIENTS) == 0
-    sex = np.where(is_her, "f", rng.choice(["f", "m"], PATIENTS))
-    planned = rng.normal(50, 10, PATIENTS).round()
-    return pd.DataFrame(
-        {
-            "cd4": rng.normal(700, 250, PATIENTS),
-            "age": np.where(is_her, 97, rng.integers(30, 80, PATIENTS)),
-            "sex": sex,
-            "recorded_sex": np.where(is_her, "m", sex),
-            "bmi": np.where(is_her, np.nan, rng.normal(26, 4, PATIENTS)),
-            "arm": np.where(is_her, None, rng.choice(["drug", "placebo"], PATIENTS)),
-            "ward": np.where(is_her, "c", rng.choice(["a", "b"], PATIENTS)),
-            "transplant": 1 * is_her,
-            "visits": 1.0 + is_her,
-            "planned": planned,
-            "given": planned - 20 * is_her,
-        }
-    )
-
-
-def divide_among_sites(patients):
-    return {site: patients[index :: len(SITES)] for index, site in enumerate(SITES)}
 
 
 def list_numbers(answer):

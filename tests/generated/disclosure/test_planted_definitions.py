@@ -16,7 +16,7 @@ from hansa.analytics import Answer, GroupComparison, Regression, Statistics
 from tests.deployment.guard.histories import History
 from tests.generated.disclosure.definition_attempts import PAIRS, QUESTIONS, SINGLES, Request, in_cohort, of_variable
 from tests.generated.disclosure.hospitals import POLICY, ask, change_rules, make_tables
-from tests.generated.disclosure.test_planted_patient import REFUSALS, WORLDS, find_leak, observe
+from tests.generated.disclosure.leak_oracle import REFUSALS, WORLDS, find_leak, observe
 from tests.generated.sampling import sample
 
 # A simulation warns of the labels that a site lacks, which at a node only the owner sees.

@@ -12,7 +12,7 @@ from hansa.analytics import Analysis, Contingency, GroupComparison, Histogram, Q
 from hansa.deployment.guard.policy.defaults import SAFE_POLICY
 from tests.deployment.federation import drive
 from tests.generated.disclosure.hospitals import ANY, simulate_at_nodes
-from tests.generated.disclosure.test_real_nodes import read_answer, start_hospitals
+from tests.generated.disclosure.real_nodes import read_answer, start_hospitals
 
 pytestmark = pytest.mark.slow
 

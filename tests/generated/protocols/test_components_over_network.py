@@ -12,54 +12,24 @@ from hansa.config.maturity import select_published
 from hansa.privacy.dp_sgd import DPSGDConfig
 from hansa.testing import laws, loopback
 from tests.deployment.federation import drive, iris
-from tests.generated import pairwise_components, small_learners, test_pairwise
+from tests.generated import pairwise_components, pairwise_plans, small_learners
 from tests.generated.disclosure.hospitals import SITES, make_plan, simulate_at_nodes
-from tests.generated.disclosure.test_real_nodes import ask_nodes, make_policy, start_hospitals
+from tests.generated.disclosure.real_nodes import ask_nodes, make_policy, start_hospitals
 from tests.generated.protocols import recipes
+from tests.generated.protocols.network_components import FRAMEWORK_LEARNERS, LEARNERS, QUERIES, STAGES
 
 pytestmark = pytest.mark.slow
-
-LEARNERS = {"sklearn": "fedavg", "xgboost": "boosting", "lightgbm": "boosting"}
-"""Each learner, with the protocol that trains it."""
-FRAMEWORK_LEARNERS = ("jax", "keras", "lightning", "hugging_face")
-STAGES = ("trimmed_mean", "geometric_median", "krum", "multi_krum", "meamed", "mda", "centered_clip", "nnm", "arc")
-
-_MODEL = analytics.Regression(("age",), "died", "logistic")
-_RANGES = {"low": (30.0, 10.0), "high": (90.0, 40.0)}
-QUERIES = {
-    "histogram": analytics.Histogram("age", (55.0, 65.0)),
-    "quantiles": analytics.Quantiles(("age",), (0.5,)),
-    "correlation": analytics.Correlation(("age", "bmi")),
-    "table_one": analytics.TableOne(("age", "bmi"), by="arm"),
-    "contingency": analytics.Contingency("arm", "died"),
-    "comparison": analytics.GroupComparison("age", "arm"),
-    "survival": analytics.Survival("days", (100.0, 200.0), event="died", by="arm"),
-    "mixed_model": analytics.MixedModel(formula="bmi ~ age"),
-    "meta_analysis": analytics.MetaAnalysis(_MODEL),
-    "validation": analytics.Validation(_MODEL, by="site"),
-    "study": analytics.Study({"ages": analytics.Statistics(("age",)), "model": _MODEL}),
-    "per_site": analytics.PerSite(_MODEL),
-    "quality": analytics.DataQuality(("age", "bmi")),
-    "drift": analytics.Drift("bmi", (26.0,)),
-    "performance": analytics.Performance("bmi", "age", family="linear"),
-    "principal_components": analytics.PrincipalComponents(("age", "bmi")),
-    "kmeans": analytics.KMeans(("age", "bmi"), 2, rounds=2, **_RANGES),
-    "gaussian_mixture": analytics.GaussianMixture(("age", "bmi"), 1, rounds=2, **_RANGES),
-    "quantile_sketch": analytics.QuantileSketch(("age",), (0.5,), 0.1, min_value=1.0, max_value=100.0),
-    "frequency_sketch": analytics.FrequencySketch("arm", 10, width=64),
-    "distinct_values": analytics.DistinctValues(("days",), size=1024),
-}
 
 
 @pytest.fixture
 def parties(tmp_path):
     pairwise_components.write_table(tmp_path / "plain.csv", pairwise_components.make_columns())
-    return test_pairwise.load(tmp_path, "plain")
+    return pairwise_plans.load(tmp_path, "plain")
 
 
 @pytest.mark.parametrize("name", LEARNERS)
 def test_learner_runs_over_a_network(name, parties):
-    laws.runs_over_a_network(test_pairwise.make_plan(LEARNERS[name], name, "mean", "float32", rounds=2), parties)
+    laws.runs_over_a_network(pairwise_plans.make_plan(LEARNERS[name], name, "mean", "float32", rounds=2), parties)
 
 
 @pytest.mark.parametrize("name", FRAMEWORK_LEARNERS)

@@ -18,45 +18,11 @@ from hansa.crypto.secagg import pairwise_masks
 from hansa.privacy.dp_sgd import DPSGDConfig
 from hansa.testing import loopback
 from tests.deployment.federation import iris
-from tests.generated import pairwise_components, test_pairwise
+from tests.generated import pairwise_components, pairwise_plans
 from tests.generated.protocols import recipes
-from tests.generated.protocols.key_recorder import record_keys
+from tests.generated.protocols.stale_keys import find_stale_keys
 
-PAIRWISE = {
-    "session._mask",
-    "pairwise_masks.mask",
-    "pairwise_masks.mask_pairwise",
-    "verifiable.mask_input",
-    "masked_scores.mask_scores",
-}
-"""One party adds such a mask, and another subtracts it."""
-REUSABLE = {
-    "key": "a private key of homomorphic encryption serves a whole run; the coins of each ciphertext are checked",
-    "choices": "the guest derives a subkey for each host, which is checked",
-    "rlwe._multiply_by_key": "all clients expand the round's public polynomial",
-    "two_server._derive_mask_key": "the second server agrees with each client by one private key",
-}
 STAGES = [name for name in pairwise_components.list_names("stages") if name not in recipes.VARIANTS]
-
-
-def find_stale_keys(run, *, has_secrets=True):
-    """Call a function twice, and return the purposes of the keys that are not fresh."""
-    with record_keys(b"first") as first:
-        run()
-    if not first:
-        assert not has_secrets, "no key was recorded"
-        return set()
-
-    with record_keys(b"second") as second:
-        run()
-
-    second_keys = {use.key for use in second}
-    stale = {f"{use.purpose}, across runs" for use in first if use.key in second_keys}
-    for use, count in first.items():
-        holders = 2 if use.purpose in PAIRWISE else 1
-        if count > holders and use.purpose not in REUSABLE:
-            stale.add(f"{use.purpose}, within a run")
-    return stale
 
 
 def prepare(plan, data, **settings):
@@ -87,10 +53,10 @@ def test_protocol(name, folder, monkeypatch):
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @pytest.mark.parametrize("name", STAGES)
 def test_stage(name, folder):
-    plan = test_pairwise.make_plan("fedavg", "softmax", name, "float32", rounds=3)
+    plan = pairwise_plans.make_plan("fedavg", "softmax", name, "float32", rounds=3)
     is_protection = registry.find("stages", name).__module__.split(".")[2] in ("dp", "secure")
 
-    assert not find_stale_keys(prepare(plan, test_pairwise.load(folder, "plain")), has_secrets=is_protection)
+    assert not find_stale_keys(prepare(plan, pairwise_plans.load(folder, "plain")), has_secrets=is_protection)
 
 
 def test_secure_groups():

@@ -16,21 +16,10 @@ from hansa.core.rng import Key
 from hansa.errors import ConfigError, HansaError
 from hansa.horizontal import PersonalizationBaselines
 from hansa.testing import loopback, regression
-
-RNG = np.random.default_rng(3)
-CENTRES = 1.5 * RNG.normal(size=(3, 4))
-
-
-def make_client_data(class_prior: tuple[float, ...], count: int = 120) -> Any:
-    y = RNG.choice(3, size=count, p=class_prior)
-    return CENTRES[y] + RNG.normal(size=(count, 4)), y
-
+from tests.horizontal.engine.baseline_clients import DECAYED_LEARNER, LEARNER, make_client_data
 
 CLASS_PRIORS = {"a": (0.9, 0.1, 0.0), "b": (0.0, 0.2, 0.8), "c": (0.1, 0.7, 0.2), "even": (1 / 3, 1 / 3, 1 / 3)}
 DATA = hs.data.from_parties({name: make_client_data(shares) for name, shares in CLASS_PRIORS.items()})
-LEARNER: Any = hs.learners.Softmax(dtype="float64", batch_size=10, optimizer=hs.SGD(0.1))
-DECAYED_LEARNER: Any = replace(LEARNER, optimizer=hs.SGD(0.1, schedule=hs.learners.schedules.Linear(1)))
-"""Its learning rate decays to 0 after round 1; local baselines must use the undecayed rate."""
 
 
 def run(

@@ -17,7 +17,7 @@ from hansa.core.rng import Key
 from hansa.errors import ConfigError
 from hansa.export.protection.trigger_set import P_VALUE_THRESHOLD, TriggerSet, unlikely
 from hansa.horizontal import TrainTask
-from tests.export.protection.test_watermark import Tensors, prune, quantize_int8
+from tests.export.protection.modifications import Tensors, prune, quantize_int8
 
 LEARNER = hs.learners.MLP(hidden=(48,), classes=4, optimizer=hs.SGD(0.5), batch_size=16)
 ROBUSTNESS = [(100, 91.5), (80, 93.4), (100, 89.7), (100, 91.5), (57, 91.7)]

@@ -1,7 +1,6 @@
 """Settings of boosted trees that a plan may leave out."""
 
 import numpy as np
-import pandas as pd
 import pytest
 
 import hansa as hs
@@ -9,38 +8,7 @@ from hansa.core.rng import Key
 from hansa.deployment.wire.data_shape import shape_of
 from hansa.horizontal.gbdt import setup, summation
 from hansa.learners import BoostedTrees
-from hansa.plan import parse
-
-
-def write_sites(folder, sites=3, rows=120):
-    rng = np.random.default_rng(0)
-    for site in range(sites):
-        x = rng.uniform(-2, 2, rows)
-        columns = {
-            "x": x,
-            "kind": rng.choice(["a", "b", "c"], rows),
-            "price": 100 + 20 * x,
-            "age": np.rint(40 + 10 * x).astype(int),
-            "sign": np.where(x > 0, "yes", "no"),
-            "years": rng.uniform(1, 2, rows),
-        }
-        pd.DataFrame(columns).to_csv(folder / f"{site}.csv", index=False)
-
-
-def load_plan(folder, options, learner="", protocol="rounds = 3", rest=""):
-    text = f"""
-        [protocol]
-        name = "boosting"
-        {protocol}
-        [learner]
-        name = "boosted_trees"
-        {learner}
-        [[aggregation]]
-        name = "secure_sum"
-        [data]
-        source = "csv:{folder}/*.csv?{options}"
-    """
-    return parse(rest + text, {})[0]
+from tests.horizontal.gbdt.tables import load_plan, write_sites
 
 
 def test_a_secure_sum_of_histograms_needs_no_clip():

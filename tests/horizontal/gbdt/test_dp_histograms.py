@@ -26,7 +26,7 @@ from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.learners.boosting.grower import PRECISION, Tree
 from hansa.privacy.statement import statement
 from hansa.testing import FakeParty, laws
-from tests.analytics.test_row_noise import gaussian_delta
+from tests.analytics.gaussian_mechanism import gaussian_delta
 
 RANGE = ((-2.0, 2.0),)
 NOISE = RecordLevelDP(epsilon=2.0, delta=1e-6)

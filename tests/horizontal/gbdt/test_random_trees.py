@@ -18,8 +18,8 @@ from hansa.learners import BoostedTrees
 from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.plan import parse
 from hansa.simulation.plan_data import load_data
-from tests.analytics.test_row_noise import gaussian_delta
-from tests.horizontal.gbdt.test_defaults import load_plan, write_sites
+from tests.analytics.gaussian_mechanism import gaussian_delta
+from tests.horizontal.gbdt.tables import load_plan, write_sites
 
 BUDGET = 'defaults = "0.5"\nprivacy = { epsilon = 3 }\ncodebook.kind.categories = ["a", "b", "c"]\n'
 RANGE = "codebook.x.range = [-2, 2]\n"

@@ -12,7 +12,6 @@ import pytest
 import hansa as hs
 from hansa.aggregation import Contribution
 from hansa.core.params import Params
-from hansa.core.tensor import Array
 from hansa.deployment.guard.policy import Policy, RunRequest, check
 from hansa.errors import ConfigError, DataError, PlanError, PolicyRefused, QuorumNotReached
 from hansa.horizontal.gbdt.bagging_cyclic import OwnTrees, TreeTask
@@ -23,22 +22,10 @@ from hansa.learners.boosting.encoding import decode_trees as read
 from hansa.privacy.statement import statement
 from hansa.simulation import Crash, FaultPlan, Run
 from hansa.testing import FakeParty, laws, regression
+from tests.horizontal.gbdt.tables import QUIET, SECURE, table
 
-QUIET = hs.Evaluation(every=0, parties=0)
 NO_FAULTS = FaultPlan()
-SECURE: Any = hs.clip(1.0) | hs.secure_sum()
 SMALL: Any = {"depth": 2, "bins": 8, "min_samples_leaf": 5, "learning_rate": 0.5}
-
-
-def table(classes: int = 3, rows: int = 240) -> tuple[Array, Array]:
-    """Return three features with missing values, ties and a dominant value; ``classes=0`` gives regression targets."""
-    rng = np.random.default_rng(2)
-    x = np.stack([rng.normal(size=rows), rng.integers(0, 3, rows), rng.exponential(size=rows).round(1)], axis=1)
-    score = x[:, 0] + (x[:, 1] == 1) - x[:, 2] + 0.3 * rng.normal(size=rows)
-    x[rng.random(rows) < 0.2, 0] = np.nan
-    return x.astype(np.float32), np.digitize(score, [-1, 0][: classes - 1]) if classes else (1e6 + 30 * score).astype(
-        np.float32
-    )
 
 
 def pooled_data(classes: int) -> Any:

@@ -12,7 +12,7 @@ from safetensors import safe_open
 import hansa as hs
 from hansa.client import doorbell, exchange
 from hansa.client.doorbell import Doorbell
-from tests.learners.script.test_script import simulate
+from tests.learners.script.scripts import simulate
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="scripts need POSIX")
 

@@ -13,7 +13,7 @@ from hansa.errors import ConfigError
 from hansa.learners import Script
 from hansa.simulation.initial_model import save_bundle_model
 from hansa.simulation.settings import Simulation
-from tests.config.test_bundles import write
+from tests.config.project_files import write
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="scripts need POSIX")]
 

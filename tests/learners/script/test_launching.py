@@ -9,7 +9,7 @@ import hansa as hs
 from hansa.errors import ConfigError
 from hansa.learners import Script
 from hansa.privacy import PrivacyBudget
-from tests.learners.script.test_script import PARTIES, simulate, zeros
+from tests.learners.script.scripts import PARTIES, simulate, zeros
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="scripts need POSIX")]
 

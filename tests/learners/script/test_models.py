@@ -9,7 +9,7 @@ import pytest
 import hansa as hs
 from hansa import client
 from tests.learners.script.in_thread import simulate_script
-from tests.learners.script.test_script import simulate
+from tests.learners.script.scripts import simulate
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="scripts need POSIX")]
 torch = pytest.importorskip("torch")

@@ -11,40 +11,13 @@ import pytest
 import hansa as hs
 from hansa.client import nvflare_helpers as helpers
 from hansa.client.nvflare_imports import MODULES
+from tests.learners.script.scripts import SCRIPT
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="scripts need POSIX")]
 
 DOCS = Path(__file__).parents[3] / "docs"
 GUIDE = (DOCS / "train" / "migrate.md").read_text(encoding="utf-8")
 REFERENCE = (DOCS / "reference" / "scripts.md").read_text(encoding="utf-8")
-
-# Site k adds k per epoch and has weight k, so two sites move the model by 5/3 per epoch.
-SCRIPT = """
-import sys
-import nvflare.client as flare
-from nvflare.apis.fl_constant import FLMetaKey
-from nvflare.app_common.abstract.fl_model import FLModel, ParamsType
-from nvflare.app_common.np.constants import NPConstants
-from nvflare.client import tracking
-
-flare.init()
-k = int(flare.system_info()[FLMetaKey.SITE_NAME][-1])
-
-@flare.evaluate
-def score(received=None):
-    return {"level": received.params[NPConstants.NUMPY_KEY].mean()}
-
-@flare.train()
-def fit(received=None, epochs=0):
-    tracking.SummaryWriter().add_scalar("epochs", epochs)
-    step = {NPConstants.NUMPY_KEY: 0 * received.params[NPConstants.NUMPY_KEY] + k * epochs}
-    return FLModel(ParamsType.DIFF, step, meta={FLMetaKey.NUM_STEPS_CURRENT_ROUND: k})
-
-while flare.is_running():
-    score()
-    if flare.is_train():
-        fit(flare.receive(), epochs=int(sys.argv[2]))
-"""
 
 
 def simulate(script, folder, **program):

@@ -4,7 +4,6 @@ import os
 import re
 import subprocess
 import sys
-import textwrap
 import threading
 import time
 import venv
@@ -20,35 +19,10 @@ from hansa.artifacts import model_file
 from hansa.cli.plan_summary import explanation
 from hansa.errors import ConfigError
 from hansa.learners import Script
+from tests.learners.script.scripts import PARTIES, TEMPLATE, simulate, zeros
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="scripts need POSIX")
 slow = pytest.mark.slow
-
-# Each round moves w halfway to the party's target.
-TEMPLATE = """
-import os, signal, subprocess, sys, time
-import numpy as np
-from hansa import client
-model, target = {{"w": np.zeros(2)}}, float(sys.argv[1])
-for task in client.rounds(model, evaluate=lambda: (4, {{"loss": ((model["w"] - target) ** 2).mean()}})):
-    model["w"] += (target - model["w"]) / 2
-    {body}
-    client.send(model, examples=10 * target, metrics={{"loss": 1.0}})
-"""
-PARTIES = {"a": {"target": 1}, "b": {"target": 3}}
-
-
-def zeros():
-    return {"w": np.zeros(2)}
-
-
-def simulate(folder, body="", *, source="", parties=PARTIES, learner=None, protocol=None, inputs=None, **program):
-    (folder / "train.py").write_text(textwrap.dedent(source) or TEMPLATE.format(body=body))
-    plan = hs.Plan(
-        protocol or hs.FedAvg(rounds=2, cohort=len(parties), quorum=0.5), learner or Script(program="p", initial=zeros)
-    )
-    programs = {"p": {"command": ["python", "train.py", "{target}"], "folder": folder, **program}}
-    return hs.simulate(plan, hs.data.local(parties), programs=programs, folder=folder / "run", inputs=inputs)
 
 
 def is_alive(pid):

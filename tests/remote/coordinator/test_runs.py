@@ -6,9 +6,7 @@ import json
 import os
 import shutil
 import signal
-import subprocess
 import sys
-import time
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -21,13 +19,12 @@ from hansa.config.bundles.folder import collect_bundle
 from hansa.deployment import client
 from hansa.deployment.wire import api
 from hansa.errors import ConfigError, RunError
-from tests.driver.flower import test_scripts
+from tests.driver.flower import scripts
+from tests.remote.coordinator.processes import PATIENCE, SITES, start, wait_until
 
 pytestmark = pytest.mark.slow
 
 PROJECT = Path(__file__).parent / "project"
-SITES = ("site-0", "site-1", "site-2")
-PATIENCE = 300.0
 NODE = """
 data.own.source = "site:/unused"
 data.iris.source = "sklearn:iris"
@@ -73,31 +70,13 @@ def copy_project(folder, app):
     return folder
 
 
-@contextlib.contextmanager
-def start(*words, cwd, log):
-    with log.open("ab") as output:
-        process = subprocess.Popen([sys.executable, "-m", "hansa", *words], cwd=cwd, stdout=output, stderr=output)
-    try:
-        yield process
-    finally:
-        process.terminate()
-        process.wait()
-
-
-def wait_until(condition, process, log):
-    deadline = time.monotonic() + PATIENCE
-    while not condition():
-        assert process.poll() is None and time.monotonic() < deadline, log.read_text()
-        time.sleep(0.05)
-
-
 @pytest.fixture(scope="module")
 def home(tmp_path_factory):
     """Run a hub and three nodes, and yield the home of ada, who is only a submitter."""
     folder = tmp_path_factory.mktemp("federation")
     log = folder / "log"
     bundles = [collect_bundle(copy_project(folder / app, app)).digest for app in ("replies", "message", "legacy")]
-    bundles.append(collect_bundle(test_scripts.write_project(folder / "scripts")).digest)
+    bundles.append(collect_bundle(scripts.write_project(folder / "scripts")).digest)
 
     with contextlib.ExitStack() as stack:
 
@@ -212,10 +191,10 @@ def test_flower_script_gives_the_result_of_its_simulation(home, tmp_path, monkey
         pytest.skip("needs flwr")
     monkeypatch.setenv("HANSA_HOME", str(home))
 
-    simulated, submitted = (test_scripts.write_project(tmp_path / name) for name in ("simulated", "submitted"))
-    test_scripts.run(simulated, *words, "--parties", "3")
-    test_scripts.run(submitted, *words, "--submit", "--data", "own")
-    assert test_scripts.read(submitted) == pytest.approx(test_scripts.read(simulated), abs=1e-5)
+    simulated, submitted = (scripts.write_project(tmp_path / name) for name in ("simulated", "submitted"))
+    scripts.run(simulated, *words, "--parties", "3")
+    scripts.run(submitted, *words, "--submit", "--data", "own")
+    assert scripts.read(submitted) == pytest.approx(scripts.read(simulated), abs=1e-5)
 
 
 @pytest.mark.extended
@@ -224,8 +203,8 @@ def test_flower_script_cannot_change_its_clients_variables_on_nodes(home, tmp_pa
         pytest.skip("needs flwr")
     monkeypatch.setenv("HANSA_HOME", str(home))
 
-    project = test_scripts.write_project(tmp_path / "project")
-    output = test_scripts.run(project, "steered.py", "--submit", "--data", "own", "--rounds", "4", status=1)
+    project = scripts.write_project(tmp_path / "project")
+    output = scripts.run(project, "steered.py", "--submit", "--data", "own", "--rounds", "4", status=1)
     assert "which nodes do not accept" in output
 
 

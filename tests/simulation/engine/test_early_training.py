@@ -13,7 +13,7 @@ from hansa.simulation import Device, Devices, FaultPlan
 from hansa.simulation.engine.batching import Batching
 from hansa.simulation.engine.early_training import EarlyTraining
 from hansa.testing import laws
-from tests.simulation.engine.test_cohorts import DATA, FEDAVG, Batched, observe
+from tests.simulation.engine.batched_rounds import DATA, FEDAVG, Batched, observe
 
 DELAYS = {"faults": FaultPlan(delay=(0.0, 2.0))}
 LOSSY = {"faults": FaultPlan(drop=0.1, duplicate=0.2, delay=(0.0, 400.0))}

@@ -17,25 +17,25 @@ from hansa.testing import FakeParty, laws
 from hansa.testing.interception import Timeline, attempted_anew
 from hansa.vertical import PSI, RegressionPart
 from hansa.vertical.engine.checkpoint import SavedStates, finalize_part, resume_checkpoint
-from tests.artifacts import test_part_file
-from tests.vertical.feature_selection import test_protocol as test_feature_selection
-from tests.vertical.linear import test_he_regression, test_mpc_regression
-from tests.vertical.psi import test_protocol as test_psi
-from tests.vertical.secureboost import test_protocol as test_secureboost
-from tests.vertical.split_learning import test_protocol as test_split_learning
-from tests.vertical.transfer_learning import test_protocol as test_transfer_learning
+from tests.artifacts import model_parts
+from tests.vertical.feature_selection import cases as feature_selection_cases
+from tests.vertical.linear import he_cases, mpc_cases
+from tests.vertical.psi import cases as psi_cases
+from tests.vertical.secureboost import cases as secureboost_cases
+from tests.vertical.split_learning import cases as split_learning_cases
+from tests.vertical.transfer_learning import cases as transfer_learning_cases
 
-TARGET = (test_he_regression.SCORE / 10).astype(np.float32)
+TARGET = (he_cases.SCORE / 10).astype(np.float32)
 RUNS: dict[str, tuple[hs.Plan, Any, int]] = {
-    "regression": (test_he_regression.plan(epochs=2), test_he_regression.data(), 4),
+    "regression": (he_cases.plan(epochs=2), he_cases.data(), 4),
     # Not logistic, where stochastic rounding can change the last digit of the calibration slope.
-    "mpc regression": (test_mpc_regression.plan("linear", 0.3, epochs=2), test_he_regression.data(y=TARGET), 4),
-    "trees": (test_secureboost.plan(), test_secureboost.data(), 4),
-    "trees of three classes": (test_secureboost.plan(scheme=None), test_secureboost.data("three classes"), 4),
-    "split learning": (test_split_learning.plan(), test_split_learning.data(), 4),
-    "transfer": (test_transfer_learning.plan(), test_transfer_learning.tables(), 1),
-    "psi": (hs.Plan(PSI()), test_psi.three_party_data(), 1),
-    "feature selection": (test_feature_selection.plan(), test_feature_selection.data(), 1),
+    "mpc regression": (mpc_cases.plan("linear", 0.3, epochs=2), he_cases.data(y=TARGET), 4),
+    "trees": (secureboost_cases.plan(), secureboost_cases.data(), 4),
+    "trees of three classes": (secureboost_cases.plan(scheme=None), secureboost_cases.data("three classes"), 4),
+    "split learning": (split_learning_cases.plan(), split_learning_cases.data(), 4),
+    "transfer": (transfer_learning_cases.plan(), transfer_learning_cases.tables(), 1),
+    "psi": (hs.Plan(PSI()), psi_cases.three_party_data(), 1),
+    "feature selection": (feature_selection_cases.plan(), feature_selection_cases.data(), 1),
 }
 """Per protocol: the plan, the data, and the number of the save that puts one party a step ahead."""
 MPC_ATOL = 1e-4
@@ -57,7 +57,7 @@ def test_resumes_after_interruption_at_any_checkpoint(name: str) -> None:
 
 def test_shares_from_different_attempts_are_never_combined() -> None:
     """The first attempt stops after one party saves step 2, and the second after the other party does."""
-    plan, data = test_mpc_regression.plan(), test_mpc_regression.two_party_data()
+    plan, data = mpc_cases.plan(), mpc_cases.two_party_data()
 
     def saved(protocol: Protocol) -> tuple[hs.Run, list[tuple[str, Message]]]:
         timeline = Timeline()
@@ -70,13 +70,13 @@ def test_shares_from_different_attempts_are_never_combined() -> None:
     states.update([next(save for save in retry_saves if save[0] != ahead)])
     last, _ = saved(attempted_anew(plan.protocol, states, 3))
     for party in ("guest", "shop"):
-        expected, actual = (test_he_regression.part_of(run, party).weights.array for run in (full_run, last))
+        expected, actual = (he_cases.part_of(run, party).weights.array for run in (full_run, last))
         np.testing.assert_allclose(actual, expected, atol=MPC_ATOL)
 
 
 def test_host_rejects_digest_list_without_its_part() -> None:
     roster = {"guest": ["guest"], "host": ["shop"]}
-    state = test_part_file.make_parts(1)["shop"]
+    state = model_parts.make_parts(1)["shop"]
     state = msgspec.structs.replace(state, digests=[], attempt=bytes(32), step=3)
     name = state.attempt + (3).to_bytes(8, "big")
     for digests in ([], [bytes(32)] * 2):
@@ -87,7 +87,7 @@ def test_host_rejects_digest_list_without_its_part() -> None:
 
 def test_guest_requires_one_digest_per_host() -> None:
     """With two digests from one host and none from another, the model digest would omit that other host."""
-    state = msgspec.structs.replace(test_part_file.make_parts(1)["guest"], digests=[], attempt=bytes(32), step=3)
+    state = msgspec.structs.replace(model_parts.make_parts(1)["guest"], digests=[], attempt=bytes(32), step=3)
     name = state.attempt + (3).to_bytes(8, "big")
     answers = [("shop", SavedStates(1, [name], [bytes(32)] * 2)), ("phone", SavedStates(1, [name]))]
     me = FakeParty("guest", received=answers, roster={"guest": ["guest"], "host": ["shop", "phone"]})

@@ -9,8 +9,8 @@ import pytest
 import hansa as hs
 from hansa.errors import ConfigError
 from hansa.vertical import Binning, FeatureSelection, InformationValue
+from tests.vertical.feature_selection.bin_tables import KEYS, select_rows
 
-KEYS = {"security_level": "toy", "scheme": "okamoto-uchiyama"}
 NO_RECORD = 999_999_998  # float32 cannot tell these two codes apart
 FROZEN = 999_999_999
 
@@ -47,22 +47,6 @@ def load(table=TABLE, host=("ratio", "region", "flag"), **options):
 def fit(data, **settings):
     protocol = InformationValue(**{"min_bin_share": 0.05, "woe_encode": True, **KEYS, **settings})
     return hs.simulate(hs.Plan(protocol), data)
-
-
-def select_rows(column, label, listed):
-    """Return the mask of the rows that a bin's label describes. ``listed`` is the text of all labels of the column."""
-    if label == "missing":
-        return column.isna()
-    if label == "other":
-        return column.notna() & ~column.map(lambda value: str(value) in listed)
-    if label.startswith("special "):
-        code = label.removeprefix("special ")
-        return column == (float(code) if pd.api.types.is_numeric_dtype(column) else code)
-    if label[0] in "[(":
-        lower, upper = map(float, label[1:-1].split(", "))
-        is_special = column.map(lambda value: f"special {value:.0f}" in listed)
-        return (column >= lower) & (column < upper) & ~is_special
-    return column.isin(label.split(", "))
 
 
 def check_against_pandas(bins, table=TABLE):

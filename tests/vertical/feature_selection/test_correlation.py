@@ -19,7 +19,7 @@ from hansa.vertical.feature_selection import correlation as joint_correlation
 from hansa.vertical.feature_selection.he_inner_products import EncryptedInnerProducts
 from hansa.vertical.psi import protocol as intersection
 from hansa.vertical.psi.common_rows import SameRows
-from tests.vertical.linear.test_he_regression import COLUMNS, ROWS, X, data
+from tests.vertical.linear.he_cases import COLUMNS, ROWS, X, data
 
 
 def plan(**settings: Any) -> hs.Plan:

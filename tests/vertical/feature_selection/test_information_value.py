@@ -20,7 +20,7 @@ from hansa.vertical.feature_selection import information_value
 from hansa.vertical.feature_selection.information_value import AllEvidence, Evidence
 from hansa.vertical.psi import protocol as intersection
 from hansa.vertical.psi.common_rows import SameRows
-from tests.vertical.secureboost.test_protocol import COLUMNS, TARGETS, X, data
+from tests.vertical.secureboost.cases import COLUMNS, TARGETS, X, data
 
 BINS = 6
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -28,30 +27,10 @@ from hansa.vertical import (
 from hansa.vertical.inference import batch as joint_prediction
 from hansa.vertical.psi import protocol as intersection
 from hansa.vertical.psi.common_rows import SameRows
-from tests.vertical.secureboost.test_protocol import COLUMNS, SMALL_TREES, data, joined, parts, plan
+from tests.vertical.inference.cases import NEW, imputed_data, new_rows
+from tests.vertical.secureboost.cases import COLUMNS, SMALL_TREES, data, joined, parts, plan
 
-NEW = np.random.Generator(np.random.Philox(9)).normal(size=(20, 4)).astype(np.float32)
-NEW[:, 2] = np.arange(20) % 5
 INFERENCE_PLAN = hs.Plan(JointPrediction(deadline=20.0), inputs={"model": "run:trees"})
-
-
-def new_rows(x: Array = NEW, hosts: Sequence[str] = ("shop", "phone")) -> dict[str, hs.data.FederatedData]:
-    """Return inference data: the guest has rows 0 to 11 without labels, and the hosts have rows 4 to 19."""
-
-    def table(name: str, rows: range) -> hs.data.Dataset:
-        return hs.data.arrays(x[rows, COLUMNS[name]], None, ids=[f"person {row}" for row in rows])
-
-    hosts_data = {name: table(name, range(19, 3, -1)) for name in hosts}
-    return {"guest": hs.data.Columns({"guest": table("guest", range(12))}), "host": hs.data.Columns(hosts_data)}
-
-
-def imputed_data(target: str = "two classes") -> dict[str, hs.data.FederatedData]:
-    """Return the training tables with missing values set to 0."""
-    return {
-        role: hs.data.Columns({name: hs.data.arrays(np.nan_to_num(part.x), part.y if role == "guest" else None, ids=part.ids)
-        for name, part in zip(tables.names, (tables.shard(index).train for index in range(len(tables))), strict=True)})
-        for role, tables in data(target).items()
-    }  # fmt: skip
 
 
 def test_labelled_rows_are_evaluated(trained: hs.Run) -> None:

@@ -12,26 +12,12 @@ from hansa.core.message import Message
 from hansa.errors import ConfigError
 from hansa.simulation.engine.network import Device, Devices
 from hansa.testing import laws
-from hansa.vertical import JointPrediction, OnlinePrediction, Predictions, VerticalRegression
+from hansa.vertical import JointPrediction, OnlinePrediction, VerticalRegression
 from hansa.vertical.engine import masked_scores
 from hansa.vertical.inference.online import Question, RowAnswers
-from tests.vertical.inference.test_batch import imputed_data, new_rows
-from tests.vertical.secureboost.test_protocol import data, plan
+from tests.vertical.inference.cases import LATENCY, imputed_data, new_rows, predictions_by_row
 
 ONLINE = hs.Plan(OnlinePrediction(deadline=20.0), inputs={"model": "run:model"})
-LATENCY = 0.05
-
-
-@pytest.fixture(scope="module", params=["trees", "regression"])
-def model(request: pytest.FixtureRequest) -> hs.Run:
-    config = VerticalRegression(epochs=2, scheme="okamoto-uchiyama", level="toy")
-    return hs.simulate(*((plan(), data()) if request.param == "trees" else (hs.Plan(config), imputed_data())))
-
-
-def predictions_by_row(run: hs.Run) -> dict[int, float]:
-    result = run.raise_if_failed().results["guest"]
-    assert isinstance(result, Predictions)
-    return dict(zip(result.rows.array.tolist(), result.values.array.tolist(), strict=True))
 
 
 def test_matches_batch_inference_in_one_round_trip(model: hs.Run) -> None:

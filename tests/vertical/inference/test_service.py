@@ -38,8 +38,7 @@ from hansa.vertical.inference.service import (
     ServiceStateV1,
     charge_quota,
 )
-from tests.vertical.inference.test_batch import imputed_data, new_rows
-from tests.vertical.inference.test_online import LATENCY, model, predictions_by_row  # noqa: F401 - a fixture
+from tests.vertical.inference.cases import LATENCY, imputed_data, new_rows, predictions_by_row
 
 SERVICE = hs.Plan(PredictionService(max_rows_per_day=20), inputs={"model": "run:model"})
 
@@ -48,7 +47,7 @@ def request(number: int, *rows: int) -> PredictionRequest:
     return PredictionRequest(number, [[f"Person {row}"] for row in rows])
 
 
-def serve(model: hs.Run, *requests: PredictionRequest, plan: hs.Plan = SERVICE, **more: Any) -> hs.Run:  # noqa: F811
+def serve(model: hs.Run, *requests: PredictionRequest, plan: hs.Plan = SERVICE, **more: Any) -> hs.Run:
     more = {"inputs": {"model": model}, "asked": {"guest": requests}, **more}
     return hs.simulate(plan, new_rows(), **more).raise_if_failed()
 
@@ -59,7 +58,7 @@ def answers(run: hs.Run) -> Sequence[PredictionAnswer]:
     return result  # type: ignore[return-value]
 
 
-def test_each_request_matches_batch_inference_in_one_round_trip(model: hs.Run) -> None:  # noqa: F811
+def test_each_request_matches_batch_inference_in_one_round_trip(model: hs.Run) -> None:
     batch = predictions_by_row(
         hs.simulate(hs.Plan(JointPrediction(), inputs={"model": "run:model"}), new_rows(), inputs={"model": model})
     )
@@ -76,7 +75,7 @@ def test_each_request_matches_batch_inference_in_one_round_trip(model: hs.Run) -
     assert times["ServiceQuestion"][2] - times["ServiceQuestion"][0] == pytest.approx(2 * LATENCY, rel=0.1)
 
 
-def test_discloses_only_declared_messages(model: hs.Run) -> None:  # noqa: F811
+def test_discloses_only_declared_messages(model: hs.Run) -> None:
     run = serve(model, request(1, 4, 5), request(2, 4, 5), record=("guest", "shop"))
     first, again = (
         [reply.values.array for reply in run.view("guest").of(ServedRows) if reply.round == number]  # type: ignore[attr-defined]
@@ -94,7 +93,7 @@ def test_discloses_only_declared_messages(model: hs.Run) -> None:  # noqa: F811
     assert kinds == {ServiceQuestion, ServiceClosed}
 
 
-def test_host_enforces_daily_quota(model: hs.Run) -> None:  # noqa: F811
+def test_host_enforces_daily_quota(model: hs.Run) -> None:
     plan = replace(SERVICE, protocol=PredictionService(max_rows_per_day=3))
     run = serve(model, request(1, 4, 5), request(2, 4, 5), request(3, 6), request(4, 6), plan=plan, record=("guest",))
     first, rejected, last, none = answers(run)
@@ -109,7 +108,7 @@ def test_host_enforces_daily_quota(model: hs.Run) -> None:  # noqa: F811
 
 
 def test_restart_reuses_no_mask_and_keeps_quota(
-    model: hs.Run,  # noqa: F811
+    model: hs.Run,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(prediction_service, "_CHECKPOINT_INTERVAL", 1)
@@ -123,7 +122,7 @@ def test_restart_reuses_no_mask_and_keeps_quota(
 
 
 @pytest.mark.parametrize("model", ["trees"], indirect=True)
-def test_host_checks_queries(model: hs.Run, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
+def test_host_checks_queries(model: hs.Run, monkeypatch: pytest.MonkeyPatch) -> None:
     shard = new_rows()["host"].shard(0)
     alignment = Alignment(3, Tensor(np.arange(3)), bytes(32), fingerprint_ids(shard.train.ids))
 
@@ -149,7 +148,7 @@ def test_host_checks_queries(model: hs.Run, monkeypatch: pytest.MonkeyPatch) -> 
             run_host(ServiceQuestion(1, Tensor(rows)))
 
 
-def test_invalid_settings_are_rejected(model: hs.Run) -> None:  # noqa: F811
+def test_invalid_settings_are_rejected(model: hs.Run) -> None:
     rejected: list[dict[str, Any]] = [
         {"max_rows_per_day": 0},
         {"deadline": 0.0},

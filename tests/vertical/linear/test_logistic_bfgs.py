@@ -10,7 +10,7 @@ from sklearn.linear_model import LogisticRegression
 import hansa as hs
 from hansa.testing import laws
 from hansa.vertical.linear.design import needs_restart
-from tests.vertical.linear.test_pooled_fit import BOTH, he, mpc, predict, read_coefficients, split, train
+from tests.vertical.linear.default_fits import BOTH, he, mpc, predict, read_coefficients, split, train
 
 pytestmark = pytest.mark.slow
 

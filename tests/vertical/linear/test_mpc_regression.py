@@ -42,12 +42,8 @@ from hansa.vertical.linear.mpc_messages import (
 from hansa.vertical.linear.ot_gates import GateTransfers
 from hansa.vertical.psi import protocol as intersection
 from hansa.vertical.psi.common_rows import SameRows
-from tests.vertical.linear.test_he_regression import COLUMNS, TARGETS, X, central, data, large_data, part_of
-
-
-def plan(family: Any = "logistic", rate: float | None = 0.5, **settings: Any) -> hs.Plan:
-    config = {"epochs": 3, "deadline": 20.0, **settings}
-    return hs.Plan(MPCRegression(family=family, learning_rate=rate, **config))
+from tests.vertical.linear.he_cases import COLUMNS, TARGETS, central, data, large_data, part_of
+from tests.vertical.linear.mpc_cases import plan, two_party_data
 
 
 def test_matches_centralized_gradient_descent(target_noise: list[Any]) -> None:
@@ -181,13 +177,6 @@ def test_invalid_settings_are_rejected() -> None:
         plan("exponential")
     with pytest.raises(ConfigError, match=r"align\.output"):
         plan(align=hs.vertical.PSI(output="guest"))
-
-
-def two_party_data() -> dict[str, hs.data.Columns]:
-    """Return the tables of a guest and one host."""
-    ids = np.arange(len(X))
-    bank, shop = hs.data.arrays(X[:, :2], TARGETS["logistic"], ids=ids), hs.data.arrays(X[:, 2:], None, ids=ids)
-    return {"guest": hs.data.Columns({"guest": bank}), "host": hs.data.Columns({"shop": shop})}
 
 
 @pytest.mark.slow

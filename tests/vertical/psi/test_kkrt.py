@@ -25,7 +25,7 @@ from hansa.vertical.psi import kkrt_steps
 from hansa.vertical.psi import protocol as intersection
 from hansa.vertical.psi.kkrt import Asked, Choices, Offer, Values
 from hansa.vertical.psi.messages import Blinded, Common, Places
-from tests.vertical.psi.test_protocol import BANK, PHONE, intersection_ids, names, run, table
+from tests.vertical.psi.cases import BANK, PHONE, intersection_ids, names, run, table
 
 FAST = PSI(method="oblivious_transfer")
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -11,7 +11,6 @@ import msgspec
 import numpy as np
 import pytest
 from hypothesis import given
-from hypothesis import strategies as st
 
 import hansa as hs
 from hansa.core.examples import Examples
@@ -31,28 +30,7 @@ from hansa.vertical import GUEST, HOST, PSI, Aligned, Alignment, common_rows, ne
 from hansa.vertical.engine.checkpoint import SavedStates
 from hansa.vertical.psi import ecdh, ecdh_ring, ids
 from hansa.vertical.psi.messages import Blinded, BlindedX25519, Common, Places
-
-
-def table(ids: Sequence[str], labelled: bool = False) -> hs.data.Dataset:
-    x = np.arange(len(ids), dtype=np.float64)[:, None] + 0.25
-    return hs.data.arrays(x, np.arange(len(ids)) % 2 if labelled else None, ids=np.array(ids, dtype=str))
-
-
-def run(align: PSI, guest: Sequence[str], *hosts: Sequence[str], **settings: Any) -> hs.Run:
-    data: dict[str, hs.data.FederatedData | hs.data.Dataset] = {
-        "guest": table(guest, labelled=True),
-        "host": hs.data.Columns({f"host-{index}": table(ids) for index, ids in enumerate(hosts)}),
-    }
-    return hs.simulate(hs.Plan(align), data, **settings)
-
-
-def intersection_ids(run: hs.Run, party: str, ids: Sequence[str]) -> list[str]:
-    alignment = run.raise_if_failed().results[party]
-    assert isinstance(alignment, Alignment)
-    return [ids[row] for row in alignment.rows.array]
-
-
-names = st.lists(st.text("abcäß日", min_size=1, max_size=2), min_size=1, max_size=12, unique=True)
+from tests.vertical.psi.cases import BANK, PHONE, SHOP, intersection_ids, names, run, three_party_data
 
 
 @pytest.mark.slow
@@ -65,16 +43,6 @@ def test_psi_returns_intersection_of_all_parties(guest_ids: list[str], host_ids:
     ]
     assert rows[0] == rows[1] == rows[2]
     assert sorted(rows[0]) == sorted({*guest_ids} & {*host_ids} & {*third})
-
-
-BANK, SHOP, PHONE = ["ada", "bob", "eve", "ida"], ["eve", "ada", "max"], ["Ida", "EVE ", "joe", "ada", "max"]
-
-
-def three_party_data() -> dict[str, hs.data.FederatedData]:
-    return {
-        "guest": hs.data.Columns({"guest": table(BANK, labelled=True)}),
-        "host": hs.data.Columns({"shop": table(SHOP), "phone": table(PHONE)}),
-    }
 
 
 @pytest.mark.slow

@@ -23,7 +23,7 @@ from hansa.vertical.engine.checkpoint import SavedStates
 from hansa.vertical.psi import ecdh, ids
 from hansa.vertical.psi.messages import Common, Places
 from hansa.vertical.psi.unbalanced import AskedIds, ListedIds
-from tests.vertical.psi.test_protocol import BANK, PHONE, SHOP, intersection_ids, names, table, three_party_data
+from tests.vertical.psi.cases import BANK, PHONE, SHOP, intersection_ids, names, table, three_party_data
 
 QUERY_PLAN = hs.Plan(PSI(), inputs={"ids": "run:listed"})
 

@@ -34,7 +34,7 @@ from hansa.vertical.engine.checkpoint import SavedStates
 from hansa.vertical.engine.masked_scores import HostScores, MaskKey
 from hansa.vertical.scorecard.protocol import PointScale
 from hansa.vertical.scorecard.reasons import HostReasons
-from tests.vertical.feature_selection.test_binning import KEYS, select_rows
+from tests.vertical.feature_selection.bin_tables import KEYS, select_rows
 
 pytestmark = pytest.mark.slow
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from typing import Any, Literal
 
 import msgspec
@@ -31,43 +30,7 @@ from hansa.vertical.psi.common_rows import SameRows
 from hansa.vertical.split_learning.label_protection import max_norm
 from hansa.vertical.split_learning.protocol import Representation, Slopes, shuffle_batches
 from hansa.vertical.split_learning.steps import bottom_gradient, protect_embeddings
-
-COLUMNS = {"guest": slice(0, 1), "shop": slice(1, 3), "phone": slice(3, 4)}
-
-
-def table(rows: int) -> tuple[Array, Array]:
-    x = np.random.Generator(np.random.Philox(5)).normal(size=(rows, 4)).astype(np.float32) * [1, 3, 0.1, 1]
-    return x, (x[:, 0] + x[:, 1] / 3 + x[:, 3] > 1.6).astype(np.int64)
-
-
-def data(
-    rows: int = 40, labelled: bool = True, hosts: Sequence[str] = ("shop", "phone")
-) -> dict[str, hs.data.FederatedData]:
-    """Return the parties' tables, each in a different row order."""
-    x, y = table(rows)
-
-    def party_table(name: str) -> hs.data.Dataset:
-        order = np.random.Generator(np.random.Philox(len(name))).permutation(rows)
-        return hs.data.arrays(x[order, COLUMNS[name]], y[order] if name == "guest" and labelled else None, ids=order)
-
-    return {
-        "guest": hs.data.Columns({"guest": party_table("guest")}),
-        "host": hs.data.Columns({name: party_table(name) for name in hosts}),
-    }
-
-
-def plan(activation: Literal["relu", "tanh"] = "relu", **settings: Any) -> hs.Plan:
-    config: dict[str, Any] = {
-        "epochs": 2,
-        "batch_size": 10,
-        "width": 3,
-        "deadline": 20.0,
-        "hide_labels": "none",
-        **settings,
-    }
-    bottom = MLP(hidden=(4,), loss="mse", activation=activation)
-    top = MLP(hidden=(5,), classes=2, activation=activation)
-    return hs.Plan(SplitLearning(bottom=bottom, top=top, **config))
+from tests.vertical.split_learning.cases import COLUMNS, data, plan, table
 
 
 def part_of(run: hs.Run, name: str) -> NetworkPart:

@@ -7,7 +7,7 @@ import pytest
 import hansa as hs
 from hansa.errors import ConfigError
 from hansa.export import export
-from tests.vertical.transfer_learning.test_protocol import plan
+from tests.vertical.transfer_learning.cases import plan
 
 pytestmark = pytest.mark.slow
 

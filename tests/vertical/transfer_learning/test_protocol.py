@@ -17,34 +17,19 @@ from hansa.learners import GradientBoosting
 from hansa.simulation.engine.party import SimulatedParty
 from hansa.testing import laws
 from hansa.testing.interception import attempted_anew, tampered
-from hansa.vertical import SecureBoost, SplitLearning, TransferLearning, TransferPart, VerticalRegression
+from hansa.vertical import SecureBoost, SplitLearning, TransferPart, VerticalRegression
 from hansa.vertical.engine.checkpoint import SavedStates
 from hansa.vertical.linear.he_gradients import TERM_FRAC_BITS
 from hansa.vertical.psi import protocol as intersection
 from hansa.vertical.psi.common_rows import SameRows
 from hansa.vertical.transfer_learning import estimator, messages
 from hansa.vertical.transfer_learning.he_matmul import EncryptedMatmul
-
-RNG = np.random.default_rng(4)
-X = RNG.normal(size=(70, 5))
-Y = (X @ [1.0, 0.5, 1.0, -1.0, 0.5] > 0).astype(np.int64)
-GUEST_END, HOST_START = 50, 25
-"""The guest has the rows before ``GUEST_END`` and the host those from ``HOST_START`` on; the overlap is aligned."""
-
-
-def tables(guest_end=GUEST_END, host_start=HOST_START, y=Y):
-    ids = np.arange(len(X))
-    bank = hs.data.arrays(X[:guest_end, :2], y[:guest_end], ids=ids[:guest_end])
-    return {"guest": bank, "host": hs.data.arrays(X[host_start:, 2:], None, ids=ids[host_start:])}
+from tests.vertical.transfer_learning.cases import GUEST_END, HOST_START, RNG, X, Y, plan, tables
 
 
 def tables_by_role():
     result = tables()
     return {"guest": hs.data.Columns({"guest": result["guest"]}), "host": hs.data.Columns({"shop": result["host"]})}
-
-
-def plan(**settings):
-    return hs.Plan(TransferLearning(**{"level": "toy", "deadline": 20.0, **settings}))
 
 
 @pytest.mark.slow

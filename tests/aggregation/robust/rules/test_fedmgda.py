@@ -11,9 +11,9 @@ import hansa as hs
 from hansa.aggregation.robust.rules.fedmgda import solve_min_norm
 from hansa.errors import ConfigError
 from hansa.testing import LeastSquares
-from tests.aggregation.robust.test_rules import aggregate
+from tests.aggregation.robust.rules import aggregate
 from tests.horizontal.helpers import model, run
-from tests.horizontal.test_oracles import SIZES, settings
+from tests.horizontal.reference_sgd import SIZES, settings
 
 RNG = np.random.default_rng(2)
 

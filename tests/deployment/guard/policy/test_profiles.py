@@ -13,7 +13,7 @@ from hansa.deployment.machine.settings import NodeSettings, parse, template_node
 from hansa.errors import ConfigError
 from tests.deployment.federation import drive
 from tests.generated.disclosure.hospitals import POLICY, make_plan, make_tables
-from tests.generated.disclosure.test_real_nodes import read_answer, start_hospitals
+from tests.generated.disclosure.real_nodes import read_answer, start_hospitals
 
 
 def test_one_word_in_a_new_file_selects_the_trusted_profile():

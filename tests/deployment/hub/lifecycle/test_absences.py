@@ -13,7 +13,7 @@ from hansa.deployment.wire import api
 from hansa.deployment.wire.worker_messages import Sent
 from hansa.deployment.worker.inline import InlineWorker
 from tests.deployment.federation import PLAN, drive, federation, iris
-from tests.deployment.hub.test_runs import get_record, wait_for_round
+from tests.deployment.hub.runs import get_record, wait_for_round
 
 slow = pytest.mark.slow
 PATIENCE = 60.0

@@ -8,37 +8,27 @@ from types import SimpleNamespace
 import pytest
 
 from hansa.deployment.hub.lifecycle.slots import find_pools
-from hansa.deployment.machine.settings import HubLimits, HubSettings, NodeLimits
+from hansa.deployment.machine.settings import HubLimits, HubSettings
 from hansa.deployment.wire import api, versions
 from hansa.deployment.wire.reasons import OnStandby
 from hansa.deployment.wire.waiting import describe_wait
 from hansa.errors import ConfigError
 from tests.ci.seed import choose
 from tests.deployment.federation import ANYTHING, DATA, drive, federation, iris
-from tests.deployment.guard.test_ledger_recovery import QUERY
-from tests.deployment.guard.test_privacy_ledger import PLAN as BUDGETED
-from tests.deployment.hub.test_runs import FEDAVG, LONG, get_record, wait_for_round
+from tests.deployment.guard.limited_queries import QUERY
+from tests.deployment.guard.private_plan import PLAN as BUDGETED
+from tests.deployment.hub.lifecycle.waiting_runs import (
+    MANUAL,
+    ONE_ROUND,
+    ONE_SLOT,
+    OTHERS,
+    ask_owner_of_third,
+    stands_by,
+    submit_unapproved,
+)
+from tests.deployment.hub.runs import LONG, get_record, wait_for_round
 
 slow = pytest.mark.slow
-ONE_SLOT, MANUAL = NodeLimits(runs_at_once=1), replace(ANYTHING, approval="manual")
-ONE_ROUND = FEDAVG.replace("rounds = 3", "rounds = 1")
-OTHERS = ("node-0", "node-1")
-
-
-def stands_by(node, run):
-    """Return whether a node is on standby. Its state alone does not say, since it is the same while the data loads."""
-    return any(row.run == run and isinstance(row.code, OnStandby) for row in node.runs.all(("approved",)))
-
-
-async def submit_unapproved(fed, plan, **fields):
-    """Submit a run that node-0 and node-1 accept, and that waits for the owner of node-2."""
-    run = await fed.submit(plan, **fields)
-    await fed.until(lambda: all(stands_by(fed.nodes[name], run) for name in OTHERS), "both stand by")
-    return run
-
-
-async def ask_owner_of_third(fed, policy=MANUAL):
-    return await fed.start_node("node-2", fed.settings("node-2", policy))
 
 
 @pytest.mark.parametrize("restart", ["", pytest.param("hub", marks=slow), pytest.param("node", marks=slow)])

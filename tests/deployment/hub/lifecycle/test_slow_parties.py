@@ -13,7 +13,7 @@ from hansa.deployment.wire import api, packets
 from hansa.deployment.worker import inline, party
 from hansa.deployment.worker.clock import PartyClock
 from tests.deployment.federation import drive, federation
-from tests.deployment.hub.lifecycle.test_failures import CASES, deploy
+from tests.deployment.hub.lifecycle.failing_roles import CASES, deploy
 
 pytestmark = pytest.mark.slow
 

@@ -19,7 +19,7 @@ from hansa.deployment.operations.notifications import posting, webhook
 from hansa.deployment.operations.notifications.notifier import Notifier
 from hansa.errors import ConfigError
 from tests.deployment.federation import ANYTHING, TWO, drive, federation
-from tests.deployment.hub.test_runs import FEDAVG
+from tests.deployment.hub.runs import FEDAVG
 
 KEY = bytes(range(32))
 SECRET = "whsec_" + base64.b64encode(KEY).decode()

@@ -20,7 +20,7 @@ from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import Database
 from hansa.deployment.store.backends.blob_replicas import open_replicas
 from hansa.errors import ConfigError, StoreError, Unavailable
-from tests.deployment.s3 import KEY, SECRET, Bucket, bucket
+from tests.deployment.s3 import KEY, SECRET, Bucket, bucket, use_bucket
 
 BIG = 9 << 20
 """More than one part of an upload."""
@@ -61,15 +61,6 @@ def place(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mo
     if request.param == "folder":
         return SharedStorage(tmp_path, None)
     return SharedStorage(tmp_path, use_bucket(request.getfixturevalue("served"), monkeypatch))
-
-
-def use_bucket(served: Bucket, monkeypatch: pytest.MonkeyPatch) -> Bucket:
-    monkeypatch.setenv("HOME", "/nowhere")
-    for name, value in served.variables.items():
-        monkeypatch.setenv(name, value)
-    for path in served.objects():
-        path.unlink()
-    return served
 
 
 def write_shared(spool: Spool, *parts: bytes) -> str:

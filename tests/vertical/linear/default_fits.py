@@ -1,0 +1,48 @@
+"""Trains both vertical regressions with their default settings, and reads the fit."""
+
+import numpy as np
+import pytest
+
+import hansa as hs
+from hansa.vertical import JointPrediction, MPCRegression, VerticalRegression
+
+
+def he(**settings):
+    scheme = "paillier" if settings.get("family") in ("poisson", "exponential") else "okamoto-uchiyama"
+    return VerticalRegression(**{"test": 0.0, "level": "toy", "scheme": scheme, **settings})
+
+
+def mpc(**settings):
+    return MPCRegression(**{"test": 0.0, **settings})
+
+
+BOTH = pytest.mark.parametrize("make", [he, mpc])
+
+
+def split(x, y, guest=2, weights=None, hosts=1, **options):
+    ids, names = np.arange(len(x)), np.array([f"c{j}" for j in range(x.shape[1])])
+
+    def table(columns, y=None, weights=None):
+        return hs.data.arrays(x[:, columns], y, ids=ids, weights=weights, features=names[columns].tolist(), **options)
+
+    blocks = np.array_split(np.arange(guest, x.shape[1]), hosts)
+    host_tables = hs.data.Columns({f"host{i}": table(block) for i, block in enumerate(blocks)})
+    return {"guest": table(np.arange(guest), y, weights), "host": host_tables}
+
+
+def train(protocol, data, **options):
+    return hs.simulate(hs.Plan(protocol), data, **options).raise_if_failed()
+
+
+def read_coefficients(run):
+    """Return the coefficients in column order, and the intercept."""
+    tables = [part.table() for _, part in sorted(run.results.items()) if part is not None]
+    values = {name: value for t in tables for name, value in zip(t["column"], t["coefficient"], strict=True)}
+    intercept = values.pop("(intercept)")
+    return np.array([*values.values()]), intercept
+
+
+def predict(run, data):
+    plan = hs.Plan(JointPrediction(), inputs={"model": "run:model"})
+    result = hs.simulate(plan, data, inputs={"model": run}).raise_if_failed().results["guest"]
+    return result.values.array[np.argsort(result.rows.array)]
