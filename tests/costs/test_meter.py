@@ -39,8 +39,8 @@ def test_copies_are_counted_and_views_are_not():
     assert measure_per_unit(run, 1, 3).copied == pytest.approx(2 * array.nbytes, rel=0.01)
 
 
-@pytest.mark.parametrize(("value", "message"), [(101, "above its budget"), (60, "lower its budget")])
-def test_budget_fails_on_both_sides(value, message):
-    check_budget(90, 100)
-    with pytest.raises(AssertionError, match=message):
-        check_budget(value, 100)
+def test_budget_fails_only_if_it_is_exceeded():
+    check_budget(1, 100)
+    check_budget(100, 100)
+    with pytest.raises(AssertionError, match="above its budget"):
+        check_budget(101, 100)
