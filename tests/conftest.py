@@ -25,7 +25,6 @@ pytest_plugins = ["tests.ci.plugin"]
 
 ROOT = Path(__file__).resolve().parent.parent
 SOURCE = ROOT / "src"
-DATA = ROOT.parent / "shared" / "data"
 
 # By itself, pytest explains failed assertions only in test files, and not in the support modules that they import.
 pytest.register_assert_rewrite(
@@ -64,6 +63,12 @@ os.environ.setdefault("KERAS_BACKEND", "jax")  # Keras defaults to TensorFlow, w
 importlib.import_module("hansa.deployment")
 init_grpc_aio: Callable[[], None] = importlib.import_module("grpc.aio").init_grpc_aio
 init_grpc_aio()
+
+# Tests contact no host, and nothing is downloaded while this variable is set. It defaults to the user's cache, and is
+# made absolute because tests change their working directory.
+get_cache_folder = importlib.import_module("hansa.data.public.cache").get_cache_folder
+PUBLIC_DATA = Path(os.environ.get("HANSA_PUBLIC_DATA") or get_cache_folder())
+os.environ["HANSA_PUBLIC_DATA"] = str(PUBLIC_DATA.expanduser().resolve())
 
 # Hypothesis draws from the constants of all imported modules, which makes examples depend on the test order and costs
 # seconds to scan a thousand files.
@@ -177,11 +182,14 @@ def forget_plan_folders() -> Generator[None]:
 @pytest.fixture(scope="session")
 def real_data() -> Callable[[str], Path]:
     """Return a function that finds a real data set's folder by name, and skips the test if it is missing."""
+    # These may load NumPy, which must wait until the number of threads is set.
+    from bench.figure import Unavailable
+    from bench.public_data import find_data
 
     def folder(name: str) -> Path:
-        path = DATA / name
-        if not path.is_dir():
-            pytest.skip(f"the data set {name} is not available")
-        return path
+        try:
+            return find_data(name)
+        except Unavailable as reason:
+            pytest.skip(str(reason))
 
     return folder

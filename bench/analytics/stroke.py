@@ -23,11 +23,11 @@ import pytest
 
 from bench.figure import Disagreement, Figure, Figures, Size, Unavailable
 from bench.memory import list_process_tree, read_cpu_time, require_proc
-from bench.quality.heart import FOLDER
+from bench.public_data import find_data
 from tests.releases.harness import wait_for
 from tests.releases.live import CURRENT, Federation
 
-STUDY: Final = FOLDER.parents[1] / "studies" / "stroke"
+STUDY: Final = "stroke"
 _FURTHER_ANALYSES: Final = "# 2. What such a paper"
 """From this text on, the study's R script has analyses that its plan lacks."""
 
@@ -70,8 +70,7 @@ def _compare_with_r(name: str, run: Callable[[Path], Clock], size: Size) -> Figu
         Unavailable: the study, R or one of the script's packages is missing.
     """
     require_proc()
-    if not STUDY.is_dir():
-        raise Unavailable("the stroke study is missing")
+    find_data(STUDY)  # fail before anything is set up
     if size.quick:
         raise Unavailable("the stroke study has no quick size")
 
@@ -86,9 +85,9 @@ def _prepare(folder: Path) -> Path:
     subprocess.run([sys.executable, "-m", "compileall", "-q", CURRENT.source], check=True)
 
     folder.mkdir()
-    (folder / "data").symlink_to(STUDY / "data")
+    (folder / "data").symlink_to(find_data(STUDY, "data"))
     edition = 'defaults = "0.6"\n'
-    (folder / "study.toml").write_text(edition + (STUDY / "study.toml").read_text())
+    (folder / "study.toml").write_text(edition + find_data(STUDY, "study.toml").read_text())
     return folder
 
 
@@ -111,7 +110,7 @@ def _rehearse(folder: Path) -> Clock:
 
 
 def _run_on_nodes(folder: Path) -> Clock:
-    sites = {file.stem: file for file in sorted(STUDY.glob("data/*.csv"))}
+    sites = {file.stem: file for file in sorted(find_data(STUDY).glob("data/*.csv"))}
     with Federation(folder) as federation:
         federation.start_hub(CURRENT)
         _run_hansa(folder, "invite", *sites, "submitter/ada", "--home", "hub")
@@ -155,10 +154,11 @@ def _run_r() -> Clock:
     if shutil.which("Rscript") is None:
         raise Unavailable("R is not installed")
 
-    script = (STUDY / "pooled.R").read_text()
+    tables = find_data(STUDY, "data")
+    script = find_data(STUDY, "pooled.R").read_text()
     script = script[: script.index(_FURTHER_ANALYSES)]
     start = Clock.read()
-    done = subprocess.run(["Rscript", "-", STUDY / "data"], input=script, capture_output=True, text=True, check=False)
+    done = subprocess.run(["Rscript", "-", tables], input=script, capture_output=True, text=True, check=False)
     if done.returncode:
         raise Unavailable(f"R failed: {' '.join(done.stderr.split())}")
     return start.measure_elapsed()
@@ -166,7 +166,7 @@ def _run_r() -> Clock:
 
 def _require_agreement(coefficients: Sequence[float]) -> None:
     """Raise ``Disagreement`` unless these are R's coefficients of the primary analysis."""
-    rows = [row for row in _read_csv(STUDY / "expected.csv") if row["analysis"] == "primary"]
+    rows = [row for row in _read_csv(find_data(STUDY, "expected.csv")) if row["analysis"] == "primary"]
     expected = [float(row["value"]) for row in rows if row["column"] == "coefficient"]
     if sorted(coefficients) != pytest.approx(sorted(expected), abs=1e-6):  # R orders the terms differently
         raise Disagreement(f"the primary analysis gives {coefficients}, and R {expected}")

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Final
 
 import hansa as hs
-from bench.figure import Disagreement, Figure, Figures, Size, Unavailable
-from bench.quality.heart import FOLDER
+from bench.figure import Disagreement, Figure, Figures, Size
+from bench.public_data import find_data
 from examples.study import network
 
 PLAN: Final = Path(network.__file__).with_name("heart.toml")
@@ -26,13 +26,12 @@ def measure(size: Size) -> Figures:
         Unavailable: the data is missing.
         Disagreement: the nodes' main model differs from the simulation's.
     """
-    if not FOLDER.is_dir():
-        raise Unavailable("the UCI Heart Disease data is missing")
+    hospitals = find_data("heart-disease-4-hospitals")
 
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         plan = Path(shutil.copy(PLAN, folder))
-        shutil.copytree(FOLDER, folder / "data")
+        shutil.copytree(hospitals, folder / "data")
 
         start = time.perf_counter()
         run = hs.simulate(plan, node=PLAN.with_name("node.toml"), progress=False)

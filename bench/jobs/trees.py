@@ -24,9 +24,9 @@ from bench.figure import Disagreement, Figure, Figures, Size, Unavailable
 from bench.jobs.namespace import measure_in_namespace
 from bench.jobs.nodes import HANSA, add_latency, start_nodes, train_on_nodes
 from bench.peers.deployed.services import open_services
+from bench.public_data import find_data
 from tests.releases.live import CURRENT
 
-TABLE: Final = Path(__file__).resolve().parents[3] / "shared/data/ordinary-tables/mlc-churn.csv.gz"
 # The wheel xgboost-cpu lacks the federated plugin. The full one also requires NCCL, which only GPUs use.
 XGBOOST: Final = peers.Peer(
     "xgboost_federated",
@@ -101,10 +101,7 @@ def _compare_with_xgboost(python: Path, trees: int) -> Figures:
 @contextmanager
 def _write_sites() -> Iterator[list[Path]]:
     """Yield the sites' files, in a temporary folder."""
-    if not TABLE.exists():
-        raise Unavailable(f"the data set {TABLE} is absent")
-
-    table = pd.read_csv(TABLE).sample(frac=1, random_state=0)
+    table = pd.read_csv(find_data("ordinary-tables", "mlc-churn.csv.gz")).sample(frac=1, random_state=0)
     with tempfile.TemporaryDirectory() as folder:
         for site, rows in _SITE_ROWS.items():
             table[rows].to_csv(Path(folder, f"{site}.csv"), index=False)

@@ -25,19 +25,17 @@ import torch
 
 import hansa as hs
 from bench.clock import BlockTimer
-from bench.figure import Disagreement, Figure, Size, Unavailable
+from bench.figure import Disagreement, Figure, Size
 from bench.peers import FLOWER, PFL, ensure_environment, run, run_stepwise
 from bench.peers.simple_cnn import BATCH, RATE, SimpleCNN, load_model
+from bench.public_data import find_data
 from bench.work import NO_EVALUATION, run_simulation, use_one_thread
 from hansa.benchmarks.data.cifar10 import Cifar10, read_cifar10
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.core.threads import limit_threads
-from hansa.data.public import locate
 from hansa.learners.torch import Torch
 
-DATA: Final = Path(__file__).resolve().parents[2].parent / "shared" / "data" / "cifar10-jpeg"
-"""A copy of CIFAR-10 in any form that ``hansa benchmark`` reads; the variable ``HANSA_CIFAR10`` overrides it."""
 USERS = 1000
 IMAGES = 50
 COHORT = 50
@@ -146,12 +144,9 @@ def _compute_accuracy(flat: Array, x: Array, y: Array) -> float:
 
 @cache
 def _read_images() -> Cifar10:
-    """Return the images of the local copy.
+    """Return the images of CIFAR-10.
 
     Raises:
         Unavailable: it is missing.
     """
-    copy = Path(os.environ.get("HANSA_CIFAR10") or DATA)
-    if not copy.exists():
-        raise Unavailable(f"CIFAR-10 is not at {copy}; set HANSA_CIFAR10")
-    return read_cifar10(locate("cifar10", copy))
+    return read_cifar10(find_data("cifar10"))

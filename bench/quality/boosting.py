@@ -8,18 +8,14 @@ Data: see :mod:`bench.quality.split_learning`.
 
 from __future__ import annotations
 
-import csv
 import importlib
-import io
-import tarfile
-from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
 
 import hansa as hs
 from bench.figure import Figure, Figures, Size, Unavailable
-from bench.quality.split_learning import ARCHIVE
+from bench.quality.fate_tables import read_fate_table
 from hansa.core.tensor import Array
 from hansa.data import FederatedData
 from hansa.learners import BoostedTrees
@@ -34,19 +30,14 @@ FOREST: Final = (
 """The rounds and the trees of each model."""
 
 
-def read_tables(names: tuple[str, ...], archive: Path = ARCHIVE) -> tuple[Array, Array]:
+def read_tables(names: tuple[str, ...]) -> tuple[Array, Array]:
     """Return the features and labels of the named tables, concatenated."""
     x = list[Array]()
     y = list[Array]()
-    with tarfile.open(archive) as packed:
-        for name in names:
-            member = next(entry for entry in packed.getnames() if entry.endswith(f"default_credit_homo_{name}.csv"))
-            file = packed.extractfile(member)
-            assert file is not None
-            header, *rows = csv.reader(io.TextIOWrapper(file, "utf-8"))
-            values = np.array(rows, np.float64)
-            x.append(values[:, header.index("x0") :].astype(np.float32))
-            y.append(values[:, header.index("y")].astype(np.int64))
+    for name in names:
+        header, values = read_fate_table(f"default_credit_homo_{name}")
+        x.append(values[:, header.index("x0") :].astype(np.float32))
+        y.append(values[:, header.index("y")].astype(np.int64))
 
     return np.concatenate(x), np.concatenate(y)
 
@@ -77,9 +68,6 @@ def measure(size: Size) -> Figures:
     Raises:
         Unavailable: the data or XGBoost are not there.
     """
-    if not ARCHIVE.is_file():
-        raise Unavailable(f"data set not found: {ARCHIVE}")
-
     try:
         xgboost: Any = importlib.import_module("xgboost")
     except ImportError as error:

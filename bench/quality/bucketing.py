@@ -27,9 +27,9 @@ import torch
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 import hansa as hs
-from bench.figure import Figure, Figures, Size, Unavailable
+from bench.figure import Figure, Figures, Size
+from bench.public_data import find_data
 from bench.quality.bucketing_network import Network, add_gradients, add_gradients_batched, compile_kernels
-from bench.quality.mnist import DATA
 from hansa.aggregation.robust import Rule, RuleContext, Vectors
 from hansa.aggregation.robust.vectors import BLOCK
 from hansa.attacks.poisoning.alie import compute_z_max
@@ -67,10 +67,8 @@ class Images:
     """The images of each party, and the test set."""
 
     def __init__(self) -> None:
-        if not DATA.is_file():
-            raise Unavailable(f"data set not found: {DATA}")
-
-        data = hs.data.load(f"npz:{DATA}", shape=(1, 28, 28))
+        path = find_data("mnist", "mnist.npz")
+        data = hs.data.load(f"npz:{path}", shape=(1, 28, 28))
         federation = data.partition(hs.data.IID(), parties=1, seed=0, test=0)
         train = federation.shard(0).train
         test = federation.central_test

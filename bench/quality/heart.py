@@ -22,13 +22,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
 
 import hansa as hs
-from bench.figure import Figure, Figures, Size, Unavailable
+from bench.figure import Figure, Figures, Size
+from bench.public_data import find_data
 from hansa.benchmarks import BENCHMARKS
 from hansa.benchmarks.data.heart import HOSPITALS, Hospitals, load_hospitals
 from hansa.benchmarks.models import build_heart_model
@@ -43,7 +43,6 @@ from hansa.learners import DPSGDConfig, Torch
 from hansa.learners.optimizers import Optimizer
 from hansa.privacy import noise_multiplier
 
-FOLDER: Final = Path(__file__).resolve().parents[2].parent / "shared" / "data" / "heart-disease-4-hospitals"
 SETTING: Final = BENCHMARKS["heart-disease"]
 SEEDS: Final = SETTING.seeds
 ROUNDS: Final = SETTING.rounds
@@ -196,12 +195,10 @@ def measure(size: Size) -> Figures:
 
     Rows that FLamby lacks are compared with its pooled model.
     """
-    if not FOLDER.is_dir():
-        raise Unavailable(f"data set not found: {FOLDER}")
-
+    folder = find_data("heart-disease-4-hospitals")
     seeds = SEEDS[: size.of(len(SEEDS), 1)]
-    data = load_hospitals(FOLDER)
-    held_out = load_hospitals(FOLDER, holdout=0.25)
+    data = load_hospitals(folder)
+    held_out = load_hospitals(folder, holdout=0.25)
     figures: Figures = []
     for name, row in list(rows().items())[:: size.of(1, 6)]:
         baseline = "FLamby" if row.published else "FLamby's pooled model"

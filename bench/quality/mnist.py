@@ -18,19 +18,18 @@ import argparse
 import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from time import perf_counter
 from typing import Final, Literal
 
 from torch import nn
 
 import hansa as hs
-from bench.figure import Figure, Figures, Size, Unavailable
+from bench.figure import Figure, Figures, Size
+from bench.public_data import find_data
 from hansa.data.federated import FederatedData
 
 Split = Literal["iid", "shards"]
 
-DATA: Final = Path(__file__).resolve().parents[2].parent / "shared" / "data" / "mnist" / "mnist.npz"
 PARTIES = 100
 COHORT = 10
 BATCH = 10
@@ -105,8 +104,9 @@ class Count:
         return f"learning rate {self.rate:<7g} {reached}; best accuracy {self.best:.4f}, {self.seconds:.0f} s"
 
 
-def load_partition(split: Split, *, seed: int = 0, path: Path = DATA) -> FederatedData:
+def load_partition(split: Split, *, seed: int = 0) -> FederatedData:
     """Partition the 60,000 training images among 100 clients; the server has the 10,000 test images."""
+    path = find_data("mnist", "mnist.npz")
     partitioner = hs.data.IID() if split == "iid" else hs.data.Shards(per_party=2)
     return hs.data.load(f"npz:{path}", shape=(1, 28, 28)).partition(partitioner, parties=PARTIES, seed=seed, test=0)
 
@@ -182,9 +182,6 @@ BEST: Final[Mapping[tuple[str, Split, int], float]] = {("2nn", "iid", 1): 0.215,
 
 def measure(size: Size) -> Figures:
     """Measure the 2NN's rounds to 97 %; fewer is better. NaN where the target was not reached."""
-    if not DATA.is_file():
-        raise Unavailable(f"data set not found: {DATA}")
-
     figures: Figures = []
     for (model, split, epochs), rate in BEST.items():
         result = count_rounds(load_partition(split), model, rate=rate, epochs=epochs, rounds=size.of(800, 2))

@@ -16,7 +16,6 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
@@ -24,14 +23,14 @@ import torch
 from torch import nn
 
 import hansa as hs
-from bench.figure import Figure, Figures, Size, Unavailable
+from bench.figure import Figure, Figures, Size
+from bench.public_data import find_data
 from hansa.core.party import public_rng
 from hansa.data.federated import FederatedData
 from hansa.horizontal import PersonalizationBaselines
 from hansa.horizontal.engine.local_baselines import Baseline
 from hansa.horizontal.engine.sampling import Uniform
 
-SHARED: Final = Path(__file__).resolve().parents[2].parent / "shared" / "data"
 MODELS: Final[Mapping[Baseline, str]] = {
     "common": "FedAvg",
     "tuned": "FedAvg, fine-tuned",
@@ -52,7 +51,8 @@ PROTOCOLS: Final[Mapping[str, Callable[..., Any]]] = {
 class Trial:
     """A data set with the settings of its runs."""
 
-    file: Path
+    data_set: str
+    file: str
     classes: int
     cohort: int
     rounds: int
@@ -70,8 +70,8 @@ class Trial:
         return hs.learners.Torch(model=model, optimizer=hs.SGD(self.rate), batch_size=self.batch)
 
 
-FASHION: Final = Trial(SHARED / "fashion-mnist" / "fashion_mnist.npz", 10, 10, 100, 0.05, 32, 5)
-FEMNIST: Final = Trial(SHARED / "femnist-writers" / "femnist_105writers.npz", 62, 20, 160, 0.06, 10, 30, 21)
+FASHION: Final = Trial("fashion-mnist", "fashion_mnist.npz", 10, 10, 100, 0.05, 32, 5)
+FEMNIST: Final = Trial("femnist-writers", "femnist_105writers.npz", 62, 20, 160, 0.06, 10, 30, 21)
 TRIALS: Final[Mapping[str, Trial]] = {
     "fashion": FASHION,
     "femnist": FEMNIST,
@@ -110,8 +110,9 @@ def network(classes: int) -> nn.Module:
 
 def load_clients(name: str, seed: int) -> FederatedData:
     """Return the parties, each with training and test rows of its own."""
-    file = TRIALS[name].file
-    if file == FASHION.file:
+    trial = TRIALS[name]
+    file = find_data(trial.data_set, trial.file)
+    if trial.data_set == FASHION.data_set:
         dataset = hs.data.load(f"npz:{file}", shape=(784,))
         return dataset.partition(hs.data.Dirichlet(0.1), parties=100, seed=seed, test=0.2)
 
@@ -159,9 +160,6 @@ def accuracies(
 
 def measure(size: Size) -> Figures:
     """Compare each personalized baseline's mean client accuracy on Fashion-MNIST with the global model's."""
-    if not TRIALS["fashion"].file.is_file():
-        raise Unavailable(f"data set not found: {FASHION.file}")
-
     metrics = accuracies("fashion", "fedavg", rounds=size.of(0, 1))
     global_accuracy = metrics["common_accuracy_mean"]
 

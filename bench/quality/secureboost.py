@@ -14,7 +14,7 @@ import numpy as np
 
 import hansa as hs
 from bench.figure import Figure, Figures, Size, Unavailable
-from bench.quality.split_learning import ARCHIVE, read_tables
+from bench.quality.split_learning import read_tables
 from hansa.core.tensor import Array
 from hansa.learners import GradientBoosting
 from hansa.learners.metrics import roc_auc
@@ -32,9 +32,6 @@ def measure(size: Size) -> Figures:
     Raises:
         Unavailable: the data or scikit-learn are not there.
     """
-    if not ARCHIVE.is_file():
-        raise Unavailable(f"data set not found: {ARCHIVE}")
-
     data = read_tables(max_rows=2000 if size.quick else None)
     figures = Figures()
     for name, epsilon in list(DEFENCES.items())[: size.of(len(DEFENCES), 1)]:

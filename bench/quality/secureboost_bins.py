@@ -10,8 +10,8 @@ from __future__ import annotations
 import numpy as np
 
 import hansa as hs
-from bench.figure import Figure, Figures, Size, Unavailable
-from bench.quality.split_learning import ARCHIVE, read_tables
+from bench.figure import Figure, Figures, Size
+from bench.quality.split_learning import read_tables
 from hansa.attacks import bin_reconstruction_attack, observed_histograms
 from hansa.data import Dataset
 from hansa.learners import GradientBoosting
@@ -25,9 +25,6 @@ def measure(size: Size) -> Figures:
     Raises:
         Unavailable: the data are not there.
     """
-    if not ARCHIVE.is_file():
-        raise Unavailable(f"data set not found: {ARCHIVE}")
-
     tables = read_tables()
     figures = Figures()
     trees = GradientBoosting(rounds=size.of(30, 2))

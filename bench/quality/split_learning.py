@@ -10,17 +10,14 @@ predictive accuracy of probability of default of credit card clients", Expert Sy
 
 from __future__ import annotations
 
-import csv
-import io
-import tarfile
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
 
 import hansa as hs
-from bench.figure import Figure, Figures, Size, Unavailable
+from bench.figure import Figure, Figures, Size
+from bench.quality.fate_tables import read_fate_table
 from hansa.auditing import vertical as audit
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
@@ -33,9 +30,6 @@ from hansa.learners.metrics import roc_auc, values
 from hansa.vertical import JointPrediction, NetworkPart, Predictions, SplitLearning
 from hansa.vertical.engine.aligned_rows import count_train_rows
 
-ARCHIVE: Final = (
-    Path(__file__).resolve().parents[2].parent / "shared/data/fate-vertical-and-horizontal/fate_examples.tar.xz"
-)
 EPOCHS = 5
 BATCH = 256
 KNOWN = 100
@@ -49,28 +43,21 @@ DEFENCES: Final[Mapping[str, Mapping[str, Any]]] = {
 }
 
 
-def read_tables(archive: Path = ARCHIVE, max_rows: int | None = None) -> dict[str, Dataset | FederatedData]:
+def read_tables(max_rows: int | None = None) -> dict[str, Dataset | FederatedData]:
     """Read the first ``max_rows`` rows of the guest's and the host's table."""
     by_role: dict[str, Dataset | FederatedData] = {}
-    with tarfile.open(archive) as packed:
-        for role in ("guest", "host"):
-            member = next(name for name in packed.getnames() if name.endswith(f"default_credit_hetero_{role}.csv"))
-            file = packed.extractfile(member)
-            assert file is not None
-            header, *rows = csv.reader(io.TextIOWrapper(file, "utf-8"))
-            table = np.array(rows[:max_rows], np.float64)
-            first = header.index("x0")
-            labels = table[:, header.index("y")].astype(np.int64) if role == "guest" else None
-            by_role[role] = hs.data.arrays(table[:, first:], labels, ids=table[:, 0].astype(np.int64))
+    for role in ("guest", "host"):
+        header, table = read_fate_table(f"default_credit_hetero_{role}")
+        table = table[:max_rows]
+        first = header.index("x0")
+        labels = table[:, header.index("y")].astype(np.int64) if role == "guest" else None
+        by_role[role] = hs.data.arrays(table[:, first:], labels, ids=table[:, 0].astype(np.int64))
 
     return by_role
 
 
 def measure(size: Size) -> Figures:
     """Measure each protection."""
-    if not ARCHIVE.is_file():
-        raise Unavailable(f"data set not found: {ARCHIVE}")
-
     data = read_tables(max_rows=2000 if size.quick else None)
     figures = Figures()
     for name, settings in list(DEFENCES.items())[: size.of(len(DEFENCES), 1)]:

@@ -20,8 +20,9 @@ from typing import Final
 import numpy as np
 
 import hansa as hs
-from bench.figure import Figure, Size, Unavailable
-from bench.quality.vertical import ARCHIVE, read_features
+from bench.figure import Figure, Size
+from bench.public_data import find_data
+from bench.quality.vertical import read_features
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.rng import Key
@@ -131,10 +132,7 @@ def read_churn() -> tuple[list[Array], Array]:
     Raises:
         Unavailable: the data set is missing.
     """
-    file = ARCHIVE.parents[1] / "telco-churn" / "Telco-Customer-Churn.csv"
-    if not file.is_file():
-        raise Unavailable(f"data set not found: {file}")
-
+    file = find_data("telco-churn", "Telco-Customer-Churn.csv")
     table = hs.data.load(f"csv:{file}?target=Churn&drop=customerID&missing=mean")
     sources = np.array([name.partition("=")[0] for name in table.features])
     return [table.x[:, sources == name] for name in dict.fromkeys(sources)], table.y

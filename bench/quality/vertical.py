@@ -9,9 +9,6 @@ Data: FederatedAI/FATE v2.2, ``examples/data``.
 
 from __future__ import annotations
 
-import csv
-import io
-import tarfile
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
@@ -20,7 +17,7 @@ import numpy as np
 import hansa as hs
 from bench.figure import Figure, Size, Unavailable
 from bench.quality import split_learning
-from bench.quality.split_learning import ARCHIVE
+from bench.quality.fate_tables import read_fate_table
 from hansa.core.tensor import Array
 from hansa.learners import GradientBoosting
 from hansa.learners.boosting.losses import LOSSES
@@ -36,21 +33,14 @@ def read_features(name: str, max_rows: int | None = None) -> tuple[Array, Array,
     Raises:
         Unavailable: the data set is missing.
     """
-    if not ARCHIVE.is_file():
-        raise Unavailable(f"data set not found: {ARCHIVE}")
-
     features = []
     y = np.zeros(0)
-    with tarfile.open(ARCHIVE) as packed:
-        for role in ("guest", "host"):
-            file = packed.extractfile(f"{name}_hetero_{role}.csv")
-            assert file is not None
-            header, *rows = csv.reader(io.TextIOWrapper(file, "utf-8"))
-            table = np.array(rows, np.float64)
-            table = table[np.argsort(table[:, 0])][:max_rows]
-            features.append(table[:, header.index("x0") :])
-            if role == "guest":
-                y = table[:, header.index("y")]
+    for role in ("guest", "host"):
+        header, table = read_fate_table(f"{name}_hetero_{role}")
+        table = table[np.argsort(table[:, 0])][:max_rows]
+        features.append(table[:, header.index("x0") :])
+        if role == "guest":
+            y = table[:, header.index("y")]
 
     return features[0], features[1], y
 

@@ -21,6 +21,7 @@ from bench.clock import BlockTimer, time_interleaved
 from bench.deployment.postgresql import require_installed
 from bench.figure import LABELS, Disagreement, Figure, Size, Unavailable, as_json, as_text
 from bench.fleet.browser import find_obstacle
+from bench.public_data import DATA_VARIABLE
 from bench.simulation import loop
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo
 from hansa.horizontal.optimization.fedavg import FedAvg
@@ -93,8 +94,14 @@ def test_every_suite_prints_well_formed_figures(suite: str, capsys: pytest.Captu
         pytest.skip("the load generator wrk is not installed")
     if suite == "fleet/browser" and find_obstacle():
         pytest.skip(find_obstacle())
-    assert command.main(["--quick", "--json", suite]) == 0
-    lines = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
+
+    status = command.main(["--quick", "--json", suite])
+    output = capsys.readouterr()
+    if DATA_VARIABLE in output.err:
+        pytest.skip(output.err.strip())
+
+    assert status == 0, output.err
+    lines = [json.loads(line) for line in output.out.splitlines()]
     assert lines
     for line in lines:
         assert list(line) == FIELDS

@@ -10,6 +10,7 @@ from bench.__main__ import SUITES
 from bench.figure import LABELS, Size, Unavailable
 from bench.jobs import trees
 from bench.jobs.relay import start_relay
+from bench.public_data import DATA_VARIABLE
 
 pytestmark = pytest.mark.slow
 
@@ -41,8 +42,8 @@ def test_relay_delivers_every_byte_no_sooner_than_the_round_trip():
 
 
 def test_trees_are_unavailable_without_their_table(monkeypatch, tmp_path):
-    monkeypatch.setattr(trees, "TABLE", tmp_path / "absent.csv.gz")
-    with pytest.raises(Unavailable, match="absent"), trees._write_sites():
+    monkeypatch.setenv(DATA_VARIABLE, str(tmp_path))
+    with pytest.raises(Unavailable, match=DATA_VARIABLE), trees._write_sites():
         pass
 
 

@@ -212,7 +212,7 @@ def test_errors_name_what_is_missing(folder):
 
 @pytest.mark.parametrize("name", ["heart-disease-4-hospitals", "telco-churn", "tiny-shakespeare-roles"])
 def test_the_checksums_are_those_of_the_real_files(real_data, name):
-    located = locate(name, real_data(name))
+    located = real_data(name)
 
     for download in DATA_SETS[name].downloads:
         contents = (located / download.name).read_bytes()

@@ -13,13 +13,14 @@ import pytest
 
 pytest.importorskip("grpc", reason="needs the extra 'site'")
 
+from bench.figure import Unavailable
+from bench.public_data import find_data
 from docs.tools.replay.reader import open_page
 from docs.tools.replay.steps import Command, Options, Session, read_steps
 from hansa.deployment.identity.certificates import HUB_TLS_NAME, tls_name
 from hansa.deployment.machine.settings import HubSettings, NodeSettings
 from hansa.deployment.node import owner_socket
 from hansa.deployment.process.address import Address
-from tests.conftest import DATA
 from tests.docs.pages import DOCS
 from tests.docs.tutorials import follow_to_the_end
 
@@ -52,11 +53,11 @@ def supply_tables(folder: Path) -> None:
     """Put the files that the reader downloads into ``folder``, or generated ones if this machine lacks them."""
     rng = np.random.default_rng(0)
     for name, rows in UCI_ROWS.items():
-        original = DATA / "heart-disease-4-hospitals" / f"processed.{name}.data"
-        if original.is_file():
-            shutil.copyfile(original, folder / original.name)
-        else:
-            (folder / original.name).write_text(generate_table(rows, rng), encoding="ascii")
+        path = folder / f"processed.{name}.data"
+        try:
+            shutil.copyfile(find_data("heart-disease-4-hospitals", path.name), path)
+        except Unavailable:
+            path.write_text(generate_table(rows, rng), encoding="ascii")
 
 
 @pytest.mark.slow

@@ -7,7 +7,6 @@ import re
 import shutil
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -25,8 +24,7 @@ PERSISTENCE_RMSE = 54.3
 def here(tmp_path, real_data, monkeypatch):
     """Change into a copy of the example's folder that has the readings."""
     here = shutil.copytree(EXAMPLE, tmp_path / "sensors", ignore=shutil.ignore_patterns("data", "runs", "state"))
-    with tarfile.open(real_data("beijing-air-12-stations") / "prsa_12_stations.tar.xz") as archive:
-        archive.extractall(here / "data", filter="data")
+    shutil.copytree(real_data("beijing-air-12-stations"), here / "data")
     monkeypatch.chdir(here)
     return here
 

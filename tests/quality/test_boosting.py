@@ -13,7 +13,7 @@ from hansa.learners.metrics import roc_auc
 
 @pytest.mark.slow
 def test_federated_trees_match_pooled_xgboost(real_data: Callable[[str], Path]) -> None:
-    archive = real_data("fate-vertical-and-horizontal") / "fate_examples.tar.xz"
-    (x, y), (test, truth) = (boosting.read_tables(names, archive) for names in (boosting.BANKS, ("test",)))
+    real_data("fate-vertical-and-horizontal")  # skips the test without it
+    (x, y), (test, truth) = (boosting.read_tables(names) for names in (boosting.BANKS, ("test",)))
     auc = roc_auc(truth, boosting.train_and_predict(boosting.partition(x, y), *boosting.BOOSTED, test))
     assert auc > 0.7832 - 0.002  # XGBoost 3.2 with the same settings

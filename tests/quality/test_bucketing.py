@@ -17,10 +17,8 @@ from bench.quality.bucketing_network import Network, add_gradients, add_gradient
 
 @pytest.mark.slow
 @pytest.mark.extended
-def test_bucketing_prevents_geometric_median_collapse(
-    real_data: Callable[[str], Path], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(bucketing, "DATA", real_data("mnist") / "mnist.npz")
+def test_bucketing_prevents_geometric_median_collapse(real_data: Callable[[str], Path]) -> None:
+    real_data("mnist")  # skips the test without it
     images = bucketing.Images()
     without_bucketing, with_bucketing = (
         bucketing.accuracy(images, bucketing.Cell("rfa", "alie", 0.9, bucket, channels=4), iterations)
@@ -33,9 +31,9 @@ def test_bucketing_prevents_geometric_median_collapse(
 @pytest.mark.parametrize(("rule", "attack"), [("cclip", "mimic"), ("rfa", "label_flip")])
 @pytest.mark.extended
 def test_training_resumes_from_checkpoint(
-    rule: str, attack: str, real_data: Callable[[str], Path], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    rule: str, attack: str, real_data: Callable[[str], Path], tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(bucketing, "DATA", real_data("mnist") / "mnist.npz")
+    real_data("mnist")  # skips the test without it
     images, cell = bucketing.Images(), bucketing.Cell(rule, attack, 0.9, 2, channels=2)
     original, resumed = bucketing.Training(cell, images), bucketing.Training(cell, images)
     original.step()

@@ -15,11 +15,6 @@ from bench.quality import mnist
 Curve = list[tuple[int, float]]
 
 
-@pytest.fixture(scope="module")
-def images(real_data: Callable[[str], Path]) -> Path:
-    return real_data("mnist") / "mnist.npz"
-
-
 @pytest.mark.parametrize(("model", "parameters"), [("2nn", 199_210), ("cnn", 1_663_370)])
 def test_models_have_paper_parameter_counts(model: str, parameters: int) -> None:
     assert sum(p.numel() for p in mnist.MODELS[model].make().parameters()) == parameters
@@ -54,8 +49,9 @@ def test_best_rate_has_fewest_rounds_or_highest_accuracy() -> None:
 
 
 @pytest.mark.slow
-def test_partitions_match_paper(images: Path) -> None:
-    iid, shards = mnist.load_partition("iid", path=images), mnist.load_partition("shards", path=images)
+def test_partitions_match_paper(real_data: Callable[[str], Path]) -> None:
+    real_data("mnist")  # skips the test without it
+    iid, shards = mnist.load_partition("iid"), mnist.load_partition("shards")
     for data in (iid, shards):
         assert data.sizes.tolist() == [600] * 100
         assert len(data.central_test) == 10_000
@@ -70,7 +66,8 @@ def test_partitions_match_paper(images: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.extended
-def test_2nn_reaches_97_percent_iid_within_60_rounds(images: Path) -> None:
-    result = mnist.count_rounds(mnist.load_partition("iid", path=images), "2nn", rate=0.215, rounds=60)
+def test_2nn_reaches_97_percent_iid_within_60_rounds(real_data: Callable[[str], Path]) -> None:
+    real_data("mnist")  # skips the test without it
+    result = mnist.count_rounds(mnist.load_partition("iid"), "2nn", rate=0.215, rounds=60)
     assert result.rounds is not None, result
     assert 20 < result.rounds <= 60

@@ -16,9 +16,8 @@ from hansa.learners.metrics import roc_auc
 @pytest.mark.slow
 @pytest.mark.extended
 def test_trees_match_xgboost_on_joined_table(real_data: Callable[[str], Path]) -> None:
-    data: dict[str, Any] = split_learning.read_tables(
-        real_data("fate-vertical-and-horizontal") / "fate_examples.tar.xz"
-    )
+    real_data("fate-vertical-and-horizontal")  # skips the test without it
+    data: dict[str, Any] = split_learning.read_tables()
     guest, host = (data[role].x[np.argsort(data[role].ids)] for role in ("guest", "host"))
     joined, y = np.concatenate([guest, host], axis=1), data["guest"].y[np.argsort(data["guest"].ids)]
     auc = roc_auc(y, secureboost.TREES.train(joined, y).predict(joined))
@@ -28,7 +27,8 @@ def test_trees_match_xgboost_on_joined_table(real_data: Callable[[str], Path]) -
 
 @pytest.mark.slow
 def test_host_features_help_and_leaves_leak_little(real_data: Callable[[str], Path]) -> None:
-    data = split_learning.read_tables(real_data("fate-vertical-and-horizontal") / "fate_examples.tar.xz", max_rows=6000)
+    real_data("fate-vertical-and-horizontal")  # skips the test without it
+    data = split_learning.read_tables(max_rows=6000)
     auc, guest_auc, leak, host_auc = secureboost.train_and_attack(data, 5, None)
     assert auc > guest_auc + 0.02
     assert leak < host_auc + 0.06

@@ -12,7 +12,8 @@ from bench.quality import split_learning
 
 @pytest.mark.slow
 def test_host_features_help_and_labels_stay_hidden(real_data: Callable[[str], Path]) -> None:
-    data = split_learning.read_tables(real_data("fate-vertical-and-horizontal") / "fate_examples.tar.xz", max_rows=8000)
+    real_data("fate-vertical-and-horizontal")  # skips the test without it
+    data = split_learning.read_tables(max_rows=8000)
     auc, leak, guest_auc = split_learning.train_and_attack(data, epochs=5)
     assert auc > guest_auc + 0.02
     assert leak < 0.75  # the strongest attack at its worst epoch; about 0.64 on this subset

@@ -10,16 +10,14 @@ import pytest
 
 import hansa as hs
 from hansa.data.site.binding import Binding
-from tests.conftest import DATA
 from tests.deployment.approved_runs import POLICY, run_approved
 from tests.deployment.federation import drive
 from tests.deployment.table_sites import start_sites
 from tests.generated.disclosure.real_nodes import read_answer
 
-STUDY = DATA.parent / "studies" / "stroke"
 PATIENCE = 1500
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not STUDY.is_dir(), reason="the stroke study is not available")]
+pytestmark = pytest.mark.slow
 
 CAUSE = 'cause = "CASE WHEN dead180 THEN 2 - DEAD4 ELSE 0 END"\n'
 LOGISTIC = 'name = "regression", family = "binomial", formula = "poor ~ aspirin + RCT + AGE"'
@@ -113,9 +111,9 @@ def read_number(answer, analysis, row, column):
     return read_cell(table, table.rows[-1] if row == "all predictions" else row, column)
 
 
-def compare_with_r(answer):
+def compare_with_r(study, answer):
     """Return R's numbers, each with the answer's and the verdict "exact", "rounded", "hidden" or "different"."""
-    expected = pd.read_csv(STUDY / "expected.csv").dropna()
+    expected = pd.read_csv(study / "expected.csv").dropna()
 
     # Hansa has no ordinal model and no imputation, and the plan asks for only one of the two stratified tests.
     expected = expected[~expected.analysis.isin(["ordinal", "imputed"])]
@@ -139,12 +137,12 @@ def compare_with_r(answer):
     return expected.assign(number=numbers, verdict=verdicts)
 
 
-def run_on_nodes(folder, policy):
-    text = (STUDY / "study.toml").read_text()
+def run_on_nodes(study, folder, policy):
+    text = (study / "study.toml").read_text()
     text = text.replace("[protocol]\n", CAUSE + "[protocol]\n")
     text = text.replace("[[aggregation]]", FURTHER_ANALYSES + "[[aggregation]]", 1)
     plan, _ = hs.plan.parse('defaults = "0.5"\n' + text, {})
-    bindings = {path.stem: Binding(f"csv:{path}") for path in sorted(STUDY.glob("data/*.csv"))}
+    bindings = {path.stem: Binding(f"csv:{path}") for path in sorted(study.glob("data/*.csv"))}
 
     async def scenario():
         async with start_sites(folder, bindings, policy=policy) as fed:
@@ -156,11 +154,12 @@ def run_on_nodes(folder, policy):
 
 
 @pytest.mark.parametrize("profile", ["trusted", "checked"])
-def test_answer_equals_r(tmp_path, monkeypatch, profile):
+def test_answer_equals_r(tmp_path, monkeypatch, real_data, profile):
+    study = real_data("stroke")
     monkeypatch.setattr("tests.deployment.federation.PATIENCE", PATIENCE)
     policy = POLICY if profile == "checked" else replace(POLICY, profile="trusted", per_site_output=True)
 
-    numbers = compare_with_r(run_on_nodes(tmp_path, policy))
+    numbers = compare_with_r(study, run_on_nodes(study, tmp_path, policy))
 
     # The ranks come from bins of at least 2 * min_rows rows, as those of the AUC do, so this test is approximate too.
     different = numbers[numbers.verdict == "different"]

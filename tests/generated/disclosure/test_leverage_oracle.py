@@ -3,10 +3,9 @@
 The oracle knows nothing of the checker's rules. Near a given table, each released number is a sum with one term per
 patient, namely its derivative by that patient's CD4 count. Those are measured by repeating the run with slightly changed
 counts, so a number that is rounded or withheld has none. The value follows from the numbers if the patient's leverage in
-that matrix is 1. An independent implementation beside the real data sets computes the leverage, and the tests skip without it.
+that matrix is 1.
 """
 
-import runpy
 from dataclasses import replace
 from importlib import import_module
 
@@ -15,7 +14,6 @@ import pytest
 
 import hansa as hs
 from hansa.analytics import Correlation, GroupComparison, Regression, Statistics, Study, TableOne
-from tests.conftest import DATA
 from tests.generated.disclosure.hospitals import POLICY, SITES, make_plan, simulate_at_nodes
 from tests.generated.disclosure.patients import PATIENTS, divide_among_sites, make_patients
 from tests.generated.sampling import sample
@@ -57,14 +55,6 @@ CASES = [
 ]
 
 
-@pytest.fixture(scope="module")
-def ledger_class():
-    path = DATA.parent / "prototypes" / "disclosure" / "ledger.py"
-    if not path.is_file():
-        pytest.skip("the reference implementation of leverage is not available")
-    return runpy.run_path(str(path))["Ledger"]
-
-
 def list_numbers(answer):
     numbers = [*np.ravel(answer.values), *answer.notes.values()]
     if answer.fit:
@@ -74,7 +64,7 @@ def list_numbers(answer):
     return numbers
 
 
-def measure_leverage(ledger_class, release, step, tolerance):
+def measure_leverage(release, step, tolerance):
     """Return her leverage in the numbers that ``release`` gives for a table; ``tolerance`` is the derivatives' relative error."""
     patients = make_patients()
     changes = np.random.default_rng(1).normal(size=(1 + DIRECTIONS, PATIENTS))
@@ -84,15 +74,20 @@ def measure_leverage(ledger_class, release, step, tolerance):
     numbers = np.nan_to_num(release(patients))
     changed = [np.nan_to_num(release(patients.assign(cd4=patients.cd4 + step * change))) for change in changes]
 
-    ledger = ledger_class(len(changes), limit=np.inf)
+    columns = []
     for number, terms in zip(numbers, (np.array(changed) - numbers).T, strict=True):
         size = np.linalg.norm(terms)
         if size > 1e-11 * abs(number):  # anything less is the error of floating-point arithmetic
-            ledger.release([(terms / size, tolerance)])
-    return ledger.shares[0]
+            columns.append(terms / size)
+    if not columns:
+        return 0.0
+
+    # With A = U S V', the ridge leverages diag(A (A'A + t^2 I)^-1 A') are sum_k U_ik^2 s_k^2 / (s_k^2 + t^2).
+    u, s, _ = np.linalg.svd(np.column_stack(columns), full_matrices=False)
+    return np.sum(u[0] ** 2 * s**2 / (s**2 + tolerance**2))
 
 
-def measure_query(ledger_class, first, second, aggregation, policy):
+def measure_query(first, second, aggregation, policy):
     query = WITHOUT_HER[second]
     if first != "alone":
         query = Study({"first": WITH_HER[first], "second": query})
@@ -107,19 +102,19 @@ def measure_query(ledger_class, first, second, aggregation, policy):
             return []
         return list_numbers(run.results["server"])
 
-    return measure_leverage(ledger_class, release, step=1e-3, tolerance=1e-4)
+    return measure_leverage(release, step=1e-3, tolerance=1e-4)
 
 
 @pytest.mark.parametrize(("first", "second", "aggregation"), sample(CASES, fast=0, slow=24))
-def test_one_approval_gives_no_exact_value(ledger_class, first, second, aggregation):
-    assert measure_query(ledger_class, first, second, aggregation, POLICY) < 0.9
+def test_one_approval_gives_no_exact_value(first, second, aggregation):
+    assert measure_query(first, second, aggregation, POLICY) < 0.9
 
 
 @pytest.mark.parametrize(
     ("first", "second"), sample([("mean", "missing covariate"), ("alone", "similar covariates")], fast=0, slow=2)
 )
-def test_oracle_finds_her_value_under_the_trusted_profile(ledger_class, first, second):
-    assert measure_query(ledger_class, first, second, "secure", replace(POLICY, profile="trusted")) > 0.99
+def test_oracle_finds_her_value_under_the_trusted_profile(first, second):
+    assert measure_query(first, second, "secure", replace(POLICY, profile="trusted")) > 0.99
 
 
 @pytest.mark.slow
@@ -127,7 +122,7 @@ def test_oracle_finds_her_value_under_the_trusted_profile(ledger_class, first, s
 @pytest.mark.parametrize(
     "columns", [("transplant", "sex"), ("planned", "given"), ("sex", "recorded_sex")], ids="+".join
 )
-def test_training_gives_her_value_only_under_the_trusted_profile(ledger_class, columns, profile, monkeypatch):
+def test_training_gives_her_value_only_under_the_trusted_profile(columns, profile, monkeypatch):
     learner = hs.learners.Linear(optimizer=hs.SGD(1e-4), batch_size=PATIENTS)
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=len(SITES)), learner)
     policy = replace(POLICY, profile=profile, learners=("linear",))
@@ -139,6 +134,6 @@ def test_training_gives_her_value_only_under_the_trusted_profile(ledger_class, c
         run = hs.simulate(plan, data, progress=False).raise_if_failed()
         return run.params.flat.astype(np.float64)
 
-    leverage = measure_leverage(ledger_class, release, step=100.0, tolerance=1e-4)
+    leverage = measure_leverage(release, step=100.0, tolerance=1e-4)
     assert leverage > 0
     assert (leverage > 0.9) == (profile == "trusted")
