@@ -7,8 +7,8 @@ import pytest
 
 from hansa.config import registry
 from tests.generated.file_forms import FORMS
-from tests.generated.joint_protocols import JOINT
 from tests.generated.subjects import SUBJECTS
+from tests.generated.vertical import JOINT
 
 TESTS = Path(__file__).parent.parent
 COMPARED_ELSEWHERE = {

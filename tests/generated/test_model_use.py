@@ -11,10 +11,10 @@ import hansa as hs
 from hansa.export import export
 from tests.generated import horizontal, vertical
 from tests.generated.horizontal import FULL_BATCH, plan_trees, predict, train
-from tests.generated.joint_protocols import JOINT
 from tests.generated.relations import RELATIONS
 from tests.generated.sampling import sample
 from tests.generated.tables import SITES, generate
+from tests.generated.vertical import JOINT
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*standardize=global")
 KINDS = ("plain", "missing+strings+weights", "skew+dates+long_codes", "leading_zeros+event_sorts_first+tiny_scale")

@@ -16,6 +16,7 @@ FAST_KEYS = {"level": "toy", "scheme": "okamoto-uchiyama"}
 EXEMPT = {"regroup": "the parties hold columns", "training_options": "they are meant to change a training"}
 COMPLETE = EXEMPT | {"missing": "the joined fit drops the rows that Hansa imputes"}
 SUBJECTS = {}
+JOINT = {"joint_prediction": hs.vertical.JointPrediction, "online_prediction": hs.vertical.OnlinePrediction}
 
 
 def load_roles(table, folder, target=None, guest=("z",), host=("x",), missing=None):

@@ -10,7 +10,7 @@ from hansa.core.protocol import Quarantined
 from tests.deployment.federation import PLAN, Federation
 
 FEDAVG = PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 2")
-"""For :data:`TWO`."""
+"""For a federation of two nodes."""
 LONG = FEDAVG.replace("rounds = 3", "rounds = 400")
 
 QUARANTINE_PLAN = (
@@ -47,3 +47,11 @@ async def wait_for_verdict(
                         assert quarantined or not verdict.reason
                         return report.round, name
         await asyncio.sleep(0.2)
+
+
+async def start_long_run(fed: Federation, **fields: Any) -> str:
+    cohort = len(fields.get("parties", fed.names))
+    plan = FEDAVG.replace("rounds = 3", "rounds = 400").replace("cohort = 2", f"cohort = {cohort}")
+    run = await fed.submit(plan, **fields)
+    await fed.until(lambda: get_record(fed, run).round, "it runs")
+    return run

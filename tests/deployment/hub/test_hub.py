@@ -22,7 +22,7 @@ from hansa.deployment.wire.packets import Sending
 from hansa.deployment.wire.worker_messages import Body
 from hansa.errors import ConfigError, HansaError, IdentityError, NotAuthorized, StoreError
 from tests.deployment.federation import TWO, drive, federation, refusal
-from tests.deployment.hub.long_run import FEDAVG, get_record, start_long_run
+from tests.deployment.hub.runs import FEDAVG, get_record, start_long_run
 
 
 def make_sending(run: str, sender: str, receiver: str, sealed: bool) -> Sending:

@@ -26,7 +26,7 @@ from hansa.deployment.wire.packets import Offer
 from hansa.deployment.wire.worker_messages import Body
 from hansa.errors import ConfigError, HansaError, NotAuthorized, StoreError
 from tests.deployment.federation import PLAN, Federation, drive, federation, iris
-from tests.deployment.hub.long_run import start_long_run
+from tests.deployment.hub.runs import start_long_run
 
 FEDAVG = PLAN.format(name="fedavg").replace("rounds = 3", "rounds = 1").replace("cohort = 4", "cohort = 1")
 SHORT = HubSettings(limits=HubLimits(keep=3600.0))

@@ -1,4 +1,4 @@
-"""Selects rows from a party's table of bins."""
+"""Toy keys for binning, and the rows that the label of a bin describes."""
 
 from __future__ import annotations
 
