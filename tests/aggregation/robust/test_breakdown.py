@@ -10,7 +10,7 @@ import pytest
 
 from hansa.attacks.poisoning import Insight, Tailored
 from hansa.core.tensor import Array
-from tests.aggregation.robust.rules import RULES, SELF_CONTAINED_RULES, aggregate
+from tests.aggregation.robust.rule_cases import RULES, SELF_CONTAINED_RULES, aggregate
 
 HONEST, ATTACKERS, SIZE = 19, 4, 60
 

@@ -17,7 +17,7 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import ConfigError
 from hansa.testing import laws
-from tests.aggregation.robust.rules import DATA, plan
+from tests.aggregation.robust.rule_cases import DATA, plan
 from tests.aggregation.single_round import collect, update
 
 

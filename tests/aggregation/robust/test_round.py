@@ -22,7 +22,7 @@ from hansa.errors import ConfigError, QuorumNotReached
 from hansa.horizontal import TrainTask
 from hansa.testing import SmallData, laws, regression
 from hansa.testing.small_data import Vector
-from tests.aggregation.robust.rules import DATA, LEARNER, ROUNDS, plan
+from tests.aggregation.robust.rule_cases import DATA, LEARNER, ROUNDS, plan
 from tests.aggregation.single_round import collect, update
 
 

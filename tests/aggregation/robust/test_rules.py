@@ -20,7 +20,7 @@ from hansa.aggregation.robust import RuleContext, Vectors, order_statistics
 from hansa.core.protocol import NOTHING
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
-from tests.aggregation.robust.rules import RULES, SELF_CONTAINED_RULES, aggregate, combine
+from tests.aggregation.robust.rule_cases import RULES, SELF_CONTAINED_RULES, aggregate, combine
 
 
 def krum_scores(rows: Array, f: int) -> Array:

@@ -11,7 +11,7 @@ import hansa as hs
 from hansa.aggregation.robust.rules.fedmgda import solve_min_norm
 from hansa.errors import ConfigError
 from hansa.testing import LeastSquares
-from tests.aggregation.robust.rules import aggregate
+from tests.aggregation.robust.rule_cases import aggregate
 from tests.horizontal.helpers import model, run
 from tests.horizontal.reference_sgd import SIZES, settings
 
