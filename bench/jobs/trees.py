@@ -20,7 +20,7 @@ import pandas as pd
 
 from bench import peers
 from bench.federation import free_ports
-from bench.figure import Disagreement, Figure, Figures, Size, Unavailable
+from bench.figure import Disagreement, Figure, Figures, Size
 from bench.jobs.namespace import measure_in_namespace
 from bench.jobs.nodes import HANSA, add_latency, start_nodes, train_on_nodes
 from bench.peers.deployed.services import open_services
