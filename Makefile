@@ -8,12 +8,15 @@ WORKERS ?= 2
 # forbid it to keep that bytecode, and each of a demo's dozen processes would then compile its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 PIP := $(BIN)/python -m pip install --quiet --quiet --disable-pip-version-check --no-compile --constraint constraints.txt
-# uv installs in a tenth of pip's time, and shows its progress. It does not read pip's settings, such as a private index.
-UV := $(BIN)/uv pip install --python $(BIN)/python --constraint constraints.txt
+# uv installs in a tenth of pip's time, and shows its progress. It does not read pip's settings, so it is given pip's folders
+# of wheels, which may hold a smaller build of PyTorch. Where uv fails, as behind a private index, pip takes over.
+UV := $(BIN)/uv pip install --python $(BIN)/python --constraint constraints.txt $(addprefix --find-links=,$(PIP_FIND_LINKS))
+install_packages = $(UV) $(1) || { echo "uv failed, so pip installs the packages; a few minutes, once"; $(PIP) $(1); }
+PYTEST := $(BIN)/python -m pytest -q $(PYTEST_OPTIONS)
 SDK := sdk/dist/types/api.d.ts
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-private demo-devices install quick test slow sample mirrored generated protocols windows check lint types docs sdk phone packaging smoke bench clean
+.PHONY: help demo demo-private demo-devices install test test-training test-others slow windows check format lint types docs sdk phone packaging smoke bench clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -28,46 +31,41 @@ demo-private: demo
 demo-devices: $(SDK) $(VENV)/.hansa-devices ## train a keyboard on virtual phones, and join from your browser; needs Node.js 20
 	@cd examples/keyboards && exec $(abspath $(BIN))/python -m demo
 
-# The top-level and architecture tests, and each protocol in simulation and over a network.
-QUICK := $(filter-out tests/test_documents.py,$(wildcard tests/test_*.py)) tests/aggregation tests/horizontal tests/decentralized tests/simulation \
-  tests/deployment/test_protocols.py
+# With xdist, each worker would import every test file and every library. Two processes with their own folders do most of
+# that only once. These folders take about half of the time.
+TRAINING_TESTS := src $(addprefix tests/,aggregation algorithms attacks auditing export generated horizontal learners simulation)
 
-quick: $(VENV)/.hansa-dev ## run the tests that break most often, in under a minute
-	@$(BIN)/python -m pytest -q -n $(WORKERS) --dist worksteal -m "not slow" $(QUICK)
+test: $(VENV)/.hansa-dev ## run the doctests and every test that is not marked slow
+	@$(MAKE) --no-print-directory --jobs 2 --keep-going test-training test-others
 
-test: $(VENV)/.hansa-dev ## run all tests except the slow ones, and the doctests
-	@$(BIN)/python -m pytest -q -n $(WORKERS) --dist worksteal -m "not slow"
+# Its output is held back until it ends, so that the two do not mix.
+test-training:
+	@output=$$($(PYTEST) -m "not slow" $(TRAINING_TESTS) 2>&1); status=$$?; printf '\n%s\n' "$$output"; exit $$status
+
+test-others:
+	@$(PYTEST) -m "not slow" $(addprefix --ignore=,$(TRAINING_TESTS)) tests docs README.md
 
 # Without npm, the tests that need the TypeScript SDK skip.
-SLOW_NEEDS  := $(VENV)/.hansa-dev $(VENV)/flower/.installed $(VENV)/.model $(if $(shell command -v npm),$(SDK))
-WITH_FLOWER := PYTHONPATH=$(abspath $(VENV)/flower)
+SLOW_NEEDS := $(VENV)/.hansa-dev $(VENV)/flower/.installed $(VENV)/.model $(if $(shell command -v npm),$(SDK))
+TESTS ?= tests
 
-slow: $(SLOW_NEEDS) ## run the slow tests, and the property tests with many examples
-	@$(WITH_FLOWER) HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-many} \
-	  $(BIN)/python -m pytest -q -n $(WORKERS) --dist worksteal -m "slow or hypothesis" tests
-
-sample: $(SLOW_NEEDS) ## run the sample of the slow tests that HANSA_TEST_SEED chooses
-	@$(WITH_FLOWER) $(BIN)/python -m pytest -q -n $(WORKERS) --dist worksteal -m slow --sample=chosen --durations=20 tests
-
-# Tests are handed out one at a time, so that they start in the order of their importance.
-mirrored: $(SLOW_NEEDS) ## run the slow tests of the changed files that the sample leaves out
-	@$(WITH_FLOWER) $(BIN)/python -m tests.ci.mirrored -q -n $(WORKERS) --dist load --maxschedchunk 1 -m slow
-
-generated: $(VENV)/.hansa-dev ## run every case of the generated suites, of which test and slow run samples
-	@HANSA_TEST_EXHAUSTIVE=1 $(BIN)/python -m pytest -q -n $(WORKERS) --dist worksteal tests/generated
-
-protocols: $(VENV)/.hansa-dev ## run every protocol over a network of processes, and kill each role in mid-run
-	@HANSA_TEST_EXHAUSTIVE=1 $(BIN)/python -m pytest -q -n $(WORKERS) --dist worksteal tests/generated/protocols
+slow: $(SLOW_NEEDS) ## run the slow tests in TESTS, or the share HANSA_TEST_RATE of them; all take hours
+	@PYTHONPATH=$(abspath $(VENV)/flower) $(PYTEST) -n $(WORKERS) --dist worksteal -m slow --durations=20 $(TESTS)
 
 windows: $(VENV)/windows/.installed ## test a Windows Python under Wine against a Linux hub; needs Wine, MinGW and micromamba
-	@HANSA_TEST_WINDOWS=$(abspath $(VENV)/windows) $(BIN)/python -m pytest -q tests/windows
+	@HANSA_TEST_WINDOWS=$(abspath $(VENV)/windows) $(PYTEST) tests/windows
 
 check: types docs lint ## style, types, imports, public names and the documentation
 	@SITE=site $(BIN)/python -m pytest -q -m "not slow" tests/test_architecture.py tests/test_public_names.py tests/docs/test_site.py tests/docs/test_search.py
 
+format: $(VENV)/.hansa-dev ## format the Python code, and wrap the Markdown
+	@$(BIN)/ruff format --quiet
+	@$(BIN)/rumdl fmt --silent
+
 lint: $(VENV)/.hansa-dev
 	@$(BIN)/ruff check
 	@$(BIN)/ruff format --check
+	@$(BIN)/rumdl check --quiet
 	@$(BIN)/lint-imports --no-cache
 
 types: $(VENV)/.hansa-dev
@@ -100,24 +98,28 @@ $(BIN)/python:
 	@echo "making $(VENV) with $(PYTHON)"
 	@$(PYTHON) -m venv $(VENV)
 
-BASE := --no-build-isolation --editable '.[site,sklearn]'
-
-$(VENV)/.hansa-base: pyproject.toml constraints.txt | $(BIN)/python
-	@echo "installing Hansa into $(VENV)"
+$(BIN)/uv: | $(BIN)/python
 	@$(PIP) uv
-	@{ $(UV) --quiet hatchling editables && $(UV) $(BASE); } || \
-	  { echo "uv failed, so pip installs Hansa; a few minutes, once"; $(PIP) hatchling editables && $(PIP) $(BASE); }
+
+BASE    := --no-build-isolation --editable '.[site,sklearn]'
+DEVICES := --no-build-isolation --editable '.[site,device,export,torch]'
+
+$(VENV)/.hansa-base: pyproject.toml constraints.txt | $(BIN)/uv
+	@echo "installing Hansa into $(VENV)"
+	@$(call install_packages,--quiet hatchling editables)
+	@$(call install_packages,$(BASE))
 	@touch $@
 
 $(VENV)/.hansa-devices: $(VENV)/.hansa-base
-	@echo "installing PyTorch and the export of models into $(VENV); a few minutes, once"
-	@$(PIP) --no-build-isolation --editable '.[site,device,export,torch]'
+	@echo "installing PyTorch and the export of models into $(VENV)"
+	@$(call install_packages,$(DEVICES))
 	@touch $@
 
-$(VENV)/.hansa-dev: pyproject.toml constraints.txt | $(BIN)/python
-	@echo "installing Hansa with everything its development needs into $(VENV); a few minutes, once"
-	@$(PIP) --no-deps --requirement constraints.txt  # the complete pinned set, so pip skips dependency resolution
-	@$(PIP) --no-build-isolation --editable '.[dev]'
+# constraints.txt is the complete pinned set, so its installation needs no dependency resolution.
+$(VENV)/.hansa-dev: pyproject.toml constraints.txt | $(BIN)/uv
+	@echo "installing Hansa with everything its development needs into $(VENV)"
+	@$(call install_packages,--no-deps --requirement constraints.txt)
+	@$(call install_packages,--quiet --no-build-isolation --editable '.[dev]')
 	@touch $@ $(VENV)/.hansa-base
 
 # flwr's version bounds conflict with constraints.txt, so it gets a folder of its own. Its other imports are in the dev set.

@@ -18,10 +18,10 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-from tests.ci.seed import SEED
+from tests.ci.sampling import SEED
 from tests.offline import OFFLINE_ENVIRONMENT
 
-pytest_plugins = ["tests.ci.plugin"]
+pytest_plugins = ["tests.ci.plugin", "tests.ci.journal"]
 
 ROOT = Path(__file__).resolve().parent.parent
 SOURCE = ROOT / "src"
@@ -48,6 +48,8 @@ sys.dont_write_bytecode = False
 
 # Disable the garbage collector during collection, and freeze afterwards, so it does not rescan all imported modules.
 gc.disable()
+# Tests import further libraries. At the default of 700, full collections would rescan those hundreds of times.
+YOUNG_OBJECTS = 20_000
 
 # Libraries read these variables on import.
 os.environ.update(OFFLINE_ENVIRONMENT)
@@ -74,7 +76,7 @@ os.environ["HANSA_PUBLIC_DATA"] = str(PUBLIC_DATA.expanduser().resolve())
 # seconds to scan a thousand files.
 providers._get_local_constants = lambda: providers._local_constants
 
-# A plain run uses "few" examples per property, `make slow` "many", and "explore" draws new ones each time. The examples
+# A plain run uses "few" examples per property, `.ci/full` "many", and "explore" draws new ones each time. The examples
 # are fixed unless HANSA_TEST_SEED chooses them. There are no deadlines, because a busy machine is not a failure. Nor is
 # a seed for which a strategy happens to discard many examples, so the health checks apply only to the fixed examples.
 settings.register_profile(
@@ -141,6 +143,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_collection_finish() -> None:
     gc.freeze()
+    gc.set_threshold(YOUNG_OBJECTS)
     gc.enable()
 
 

@@ -93,8 +93,7 @@ simulation's, unless it is random. *No* means that no test requires a run over a
 used there.
 
 CI installs the libraries and servers that the comparisons need, and no stable mark depends on a data set that may be
-absent. However, each run of CI takes only a sample of the slow and the generated tests. `make slow` and
-`make generated` run them all, and `make protocols` runs those with crashes.
+absent. However, each run of CI takes only a sample of the slow tests, and `.ci/full` runs them all.
 """
 
 

@@ -53,7 +53,7 @@ def simulate(model, aggregation, protocol=FEDAVG):
     return hs.simulate(hs.Plan(protocol, hs.learners.Torch(model=model), aggregation), DATA, progress=False)
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["local-protocol5", "skellam-protocol2"])
 @pytest.mark.parametrize(
     ("stage", "protocol"),
     [
@@ -68,7 +68,7 @@ def test_constant_buffers_stay_unchanged(stage, protocol):
     assert all(map(torch.equal, run.model().buffers(), Positions().buffers())) and "test_loss" in run.metrics
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow(except_for=["True-encrypted_sum"])
 @pytest.mark.parametrize("secure", ["secure_sum", "two_server_sum", "encrypted_sum"])
 @pytest.mark.parametrize("compressed", [False, True])
 def test_secure_sums_average_running_statistics_far_above_the_clip_norm(secure, compressed):

@@ -394,7 +394,7 @@ def test_residual_is_added_to_next_update(aggregation: Any, select: Any, weights
     np.testing.assert_allclose(retained.memory[name].array, residual[0], rtol=0, atol=atol)
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow(except_for=["random_k"])
 @pytest.mark.parametrize(
     "name",
     [name if name in ("top_k", "random_k") else pytest.param(name, marks=pytest.mark.slow) for name in PIPELINES],

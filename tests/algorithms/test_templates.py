@@ -104,7 +104,7 @@ def copy_algorithm(original: type, folder: Path, monkeypatch: pytest.MonkeyPatch
     return getattr(module, new_name)
 
 
-@pytest.mark.rotating(6)
+@pytest.mark.slow(except_for=["adabest", "federaser", "fedper"])
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_copy_trains_the_same_model(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     generator = np.random.default_rng(0)

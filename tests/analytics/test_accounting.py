@@ -29,7 +29,6 @@ from tests.analytics.separate_tables import SECURE, ask, read_apart
 from tests.deployment.federation import drive
 from tests.generated.disclosure.hospitals import SITES
 from tests.generated.disclosure.real_nodes import make_policy, start_hospitals
-from tests.generated.sampling import sample
 
 # A simulation also warns of a column that a criterion finds empty, or without a label.
 pytestmark = pytest.mark.filterwarnings("ignore:at site")
@@ -108,9 +107,8 @@ def test_every_query_is_a_subject():
     assert names - compound == SUBJECTS.keys() - compound  # a compound query reports the accounting of its parts
 
 
-@pytest.mark.parametrize(
-    ("name", "form"), sample([(name, form) for name in SUBJECTS for form in ("plain", "secure")], fast=8, slow=30)
-)
+@pytest.mark.slow(except_for=["attrition-secure", "histogram-secure", "quality-plain"])
+@pytest.mark.parametrize(("name", "form"), [(name, form) for name in SUBJECTS for form in ("plain", "secure")])
 def test_counts_equal_pandas(name, form):
     query, find_used = SUBJECTS[name]
     sites = draw_sites()
@@ -244,7 +242,7 @@ def draw_coded_sites():
     return sites
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["Regression-str-list2", "Statistics-str-list"])
 @pytest.mark.parametrize(
     ("query", "column", "labels"),
     [
@@ -298,7 +296,8 @@ def test_attrition_equals_pandas():
     assert ask(Attrition(), hs.data.load(sites), cohort=COHORT).columns == total
 
 
-@pytest.mark.parametrize("name", sample([(name,) for name in SUBJECTS], fast=3, slow=16))
+@pytest.mark.slow(except_for=["correlation", "cox", "performance"])
+@pytest.mark.parametrize("name", SUBJECTS)
 def test_site_whose_rows_are_all_excluded_does_not_contribute(name):
     query, find_used = SUBJECTS[name]
     pooled = pd.concat(draw_sites().values())

@@ -40,7 +40,7 @@ def plan(query: Query, aggregation: Any = None, **settings: Any) -> hs.Plan:
     return hs.Plan(Analysis(query=query, **settings), aggregation=aggregation or hs.mean())
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow(except_for=["two_server_sum"])
 @pytest.mark.parametrize(
     "aggregation",
     [hs.clip(1.0) | hs.secure_sum(), hs.clip(300.0) | hs.secure_sum(bits=24), hs.clip(1.0) | hs.two_server_sum()],

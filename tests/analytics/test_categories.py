@@ -24,7 +24,6 @@ from tests.analytics.separate_tables import ask, read_apart
 from tests.deployment.federation import drive
 from tests.generated.disclosure.hospitals import SITES
 from tests.generated.disclosure.real_nodes import ask_nodes, make_policy, start_hospitals
-from tests.generated.sampling import sample
 
 GRADES = ["low", "medium", "high"]
 VOCABULARIES = {
@@ -73,10 +72,11 @@ def assert_same_answer(answer, expected):
     np.testing.assert_allclose(answer.values, expected.values, rtol=1e-8)
 
 
+@pytest.mark.slow(except_for=["capitals-survival", "letters-distinct"])
 @pytest.mark.filterwarnings("ignore:.*differ only in case")
 @pytest.mark.parametrize(
     ("spelling", "query"),
-    sample([(spelling, query) for spelling in VOCABULARIES for query in QUERIES], fast=2, slow=32),
+    [(spelling, query) for spelling in VOCABULARIES for query in QUERIES],
 )
 def test_separate_tables_give_the_answer_of_tables_that_are_read_together(spelling, query):
     frames = draw_sites(VOCABULARIES[spelling])
@@ -92,7 +92,7 @@ def test_frequency_table_equals_pandas_without_secure_aggregation(spelling):
     assert ask(HeavyHitters("kind"), read_apart(frames), 1, hs.mean())["count"] == expected
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["first in capitals", "letters"])
 @pytest.mark.filterwarnings("ignore:.*differ only in case")
 @pytest.mark.parametrize("spelling", VOCABULARIES)
 def test_listed_values_match_as_in_tables_that_are_read_together(spelling):

@@ -30,7 +30,13 @@ def build_matrix(formula, frame=COHORT):
     return query._name_coefficients(design), query._build_matrix(open_table(frame), design)[0]
 
 
-@pytest.mark.rotating(4)
+@pytest.mark.slow(
+    except_for=[
+        "(years + sex + arm) ** 3",
+        'C(arm,Treatment(reference="surgery")):age + C(ward, Treatment(10))',
+        "arm:sex",
+    ]
+)
 @pytest.mark.parametrize(
     "formula",
     [

@@ -13,13 +13,12 @@ from hansa.analytics import Analysis, Contingency, Cox, GroupComparison, Regress
 from hansa.analytics.inference import event_times
 from hansa.deployment.wire.plan_summary import summary_of
 from hansa.errors import ConfigError, DataError, RunError
-from tests.ci.seed import choose
 
 pd = pytest.importorskip("pandas")
 
 pytestmark = pytest.mark.filterwarnings("ignore:::(lifelines|statsmodels|autograd|formulaic|patsy)")
 SECURE = hs.clip(1.0) | hs.secure_sum()
-SEEDS = choose(range(12), 1)
+SEEDS = range(12)
 RESPONSES = {"linear": "pressure", "logistic": "died", "poisson": "visits"}
 
 
@@ -160,7 +159,7 @@ def test_kaplan_meier_and_log_rank_match_lifelines(ask, seed):
         assert answer.notes[f"arm {arm} median"] == fit.median_survival_time_
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["Regression0", "Regression2"])
 @pytest.mark.parametrize(
     "query",
     [
@@ -194,7 +193,7 @@ def test_results_do_not_depend_on_units(ask, scale, shift):
     assert ask(query, frame, secure=True).notes == pytest.approx(ask(query, base).notes, rel=1e-6)
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow(except_for=["poisson-0"])
 @pytest.mark.parametrize("direction", [0, 1])
 @pytest.mark.parametrize("family", ["logistic", "poisson", "cox"])
 def test_separation_names_the_column_and_ridge_resolves_it(ask, family, direction):
@@ -238,7 +237,7 @@ def test_outlier_is_no_separation(ask):
     assert ask(query, frame)["coefficient"] == pytest.approx(expected, rel=1e-5)
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow(except_for=["1-0-named5"])
 @pytest.mark.parametrize(
     ("event", "other", "named"),
     [
@@ -382,7 +381,7 @@ def test_cox_keeps_its_digits_when_hazards_span_twenty_orders_of_magnitude(ask):
 @pytest.mark.slow
 def test_separation_is_reported_when_a_linear_program_finds_it():
     outcomes = set()
-    for seed in range(20 * len(SEEDS)):
+    for seed in range(240):
         rng = np.random.default_rng(seed)
         x = np.column_stack([rng.lognormal(0, 2, 40), np.arange(40) < 4, rng.normal(size=40)])
         y = (rng.logistic(size=40) < 3 * x[:, 2] + x[:, 0] - 1).astype(int)

@@ -38,7 +38,7 @@ def ask(query, frame, *, secure=True):
     return hs.simulate(plan, sites, progress=False).raise_if_failed().results["server"]
 
 
-@pytest.mark.rotating(3)
+@pytest.mark.slow(except_for=["large covariate-False", "robust poisson-True", "robust-False"])
 @pytest.mark.parametrize("secure", [False, True])
 @pytest.mark.parametrize("case", PERFECT_FITS)
 def test_perfect_fit_has_no_p_values(case, secure):

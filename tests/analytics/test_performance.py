@@ -9,13 +9,12 @@ from scipy import special
 from hansa.analytics import Performance
 from hansa.errors import ConfigError, HansaError, RunError
 from tests.analytics.simulation import ask
-from tests.ci.seed import choose
 
 pd = pytest.importorskip("pandas")
 sm = pytest.importorskip("statsmodels.api")
 metrics = pytest.importorskip("sklearn.metrics")
 
-SEEDS = choose(range(12), 1)
+SEEDS = range(12)
 RISK = Performance("risk", "ill")
 
 
@@ -69,6 +68,7 @@ def assert_calibration(answer, y, p):
     np.testing.assert_allclose(table.values, [bands.size(), bands.p.mean(), bands.y.mean()], rtol=1e-9)
 
 
+@pytest.mark.slow(except_for=["False-9"])
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("secure", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_probabilities_equal_the_oracles(seed, secure):
@@ -82,6 +82,7 @@ def test_probabilities_equal_the_oracles(seed, secure):
     assert (answer.kind, answer.sentences, answer.accounting.rows_used) == ("performance", [], len(y))
 
 
+@pytest.mark.slow(except_for=["linear-fitted-pressure-False-9", "poisson-rate-visits-False-9"])
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("secure", [False, pytest.param(True, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(

@@ -52,7 +52,7 @@ def ask(query, frame=FRAME, options=None, aggregation=None, **settings):
     return hs.simulate(plan, data).raise_if_failed().results["server"]
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow(except_for=["1-1000000000.0"])
 @pytest.mark.parametrize(("scale", "shift"), [(1e-9, 0), (1e9, 0), (1, 1e9), (1e9, -1e15)])
 def test_moments_ignore_unit_and_offset_behind_a_secure_sum(scale, shift):
     names = ["x", "y", "gappy"]
@@ -97,7 +97,7 @@ WEIGHTED_QUERIES = [
 ]  # fmt: skip
 
 
-@pytest.mark.rotating(3)
+@pytest.mark.slow(except_for=["Correlation", "DistinctValues", "KMeans"])
 @pytest.mark.parametrize("query", WEIGHTED_QUERIES, ids=lambda query: type(query).__name__)
 def test_weight_equals_duplicated_rows(query):
     weighted, repeated = ask(query, options={"weight": "w"}), ask(query, FRAME.loc[FRAME.index.repeat(FRAME.w)])

@@ -6,9 +6,8 @@ from scipy import stats
 
 from hansa.analytics.ranks import search
 from hansa.analytics.ranks.statistics import compute_auc, run_kruskal_wallis_test
-from tests.ci.seed import choose
 
-SEEDS = choose(range(20), 1)
+SEEDS = range(20)
 SHAPES = {
     "continuous": lambda x: x,
     "decimals": lambda x: x.round(1),
@@ -39,6 +38,7 @@ def run_search(values, codes, order, min_rows=1, ranks=()):
     raise AssertionError("the search did not end")
 
 
+@pytest.mark.slow(except_for=["5-continuous-9", "5-float32-9", "5-mostly zero-9"])
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("min_rows", [1, 5])
@@ -52,6 +52,7 @@ def test_auc_is_exact_or_within_its_bound(seed, shape, min_rows):
     assert auc.max_error <= (0.0 if min_rows == 1 else 0.05)
 
 
+@pytest.mark.slow(except_for=["5-decimals-9", "5-float32-9", "5-mostly zero-9"])
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("min_rows", [1, 5])

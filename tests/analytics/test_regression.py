@@ -10,7 +10,6 @@ from hansa.analytics import Regression
 from hansa.analytics.inference.contrasts import parse_contrast
 from hansa.errors import ConfigError, RunError
 from tests.analytics.pooled import ask, assert_equals_fit, fit_glm, load, make_cohort
-from tests.ci.seed import choose
 
 pytest.importorskip("formulaic")
 patsy = pytest.importorskip("patsy")
@@ -26,7 +25,7 @@ MODELS = [
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("family", "terms", "has_offset"), choose(MODELS, 8))
+@pytest.mark.parametrize(("family", "terms", "has_offset"), MODELS)
 def test_ratios_covariance_and_measures_of_fit(tmp_path, family, terms, has_offset):
     formula = f"{RESPONSES[family]} ~ {terms}"
     query = Regression(formula=formula + (" + offset(log(years))" if has_offset else ""), family=family)
@@ -49,7 +48,7 @@ def test_ratios_covariance_and_measures_of_fit(tmp_path, family, terms, has_offs
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("family", choose(list(RESPONSES), 1))
+@pytest.mark.parametrize("family", list(RESPONSES))
 def test_contrasts_and_likelihood_ratio_tests_on_the_same_rows(tmp_path, family):
     smaller_models = {
         "age:sex": "age + sex + arm + np.log(bmi)",
@@ -126,9 +125,7 @@ OUTCOMES = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("outcome", "terms"), choose([(o, t) for o in OUTCOMES for t in ("age + arm", "0 + arm + age")], 4)
-)
+@pytest.mark.parametrize(("outcome", "terms"), [(o, t) for o in OUTCOMES for t in ("age + arm", "0 + arm + age")])
 def test_firth_is_finite_under_separation_and_counts_weights_as_rows(tmp_path, outcome, terms):
     cohort = COHORT.assign(died=OUTCOMES[outcome], copies=3 * COHORT.copies).head(200)
     query = Regression(formula=f"died ~ {terms}", family="logistic", firth=True)

@@ -35,7 +35,7 @@ def fit_curve(rows, **options):
     return pytest.importorskip("lifelines").KaplanMeierFitter().fit(rows.days, rows.died, **options)
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["None-settings2", "enrolled-settings0"])
 @pytest.mark.parametrize("settings", [{"grid": TIMES}, {"report_at": TIMES}, {"grid": DAILY, "report_at": TIMES}])
 @pytest.mark.parametrize("entry", [None, "enrolled"])
 def test_counts_belong_to_the_time_of_their_row(settings, entry):

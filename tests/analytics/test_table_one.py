@@ -10,11 +10,10 @@ from scipy import stats
 from hansa.analytics import TableOne
 from hansa.errors import ConfigError, HansaError
 from tests.analytics.simulation import ask
-from tests.ci.seed import choose
 
 pd = pytest.importorskip("pandas")
 
-SEEDS = choose(range(12), 1)
+SEEDS = range(12)
 CONTINUOUS = ("age", "chol", "dose")
 CATEGORICAL = ("pain", "smoker", "grade")
 
@@ -97,7 +96,7 @@ def make_query(by, **settings):
     return TableOne((*CONTINUOUS, "pain", "smoker"), by, categorical=("grade",), **settings)
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow(except_for=["False-None-9"])
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("by", [None, "ill", "site"])
 @pytest.mark.parametrize("secure", [False, pytest.param(True, marks=pytest.mark.slow)])

@@ -11,7 +11,6 @@ from scipy import optimize, stats
 
 from hansa.analytics import TableOne
 from tests.analytics.simulation import ask
-from tests.ci.seed import choose
 
 pd = pytest.importorskip("pandas")
 
@@ -158,7 +157,7 @@ def find_leaks(seed, at_nodes):
     return leaks
 
 
-@pytest.mark.parametrize("seed", choose([*range(60), 85, 142], 2))
+@pytest.mark.parametrize("seed", [*range(60), 85, 142])
 @pytest.mark.parametrize("at_nodes", [False, True])
 def test_no_suppressed_count_can_be_recomputed(seed, at_nodes):
     assert find_leaks(seed, at_nodes) == []

@@ -38,7 +38,7 @@ def measure(file, query, options="", entries=None, **settings):
     return setup.measure_binding(table | (entries or {}))
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow
 @pytest.mark.parametrize("data", [
     'source = "csv:all.csv?target=ill&party=site&standardize=global"',
     'source = "csv:all.csv?target=ill"\npartition = { name = "dirichlet", alpha = 5.0 }\nparties = 2',

@@ -52,7 +52,7 @@ def get_probabilities(model, table):
 PERSONALIZED = [H.Ditto, H.IFCA, H.APFL, H.FedPer, H.FedRep, H.LGFedAvg, H.FedBABU, H.PFedMe, H.PerFedAvg]
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow(except_for=["IFCA"])
 @pytest.mark.parametrize("kind", [*PERSONALIZED, hs.decentralized.DecentralizedSGD])
 def test_party_selects_its_personalized_model(kind, tmp_path, capsys):
     table, learner = make_table(), hs.learners.MLP(hidden=(4,))
@@ -154,7 +154,7 @@ CHANGES = {
 }  # fmt: skip
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["last class absent-folder", "other moments-folder"])
 @pytest.mark.parametrize(("change", "route"), list(zip(CHANGES, cycle(["file", "folder", "run"]), strict=False)))
 def test_warm_start_keeps_the_meaning_of_the_weights(change, route, tmp_path):
     options, alter, later_options = CHANGES[change]

@@ -34,7 +34,7 @@ def train(folder: Path, options: str = "", **settings: Any) -> hs.monitoring.Sav
     return hs.read_run(folder / "run")
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow(except_for=["&categories=ordinal&standardize=global"])
 @pytest.mark.parametrize("options", ["&drop=age", "&standardize=global", "&categories=ordinal&standardize=global"])
 def test_reordered_subset_uses_training_codes(options: str, tmp_path: Path) -> None:
     pyarrow = pytest.importorskip("pyarrow")

@@ -46,7 +46,7 @@ def clean() -> hs.Run:
     return run()
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["LabelFlip-float", "Tailored-float"])
 @pytest.mark.parametrize(
     ("attack", "max_accuracy"),
     [
@@ -121,7 +121,7 @@ def sent(attacked_run: hs.Run) -> dict[str, Any]:
     return dict(updates(attacked_run))
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow(except_for=["QFedAvg"])
 @pytest.mark.parametrize("kind", [hs.Scaffold, hs.FedCM, hs.IFCA, hs.FedLC, hs.QFedAvg])
 def test_attackers_follow_the_plans_algorithm(kind: Any) -> None:
     """Attackers receive the algorithm's shared vectors and send every field that it expects."""

@@ -47,7 +47,6 @@ def test_trees_are_unavailable_without_their_table(monkeypatch, tmp_path):
         pass
 
 
-@pytest.mark.extended
 def test_default_job_gives_labelled_figures():
     figures = list(SUITES["jobs/sites"](Size(quick=True)))
     assert len(figures) == 2

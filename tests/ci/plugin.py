@@ -1,88 +1,55 @@
-"""The pytest options with which CI selects tests, and the report of how to repeat a run."""
+"""Applies the mark ``slow`` and the sampling rate, and reports how to repeat a run."""
 
 from __future__ import annotations
 
-import time
-from collections import defaultdict
 from collections.abc import Generator
 
 import pytest
 
-from tests.ci.sample import select_sample
-from tests.ci.seed import SEED, choose
-
-COLLECTED_AT = pytest.StashKey[float]()
-OUT_OF_TIME = "the time for these tests ran out"
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption(
-        "--sample",
-        choices=["chosen", "rest"],
-        help="run the sample that HANSA_TEST_SEED chooses, or the rest of the tests in the order of the given files",
-    )
-    parser.addoption("--start-within", type=float, metavar="SECONDS", help="skip the tests that would start later")
+from tests.ci.sampling import RATE, SEED, is_sampled
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
+    if not 0 <= RATE <= 1:
+        raise pytest.UsageError(f"HANSA_TEST_RATE must be between 0 and 1, not {RATE:g}")
+
     # Hypothesis reads its option in its own hook, which runs after this one.
     if SEED and config.option.hypothesis_seed is None:
         config.option.hypothesis_seed = SEED
 
 
-@pytest.hookimpl(wrapper=True, tryfirst=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None]:
-    _mark_resting_cases(items)
-    yield  # to the plugins that apply `-m` and shuffle the tests
-    part = config.option.sample
-    if part is None:
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem() -> Generator[None, object, object]:
+    collected = yield
+    if isinstance(collected, list) and collected:
+        _unmark_quick_cases(collected)
+    return collected
+
+
+def _unmark_quick_cases(cases: list[pytest.Function]) -> None:
+    """Take the mark off those cases of one test function whose IDs ``slow(except_for=[...])`` lists."""
+    marker = next((marker for marker in cases[0].iter_markers("slow") if marker.kwargs), None)
+    if marker is None:
         return
 
-    extended = {item.nodeid for item in items if item.get_closest_marker("extended")}
-    sample = select_sample([item.nodeid for item in items], extended, SEED)
-    chosen = [item for item in items if item.nodeid in sample]
-    rest = [item for item in items if item.nodeid not in sample]
-
-    if part == "chosen":
-        config.hook.pytest_deselected(items=rest)
-        items[:] = chosen
-    else:
-        config.hook.pytest_deselected(items=chosen)
-        positions = {config.invocation_params.dir / file: position for position, file in enumerate(config.args)}
-        items[:] = sorted(rest, key=lambda item: positions.get(item.path, len(positions)))
+    by_id = {case.callspec.id: case for case in cases}
+    for case_id in marker.kwargs["except_for"]:
+        if case_id not in by_id:
+            pytest.fail(f"{cases[0].originalname} has no case {case_id!r}; correct its except_for", pytrace=False)
+        by_id[case_id].own_markers.remove(marker)
 
 
-def _mark_resting_cases(items: list[pytest.Item]) -> None:
-    """Mark as slow those cases of each ``rotating`` test that the seed does not choose."""
-    grids: dict[tuple[str, int], dict[str, pytest.Item]] = defaultdict(dict)
-    for item in items:
-        marker = item.get_closest_marker("rotating")
-        if marker is not None and not item.get_closest_marker("slow"):
-            function = item.nodeid.partition("[")[0]
-            grids[function, marker.args[0]][item.nodeid] = item
-
-    for (_, count), cases in grids.items():
-        for node_id in cases.keys() - choose(cases, count):
-            cases[node_id].add_marker(pytest.mark.slow)
-
-
-def pytest_collection_finish(session: pytest.Session) -> None:
-    session.config.stash[COLLECTED_AT] = time.monotonic()
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    limit = item.config.option.start_within
-    if limit is not None and time.monotonic() - item.config.stash[COLLECTED_AT] > limit:
-        pytest.skip(OUT_OF_TIME)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    left_out = {item for item in items if item.get_closest_marker("slow") and not is_sampled(item.nodeid)}
+    config.hook.pytest_deselected(items=list(left_out))
+    items[:] = [item for item in items if item not in left_out]
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    stats = terminalreporter.stats
-    unstarted = [report for report in stats.get("skipped", []) if OUT_OF_TIME in report.longreprtext]
-    if unstarted:
-        terminalreporter.line(f"{len(unstarted)} tests were NOT run, because {OUT_OF_TIME}.")
+    if RATE < 1:
+        terminalreporter.line(f"The slow tests were sampled with HANSA_TEST_RATE={RATE:g} HANSA_TEST_SEED={SEED}")
 
+    stats = terminalreporter.stats
     if SEED and (stats.get("failed") or stats.get("error")):
         terminalreporter.line(f"To repeat a failed test: HANSA_TEST_SEED={SEED} .venv/bin/pytest 'FILE::TEST'")

@@ -278,7 +278,6 @@ def test_compare_shows_differing_settings(capfd: pytest.CaptureFixture[str]) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.extended
 def test_simulated_demo_beats_local_training(capfd: pytest.CaptureFixture[str]) -> None:
     events = [json.loads(line) for line in ran(capfd, "demo", "--simulate", "--json").splitlines()]
     final = events[-2]["metrics"]["test_accuracy"]

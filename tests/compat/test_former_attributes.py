@@ -14,12 +14,7 @@ HEAVY = ("jax", "keras", "torch", "flower", "sklearn", "pretrained")
 
 @pytest.mark.parametrize(
     "module",
-    [
-        pytest.param(
-            name, marks=[pytest.mark.slow, pytest.mark.extended] if any(part in name for part in HEAVY) else ()
-        )
-        for name in ATTRIBUTES
-    ],
+    [pytest.param(name, marks=pytest.mark.slow if any(part in name for part in HEAVY) else ()) for name in ATTRIBUTES],
 )
 def test_importing_a_module_attaches_its_attributes(module):
     for name, attributes in ATTRIBUTES[module].items():

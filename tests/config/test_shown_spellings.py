@@ -158,7 +158,7 @@ def test_no_python_in_a_document_has_a_former_keyword():
     assert checked
 
 
-@pytest.mark.rotating(20)
+@pytest.mark.slow(except_for=["codec", "d_psgd.placement", "exact_diffusion.placement"])
 @pytest.mark.parametrize("case", PLANS)
 def test_a_plan_is_shown_in_the_standard_spelling(case):
     plan = parse(spelled(PLANS[case], standard=False), {})[0]

@@ -53,15 +53,12 @@ def test_cited_tests_exist():
     assert [test for test in sorted(cited - {"", LOCAL, WITH_CRASHES}) if find_test(test) is None] == []
 
 
-def test_no_stable_mark_rests_on_a_comparison_that_ci_seldom_runs():
-    def is_seldom_run(test):
-        function = find_test(test)
-        is_extended = "pytest.mark.extended" in map(ast.unparse, function.decorator_list)
-        needs_data_set = any(parameter.arg == "real_data" for parameter in function.args.args)
-        return is_extended or needs_data_set
+def test_no_stable_mark_rests_on_a_data_set_that_may_be_absent():
+    def needs_data_set(test):
+        return any(parameter.arg == "real_data" for parameter in find_test(test).args.args)
 
     comparisons = {evidence.test for evidence in list_all_evidence() if evidence.maturity == "stable"}
-    assert sorted(filter(is_seldom_run, comparisons)) == []
+    assert sorted(filter(needs_data_set, comparisons)) == []
 
 
 def test_differential_suite_has_an_oracle_for_what_cites_it():

@@ -63,7 +63,7 @@ def assert_only_the_body_is_unchanged(params: Params) -> None:
     assert not np.array_equal(params.flat, INITIAL.flat)
 
 
-@pytest.mark.rotating(6)
+@pytest.mark.slow(except_for=["local_gaussian", "screen", "signsgd"])
 @pytest.mark.parametrize(
     "stage",
     [
@@ -78,7 +78,7 @@ def test_no_stage_moves_a_frozen_tensor(stage: str) -> None:
     assert_only_the_body_is_unchanged(train(protocol, pipelines.ALL[stage]()).params)
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["FedAdam-Pipeline-int", "FedAvg-NoneType-int"])
 @pytest.mark.parametrize(
     ("protocol", "aggregation", "last_round"),
     [

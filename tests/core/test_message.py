@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 import json
 import math
-import pkgutil
+import re
 import tracemalloc
 from pathlib import Path
 from typing import Any
@@ -481,9 +481,15 @@ def test_golden_frames_are_not_malleable() -> None:
 
 
 def message_classes() -> list[type[Message]]:
-    for module in pkgutil.walk_packages(hansa.__path__, "hansa."):
+    source = Path(hansa.__file__).parents[1]
+    for path in source.glob("hansa/**/*.py"):
+        # Importing the adapters of all ML libraries would take ten seconds.
+        if not re.search(r"\b(Message|tag|discloses)\b", path.read_text(encoding="utf-8")):
+            continue
+
+        name = ".".join(path.relative_to(source).with_suffix("").parts).removesuffix(".__init__")
         try:
-            importlib.import_module(module.name)
+            importlib.import_module(name)
         except ModuleNotFoundError as error:
             # A missing optional dependency is fine; a missing Hansa module is not.
             if error.name is None or error.name.startswith("hansa"):

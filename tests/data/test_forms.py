@@ -41,7 +41,7 @@ WAYS = ["from_parties", "iid", "by_column"]
 PREPARED = [{"missing": "drop"}, {"missing": "mean", "standardize": "party"}, {"missing": "keep"}]
 
 
-@pytest.mark.rotating(3)
+@pytest.mark.slow(except_for=["options1-by_column", "options2-by_column", "options3-from_parties"])
 @pytest.mark.parametrize("how", WAYS)
 @pytest.mark.parametrize("options", [{}, *({"target": "ill", "drop": "name", **extra} for extra in PREPARED)])
 def test_queries_read_the_source(frame, how, options):

@@ -230,7 +230,6 @@ print(result.status)
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="RLIMIT_DATA is enforced only on Linux")
-@pytest.mark.extended
 def test_partitions_and_trains_population_larger_than_memory(tmp_path: Path) -> None:
     """250,000 rows of 256 features take 256 MB, and the process may take 210 MB beside its libraries."""
     source, plan = write_parquet(tmp_path, 250_000, 256), tmp_path / "plan.toml"

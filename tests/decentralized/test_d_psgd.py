@@ -128,7 +128,7 @@ TOPOLOGIES: Mapping[str, Topology] = {
 }
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["complete", "one peer"])
 @pytest.mark.parametrize("name", sorted(TOPOLOGIES))
 def test_matches_algorithm_1(name: str, data: SmallData) -> None:
     outcome = run(d_psgd(topology=TOPOLOGIES[name]), data)
@@ -273,7 +273,7 @@ FAULTS: Mapping[str, tuple[FaultPlan, frozenset[str]]] = {
 }
 
 
-@pytest.mark.rotating(4)
+@pytest.mark.slow(except_for=["complete-dead", "star-late", "star-reporter crashes"])
 @pytest.mark.parametrize("fault", sorted(FAULTS))
 @pytest.mark.parametrize("name", ["ring", "complete", "star"])
 def test_dropout_weight_moves_to_self(name: str, fault: str, data: SmallData) -> None:

@@ -166,7 +166,7 @@ class CorruptLogits(ClientStage[Update, Update]):
         ), state
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow(except_for=["huge"])
 @pytest.mark.parametrize("lie", CORRUPTIONS)
 def test_byzantine_teacher_poisons_the_mean_but_not_the_median(lie: str) -> None:
     protocol = OneShot(generated=60, distillation=Distillation(epochs=20, optimizer=hs.Adam(0.03)))

@@ -68,7 +68,7 @@ def test_server_trains_on_features_and_clients_on_its_logits() -> None:
     assert {name.partition(".")[0] for name in run.personal("client-0").layout.names} == {"body", "head"}
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow(except_for=["labels-value1-not integers in [0, 3)"])
 @pytest.mark.parametrize(
     ("field", "value", "error_text"),
     [

@@ -9,8 +9,6 @@ from docs.tools.replay.steps import File, read_steps
 from tests.docs.pages import PAGES, ROOT, page_name
 from tests.docs.tutorials import follow_to_the_end
 
-# Newcomers begin with these, so CI follows all of them, and only a sample of the other pages.
-TUTORIALS = {"first-model.md", "join.md", "review.md", "cohorts.md", "predict.md", "drivers.md", "extend.md"}
 # These need a browser or downloaded data, or have further results to check, so tests of their own follow them.
 FOLLOWED_ELSEWHERE = {
     "compare.md",
@@ -40,14 +38,7 @@ RUNNABLE = [
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", [page for page in RUNNABLE if page.name in TUTORIALS], ids=page_name)
-def test_tutorial_prints_what_it_shows(page, tmp_path):
-    with open_page(page, tmp_path) as reader:
-        follow_to_the_end(reader)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("page", [page for page in RUNNABLE if page.name not in TUTORIALS], ids=page_name)
+@pytest.mark.parametrize("page", RUNNABLE, ids=page_name)
 def test_page_prints_what_it_shows(page, tmp_path):
     if page.name in NEED_FLOWER and find_spec("flwr") is None:
         pytest.skip("flwr is not installed")

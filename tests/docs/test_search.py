@@ -5,7 +5,7 @@ import os
 import pytest
 
 from bench.fleet.browser import find_obstacle, launch_chromium
-from tests.test_documents import ROOT
+from tests.docs.pages import ROOT
 
 ANCHORS = {
     "k8s": "kubernetes",  # a synonym

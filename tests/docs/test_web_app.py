@@ -20,7 +20,6 @@ def press(page, button, output, expected):
 
 
 @pytest.mark.slow
-@pytest.mark.extended
 @pytest.mark.skipif(bool(find_obstacle()), reason=find_obstacle())
 def test_tutorial_leads_to_a_prediction_in_the_page(tmp_path):
     with open_page(DOCS / "devices/web-app.md", tmp_path) as reader, launch_chromium() as browser:

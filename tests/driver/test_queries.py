@@ -329,7 +329,6 @@ def test_nodes_show_answer_and_record_each_query(tmp_path, answers, rounds):
 
 
 @pytest.mark.slow
-@pytest.mark.extended
 def test_owner_decides_on_all_queries_after_a_site_has_left(tmp_path, answers):
     plan = make_plan().to_toml()
 

@@ -24,7 +24,6 @@ def test_scorecard_gives_reason_codes(run_example):
     assert "bureau: inquiries" in example.output
 
 
-@pytest.mark.extended
 def test_partners_are_paid_on_new_nodes(run_example, real_data):
     example = run_example("credit", real_data("fate-vertical-and-horizontal"), script="payouts/run.py")
 

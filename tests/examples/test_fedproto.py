@@ -102,7 +102,6 @@ def test_sends_only_prototypes_and_counts() -> None:
         assert run.traffic[kind].nbytes / run.traffic[kind].messages < payload_bytes + 400
 
 
-@pytest.mark.extended
 def test_workers_and_resuming_do_not_change_the_result() -> None:
     data = split(parties=4)
     plan = hs.Plan(FedProto(rounds=3, cohort=3), LEARNER, hs.clip(1.0) | hs.secure_sum())
@@ -112,7 +111,6 @@ def test_workers_and_resuming_do_not_change_the_result() -> None:
     assert parallel.metrics == run.metrics
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(3))
 def test_beats_local_training_with_the_same_number_of_epochs(seed: int) -> None:
     data = split(parties=10, seed=seed)

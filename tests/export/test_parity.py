@@ -1,7 +1,6 @@
 """For any raw table, a run, its folder, a copy of its model file and each export give the same predictions.
 
-The oracle is the learner's own output for the features that it was trained on. Without ``HANSA_TEST_EXHAUSTIVE=1``, each
-source is tried with one learner.
+The oracle is the learner's own output for the features that it was trained on.
 """
 
 from __future__ import annotations
@@ -14,7 +13,6 @@ import pytest
 import hansa as hs
 from hansa.artifacts.prediction import probabilities
 from hansa.export import export
-from tests.ci.seed import choose_one_per_group
 
 pd = pytest.importorskip("pandas")
 onnxruntime = pytest.importorskip("onnxruntime")
@@ -76,7 +74,7 @@ def predict_with_export(file, x):
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*standardize=global")
-@pytest.mark.parametrize(("source", "learner_name"), choose_one_per_group(ALL, get_group=lambda case: case[0]))
+@pytest.mark.parametrize(("source", "learner_name"), ALL)
 def test_every_route_predicts_alike(source, learner_name, tmp_path: Path):
     table, (make_learner, suffixes) = make_table(source), LEARNERS[learner_name]
     table.assign(site=["a", "b"] * 60).to_csv(tmp_path / "train.csv", index=False)

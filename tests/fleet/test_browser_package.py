@@ -165,7 +165,6 @@ def test_of_several_tabs_with_the_same_task_one_reports(context, site, gateway):
     assert len(gateway.intake.wait_for_reports(1, 1.0, 10)) == 1
 
 
-@pytest.mark.extended
 def test_the_runtime_loads_only_when_needed_and_the_model_stays_without_a_gateway(context, site, gateway):
     requested = []
     context.on("request", lambda request: requested.append(request.url))
@@ -180,7 +179,6 @@ def test_the_runtime_loads_only_when_needed_and_the_model_stays_without_a_gatewa
     assert f"{site}/hansa/onnxruntime.wasm" in requested
 
 
-@pytest.mark.extended
 def test_the_app_can_say_where_the_runtime_is(context, site, gateway):
     page = context.new_page()
 

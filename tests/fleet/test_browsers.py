@@ -386,7 +386,6 @@ def test_chromium_trains_behind_a_prefix_and_between_frozen_layers(fed, open_tab
     train_one_round(fed, open_tab, *write_plan(tmp_path, text))
 
 
-@pytest.mark.extended
 def test_chromium_trains_a_head_on_minilm(fed, open_tab, tmp_path):
     from tests.fleet.device_graphs.encoders import MINILM
 

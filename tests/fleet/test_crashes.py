@@ -21,7 +21,6 @@ import hansa as hs
 from hansa.core.protocol import Progress
 from hansa.fleet.intake.folder import IntakeFolder
 from hansa.fleet.protocols.messages import MaskedSum, MaskRelease, Publication, Selection, SignedTask, Tally, Verdicts
-from tests.ci.seed import choose
 from tests.deployment.faults.process_cluster import children
 from tests.fleet.federation import HELPER, SUBMITTER, federation
 from tests.fleet.phones import COHORT, PROTOCOL, Phones, report_together, simulate, write_plan
@@ -118,7 +117,7 @@ def check_single_versions(fed, run, rounds):
         assert {round: len(versions) for round, versions in digests.items()} == dict.fromkeys(rounds, 1)
 
 
-@pytest.mark.parametrize(("victim", "phase"), choose(product(VICTIMS, PHASES), 2))
+@pytest.mark.parametrize(("victim", "phase"), list(product(VICTIMS, PHASES)))
 def test_run_is_unchanged_by_a_kill(fed, expected, tmp_path, victim, phase):
     plan_file = write_noisy_plan(tmp_path, f"{victim}-{phase}")
     phones = Phones(fed, plan_file, list(fed.gateway_urls.values()))
@@ -155,7 +154,7 @@ def report_past_the_deadline(fed, folder, population):
     return run, phones
 
 
-@pytest.mark.parametrize("victim", choose(["gateway", "helper", "hub"], 1))
+@pytest.mark.parametrize("victim", ["gateway", "helper", "hub"])
 def test_overdue_round_stays_open_across_a_restart(fed, expected, tmp_path, victim):
     run, phones = report_past_the_deadline(fed, tmp_path, f"overdue-{victim}")
 
@@ -168,7 +167,6 @@ def test_overdue_round_stays_open_across_a_restart(fed, expected, tmp_path, vict
     np.testing.assert_allclose(hs.read_run(fed.fetch(run)).params.flat, expected, atol=TOLERANCE)
 
 
-@pytest.mark.extended
 def test_round_that_every_gateway_has_lost_is_skipped(fed, tmp_path):
     run, phones = report_past_the_deadline(fed, tmp_path, "lost")
 
@@ -183,7 +181,6 @@ def test_round_that_every_gateway_has_lost_is_skipped(fed, tmp_path):
     assert ["contributors" in record.metrics for record in hs.read_run(fed.fetch(run)).records] == [False, False, True]
 
 
-@pytest.mark.extended
 def test_run_goes_on_while_one_gateway_is_down(fed, expected, tmp_path):
     plan_file = write_noisy_plan(tmp_path, "one-gateway-down", over_selection=2.0)
     phones = Phones(fed, plan_file, [fed.gateway_urls["gateway-2"]])
@@ -202,7 +199,6 @@ def test_run_goes_on_while_one_gateway_is_down(fed, expected, tmp_path):
     np.testing.assert_allclose(hs.read_run(fed.fetch(run)).params.flat, expected, atol=TOLERANCE)
 
 
-@pytest.mark.extended
 def test_resumed_run_skips_the_interrupted_round(fed, tmp_path):
     plan_file = write_noisy_plan(tmp_path, "resumed", rounds=3, min_separation=1)
     phones = Phones(fed, plan_file, list(fed.gateway_urls.values()))

@@ -27,7 +27,7 @@ from tests.fleet.federation import HELPER, federation
 from tests.fleet.phones import simulate
 from tests.generated.protocols.cluster import ROOT, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.extended]
+pytestmark = pytest.mark.slow
 
 DAILY_USERS = 25
 DAILY_INSTALLS = 20

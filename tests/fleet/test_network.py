@@ -188,7 +188,6 @@ def test_epsilon_equals_the_simulators_and_composes_with_a_warm_start(fed, tmp_p
     assert guarantee.epsilon > second.metrics["epsilon"]
 
 
-@pytest.mark.extended
 def test_evaluation_measures_an_earlier_model_on_the_devices(fed, tmp_path):
     simulate(write_plan(tmp_path, "pilot"), folder=tmp_path / "pilot")
     protocol = WITHOUT_DP | {"rounds": 1, "train": False}
@@ -220,7 +219,6 @@ def test_statistics_arrive_as_a_table(fed, tmp_path):
     np.testing.assert_allclose(answer.table()["value"], values)
 
 
-@pytest.mark.extended
 def test_pytorch_model_that_no_machine_can_import_loads_into_its_module(fed, tmp_path):
     torch = pytest.importorskip("torch")
     (tmp_path / "private_model.py").write_text(MODEL_CODE)
@@ -259,7 +257,6 @@ def test_pytorch_model_that_no_machine_can_import_loads_into_its_module(fed, tmp
     )
 
 
-@pytest.mark.extended
 def test_module_instance_of_a_notebook_is_exported_with_its_weights(fed, tmp_path):
     torch = pytest.importorskip("torch")
     plan_file = write_plan(tmp_path)
@@ -276,7 +273,6 @@ def test_module_instance_of_a_notebook_is_exported_with_its_weights(fed, tmp_pat
     assert result.predict(fed.folder / "test.csv") == simulated.predict(fed.folder / "test.csv")
 
 
-@pytest.mark.extended
 def test_single_operator_runs_the_helper_on_the_hub(fed, tmp_path):
     aggregation = [{"name": "clip", "clip_norm": 1.0}, {"name": "helper_sum", "independent_helper": False}]
     plan_file = write_plan(tmp_path, aggregation=aggregation)
@@ -316,7 +312,6 @@ def test_hub_rejects_a_model_without_graphs(fed, tmp_path):
         client.submit(client.credentials_at(fed.folder / SUBMITTER), request, {})
 
 
-@pytest.mark.extended
 def test_test_set_with_other_columns_fails_the_run_before_it_starts(fed, tmp_path):
     view = fed.wait(fed.submit(write_plan(tmp_path), "--data", "unfit"), "failed")
 

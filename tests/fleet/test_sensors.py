@@ -30,7 +30,6 @@ def here(tmp_path, real_data, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.extended
 def test_stations_learn_a_forecast_and_virtual_ones_measure_the_air(here, tmp_path, capfd):
     (tmp_path / "federation").mkdir()
     with federation(tmp_path / "federation") as fed:

@@ -11,7 +11,7 @@ import pandas as pd
 
 import hansa as hs
 from tests.generated.file_forms import FORMS
-from tests.generated.sampling import seed_of
+from tests.generated.seeds import seed_of
 
 ROWS = 240
 SITES = ("north", "south", "west")

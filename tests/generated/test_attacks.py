@@ -18,7 +18,6 @@ from hansa.aggregation import Contribution
 from hansa.attacks.poisoning import BackdoorAttack, LabelFlip, SignFlip
 from hansa.config import registry
 from hansa.testing.interception import attempted_anew
-from tests.ci.seed import choose
 
 pytestmark = pytest.mark.slow
 
@@ -133,7 +132,7 @@ def get_round_results(run: hs.Run, last_round: int) -> list[Any]:
     return [(record.metrics, record.parties) for record in run.history if record.round <= last_round]
 
 
-@pytest.mark.parametrize(("protocol", "pipeline", "name"), [STATEFUL_AND_RANDOM, *choose(LATE_CASES, 24)])
+@pytest.mark.parametrize(("protocol", "pipeline", "name"), [STATEFUL_AND_RANDOM, *LATE_CASES])
 def test_rounds_before_an_attack_equal_the_clean_run(protocol: str, pipeline: str, name: str) -> None:
     learner = hs.learners.MLP(hidden=(4,), optimizer=hs.SGD(0.1), batch_size=100)
     settings = {"rounds": 3, "cohort": 6, "quorum": 1.0} | REQUIRED_SETTINGS.get(protocol, {})
@@ -147,7 +146,7 @@ def test_rounds_before_an_attack_equal_the_clean_run(protocol: str, pipeline: st
     assert attacked.history[3].metrics["attack_distance"] > 0
 
 
-@pytest.mark.parametrize("protocol", choose(["fedavg", "scaffold", "feddyn", "adabest", "ditto"], 2))
+@pytest.mark.parametrize("protocol", ["fedavg", "scaffold", "feddyn", "adabest", "ditto"])
 @pytest.mark.parametrize("attack", [LabelFlip(end_round=2), SignFlip(end_round=2)], ids=["data", "model"])
 def test_rounds_after_an_attack_are_honest(protocol: str, attack: Any) -> None:
     """The reference stops after the attack, and then continues from all parties' states without any attack."""

@@ -9,9 +9,7 @@ from hansa.core.capabilities import Feature
 from hansa.testing import LeastSquares, check_algorithm, check_learner, regression
 from hansa.testing.feature_checks import FEATURE_CHECKS
 from tests.generated.pairwise_components import list_fields
-from tests.generated.sampling import sample
 from tests.generated.small_learners import (
-    FRAMEWORKS,
     LEARNING_RATE,
     build_learner,
     get_task,
@@ -79,16 +77,8 @@ def test_every_feature_has_a_check():
     assert set(FEATURE_CHECKS) == set(Feature)
 
 
-@pytest.mark.parametrize(
-    ("name", "variant"),
-    [
-        *sample([case for case in LEARNER_CASES if case[0] in ("linear", "softmax", "mlp")], fast=4, slow=6),
-        *sample([case for case in LEARNER_CASES if case[0] not in {"linear", "softmax", "mlp", *FRAMEWORKS}], 0, 3),
-        *sample([case for case in LEARNER_CASES if case[0] in FRAMEWORKS - {"script"}], fast=0, slow=1),
-        # The script is launched again for each training, so only the exhaustive run has the time.
-        *sample([case for case in LEARNER_CASES if case[0] == "script"], fast=0, slow=0),
-    ],
-)
+@pytest.mark.slow(except_for=["linear-kept_momentum", "linear-plain", "softmax-dp_sgd"])
+@pytest.mark.parametrize(("name", "variant"), LEARNER_CASES)
 def test_learner_does_what_it_declares(name, variant, monkeypatch):
     # Trainers collect garbage several times per call, which takes minutes in total on a test worker's large heap.
     monkeypatch.setattr("gc.collect", lambda *_: 0)
@@ -135,13 +125,8 @@ def list_algorithm_cases():
 ALGORITHM_CASES = list(list_algorithm_cases())
 
 
-@pytest.mark.parametrize(
-    ("name", "learner"),
-    [
-        *sample([case for case in ALGORITHM_CASES if case[1] == "mlp"], fast=1, slow=5),
-        *sample([case for case in ALGORITHM_CASES if case[1] != "mlp"], fast=0, slow=1),
-    ],
-)
+@pytest.mark.slow(except_for=["push_sum-mlp"])
+@pytest.mark.parametrize(("name", "learner"), ALGORITHM_CASES)
 def test_algorithm_declares_what_it_does(name, learner):
     built = build_torch_learner(name) if learner == "torch" else build_learner(learner)
     check_algorithm(build_protocol(name), [built], data=make_data(PARTIES, get_task(learner)))

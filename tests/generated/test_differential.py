@@ -5,7 +5,6 @@ from dataclasses import replace
 import pytest
 
 from hansa.errors import HansaError
-from tests.generated.sampling import sample
 from tests.generated.subject import assert_close
 from tests.generated.subjects import SUBJECTS
 from tests.generated.tables import KINDS, generate
@@ -30,14 +29,16 @@ CASES = [
 ]
 
 
+@pytest.mark.slow(except_for=["comparison.anova-ties", "fedavg.sklearn-collinear", "gaussian_mixture-collinear"])
 @pytest.mark.filterwarnings("ignore::DeprecationWarning:lifelines")
-@pytest.mark.parametrize(("name", "kind"), sample(CASES, fast=5, slow=65))
+@pytest.mark.parametrize(("name", "kind"), CASES)
 def test_equals_oracle(name, kind, tmp_path):
     subject, table = SUBJECTS[name], generate(kind)
     assert_close(subject.run(table, tmp_path), subject.oracle(table), subject.tolerance)
 
 
-@pytest.mark.parametrize("name", sample([("vertical_regression.linear",), ("secureboost.squared_error",)], 0, 2))
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["vertical_regression.linear", "secureboost.squared_error"])
 def test_few_integer_targets_are_numbers(name, tmp_path):
     """The source reads them as classes, whose indices differ from the values."""
     table = generate("plain")
@@ -45,7 +46,7 @@ def test_few_integer_targets_are_numbers(name, tmp_path):
     assert_close(SUBJECTS[name].run(table, tmp_path), SUBJECTS[name].oracle(table), SUBJECTS[name].tolerance)
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow(except_for=["regression.poisson"])
 @pytest.mark.parametrize("name", ["regression.logistic", "regression.poisson", "cox"])
 def test_separation_names_the_column(name, tmp_path):
     """No finite estimate exists if nobody with a marker has the event."""

@@ -5,7 +5,7 @@ import pytest
 
 import hansa as hs
 from tests.generated.relations import NEEDS, RELATIONS, SAVING
-from tests.generated.sampling import sample, seed_of
+from tests.generated.seeds import seed_of
 from tests.generated.subject import assert_close
 from tests.generated.subjects import SUBJECTS
 from tests.generated.tables import generate
@@ -36,7 +36,8 @@ def list_cases():
                 yield name, relation, choose_kind(name, relation)
 
 
-@pytest.mark.parametrize(("name", "relation", "kind"), sample(list_cases(), fast=4, slow=62))
+@pytest.mark.slow(except_for=["gosgd-scale_down-ties+rare_category", "gosgd-shift-skew+string_classes"])
+@pytest.mark.parametrize(("name", "relation", "kind"), list(list_cases()))
 def test_result_is_invariant(name, relation, kind, tmp_path_factory):
     subject, tables = SUBJECTS[name], (RELATIONS | SAVING)[relation](generate(kind))
     before, after = (subject.run(table, tmp_path_factory.mktemp("table")) for table in tables)
@@ -45,9 +46,8 @@ def test_result_is_invariant(name, relation, kind, tmp_path_factory):
     )
 
 
-@pytest.mark.parametrize(
-    "name", sample([("information_value",), ("secureboost.log_loss",), ("boosting.log_loss",)], 0, 3)
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["information_value", "secureboost.log_loss", "boosting.log_loss"])
 def test_dominant_value_may_be_largest_or_smallest(name, tmp_path_factory):
     table = generate("special_code")
     tables = table, table.rescale("x", -1.0)

@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 import hansa as hs
 from hansa import client
 from hansa.artifacts import model_file
-from tests.generated.sampling import sample, seed_of
+from tests.generated.seeds import seed_of
 from tests.generated.stateful_models import (
     EPOCHS,
     LAYERS,
@@ -91,7 +91,8 @@ _NAMES = list(LAYERS)
 _MODELS = [*_NAMES, *(f"{name}+{_NAMES[(3 * index + 5) % len(_NAMES)]}" for index, name in enumerate(_NAMES))]
 
 
-@pytest.mark.parametrize(("way", "layers"), sample(itertools.product(WAYS, _MODELS), fast=4, slow=30))
+@pytest.mark.slow(except_for=["auto-minimum_from_infinity", "batched-cumulative_batch_norm+half_precision_count"])
+@pytest.mark.parametrize(("way", "layers"), list(itertools.product(WAYS, _MODELS)))
 def test_training_equals_a_plain_loop(way, layers, tmp_path):
     torch.manual_seed(seed_of(layers))
     layers = layers.split("+")

@@ -12,7 +12,6 @@ from hansa.export import export
 from tests.generated import horizontal, vertical
 from tests.generated.horizontal import FULL_BATCH, plan_trees, predict, train
 from tests.generated.relations import RELATIONS
-from tests.generated.sampling import sample
 from tests.generated.tables import SITES, generate
 from tests.generated.vertical import JOINT
 
@@ -47,7 +46,8 @@ def choose_rows(table):
     return sorted({0, int(table.frame.x.isna().argmax())})
 
 
-@pytest.mark.parametrize(("name", "kind"), sample([(name, kind) for name in PLANS for kind in KINDS], fast=2, slow=4))
+@pytest.mark.slow(except_for=["sklearn-missing+strings+weights", "softmax-skew+dates+long_codes"])
+@pytest.mark.parametrize(("name", "kind"), [(name, kind) for name in PLANS for kind in KINDS])
 def test_row_alone_equals_row_in_batch(name, kind, tmp_path):
     table = generate(kind)
     saved = train(PLANS[name](), table, tmp_path)
@@ -65,7 +65,8 @@ VERTICAL = {
 JOINT_CASES = [(name, route, kind) for name in VERTICAL for route in JOINT for kind in ("missing", *KINDS[1:])]
 
 
-@pytest.mark.parametrize(("name", "route", "kind"), sample(JOINT_CASES, fast=0, slow=4))
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "route", "kind"), JOINT_CASES)
 def test_joint_prediction_of_few_rows_equals_batch(name, route, kind, tmp_path):
     table, columns = generate(kind), ["id", "x", "code"] if kind != "missing" else ["id", "x"]
     options = {"ids": "id", "missing": "keep" if name == "secureboost" else "mean"}
@@ -115,7 +116,8 @@ def explain(file, x):
 EXPORT_CASES = [(*pair, kind) for pair in EXPORTS for kind in ("plain", "missing+weights", "dates+huge_scale")]
 
 
-@pytest.mark.parametrize(("name", "suffix", "kind"), sample(EXPORT_CASES, fast=0, slow=4))
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "suffix", "kind"), EXPORT_CASES)
 def test_export_equals_predict(name, suffix, kind, tmp_path):
     table = generate(kind)
     saved = train(PLANS[name](), table, tmp_path)
@@ -140,7 +142,8 @@ WARM_CASES = [
 ]
 
 
-@pytest.mark.parametrize(("name", "relation"), sample(WARM_CASES, fast=0, slow=3))
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "relation"), WARM_CASES)
 @pytest.mark.filterwarnings("ignore:the data is encoded as for the earlier model")
 def test_warm_start_matches_columns_by_name(name, relation, tmp_path, tmp_path_factory):
     table, predictions = generate("strings+string_classes"), []
@@ -170,7 +173,8 @@ PERSONALIZED = {
 }
 
 
-@pytest.mark.parametrize("name", sample([(name,) for name in PERSONALIZED], fast=0, slow=1))
+@pytest.mark.slow
+@pytest.mark.parametrize("name", PERSONALIZED)
 def test_party_predicts_with_its_personal_model(name, tmp_path):
     table = generate("plain")
     is_reversed = table.frame.site == SITES[0]

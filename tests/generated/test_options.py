@@ -255,7 +255,9 @@ def test_harmless_settings_that_are_unused_warn(table):
         hs.simulate(make_plan("softmax", codebook=codebook, data=DataSpec(source)))
 
 
-@pytest.mark.rotating(3)
+@pytest.mark.slow(
+    except_for=["random_k-settings8-median-False", "signsgd-settings4-krum-True", "top_k-settings0-median-True"]
+)
 @pytest.mark.parametrize(
     ("codec", "settings", "rule", "warns"),
     [

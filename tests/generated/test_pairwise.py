@@ -1,8 +1,7 @@
 """A covering array over protocol, learner, stage, dtype, source option, runtime and later use.
 
 Each combination meets its oracle or is rejected before round 1. A rejected combination would mask its other pairs, so
-the array is built only from the pairs that a plan accepts. ``HANSA_TEST_EXHAUSTIVE=1`` runs all of it; ``-s`` shows the
-share of rejections.
+the array is built only from the pairs that a plan accepts. ``-s`` shows the share of rejections.
 """
 
 import dataclasses
@@ -22,7 +21,6 @@ from hansa.core.privacy.events import Mechanism
 from hansa.errors import ConfigError, DataError
 from hansa.export import export
 from hansa.testing import loopback
-from tests.ci.seed import EXHAUSTIVE, shuffle
 from tests.generated.pairwise_components import (
     ROWS,
     list_names,
@@ -30,9 +28,9 @@ from tests.generated.pairwise_components import (
     write_table,
 )
 from tests.generated.pairwise_plans import DEFAULTS, SLOW_STAGES, SOURCES, load, make_plan
-from tests.generated.sampling import sample
 
-SAMPLED_ROWS = 30
+PARTS = 64
+"""Building the array is too slow for the collection of tests, so each case checks one part of its rows."""
 MIN_ACCURACY = 0.85
 """FedAvg reaches 1.0 with every classifier here, and chance is 0.5."""
 
@@ -224,8 +222,8 @@ def check(row, tables, folder):
     return ""
 
 
-def check_all(generated, tables, folder, limit=None):
-    """Check the combinations in order, or only until ``limit`` of them have not been rejected."""
+def check_all(generated, tables, folder):
+    """Check the combinations in order, and report all that fail."""
     faults = []
     rejected = 0
     count = 0
@@ -235,30 +233,21 @@ def check_all(generated, tables, folder, limit=None):
             rejected += row is None or bool(check(row, tables, folder / str(count)))
         except Exception as error:
             faults.append(f"{' '.join(row.values())}: {type(error).__name__}: {str(error)[:300]}")
-        if count - rejected == limit:
-            break
 
     print(f"\n{count} combinations, {rejected / count:.0%} rejected before round 1")  # noqa: T201
     assert not faults, "\n".join(faults)
     assert rejected < count
 
 
-@pytest.mark.slow
-def test_sample(tables, tmp_path):
-    cheap = {
-        "learner": ["softmax", "mlp", "linear"],
-        "runtime": ["simulator"],
-        "use": ["none", "predict", "warm_start"],
-    }
-    cheap["stage"] = [name for name in list_names("stages") if not name.endswith("_sum")]
-    check_all(itertools.islice(generate(list_levels() | cheap), 8), tables, tmp_path)
+@pytest.fixture(scope="module")
+def covering_array():
+    return list(generate(list_levels()))
 
 
 @pytest.mark.slow
-def test_covering_array(tables, tmp_path):
-    # The array itself is the same for every seed, so that the exhaustive run covers each row that a sample can take.
-    array = shuffle(generate(list_levels()))
-    check_all(array, tables, tmp_path, limit=None if EXHAUSTIVE else SAMPLED_ROWS)
+@pytest.mark.parametrize("part", range(PARTS))
+def test_covering_array(covering_array, part, tables, tmp_path):
+    check_all(covering_array[part::PARTS], tables, tmp_path)
 
 
 DRIVER_LEVELS = [
@@ -271,7 +260,8 @@ REJECTED_BY_DRIVER = {"gaussian", "correlated_gaussian", "two_server_sum", "encr
 """The server's own noise protects nobody from a driver, and the parties can hold it only to ``secure_sum``."""
 
 
-@pytest.mark.parametrize(("factor", "level"), sample(DRIVER_LEVELS, fast=0, slow=8))
+@pytest.mark.slow
+@pytest.mark.parametrize(("factor", "level"), DRIVER_LEVELS)
 def test_driver_works_wherever_fedavg_does(factor, level, tables, tmp_path):
     def find_rejection(protocol):
         folder = tmp_path / protocol

@@ -19,7 +19,6 @@ from hansa.deployment.worker.data.binding import Binding
 from hansa.errors import HansaError
 from tests.deployment.federation import ANYTHING, drive
 from tests.deployment.table_sites import fetch_run, start_sites
-from tests.generated.sampling import sample
 
 POLICY = replace(ANYTHING, min_rows=SAFE_POLICY.min_rows, disclosure=SAFE_POLICY.disclosure, expressions="any")
 SIZES = {"north": 220, "south": 160, "west": 130}
@@ -163,8 +162,9 @@ TRAININGS = sorted(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::UserWarning")
-@pytest.mark.parametrize(("options", "split", "learner"), sample(TRAININGS, fast=0, slow=25))
+@pytest.mark.parametrize(("options", "split", "learner"), TRAININGS)
 def test_training(tmp_path, options, split, learner):
     folders = run_both(tmp_path, LEARNERS[learner], OPTIONS[options], SPLITS[split])
     assert folders == (tmp_path / "rehearsed", tmp_path / "fetched")
@@ -183,8 +183,9 @@ def test_training(tmp_path, options, split, learner):
     np.testing.assert_allclose(*predictions, rtol=1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("query", "options"), sample(itertools.product(QUERIES, ["defaults", "cohort", "ids", "person"]), fast=0, slow=9)
+    ("query", "options"), list(itertools.product(QUERIES, ["defaults", "cohort", "ids", "person"]))
 )
 def test_query(tmp_path, query, options):
     protocol = {"name": "analysis", "query": QUERIES[query]}
@@ -197,7 +198,8 @@ def test_query(tmp_path, query, options):
         assert "min_rows" in " ".join(second.remarks)
 
 
-@pytest.mark.parametrize(("refusal", "learner"), sample(itertools.product(REFUSALS, LEARNERS), fast=0, slow=8))
+@pytest.mark.slow
+@pytest.mark.parametrize(("refusal", "learner"), list(itertools.product(REFUSALS, LEARNERS)))
 def test_refusal(tmp_path, refusal, learner):
     part, words = REFUSALS[refusal]
     rehearsed, fetched = run_both(tmp_path, LEARNERS[learner], part)

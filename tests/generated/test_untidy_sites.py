@@ -17,7 +17,6 @@ import pytest
 import hansa as hs
 from hansa.deployment.worker.data.binding import Binding
 from hansa.export import export
-from tests.ci.seed import choose
 from tests.deployment.federation import drive
 from tests.deployment.table_sites import fetch_run, start_sites
 
@@ -120,7 +119,7 @@ def normalize(names: list[str]) -> list[str]:
     return [name.lower().replace("=0", "=false").replace("=1", "=true") for name in names]
 
 
-@pytest.mark.parametrize("seed", choose(SEEDS, 16))  # CI runs an eighth of these
+@pytest.mark.parametrize("seed", SEEDS)
 def test_nodes_train_the_simulated_model_and_the_submitter_can_use_it(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     habits = {site: draw_habits(rng) for site in SITES}

@@ -221,7 +221,7 @@ FAULTS: Mapping[str, FaultPlan] = {
 }
 
 
-@pytest.mark.rotating(9)
+@pytest.mark.slow(except_for=["a partition-1.0-fedavgm", "crashes-1.0-fedadagrad", "crashes-1.0-fedprox"])
 @every_protocol
 @pytest.mark.parametrize(("fault", "over"), [*zip(sorted(FAULTS), cycle([1.0, 2.0]), strict=False)])
 def test_aggregates_each_timely_update_once(name: str, fault: str, over: float, data: SmallData) -> None:
@@ -235,7 +235,7 @@ def test_aggregates_each_timely_update_once(name: str, fault: str, over: float, 
     assert sent != delivered, "no message was lost or duplicated, so nothing was tested"
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["fedadagrad", "fedyogi"])
 @pytest.mark.parametrize("name", sorted(SYNCHRONOUS))
 def test_tolerates_half_of_clients_dropping_out(name: str) -> None:
     data = regression(SIZES[:4])
@@ -317,7 +317,7 @@ def test_messages_and_state_round_trip_through_codec(name: str, data: SmallData)
         assert encode(decoded) == encode(state)
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["fedadagrad", "fedadam"])
 @every_protocol
 def test_interrupted_run_resumes_identically(name: str, data: SmallData) -> None:
     devices = Devices(
@@ -327,7 +327,7 @@ def test_interrupted_run_resumes_identically(name: str, data: SmallData) -> None
     laws.resumes_identically(plan, data, devices=devices)
 
 
-@pytest.mark.rotating(3)
+@pytest.mark.slow(except_for=["fedadam", "fedavg", "fedsgd"])
 @every_protocol
 def test_server_restart_gives_correct_result(name: str, data: SmallData) -> None:
     faults = FaultPlan(delay=(0.1, 1.0), crashes=(Crash("server", 2.2, restart=0.7),))

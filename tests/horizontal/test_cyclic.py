@@ -135,7 +135,7 @@ FAULTS = {
 }
 
 
-@pytest.mark.rotating(3)
+@pytest.mark.slow(except_for=["fixed-delays past the deadline", "shuffled-a partition", "shuffled-crashes"])
 @pytest.mark.parametrize("fault", sorted(FAULTS))
 @pytest.mark.parametrize("order", ["fixed", "shuffled"])
 def test_missed_turn_keeps_model_and_run_continues(fault: str, order: str, data: SmallData) -> None:

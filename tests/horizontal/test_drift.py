@@ -120,7 +120,7 @@ def test_bias_probe_tolerates_large_logits() -> None:
     assert count_classes(learner, large, rows, "FedLC") == 3
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["protocol0", "protocol4"])
 @pytest.mark.parametrize(
     "protocol",
     [

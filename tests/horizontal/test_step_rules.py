@@ -67,7 +67,7 @@ def make_jax_learner(has_batch_norm: bool) -> Any:
     return hs.learners.Jax(model=Network, optimizer=optimizer, batch_size=11, epochs=2, training={"train": True})
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow(except_for=["neutral0-book"])
 @pytest.mark.parametrize("engine", ["batched", "book"])
 @pytest.mark.parametrize("neutral", [hs.FedSAM(rho=0.0, **COMMON), hs.MOON(mu=0.0, **COMMON)])
 def test_a_neutral_algorithm_is_fedavg_with_the_learners_settings(neutral: Any, engine: Any) -> None:
@@ -91,7 +91,7 @@ def test_fedavg_is_the_limit_with_dropout_batch_norm_and_momentum(kind: Any, str
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("has_batch_norm", [pytest.param(False, marks=pytest.mark.extended), True])
+@pytest.mark.parametrize("has_batch_norm", [False, True])
 def test_jax_shares_dropout_masks_and_updates_statistics_once(has_batch_norm: bool) -> None:
     learner = make_jax_learner(has_batch_norm)
     params = learner.init(Key.root(0), EXAMPLES)
@@ -156,7 +156,7 @@ def test_fedsam_passes_its_gradient_to_momentum_and_weight_decay() -> None:
     np.testing.assert_allclose(actual, w, atol=1e-12)
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["FedSAM", "MOON"])
 @pytest.mark.parametrize("kind", [*RULED, hs.FedLC])
 def test_both_numpy_engines_agree(kind: Any) -> None:
     learner = replace(MLP, optimizer=hs.SGD(0.05, momentum=0.5), epochs=2, batch_size=7)
@@ -331,7 +331,7 @@ class UndeclaredWithGradients(Undeclared):
     representation_vjp = MLP.representation_vjp
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["PFedMe-Undeclared-settings1", "PerFedAvg-UndeclaredWithGradients-settings1"])
 @pytest.mark.parametrize("settings", [{}, {"epochs": 2, "batch_size": 7}])
 @pytest.mark.parametrize(
     ("kind", "make_learner"),

@@ -115,7 +115,6 @@ def split_by_dirichlet(y, seed):
 
 
 @slow
-@pytest.mark.extended
 @pytest.mark.parametrize(("source", "draw"), [("digits", None), ("mnist", None), ("mnist", 1), ("mnist", 2)])
 def test_shares_are_within_three_points_of_separate_runs(source, draw, real_data):
     if source == "digits":
@@ -143,7 +142,7 @@ def test_shares_are_within_three_points_of_separate_runs(source, draw, real_data
 
 
 @slow
-@pytest.mark.parametrize("n_parties", [4, pytest.param(8, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("n_parties", [4, 8])
 def test_equal_data_earns_equal_pay_and_random_labels_earn_nothing(n_parties):
     x, y, test = load_digits()
     honest = [(x[:150], y[:150])] * (n_parties - 1)
@@ -216,7 +215,7 @@ def make_vertical_plan(kind="secureboost", **settings):
 
 
 @slow
-@pytest.mark.parametrize("kind", ["secureboost", pytest.param("mpc", marks=pytest.mark.extended), "split"])
+@pytest.mark.parametrize("kind", ["secureboost", "mpc", "split"])
 def test_hosts_are_valued_by_what_their_features_add(kind):
     guest, hosts, _, _ = make_tables()
     run = hs.simulate(make_vertical_plan(kind), {"guest": guest, "host": hs.data.Columns(hosts)}).raise_if_failed()

@@ -52,7 +52,6 @@ def test_local_commands_run_and_workers_fall_back_to_one_process(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.extended
 def test_macos_runs_a_federation_with_full_fsync_and_a_boot_id(tmp_path):
     done, events = imitate(tmp_path, 'hansa("demo", "--json")')
     assert json.loads(done.stdout.splitlines()[-1])["test"]["federated"]["accuracy"] > 0.9

@@ -75,7 +75,7 @@ ALGORITHMS = {
 }  # fmt: skip
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["train-adabest", "train-scaffold"])
 @pytest.mark.parametrize("name", ALGORITHMS)
 @pytest.mark.parametrize("loop", [train, pytest.param(train_manually, marks=pytest.mark.slow)])
 def test_algorithm_matches_managed_learner(name, loop):

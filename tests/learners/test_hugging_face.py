@@ -61,7 +61,6 @@ def test_one_party_equals_the_trainer(programs, tmp_path, model, trainer, option
     assert not any("runtime" in name or "per_second" in name for name in run.metrics)
 
 
-@pytest.mark.extended
 def test_update_does_not_depend_on_the_process_or_on_other_parties(programs, tmp_path):
     learner = hs.learners.HuggingFace(model=programs.make_lora, trainer=programs.make_dpo_trainer)
     start, party = learner.init(KEY, LocalData.empty()), make_party(tmp_path)
@@ -75,7 +74,6 @@ def test_update_does_not_depend_on_the_process_or_on_other_parties(programs, tmp
     assert {path.suffix for path in (tmp_path / "a").glob("round-*/**/*") if path.is_file()} == {".safetensors"}
 
 
-@pytest.mark.extended
 def test_party_that_missed_rounds_joins_the_schedule(programs, tmp_path):
     learner = hs.learners.HuggingFace(model=programs.make_bfloat16_lora, trainer=programs.make_trainer)
     start, options = learner.init(KEY, LocalData.empty()), {"optim": "sgd", "max_grad_norm": 1e-9}
@@ -85,7 +83,6 @@ def test_party_that_missed_rounds_joins_the_schedule(programs, tmp_path):
 
 
 @pytest.mark.filterwarnings("ignore:Could not find a config file")
-@pytest.mark.extended
 def test_quantized_base_is_built_once_for_all_parties_and_rounds(programs, tmp_path):
     pytest.importorskip("bitsandbytes")
     bases = []
@@ -104,7 +101,6 @@ def test_quantized_base_is_built_once_for_all_parties_and_rounds(programs, tmp_p
     assert (tmp_path / "adapters" / "adapter_model.safetensors").exists()
 
 
-@pytest.mark.extended
 def test_server_starts_from_a_file_without_the_model_code(programs, tmp_path):
     learner = hs.learners.HuggingFace(model=programs.make_lora, trainer=programs.make_trainer, server_builds=False)
     model_file.write(tmp_path / "initial.safetensors", learner.build_initial_model())
@@ -117,7 +113,6 @@ def test_server_starts_from_a_file_without_the_model_code(programs, tmp_path):
         other_base.fit(start, make_party(tmp_path), LocalWork(1), KEY)
 
 
-@pytest.mark.extended
 def test_parties_whose_trainer_adds_the_adapters_share_and_verify_the_base(programs, tmp_path):
     from hansa.learners.torch.hugging_face import _CACHE
 
@@ -205,7 +200,6 @@ def test_result_holds_only_adapters_and_exports_for_peft_and_transformers(progra
 
 
 @pytest.mark.parametrize(("setting", "build_model"), [("server_builds = false", False), ("", True)])
-@pytest.mark.extended
 def test_submission_builds_the_initial_model(programs, tmp_path, setting, build_model):
     from tests.cli.submission import load_submission
 

@@ -249,7 +249,7 @@ def test_worker_processes_with_loader_workers_give_the_same_run():
     np.testing.assert_allclose(two.personal("north").flat, one.personal("north").flat, atol=1e-6)
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow(except_for=["protocol0-2"])
 @pytest.mark.parametrize(
     ("protocol", "calls"),
     [

@@ -155,7 +155,7 @@ class HeadFirst(nn.Module):
 HEAD = {"classifier.weight", "classifier.bias", "temperature"}
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow(except_for=["FedPer"])
 @pytest.mark.parametrize("protocol", [hs.FedPer, hs.FedRep, hs.LGFedAvg, hs.FedBABU])
 def test_head_is_the_output_layer_of_the_graph(protocol):
     run = simulate(protocol(rounds=2, cohort=8), make_learner(HeadFirst))

@@ -155,7 +155,7 @@ def make_learner(function, **settings):
     return Torch(model=partial(Net, function), batch_size=BATCH, **settings)
 
 
-@pytest.mark.rotating(3)
+@pytest.mark.slow(except_for=["clamp_an_alias_if_large-auto", "clamp_in_numpy-auto", "hook_a_tensor-auto"])
 @pytest.mark.parametrize(
     "engine", ["auto", *(pytest.param(name, marks=pytest.mark.slow) for name in ("low_rank", "layerwise", "batched"))]
 )

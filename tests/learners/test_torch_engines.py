@@ -210,27 +210,32 @@ def optimizer_work_cases(optimizers: Sequence[Optimizer]) -> pytest.MarkDecorato
     return pytest.mark.parametrize(("optimizer", "work"), cases)
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(
+    except_for=[
+        "SGD(learning_rate=0.1, momentum=0.8, nesterov=True, weight_d-steps",
+        "SGD(learning_rate=0.3, momentum=0.0, nesterov=False, weight_-plain",
+    ]
+)
 @optimizer_work_cases([*SGDS, *ADAMS])
 def test_sequential_matches_reference(optimizer: Optimizer, work: LocalWork) -> None:
     check_against_reference(Torch(model=Traced, optimizer=optimizer, batch_size=10, engine="sequential"), work)
 
 
-@pytest.mark.rotating(3)
+@pytest.mark.slow
 @optimizer_work_cases(SGDS)
 @pytest.mark.parametrize("model", [logistic, wide, Traced])
 def test_layerwise_matches_reference(model: Callable[[], nn.Module], optimizer: SGD, work: LocalWork) -> None:
     check_against_reference(Torch(model=model, optimizer=optimizer, batch_size=10, engine="layerwise"), work)
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow
 @optimizer_work_cases(SGDS)
 @pytest.mark.parametrize("model", [logistic, Conv])
 def test_batched_matches_reference(model: Callable[[], nn.Module], optimizer: SGD, work: LocalWork) -> None:
     check_against_reference(Torch(model=model, optimizer=optimizer, batch_size=10, engine="batched"), work)
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["100.0-batched", "None-sequential"])
 @pytest.mark.parametrize("engine", ["sequential", "batched"])
 @pytest.mark.parametrize("clip", [None, 0.05, 100.0])
 def test_linear_term_and_clipping_match_reference(engine: str, clip: float | None) -> None:
@@ -336,7 +341,7 @@ def test_float64_models_stay_float64_in_every_engine() -> None:
         assert np.abs(update.delta.array - delta).max() < 1e-13
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow(except_for=["mse"])
 @pytest.mark.parametrize("loss", ["mse", "l1", "huber", "bce_with_logits"])
 def test_engines_agree_on_elementwise_losses(loss: str) -> None:
     generator = np.random.default_rng(4)

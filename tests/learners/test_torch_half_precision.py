@@ -55,7 +55,7 @@ def test_fast_engines_reject_half_precision(engine: Any) -> None:
         learner.fit(learner.init(Key.root(0), DATA), DATA, LocalWork(), Key.root(1))
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["protocol0-dtype1", "protocol1-dtype0"])
 @pytest.mark.parametrize("dtype", HALF_DTYPES)
 @pytest.mark.parametrize(
     "protocol",

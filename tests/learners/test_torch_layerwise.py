@@ -89,7 +89,7 @@ def check_against_sequential(learner, datas, works=None, tolerance=1e-10):
     return updates
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow(except_for=["cnn"])
 @pytest.mark.parametrize("model", [cnn, Residual, strided, tokens])
 def test_matches_sequential_with_unequal_parties_and_dropout(model):
     state = torch.get_rng_state()

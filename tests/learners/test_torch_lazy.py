@@ -157,7 +157,7 @@ def test_a_model_with_its_own_loss_needs_no_targets():
         Torch(model=Autoencoder, metrics=("accuracy",)).evaluate(params, data)
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["fednova", "scaffold"])
 @pytest.mark.parametrize("name", ["fedavg", "fedprox", "scaffold", "fednova", "fedsgd", "ditto", "fedper"])
 def test_algorithms_give_the_same_model_as_on_arrays(name):
     rows = {"a": slice(0, 8), "b": slice(8, 22)}
@@ -176,7 +176,7 @@ def test_settings_that_need_arrays_are_rejected_by_name(setting):
         Torch(model=net, **setting).init(Key.root(0), LocalData.empty())
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["cross_entropy-3-3", "loss1-None-64"])
 @pytest.mark.parametrize(("size", "limit"), [(None, 64), (3, 3)])
 @pytest.mark.parametrize("loss", ["cross_entropy", WEIGHTED, lambda output, y: F.cross_entropy(output, y) ** 2])
 def test_passes_outside_training_are_batched_and_exact(size, limit, loss):

@@ -207,7 +207,13 @@ def test_unavailable_device_is_rejected(device: str) -> None:
         fit_delta(Torch(model=linear(), device=device), make_data())
 
 
-@pytest.mark.rotating(7)
+@pytest.mark.slow(
+    except_for=[
+        "cross_entropy-3-target1-label -1 is out of range-sequential",
+        "cross_entropy-3-target2-integer class labels-batched",
+        "cross_entropy-3-target2-integer class labels-layerwise",
+    ]
+)
 @pytest.mark.parametrize("engine", ["sequential", "layerwise", "batched"])
 @pytest.mark.parametrize(
     ("loss", "outputs", "target", "message"),

@@ -110,7 +110,7 @@ def test_unnamed_loss_cannot_be_loaded_from_file(loss: Any) -> None:
         parse(make_plan(loss).to_toml(), {})
 
 
-@pytest.mark.rotating(3)
+@pytest.mark.slow(except_for=["loss3-auto", "loss3-sequential", "loss4-sequential"])
 @pytest.mark.parametrize("engine", ["sequential", "auto"])
 @pytest.mark.parametrize(
     "loss",

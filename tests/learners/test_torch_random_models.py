@@ -167,7 +167,7 @@ def check_engines(make: Callable[[], nn.Module], sizes: Sequence[int], wide: boo
     return supported
 
 
-@pytest.mark.rotating(3)
+@pytest.mark.slow(except_for=["layers5-none-none-fast5", "layers7-none-layer-fast7"])
 @pytest.mark.parametrize(
     ("layers", "hook", "shared", "fast"),
     [
@@ -192,7 +192,6 @@ def test_engines_match_plain_loop(layers: list[str], hook: str, shared: str, fas
     shared=st.sampled_from(["none", "layer", "weight", "activation"]), wide=st.booleans(),
     sizes=st.lists(st.sampled_from([4, 6, 7, 10, 11, 27]), min_size=1, max_size=6),
 )  # fmt: skip
-@pytest.mark.extended
 def test_engines_match_plain_loop_on_random_models(
     layers: list[str], hook: str, shared: str, wide: bool, sizes: list[int]
 ) -> None:

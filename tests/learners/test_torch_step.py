@@ -226,7 +226,7 @@ SOURCES = {
 }
 
 
-@pytest.mark.rotating(3)
+@pytest.mark.slow(except_for=["accumulation-dataset", "adam-loader", "layers-arrays"])
 @pytest.mark.parametrize("source", SOURCES)
 @pytest.mark.parametrize("settings", SETTINGS)
 def test_neutral_work_trains_exactly_as_no_work_does(settings, source):
@@ -403,7 +403,6 @@ def test_a_model_with_its_own_loss_gets_offsets_and_a_loss_term():
     assert_close(update, PLAIN.fit(PLAIN_START, ARRAYS, work, KEY).delta.array)
 
 
-@pytest.mark.rotating(1)
 @pytest.mark.parametrize("engine", ["sequential", "batched"])
 @pytest.mark.parametrize("label_smoothing", [0.0, 0.3])
 def test_minus_infinity_removes_a_class(engine, label_smoothing):

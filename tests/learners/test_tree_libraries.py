@@ -48,7 +48,7 @@ def make_float32_table(classes: int) -> tuple[Array, Array]:
     return x, y if classes else (y - 1e6).astype(np.float32)
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow(except_for=["0"])
 @pytest.mark.parametrize("classes", [2, 3, 0])
 def test_single_party_bagging_matches_library(classes: int) -> None:
     x, y = make_float32_table(classes)

@@ -67,7 +67,7 @@ def train_pooled(loss, start, weights=None):
     return booster, booster.predict(rows, output_margin=True)
 
 
-@pytest.mark.rotating(6)
+@pytest.mark.slow(except_for=["log_loss-single", "poisson-single", "squared_error-bagging"])
 @pytest.mark.parametrize("how", ["single", "horizontal", "bagging", "xgboost", "lightgbm"])
 @pytest.mark.parametrize("loss", TARGETS)
 def test_objective_matches_xgboost(loss, how):

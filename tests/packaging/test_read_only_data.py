@@ -70,7 +70,6 @@ def test_tables_and_arrays(folder):
     assert_all_rows_load(folder, [*sources, "npz:t.npz", "partition:parts"])
 
 
-@pytest.mark.extended
 def test_images_texts_and_hugging_face_datasets(folder):
     import datasets
     import tokenizers

@@ -167,7 +167,6 @@ def test_chart_runs_the_plans(engine):
 
 
 @needs_helm
-@pytest.mark.extended
 @pytest.mark.xfail(strict=True, reason="a plan that names no table or target lacks the defaults for tables")
 def test_linear_model_classifies_a_target_that_only_the_nodes_name(engine):
     hub, pods = install_releases(engine)

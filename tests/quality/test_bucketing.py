@@ -16,7 +16,6 @@ from bench.quality.bucketing_network import Network, add_gradients, add_gradient
 
 
 @pytest.mark.slow
-@pytest.mark.extended
 def test_bucketing_prevents_geometric_median_collapse(real_data: Callable[[str], Path]) -> None:
     real_data("mnist")  # skips the test without it
     images = bucketing.Images()
@@ -29,7 +28,6 @@ def test_bucketing_prevents_geometric_median_collapse(real_data: Callable[[str],
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("rule", "attack"), [("cclip", "mimic"), ("rfa", "label_flip")])
-@pytest.mark.extended
 def test_training_resumes_from_checkpoint(
     rule: str, attack: str, real_data: Callable[[str], Path], tmp_path: Path
 ) -> None:
@@ -45,7 +43,6 @@ def test_training_resumes_from_checkpoint(
 
 
 @pytest.mark.slow
-@pytest.mark.extended
 def test_compiled_gradients_match_pytorch() -> None:
     if compile_kernels(8) is None:
         pytest.skip("no C compiler is installed")

@@ -33,7 +33,6 @@ def test_train_validation_and_test_sets_are_disjoint(data: digits.Digits) -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.extended
 def test_federated_accuracy_is_within_001_of_centralized(data: digits.Digits) -> None:
     # The rates that `python -m bench quality/digits` selects on the validation split.
     federated = [digits.train_federated(digits.softmax, 3.0, data.final, seed) for seed in digits.SEEDS]

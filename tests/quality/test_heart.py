@@ -39,7 +39,6 @@ def test_accuracy_matches_published(name: str, data: heart.Hospitals, table: Map
 
 
 @pytest.mark.slow
-@pytest.mark.extended
 def test_true_cyclic_differs_from_published(data: heart.Hospitals, table: Mapping[str, heart.Row]) -> None:
     real = heart.mean_over_seeds(table["cyclic"].train, data)
     published = table["cyclic-as-programmed"].published
@@ -49,7 +48,6 @@ def test_true_cyclic_differs_from_published(data: heart.Hospitals, table: Mappin
 
 
 @pytest.mark.slow
-@pytest.mark.extended
 def test_uniform_weights_lower_scaffold_accuracy(data: heart.Hospitals, table: Mapping[str, heart.Row]) -> None:
     uniform = heart.mean_over_seeds(table["scaffold-uniform"].train, data)
     weighted = heart.mean_over_seeds(table["scaffold"].train, data)
@@ -57,7 +55,6 @@ def test_uniform_weights_lower_scaffold_accuracy(data: heart.Hospitals, table: M
 
 
 @pytest.mark.slow
-@pytest.mark.extended
 def test_tuned_learning_rate_exceeds_078(data: heart.Hospitals, real_data: Callable[[str], Path]) -> None:
     held_out = heart.load_hospitals(real_data("heart-disease-4-hospitals"), holdout=0.25)
     rate = heart.best_rate("scaffold", held_out, heart.SEEDS[:2])

@@ -65,7 +65,6 @@ def test_partitions_match_paper(real_data: Callable[[str], Path]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.extended
 def test_2nn_reaches_97_percent_iid_within_60_rounds(real_data: Callable[[str], Path]) -> None:
     real_data("mnist")  # skips the test without it
     result = mnist.count_rounds(mnist.load_partition("iid"), "2nn", rate=0.215, rounds=60)

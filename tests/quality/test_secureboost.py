@@ -14,7 +14,6 @@ from hansa.learners.metrics import roc_auc
 
 
 @pytest.mark.slow
-@pytest.mark.extended
 def test_trees_match_xgboost_on_joined_table(real_data: Callable[[str], Path]) -> None:
     real_data("fate-vertical-and-horizontal")  # skips the test without it
     data: dict[str, Any] = split_learning.read_tables()

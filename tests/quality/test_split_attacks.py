@@ -8,7 +8,6 @@ from bench.quality.split_attacks import UNDEFENDED, train_and_attack
 
 
 @pytest.mark.slow
-@pytest.mark.extended
 def test_defences_mitigate_all_attacks_but_model_completion() -> None:
     undefended, baseline = train_and_attack(**UNDEFENDED)
     assert undefended.model > baseline.model + 0.02

@@ -47,7 +47,6 @@ def test_new_surface_has_subcommands(surface):
 
 
 @pytest.mark.slow
-@pytest.mark.extended
 def test_planted_surface_breaks_are_found(surface, tmp_path):
     """Each change makes the release offer something that the current code does not."""
     old = copy.deepcopy(surface)
@@ -114,7 +113,6 @@ def test_changed_digest_and_text_are_found(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.extended
 def test_planted_stored_breaks_are_found(tmp_path, monkeypatch):
     sample = tmp_path / "sample"
     with tarfile.open(HERE / "386ca667" / "stored.tar.xz") as archive:

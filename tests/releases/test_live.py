@@ -95,7 +95,6 @@ def test_hub_of_0_2_with_current_nodes_and_commands(federation, v2):
     assert "the hub runs Hansa 0.2.0" in refused.stderr and "a code bundle needs protocol 2" in refused.stderr
 
 
-@pytest.mark.extended
 def test_plain_run_continues_while_machines_are_upgraded_one_by_one(federation, v2):
     federation.start(v2, v2, dict.fromkeys(NODES, v2))
     run = federation.submit(v2, make_fedavg(rounds=100))
@@ -158,7 +157,6 @@ def ecdh_psi(guest, *hosts):
     return f'[protocol]\nname = "psi"\nmethod = "ecdh"\n[deployment.roles]\n{roles}'
 
 
-@pytest.mark.extended
 def test_ecdh_psi_uses_x25519_only_among_current_nodes(federation, v2):
     start_psi_nodes(federation, v2, {"east": CURRENT, "north": v2, "south": CURRENT}, 1100)
     for parties in (["north", "east"], ["east", "north", "south"], ["east", "south"]):
@@ -167,7 +165,6 @@ def test_ecdh_psi_uses_x25519_only_among_current_nodes(federation, v2):
         assert ("blinded-x25519" in federation.read_audit_log("east")) == ("north" not in parties)
 
 
-@pytest.mark.extended
 def test_ecdh_psi_continues_after_its_nodes_are_upgraded(federation, v2):
     nodes = ("east", "south")
     start_psi_nodes(federation, CURRENT, dict.fromkeys(nodes, v2), 30_000)

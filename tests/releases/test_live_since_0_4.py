@@ -88,7 +88,6 @@ def check_starter_plan(federation):
     assert job.result(progress=False).metrics["party_roc_auc"] > 0.9
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("version", ["0.4.0"])
 def test_session_keys_begin_after_the_last_upgrade_and_survive_a_kill(tmp_path, former):
     plan = make_fedavg(rounds=60, aggregation=SECURE_SUM)

@@ -65,7 +65,6 @@ def test_hub_starts_lists_fetches_and_resumes(file, postgresql):  # noqa: F811
     assert breaks.lines == []
 
 
-@pytest.mark.extended
 def test_migration_killed_after_any_statement_changes_nothing(postgresql):  # noqa: F811
     url = postgresql.fresh()
 

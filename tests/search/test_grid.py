@@ -251,7 +251,6 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.extended
 def test_parallel_grid_resumes_after_it_was_killed(plan_file, tmp_path):
     (tmp_path / "script.py").write_text(KILLED_SCRIPT)
     killed = run_python(tmp_path, "script.py", "kill", "2")
@@ -274,7 +273,6 @@ def test_plan_that_cannot_be_pickled_runs_in_one_process():
     assert result.status == "completed"
 
 
-@pytest.mark.extended
 def test_ray_returns_the_same_run_folders(plan_file, tmp_path):
     pytest.importorskip("ray")
     on_ray = hs.grid(plan_file, seeds=2, folder=tmp_path / "grid", backend="ray", workers=2)  # on loopback only

@@ -156,7 +156,6 @@ def test_search_space_cannot_bypass_privacy_budget(tmp_path: Path, space: str) -
         tune(file, tmp_path / "out")
 
 
-@pytest.mark.rotating(1)
 @pytest.mark.parametrize(
     ("search", "private", "message"),
     [

@@ -71,7 +71,6 @@ def test_training_and_prediction_equal_those_on_prepared_tables(name):
     pd.testing.assert_series_equal(in_debt, expected[loans.debt > 0], atol=1e-4)
 
 
-@pytest.mark.rotating(3)
 @pytest.mark.parametrize("kind", ["cohort", "variables"])
 @pytest.mark.parametrize("expression", ["incme > 0", "income > bill", "customer = 'C7'"])
 def test_a_definition_that_no_party_can_apply_is_an_error(kind, expression):

@@ -80,7 +80,7 @@ def test_noise_has_claimed_std_and_no_scalars_are_released(name: str) -> None:
     assert "train_loss" not in run.metrics
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["correlated_gaussian behind a secure sum", "skellam"])
 @every_pipeline
 def test_passes_protocol_conformance_tests(name: str) -> None:
     pipeline, _, sent = PIPELINES[name]

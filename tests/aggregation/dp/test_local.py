@@ -26,7 +26,7 @@ def key(number: int) -> bytes:
     return number.to_bytes(32, "little")
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["values0-mechanism3", "values1-mechanism3"])
 @pytest.mark.parametrize("mechanism", [LocalGaussian(0.5), LocalLaplace(9.0), Duchi(1.0), PrivUnit(3.0)])
 @pytest.mark.parametrize("values", [(0.6, -0.4, 1.0), (0.0, 0.0)])
 def test_mechanism_is_unbiased(mechanism: Any, values: tuple[float, ...]) -> None:

@@ -132,7 +132,7 @@ REFERENCE: Mapping[str, Callable[[Array, int], Array]] = {
 }
 
 
-@pytest.mark.rotating(4)
+@pytest.mark.slow(except_for=["caf", "trimmed_mean"])
 @pytest.mark.parametrize("name", REFERENCE)
 @given(st.integers(0, 2**32), st.integers(1, 2), st.integers(0, 9), st.sampled_from([2, 40]))
 @example(0, 2, 3, 17_000)  # more than one block
@@ -186,7 +186,7 @@ def test_rule_matches_byzfl(name: str) -> None:
     np.testing.assert_allclose(trimmed, [0.01397, -0.62905, -0.16492], atol=1e-5)
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["median", "trimmed_mean"])
 @pytest.mark.parametrize("name", [*SELF_CONTAINED_RULES, "dnc"])
 @given(st.integers(0, 2**32), st.sampled_from([1e-30, 1e-3, 1e6]))
 def test_rule_is_equivariant_and_permutation_invariant(name: str, seed: int, scale: float) -> None:
@@ -202,7 +202,7 @@ def test_rule_is_equivariant_and_permutation_invariant(name: str, seed: int, sca
 MAGNITUDES = st.lists(st.sampled_from([1e2, 1e4, 1e7, 1e12, 1e18]), min_size=1, max_size=3)
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["geometric_median", "meamed"])
 @pytest.mark.parametrize("name", SELF_CONTAINED_RULES)
 @given(st.integers(0, 2**32), MAGNITUDES, st.booleans())
 def test_outlier_influence_is_bounded(name: str, seed: int, distances: list[float], colluding: bool) -> None:

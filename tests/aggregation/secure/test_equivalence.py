@@ -23,7 +23,6 @@ from hansa.errors import ConfigError
 from hansa.horizontal import Hierarchical
 from hansa.horizontal.engine.server import Synchronous
 from hansa.privacy.statement import statement
-from tests.ci.seed import choose_one_per_group
 from tests.horizontal.lora_model import SCALE, Adapted
 from tests.required_settings import is_required
 
@@ -159,15 +158,12 @@ def cover_pairs(factors, seed=0):
 
 
 def list_cases():
-    """Return all pairs of a protocol or a learner with the settings; unless ``HANSA_TEST_EXHAUSTIVE`` is set, a sample.
-
-    The seeded sample has one case for each protocol and each learner.
-    """
+    """Return all pairs of a protocol or a learner with the settings."""
     cases = [
         *((name, MODELS.get(name, "mlp"), *rest) for name, *rest in cover_pairs((list_protocols(), *SETTINGS))),
         *cover_pairs((("fedavg",), LEARNERS, *SETTINGS)),
     ]
-    return choose_one_per_group(dict.fromkeys(cases), get_group=lambda case: case[:2])
+    return list(dict.fromkeys(cases))
 
 
 def test_every_registered_learner_is_covered():
@@ -258,7 +254,7 @@ def test_explain_and_summary_state_weights(secure, settings, phrase):
     assert phrase in run.summary() and phrase in statement(run.plan).protections[-1][1]
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow(except_for=["secure_sum"])
 @pytest.mark.parametrize("secure", SUMS)
 def test_exact_sums_ignore_example_weights(secure):
     data, protocol = make_data(), hs.FederatedGBDT(rounds=1, shown=True)

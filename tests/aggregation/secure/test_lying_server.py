@@ -1,10 +1,8 @@
 """A lying server with all tolerated accomplices tries every roster, dealer list and survivor list on the real programs.
 
 Only the arithmetic on vectors and shares is stubbed. The announced quorum is the lowest, which accepts the most.
-``HANSA_TEST_EXHAUSTIVE=1`` adds larger cohorts.
 """
 
-import os
 from itertools import combinations
 
 import pytest
@@ -16,8 +14,7 @@ from tests.aggregation.secure.scripted_parties import Round, ScriptedParty, sign
 
 pytestmark = pytest.mark.slow
 
-LARGE = bool(os.environ.get("HANSA_TEST_EXHAUSTIVE"))
-COHORTS = [(3, 0.2), (4, 0.2), (5, 0.2), (5, 0.4), *[(6, 0.2), (6, 1 / 3)] * LARGE]
+COHORTS = [(3, 0.2), (4, 0.2), (5, 0.2), (5, 0.4), (6, 0.2), (6, 1 / 3)]
 
 
 def list_subsets(names):
@@ -65,7 +62,7 @@ def test_secure_sum(cohort, fraction):
     assert round.names in check_secagg(round, round.stage.count_honest(round.context))
 
 
-@pytest.mark.parametrize(("cohort", "least", "fraction", "accomplices"), [(9, 3, 0.2, 1), *[(12, 3, 0.5, 2)] * LARGE])
+@pytest.mark.parametrize(("cohort", "least", "fraction", "accomplices"), [(9, 3, 0.2, 1), (12, 3, 0.5, 2)])
 def test_secure_groups(cohort, least, fraction, accomplices):
     n_groups = 3
     stage = hs.secure_groups(hs.trimmed_mean(1), n_groups, least=least, corrupt=fraction)
@@ -77,7 +74,7 @@ def test_secure_groups(cohort, least, fraction, accomplices):
     assert all(len(roster) >= least and any({*roster} <= {*group} for group in groups) for roster in rosters)
 
 
-@pytest.mark.parametrize("key_holders", [None, 3, *[4] * LARGE])
+@pytest.mark.parametrize("key_holders", [None, 3, 4])
 @pytest.mark.parametrize(("cohort", "fraction"), COHORTS)
 def test_encrypted_sum(cohort, fraction, key_holders):
     round, n_views = Round(hs.encrypted_sum(fraction, key_holders), cohort, fraction), 0

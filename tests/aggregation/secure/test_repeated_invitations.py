@@ -30,7 +30,7 @@ def simulate_both(plan, data):
     return (hs.simulate(plan, data, faults=faults).raise_if_failed() for faults in (FaultPlan(), DUPLICATES))
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["encrypted_sum"])
 @pytest.mark.parametrize("name", SUMS)
 def test_every_round_has_all_clients(name, monkeypatch):
     monkeypatch.setitem(threshold_paillier.MODULUS_BITS, "128-bit", 512)

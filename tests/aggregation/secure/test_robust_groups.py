@@ -140,7 +140,7 @@ def test_corrupted_group_is_excluded(error_text: str) -> None:
     assert error_text in run.history[-1].note
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["0.3-float16", "0.3-float32"])
 @pytest.mark.parametrize("dtype", ["float32", "float16"])
 @pytest.mark.parametrize("bound", [0.1, 0.3, 0.7])
 def test_honest_groups_at_the_clip_norm_are_kept(dtype: str, bound: float) -> None:

@@ -8,7 +8,6 @@ from sklearn import cluster, datasets, mixture
 import hansa as hs
 from hansa.analytics import Analysis, GaussianMixture, KMeans, RecordLevelDP
 from hansa.deployment.wire.plan_summary import summary_of
-from tests.ci.seed import choose
 
 pytestmark = pytest.mark.slow
 
@@ -20,7 +19,7 @@ BLOBS = {
     "unbalanced": {"n_samples": [900, 20, 20], "centers": [[0, 0], [12, 0], [0, -12]]},
     "line": {"n_samples": 300, "centers": [[0], [10], [20], [30], [100]]},
 }
-SEEDS = choose(range(10), 1)
+SEEDS = range(10)
 
 
 def ask(kind, x, clusters, seed, margin=1.0, settings=None, aggregation=None, **analysis):

@@ -27,7 +27,6 @@ from hansa.plan import DataSpec
 from tests.analytics.compound.cohort import PATIENTS, PER_SITE_POLICY, POLICY, SITES, ask, ask_nodes, load, make_plan
 from tests.generated.disclosure.attempts import ATTEMPTS
 from tests.generated.disclosure.hospitals import make_tables
-from tests.generated.sampling import sample
 
 UNGROUPED = {
     type(query).__name__: query
@@ -55,7 +54,8 @@ def test_every_query_has_the_setting_by():
         assert "by" in settings or wraps_queries, name
 
 
-@pytest.mark.parametrize("name", sample([(name,) for name in UNGROUPED], fast=0, slow=3))
+@pytest.mark.slow
+@pytest.mark.parametrize("name", UNGROUPED)
 def test_a_group_has_the_answer_of_its_rows_alone(name):
     query = UNGROUPED[name]
     frame = pd.concat(make_tables(0, None, "plain").values()).rename(columns={"site": "hospital"})

@@ -54,7 +54,6 @@ def exits(process: int, within: float = 20.0) -> bool:
 
 
 @pytest.mark.slow
-@pytest.mark.extended
 def test_demo_beats_local_training_and_matches_simulation(tmp_path: Path) -> None:
     process = subprocess.run(
         [sys.executable, "-m", "hansa", "demo", "--json", "--private"], capture_output=True, text=True, timeout=900, cwd=tmp_path, check=True
@@ -76,7 +75,6 @@ def test_demo_beats_local_training_and_matches_simulation(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.extended
 def test_vertical_demo_beats_clinic_only_baseline(
     tmp_path: Path,
 ) -> None:

@@ -18,7 +18,6 @@ def score_scikit_learn_alone(folder):
 
 
 @pytest.mark.slow
-@pytest.mark.extended
 def test_federating_gains_over_ten_seeds(tmp_path):
     scores = pd.DataFrame(columns=["federated", "alone", "alone with scikit-learn"], dtype=float)
     for seed in range(10):

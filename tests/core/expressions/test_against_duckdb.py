@@ -12,7 +12,6 @@ import pytest
 from hansa.core.expressions import parse_expression
 from hansa.core.expressions.signatures import SIGNATURES
 from hansa.core.expressions.tree import Call, walk
-from tests.ci.seed import choose
 from tests.core.expressions import grammar
 from tests.core.expressions.tables import compute
 
@@ -46,7 +45,7 @@ def is_same(cell: Any, expected: Any) -> bool:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", choose(SEEDS, 3))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_every_form_with_random_operands(seed: int) -> None:
     random = Random(seed)
     cells = grammar.generate_cells(random)

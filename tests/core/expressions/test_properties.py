@@ -13,7 +13,6 @@ import pytest
 
 from hansa.core.expressions import Expression, ExpressionError, evaluate_condition, find_problems, parse_expression
 from hansa.core.table import Column, Table
-from tests.ci.seed import choose
 from tests.core.expressions import grammar
 from tests.core.expressions.tables import compute_column, list_cells, make_column
 
@@ -61,7 +60,7 @@ def generate_table(random: Random) -> Table:
     return Table({name: generate_column(random) for name in grammar.DUCKDB_TYPES}, ROWS)
 
 
-@pytest.mark.parametrize("seed", choose(SEEDS, 1))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_no_value_or_type_fails(seed: int) -> None:
     random = Random(seed)
     for expression in generate_expressions(random):
@@ -76,7 +75,7 @@ def test_no_value_or_type_fails(seed: int) -> None:
             assert all(problem.isprintable() for problem in find_problems(expression, rows.__getitem__))
 
 
-@pytest.mark.parametrize("seed", choose(SEEDS, 1))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_a_row_does_not_depend_on_other_rows(seed: int) -> None:
     """Each table keeps its first row, which has a value in every column and so fixes the columns' types."""
     random = Random(seed)
@@ -95,7 +94,7 @@ def put_value_first(column: Column) -> Column:
     return column.take(np.argsort(~column.valid, kind="stable"))
 
 
-@pytest.mark.parametrize("seed", choose(SEEDS, 1))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_a_row_alone_in_its_file_has_the_same_result(seed: int) -> None:
     """Alone, a whole number makes an integer column, and a missing cell a column without a type."""
     random = Random(seed)
@@ -118,7 +117,7 @@ def infer_column(cell: Any, random: Random) -> Column:
     return Column.from_numbers(np.array([cell])) if isinstance(cell, float) else make_column([cell])
 
 
-@pytest.mark.parametrize("seed", choose(SEEDS, 1))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_canonical_text_parses_to_the_same_tree(seed: int) -> None:
     for expression in generate_expressions(Random(seed)):
         again = parse_expression(expression.text)
@@ -133,7 +132,7 @@ TOKENS = """
 """
 
 
-@pytest.mark.parametrize("seed", choose(SEEDS, 1))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_damaged_text_is_rejected_or_round_trips(seed: int) -> None:
     random = Random(seed)
     for _, form in grammar.ALL_FORMS * 6:

@@ -100,7 +100,7 @@ def test_partition_by_index_equals_that_of_arrays_and_decodes_nothing(how):
     assert len(data.lazy.central_test) == len(data.central_test)
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["<lambda>1-<lambda>0", "<lambda>1-<lambda>1"])
 @pytest.mark.parametrize(
     "make",
     [
@@ -129,7 +129,7 @@ def collate_by_key(samples):
     return {key: default_collate([sample[key] for sample in samples]) for key in samples[0]}
 
 
-@pytest.mark.rotating(3)
+@pytest.mark.slow(except_for=["None-<lambda>0", "None-<lambda>1"])
 @pytest.mark.parametrize(
     "read",
     [

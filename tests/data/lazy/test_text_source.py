@@ -114,7 +114,6 @@ def train(model, batches):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["loop", "trainer"])
-@pytest.mark.extended
 def test_reported_loss_is_the_language_models_own(load, tmp_path, kind):
     from transformers import Trainer, TrainingArguments
 

@@ -14,7 +14,6 @@ from hansa.data.readers.bulk_numbers import parse_numbers
 from hansa.data.readers.cells.byte_strings import encode_strings
 from hansa.data.readers.detection import evidence
 from hansa.errors import DataError
-from tests.ci.seed import choose
 
 DATE_FORMATS = [
     "{0:%Y-%m-%d}",
@@ -157,7 +156,8 @@ def describe(folder, options):
 
 
 @pytest.mark.slow
-def test_generated_columns_are_read_as_by_the_general_parsers(tmp_path, monkeypatch):
+@pytest.mark.parametrize("first_seed", range(0, 3000, 200))
+def test_generated_columns_are_read_as_by_the_general_parsers(tmp_path, monkeypatch, first_seed):
     monkeypatch.setattr(column_types, "_MIN_BULK_ROWS", 0)
     read_in_bulk = column_types._read_in_bulk
     bulk_columns = []
@@ -168,7 +168,7 @@ def test_generated_columns_are_read_as_by_the_general_parsers(tmp_path, monkeypa
             bulk_columns.append(column)
         return column
 
-    seeds = choose(range(3000), 200)
+    seeds = range(first_seed, first_seed + 200)
     for seed in seeds:
         rng = random.Random(seed)
         folder = tmp_path / str(seed)

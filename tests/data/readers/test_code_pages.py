@@ -56,7 +56,6 @@ def load_guessing(source, **options):
         return hs.data.load(source, target="ill", **options)
 
 
-@pytest.mark.rotating(9)
 @pytest.mark.parametrize(("codec", "text"), [(codec, text) for codec, texts in SAMPLES.items() for text in texts])
 def test_a_few_words_tell_the_code_page(codec, text):
     write("t.csv", text.split(), codec)

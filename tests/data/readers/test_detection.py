@@ -78,7 +78,7 @@ def encode_new(folder, text, recipe):
     return inference_rows.read(folder / "new.csv", json.loads(json.dumps(dict(recipe))))[1]
 
 
-@pytest.mark.rotating(5)
+@pytest.mark.slow(except_for=["Swiss", "code fence", "comments"])
 @pytest.mark.parametrize("form", SPELLINGS)
 def test_spelling_loads_like_the_clean_file(tmp_path, form):
     clean, data = load(tmp_path, spell()), load(tmp_path, spell(**SPELLINGS[form]), missing="refuse")

@@ -35,7 +35,7 @@ def assert_same(dataset, expected):
     np.testing.assert_array_equal(dataset.y, expected.y)
 
 
-@pytest.mark.rotating(3)
+@pytest.mark.slow(except_for=["jsonl.gz", "sqlite", "xlsx"])
 @pytest.mark.parametrize("suffix", WRITERS)
 def test_format_loads_like_csv(suffix, tmp_path, monkeypatch):
     FRAME.to_csv("t.csv", index=False)

@@ -23,7 +23,6 @@ from hansa.data.readers.raw_table import concatenate_tables
 from hansa.data.readers.table_digest import digest_tables
 from hansa.data.readers.tokenizing import IrregularCsv, blocks, converted_numbers, large_csv, text_columns
 from hansa.errors import DataError
-from tests.ci.seed import EXHAUSTIVE, choose
 
 ROWS = 150
 KINDS = {
@@ -108,9 +107,10 @@ def describe_contents(path, options):
 
 
 @pytest.mark.slow
-def test_generated_files_match_the_reference_parser(tmp_path, stream):
+@pytest.mark.parametrize("first_seed", range(0, 1500, 60))
+def test_generated_files_match_the_reference_parser(tmp_path, stream, first_seed):
     path, streamed = tmp_path / "t.csv", 0
-    seeds = choose(range(1500), 60)
+    seeds = range(first_seed, first_seed + 60)
     for seed in seeds:
         options = generate(random.Random(seed), path)
         stream(False)
@@ -156,13 +156,15 @@ def describe_storage(path):
     return tables.digests
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("index", range(len(LATE_CELLS)))
 @pytest.mark.parametrize("in_threads", [False, True])
-def test_odd_cell_after_the_sample_is_read_as_without_conversion(tmp_path, stream, monkeypatch, in_threads):
+def test_odd_cell_after_the_sample_is_read_as_without_conversion(tmp_path, stream, monkeypatch, in_threads, index):
     monkeypatch.setattr(large_csv, "may_use_threads", lambda: in_threads)
     path = tmp_path / "t.csv"
     threads = threading.active_count()
-    for seed in choose(range(in_threads, 10 * len(LATE_CELLS), 2), 25):
-        cell = LATE_CELLS[seed // 10]
+    cell = LATE_CELLS[index]
+    for seed in range(10 * index + in_threads, 10 * (index + 1), 2):
         write_late_cell(path, cell, random.Random(seed))
         stream(False)
         expected = describe(path, {"encode": "site"})
@@ -236,11 +238,12 @@ def test_late_number_above_the_field_limit_is_rejected(tmp_path, stream):
         read_csv(tmp_path / "t.csv", CsvDialect())
 
 
-def test_numbers_have_the_bits_of_float(tmp_path, stream):
+@pytest.mark.parametrize("count", [200, pytest.param(20_000, marks=pytest.mark.slow)])
+def test_numbers_have_the_bits_of_float(tmp_path, stream, count):
     stream(True)
     rng = random.Random(0)
     texts = []
-    for _ in range(20_000 if EXHAUSTIVE else 200):
+    for _ in range(count):
         value = rng.uniform(-10, 10) * 10 ** rng.randint(-98, 13)
         midpoint = (Decimal(value) + Decimal(np.nextafter(value, np.inf))) / 2  # the hardest values to round
         texts += [repr(value), f"{midpoint:.{rng.randint(15, 30)}E}", f"{midpoint:f}"[:25]]

@@ -116,7 +116,7 @@ WRITERS = {
 }
 
 
-@pytest.mark.rotating(3)
+@pytest.mark.slow(except_for=["arrow", "dta", "sav"])
 @pytest.mark.parametrize("kind", ["pandas", "arrow", *WRITERS])
 def test_every_format_gives_the_same_features(kind, tmp_path):
     if kind in WRITERS:

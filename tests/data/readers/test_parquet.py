@@ -50,7 +50,7 @@ def assert_same(dataset, expected):
     np.testing.assert_array_equal(dataset.y, expected.y)
 
 
-@pytest.mark.rotating(3)
+@pytest.mark.slow(except_for=["encodings1-binary", "encodings2-string", "encodings3-binary"])
 @pytest.mark.parametrize("text_type", ["string", "large_string", "binary"])
 @pytest.mark.parametrize(
     "encodings",

@@ -16,7 +16,7 @@ from tests.config.project_files import write
 from tests.deployment.faults.process_cluster import free_port
 from tests.generated.protocols.cluster import Cluster, CommandFailed, Machine, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.extended]
+pytestmark = pytest.mark.slow
 
 DRUGS = {"north": ("aspirin", "insulin"), "south": ("heparin", "codeine"), "west": ("digoxin", "warfarin")}
 NOTE = "ward note : {} given twice daily , patient stable ."

@@ -58,7 +58,6 @@ for task in client.rounds(model):
 """
 
 
-@pytest.mark.extended
 def test_nodes_add_independent_noise_of_the_accounted_scale(tmp_path):
     build = "import numpy\ndef build():\n    return {'weight': numpy.zeros((1, 4000), 'float32')}\n"
     project = write(tmp_path / "project", {"plan.toml": PRIVATE_PLAN, "train.py": PRIVATE_SCRIPT, "model.py": build})

@@ -118,7 +118,6 @@ class Chaos:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [1])
-@pytest.mark.extended
 def test_chaos_run_matches_fault_free_model(tmp_path: Path, seed: int) -> None:
     port = free_port()
     folder = tmp_path / "league"

@@ -134,7 +134,6 @@ def test_recovers_from_every_crash_point(homes: Homes, tmp_path: Path, first: in
     ("name", "kind"),
     [("scaffold", "cuts"), ("scaffold", "workers"), ("d_psgd", "kills"), ("d_psgd", "cuts"), ("d_psgd", "workers")],
 )
-@pytest.mark.extended
 def test_recovers_from_fault_at_every_third_step(homes: Homes, tmp_path: Path, name: str, kind: str) -> None:
     assert check(homes, tmp_path, name, kind, 3) > 30
 

@@ -1,7 +1,6 @@
 """Whichever file of a home is damaged or lost, each use of the machine gives the right result or an error that names it.
 
-The files are listed from homes that have been in use, so a new kind of file joins by itself. Each test samples them, and
-``HANSA_TEST_EXHAUSTIVE=1`` damages them all.
+The files are listed from homes that have been in use, so a new kind of file joins by itself.
 """
 
 from __future__ import annotations
@@ -25,7 +24,6 @@ from hansa.deployment.node import witness
 from hansa.deployment.operations import backup, restore
 from hansa.deployment.store import Database
 from hansa.errors import HansaError, StoreError
-from tests.ci.seed import choose
 from tests.deployment.faults import used_homes
 from tests.deployment.faults.file_damage import DAMAGES, flip_bit, remove, truncate
 from tests.deployment.faults.used_homes import HUB, NODE, UsedHomes
@@ -160,6 +158,11 @@ def test_homes_have_the_files_of_a_used_federation(used: UsedHomes) -> None:
     assert common | of_node <= set(used.list_files(NODE))
 
 
+PARTS = 8
+"""The files are known only at run time, so each case damages one part of them."""
+
+
+@pytest.mark.parametrize("part", range(PARTS))
 @pytest.mark.parametrize("damage", DAMAGES)
 @pytest.mark.parametrize("machine", [HUB, NODE])
 def test_damaged_file_is_harmless_or_named(
@@ -169,12 +172,14 @@ def test_damaged_file_is_harmless_or_named(
     logged: list[logging.LogRecord],
     machine: str,
     damage: Callable[[Path], None],
+    part: int,
 ) -> None:
     files = used.list_files(machine)
-    cases = [(label, damage.__name__) for label in files]
+    labels = sorted(files)[part::PARTS]
+    assert labels
 
     faults = []
-    for number, (label, _) in enumerate(choose(cases, 1)):
+    for number, label in enumerate(labels):
         logged.clear()
         found = try_damage(used, machine, files[label], damage, intact(machine), tmp_path / str(number))
 

@@ -1,6 +1,6 @@
 """A home that passes ``hansa doctor``, without ``--deep``, starts. The oracle is the daemon's own start.
 
-Every file and folder of a used home is damaged in every way. The tests take a sample unless ``HANSA_TEST_EXHAUSTIVE=1``.
+Every file and folder of a used home is damaged in every way.
 """
 
 import base64
@@ -14,7 +14,6 @@ import pytest
 from hansa.deployment import daemon
 from hansa.deployment.identity.files import write_private
 from hansa.errors import HansaError, StoreError
-from tests.ci.seed import choose
 from tests.deployment.faults import used_homes
 from tests.deployment.faults.file_damage import empty, flip_bit, invert_bytes, truncate
 from tests.deployment.faults.used_homes import HUB, NODE
@@ -114,7 +113,7 @@ def test_home_that_passes_the_doctor_starts(homes, tmp_path, machine, damage):
         paths |= {folder: folder for folder in folders if not folder.endswith(tuple(homes.runs.values()))}
 
     faults = []
-    for label, _ in choose([(label, damage.__name__) for label in sorted(paths)], 4):
+    for label in sorted(paths):
         home = shutil.copytree(homes.folder / machine, tmp_path / "home")
         damage(home / paths[label])
         try:

@@ -139,7 +139,6 @@ async def wait_for_bytes(net: Net, name: str, count: int) -> None:
             pass
 
 
-@pytest.mark.extended
 def test_large_transfer_resumes_after_partition(net: Net, tmp_path: Path) -> None:
     homes = make_homes(tmp_path, features=400_000, rows=12)
     plan = testbed.plan(hs.FedAvg(rounds=1, cohort=2, quorum=1.0, deadline=300.0))

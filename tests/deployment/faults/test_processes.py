@@ -76,7 +76,6 @@ def test_killed_hub_and_node_recover_without_orphans(homes: Homes, tmp_path: Pat
 
 
 @pytest.mark.slow
-@pytest.mark.extended
 def test_graceful_shutdown_leaves_no_orphans_and_run_resumes(homes: Homes, tmp_path: Path) -> None:
     plan = testbed.plan(hs.FedAvg(rounds=30, cohort=3))
     baseline = run_baseline(homes, tmp_path, plan)
@@ -108,7 +107,6 @@ def test_graceful_shutdown_leaves_no_orphans_and_run_resumes(homes: Homes, tmp_p
 
 
 @pytest.mark.slow
-@pytest.mark.extended
 def test_node_keeps_work_while_hub_is_down(homes: Homes, tmp_path: Path) -> None:
     baseline = run_baseline(homes, tmp_path)
 
@@ -172,7 +170,6 @@ async def submit_and_lose_node(cluster: ProcessCluster, name: str, submission: a
 
 
 @pytest.mark.slow
-@pytest.mark.extended
 def test_run_fails_if_server_is_lost_and_can_be_resumed(homes: Homes, tmp_path: Path) -> None:
     plan = testbed.plan(hs.FedAvg(rounds=30, cohort=3))
     baseline = run_baseline(homes, tmp_path, plan)

@@ -64,7 +64,6 @@ def test_run_survives_leader_kill_leader_pause_and_database_restart(postgresql: 
 
 
 @pytest.mark.slow
-@pytest.mark.extended
 def test_run_survives_loss_of_leader_spool_with_s3_replica(
     postgresql: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -242,7 +242,6 @@ servers = ["hub"]
 
 
 @pytest.mark.slow
-@pytest.mark.extended
 def test_commands_from_join_to_fetch(tmp_path: Path) -> None:
     """Real processes, with a public name that only the inspecting proxy resolves."""
     port, tunnel_port = free_port(), free_port()

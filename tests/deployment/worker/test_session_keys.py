@@ -34,7 +34,7 @@ def list_sent_tags(reports):
     ("party", "inline"),
     [
         ("client-1", 100),
-        *(pytest.param(party, 1 << 16, marks=pytest.mark.extended) for party in ("client-1", "server")),
+        *((party, 1 << 16) for party in ("client-1", "server")),
     ],
 )
 def test_crash_or_restore_after_every_report(party, inline, tmp_path):
@@ -58,7 +58,7 @@ def test_crash_or_restore_after_every_report(party, inline, tmp_path):
     ("party", "inline"),
     [
         ("client-1", 100),
-        *(pytest.param(party, 1 << 16, marks=pytest.mark.extended) for party in ("client-1", "server")),
+        *((party, 1 << 16) for party in ("client-1", "server")),
     ],
 )
 def test_crash_after_every_report_of_sums_without_renewal(party, inline, tmp_path):

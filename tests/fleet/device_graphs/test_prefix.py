@@ -197,7 +197,6 @@ def read_frozen(model):
     return {"frozen": np.frombuffer(frozen, "<f4")} if frozen else {}
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("name", [*CASES, *RANDOM_CASES])
 def test_every_supported_model_predicts_one_example(name):
     case = (CASES | RANDOM_CASES)[name]

@@ -52,7 +52,6 @@ def test_description_has_every_error_code() -> None:
 
 @pytest.mark.slow
 def test_api_keeps_to_its_description(tmp_path: Path) -> None:
-    n_examples = 500 if os.environ.get("HANSA_TEST_EXHAUSTIVE") else 15
     with run_gateway(tmp_path, requests_per_minute=10**6, verdict_timeout=0.01) as gateway:
         opened = gateway.open_round(refill_seconds=0.1)
 
@@ -70,7 +69,7 @@ def test_api_keeps_to_its_description(tmp_path: Path) -> None:
         command = [
             *(sys.executable, "-m", "schemathesis.cli", "run", f"http://127.0.0.1:{gateway.port}/openapi.json"),
             *("--header", f"Authorization: {authorize('fuzzer')['Authorization']}"),
-            *("--checks", "all", "--phases", "coverage,fuzzing", "--seed", "1", "--max-examples", str(n_examples)),
+            *("--checks", "all", "--phases", "coverage,fuzzing", "--seed", "1", "--max-examples", "500"),
             *("--generation-database", "none", "--no-color"),
         ]
 

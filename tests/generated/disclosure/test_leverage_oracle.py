@@ -16,7 +16,6 @@ import hansa as hs
 from hansa.analytics import Correlation, GroupComparison, Regression, Statistics, Study, TableOne
 from tests.generated.disclosure.hospitals import POLICY, SITES, make_plan, simulate_at_nodes
 from tests.generated.disclosure.patients import PATIENTS, divide_among_sites, make_patients
-from tests.generated.sampling import sample
 
 DIRECTIONS = 16
 """The other patients change together, in this many random ways. Too few could show a leak where there is none."""
@@ -105,14 +104,14 @@ def measure_query(first, second, aggregation, policy):
     return measure_leverage(release, step=1e-3, tolerance=1e-4)
 
 
-@pytest.mark.parametrize(("first", "second", "aggregation"), sample(CASES, fast=0, slow=24))
+@pytest.mark.slow
+@pytest.mark.parametrize(("first", "second", "aggregation"), CASES)
 def test_one_approval_gives_no_exact_value(first, second, aggregation):
     assert measure_query(first, second, aggregation, POLICY) < 0.9
 
 
-@pytest.mark.parametrize(
-    ("first", "second"), sample([("mean", "missing covariate"), ("alone", "similar covariates")], fast=0, slow=2)
-)
+@pytest.mark.slow
+@pytest.mark.parametrize(("first", "second"), [("mean", "missing covariate"), ("alone", "similar covariates")])
 def test_oracle_finds_her_value_under_the_trusted_profile(first, second):
     assert measure_query(first, second, "secure", replace(POLICY, profile="trusted")) > 0.99
 

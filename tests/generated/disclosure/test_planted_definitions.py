@@ -17,7 +17,6 @@ from tests.deployment.guard.histories import History
 from tests.generated.disclosure.definition_attempts import PAIRS, QUESTIONS, SINGLES, Request, in_cohort, of_variable
 from tests.generated.disclosure.hospitals import POLICY, ask, change_rules, make_tables
 from tests.generated.disclosure.leak_oracle import REFUSALS, WORLDS, find_leak, observe
-from tests.generated.sampling import sample
 
 # A simulation warns of the labels that a site lacks, which at a node only the owner sees.
 pytestmark = pytest.mark.filterwarnings("ignore:at site .* never equals")
@@ -73,7 +72,8 @@ def switch_off_study_rules(monkeypatch):
     monkeypatch.setattr("hansa.analytics.disclosure.output_checks.declare_study", lambda *_: [])
 
 
-@pytest.mark.parametrize(("name", "layout", "aggregation"), sample(SINGLE_CASES, fast=2, slow=64))
+@pytest.mark.slow(except_for=["huge spike/statistics-visits-secure", "spike/as a stored column-plain-secure"])
+@pytest.mark.parametrize(("name", "layout", "aggregation"), SINGLE_CASES)
 def test_approved_definitions_do_not_single_out_the_patient(name, layout, aggregation):
     request = SINGLES[name]
     outcomes = for_all_worlds(lambda world, secrets: ask_approved(request, world, secrets, layout, aggregation))
@@ -83,14 +83,15 @@ def test_approved_definitions_do_not_single_out_the_patient(name, layout, aggreg
     assert isinstance(outcome, Answer) or re.search(REFUSALS + "|min_parties|0 complete rows", outcome), outcome
 
 
-@pytest.mark.parametrize(("name", "layout"), sample(PAIR_CASES, fast=2, slow=24))
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "layout"), PAIR_CASES)
 def test_pair_does_not_single_out_the_patient(name, layout):
     outcomes = for_all_worlds(lambda world, secrets: ask_in_turn(PAIRS[name], world, secrets, layout))
     assert outcomes == [[HELD] * len(WORLDS)] * 2
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", sample([(name,) for name in PAIRS], fast=0, slow=12))
+@pytest.mark.parametrize("name", PAIRS)
 def test_pair_singles_out_the_patient_without_the_rules(name, monkeypatch):
     switch_off_study_rules(monkeypatch)
     assert find_leak(

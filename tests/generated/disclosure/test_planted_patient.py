@@ -37,14 +37,14 @@ from tests.generated.disclosure.hospitals import (
     change_rules,
 )
 from tests.generated.disclosure.leak_oracle import REFUSALS, WORLDS, find_leak, observe
-from tests.generated.sampling import sample
 
 PATIENTS = len(SITES) * PATIENTS_PER_SITE + 1
 AGGREGATIONS = ("secure", "mean", "site")
 CASES = [(name, layout, aggregation) for name in ATTEMPTS for layout in LAYOUTS for aggregation in AGGREGATIONS]
 
 
-@pytest.mark.parametrize(("name", "layout", "aggregation"), sample(CASES, fast=8, slow=160))
+@pytest.mark.slow(except_for=["by age/mixed clusters-visits-site", "by sex/transposed table-weights-site"])
+@pytest.mark.parametrize(("name", "layout", "aggregation"), CASES)
 def test_patient_is_not_singled_out(name, layout, aggregation):
     query = ATTEMPTS[name]
     is_secure = aggregation != "mean"

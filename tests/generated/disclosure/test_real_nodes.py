@@ -8,7 +8,6 @@ import pytest
 from hansa.analytics import Answer, Histogram, Quantiles, Regression, Statistics
 from hansa.deployment.node.review.sections import review_run
 from hansa.errors import HansaError
-from tests.ci.seed import choose
 from tests.deployment.federation import drive
 from tests.generated.disclosure.attempts import ATTEMPTS
 from tests.generated.disclosure.hospitals import (
@@ -34,14 +33,19 @@ def ask_simulation(query, layout, policy):
     return run.results["server"] if run.status == "completed" else run.cause
 
 
+PARTS = 8
+"""Starting nodes is costly, so each case asks them a whole part of the attempts."""
+
+
+@pytest.mark.parametrize("part", range(PARTS))
 @pytest.mark.parametrize(
     ("layout", "scope"), [("plain", "pooled"), ("visits", "pooled"), ("weights", "pooled"), ("visits", "site")]
 )
-def test_nodes_agree_with_the_simulation(tmp_path, layout, scope):
+def test_nodes_agree_with_the_simulation(tmp_path, layout, scope, part):
     policy = make_policy(scope=scope)
     # A policy refuses output per site when the run is offered, so those attempts reach no node's data.
     under_secure_sum = [name for name in ATTEMPTS if not name.endswith((" by site", "per site"))]
-    names = ["secret/narrow bins", *choose(under_secure_sum, 5)]
+    names = ["secret/narrow bins", *under_secure_sum[part::PARTS]]
 
     # With equal columns and almost no penalty, the order of a sum decides a coefficient's sixth digit.
     queries = {name: ATTEMPTS[name] for name in names}
@@ -53,7 +57,7 @@ def test_nodes_agree_with_the_simulation(tmp_path, layout, scope):
 
     outcomes = drive(scenario(), patience=30.0 * len(names))
     if layout != "weights":  # in which the planted patient's weight prevents the answer
-        assert np.isnan(outcomes["secret/narrow bins"].values).any(), "the sample must include suppressed cells"
+        assert np.isnan(outcomes["secret/narrow bins"].values).any(), "the answers must include suppressed cells"
 
     for name, outcome in outcomes.items():
         expected = ask_simulation(queries[name], layout, policy)

@@ -15,7 +15,6 @@ import hansa as hs
 from hansa.errors import ConfigError, ResumeError
 from hansa.simulation.plan_data import load_data
 from hansa.unlearning import WithoutParty, unlearn_party
-from tests.ci.seed import choose
 from tests.generated.effects.determinants import DETERMINANTS
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:the data is encoded as for the earlier model")]
@@ -32,7 +31,7 @@ def read_files(folder):
     return {file.name: file.read_bytes() for file in Path(folder).iterdir() if file.is_file()}
 
 
-@pytest.mark.parametrize("name", choose(DETERMINANTS, 12))
+@pytest.mark.parametrize("name", DETERMINANTS)
 def test_change_is_another_experiment_and_a_seed_is_not(name):
     build = DETERMINANTS[name].build
     original = build(False, 0).simulate(folder="runs/original")
@@ -44,7 +43,7 @@ def test_change_is_another_experiment_and_a_seed_is_not(name):
     assert "seed" in repetition.differences(original.manifest)
 
 
-@pytest.mark.parametrize("name", choose(DETERMINANTS, 12))
+@pytest.mark.parametrize("name", DETERMINANTS)
 def test_extending_rejects_the_change_and_equals_a_longer_run_without_it(name):
     determinant = DETERMINANTS[name]
     determinant.build(False, 0).simulate(folder="runs/run")
@@ -60,7 +59,7 @@ def test_extending_rejects_the_change_and_equals_a_longer_run_without_it(name):
     assert extended.manifest.differences(longer.manifest) == {}
 
 
-@pytest.mark.parametrize("name", choose(sorted(DETERMINANTS.keys() - {"faults", "attacks"}), 12))
+@pytest.mark.parametrize("name", sorted(DETERMINANTS.keys() - {"faults", "attacks"}))
 def test_unlearning_rejects_the_change_and_equals_a_fresh_run_without_it(name):
     determinant = DETERMINANTS[name]
     determinant.build(False, 0).simulate(folder="runs/run", keep_checkpoints=1)

@@ -8,7 +8,6 @@ pytest.importorskip("optuna")
 
 from hansa.plan import to_toml
 from hansa.search import Range, Search, tune
-from tests.generated.sampling import sample
 
 PLAN = """
 [protocol]
@@ -44,7 +43,7 @@ CHANGES = {
 }
 GIVEN = {"prune": {"trials": 12}, "parallel": {"trials": 14}}
 """The pruner and the sampler use earlier trials only once there are enough of them."""
-SETTINGS = [(field.name,) for kind in (Search, Range) for field in dataclasses.fields(kind)]
+SETTINGS = [field.name for kind in (Search, Range) for field in dataclasses.fields(kind)]
 
 
 def run_search(folder, settings):
@@ -57,10 +56,11 @@ def run_search(folder, settings):
 
 
 def test_every_setting_has_a_change():
-    assert {name for (name,) in SETTINGS} == CHANGES.keys()
+    assert set(SETTINGS) == CHANGES.keys()
 
 
-@pytest.mark.parametrize("setting", sample([case for case in SETTINGS if case != ("epsilon",)], fast=0, slow=1))
+@pytest.mark.slow
+@pytest.mark.parametrize("setting", [name for name in SETTINGS if name != "epsilon"])
 def test_setting_changes_the_trials(setting, tmp_path):
     given = GIVEN.get(setting, {})
     assert run_search(tmp_path / "after", given | CHANGES[setting]) != run_search(tmp_path / "before", given)

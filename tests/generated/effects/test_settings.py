@@ -13,9 +13,7 @@ from tests.generated.effects.changes import CHANGES, INVALID
 from tests.generated.effects.exceptions import EXCEPTIONS
 from tests.generated.effects.scenario import ASPECTS
 from tests.generated.protocols.recipes import write_tables
-from tests.generated.sampling import sample
-from tests.generated.small_learners import FRAMEWORKS
-from tests.generated.small_protocols import LORA, list_horizontal_protocols
+from tests.generated.small_protocols import list_horizontal_protocols
 
 CASES = list_cases()
 HORIZONTAL = list_horizontal_protocols()
@@ -70,31 +68,14 @@ def find_effect(case, folder):
     return "warned" if any(names_setting(warning, path) for warning in after.warnings) else ""
 
 
-def estimate_cost(case):
-    """Return whether a case takes milliseconds (``"low"``), tenths of a second (``"medium"``), or longer (``"high"``)."""
-    group, component, setting = case
-    if component in FRAMEWORKS or component in ("proven_sum", "encrypted_sum") or setting == "retrain":
-        return "high"
-    if group == "protocols" and component not in HORIZONTAL:
-        return "high"
-
-    imports_a_library = group in ("torch", "learners") or component in (*LORA, "fedbn", "boosting")
-    is_private = "dp_sgd" in setting or group == "stages"
-    return "medium" if imports_a_library or is_private else "low"
-
-
-def select(cost):
-    return [case for case in CASES if estimate_cost(case) == cost]
-
-
-@pytest.mark.parametrize(
-    ("group", "component", "setting"),
-    [
-        *sample(select("low"), fast=10, slow=80),
-        *sample(select("medium"), fast=0, slow=30),
-        *sample(select("high"), fast=0, slow=2),
-    ],
+@pytest.mark.slow(
+    except_for=[
+        "mlp-scaffold-keep_optimizer",
+        "protocols-fedper-missed_quorum",
+        "protocols-fedrep-evaluation.compare.finetune_epochs",
+    ]
 )
+@pytest.mark.parametrize(("group", "component", "setting"), CASES)
 def test_setting_has_an_effect(group, component, setting, folder):
     case = (group, component, setting)
     effect = find_effect(case, folder)
@@ -107,13 +88,8 @@ def test_setting_has_an_effect(group, component, setting, folder):
 COMPONENTS = sorted({case[:2] for case in CASES if case[0] in ("protocols", "learners", "stages")})
 
 
-@pytest.mark.parametrize(
-    ("group", "component"),
-    [
-        pytest.param("stages", "gaussian", marks=pytest.mark.slow),
-        *sample([case for case in COMPONENTS if case != ("stages", "gaussian")], fast=0, slow=0),
-    ],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize(("group", "component"), COMPONENTS)
 def test_name_of_the_plan_has_no_effect(group, component, folder):
     """If the runs of a scenario differed anyway, through noise for example, each of its settings would pass."""
     scenario = build_scenario(group, component, folder)

@@ -1,7 +1,7 @@
 """Every protocol, from ``hansa submit`` to the use of its result, with real processes and a SIGKILL for each role.
 
 The result must equal the simulation's, reach only the members who are entitled to it, and be where ``hansa watch`` and
-``hansa fetch`` say. ``make slow`` runs one protocol of each family, and ``make protocols`` all.
+``hansa fetch`` say.
 """
 
 import csv
@@ -17,14 +17,12 @@ import hansa as hs
 from hansa.artifacts.saved_run import read_run
 from hansa.core.params import Params
 from hansa.errors import RunError
-from tests.ci.seed import choose_one_per_group
 from tests.generated.protocols.cluster import Cluster, CommandFailed, until
 from tests.generated.protocols.recipes import (
     DEPLOYED_ELSEWHERE,
     NAMES,
     NODES,
     REQUESTS,
-    get_family,
     get_recipe,
     load_plan,
     write_plan,
@@ -32,10 +30,6 @@ from tests.generated.protocols.recipes import (
 )
 
 PART_PREDICTS = {"secureboost", "split_learning", "vertical_regression", "mpc_regression"}
-
-
-def get_recipe_family(name):
-    return get_family(get_recipe(name).protocol["name"])
 
 
 @pytest.fixture(scope="module")
@@ -321,7 +315,6 @@ def run_trial(shared, name):
 
 
 @pytest.mark.slow
-@pytest.mark.extended
 def test_joint_prediction_needs_a_vertical_model_of_ones_own(shared):
     cluster, horizontal, vertical = shared[0], run_trial(shared, "ditto"), run_trial(shared, "secureboost")
     with pytest.raises(CommandFailed, match="did not train a model that is split across parties"):
@@ -334,8 +327,6 @@ def test_joint_prediction_needs_a_vertical_model_of_ones_own(shared):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", choose_one_per_group([name for name in NAMES if name not in DEPLOYED_ELSEWHERE], get_recipe_family)
-)
+@pytest.mark.parametrize("name", [name for name in NAMES if name not in DEPLOYED_ELSEWHERE])
 def test_protocol_delivers_its_result_despite_kills(name, shared):
     run_trial(shared, name)

@@ -26,7 +26,6 @@ from tests.generated.protocols.recipes import (
 )
 
 FAST = {"fedavg", "d_psgd", "analysis", "secureboost"}
-COSTLY = {"proven_sum", "verifiable_sum", "mpc_without_dealer", "mpc_noise", "secureboost_label_dp", "selection_noise"}
 
 
 @pytest.fixture(scope="module")
@@ -37,14 +36,7 @@ def folder(tmp_path_factory):
 
 
 def select(names):
-    """Return pytest parameters. The costly cases take turns in CI."""
-    parameters = []
-    for name in names:
-        marks = [] if name in FAST else [pytest.mark.slow]
-        if name in COSTLY:
-            marks.append(pytest.mark.extended)
-        parameters.append(pytest.param(name, marks=marks))
-    return parameters
+    return [pytest.param(name, marks=() if name in FAST else pytest.mark.slow) for name in names]
 
 
 @pytest.mark.parametrize("name", select([*NAMES, *OPTIONS]))

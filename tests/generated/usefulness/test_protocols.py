@@ -19,9 +19,7 @@ import pytest
 import hansa as hs
 from hansa.config.stability import find_evidence
 from hansa.plan import DataSpec
-from tests.ci.seed import choose_one_per_group
 from tests.generated.protocols.cluster import CommandFailed, until
-from tests.generated.sampling import sample
 from tests.generated.usefulness import tasks
 from tests.generated.usefulness.new_nodes import NewNodes, list_consents
 from tests.generated.usefulness.plans import NAMES, get_choices, get_protocol_family, list_sites, write_plan
@@ -237,12 +235,12 @@ def check_usefulness(result):
 WITH_MODELS = [name for name in NAMES if name not in {*TABLES, "unbalanced_psi", "prediction_service"}]
 
 
-@pytest.mark.parametrize("name", sample([(name,) for name in WITH_MODELS], fast=0, slow=12))
+@pytest.mark.parametrize("name", WITH_MODELS)
 def test_rehearsal_beats_training_alone(nodes, name):
     check_usefulness(rehearse(nodes, name))
 
 
-@pytest.mark.parametrize("name", choose_one_per_group(NAMES, get_protocol_family))
+@pytest.mark.parametrize("name", NAMES)
 def test_new_nodes_deliver_a_useful_result(nodes, name):
     rehearsal = rehearse(nodes, name)
     if find_evidence("protocols", name).maturity == "stable":

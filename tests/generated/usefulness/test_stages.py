@@ -17,7 +17,6 @@ from hansa.core.pipeline import stages
 from hansa.core.privacy.events import is_mechanism
 from hansa.core.protocol import Aggregation
 from hansa.plan import DataSpec
-from tests.generated.sampling import sample
 from tests.generated.usefulness.tasks import fit_alone
 
 pytestmark = pytest.mark.slow
@@ -127,10 +126,10 @@ def measure_references(folder, sizes):
     return np.mean(alone), train(folder, hs.mean(), sizes, has_codebook=False)
 
 
-NAMES = [(name,) for name in registry.names("stages") if name not in FOR_FLEETS]
+NAMES = [name for name in registry.names("stages") if name not in FOR_FLEETS]
 
 
-@pytest.mark.parametrize("name", sample(NAMES, fast=0, slow=8))
+@pytest.mark.parametrize("name", NAMES)
 def test_stage_leaves_honest_training_useful(folder, name):
     pipeline = make_pipeline(name)
     is_private = any(map(is_mechanism, stages(pipeline)))

@@ -61,7 +61,7 @@ def test_every_registered_stage_has_a_pipeline() -> None:
     }
 
 
-@pytest.mark.rotating(5)
+@pytest.mark.slow(except_for=["mean-feddyn", "signsgd-scaffold", "top_k-scaffold"])
 @ALGORITHMS
 @pytest.mark.parametrize(
     "stage",

@@ -63,7 +63,7 @@ AGGREGATIONS = {
 }
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["clipped", "weighted secure_sum"])
 @pytest.mark.parametrize("aggregation", AGGREGATIONS.values(), ids=AGGREGATIONS)
 def test_extras_equal_numpy_and_leave_the_model_as_in_fedavg(aggregation: Any) -> None:
     run = hs.simulate(make_plan(aggregation), DATA).raise_if_failed()

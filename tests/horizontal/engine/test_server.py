@@ -137,7 +137,7 @@ class ByzantineLearner:
         return self.honest.fit(params, data, work, rng)
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["delta4-8.0-NaN or infinity", "delta5-0.0-weight"])
 @pytest.mark.parametrize(
     ("delta", "weight", "word"),
     [

@@ -46,7 +46,7 @@ def train_gbdt(
     return hs.simulate(hs.Plan(protocol, learner or BoostedTrees(**SMALL), aggregation), data, faults=faults)
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow(except_for=["3-more1"])
 @pytest.mark.parametrize(("classes", "more"), [(2, {"leaves": 3}), (3, {}), (0, {"loss": "squared_error"})])
 def test_trees_match_pooled_training(classes: int, more: Any) -> None:
     x, y = table(classes)

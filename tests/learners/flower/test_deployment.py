@@ -112,7 +112,6 @@ def test_secure_run_equals_flower_after_hub_and_node_are_killed_in_training(tmp_
 
 
 @pytest.mark.slow
-@pytest.mark.extended
 def test_app_in_a_bundle_equals_flower_without_being_installed(tmp_path, capsys):
     project, hub = write_project(tmp_path / "app"), tmp_path / "hub"
     run_command("import", "flower", project)

@@ -155,7 +155,6 @@ torch.distributed.destroy_process_group()
 """
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("version", ["1", "2"])
 def test_fsdp_on_two_processes_equals_a_plain_loop(tmp_path, version):
     def initial():
@@ -177,7 +176,6 @@ def test_fsdp_on_two_processes_equals_a_plain_loop(tmp_path, version):
     assert [loss for _, loss in run.curve("party_loss")] == pytest.approx([0, 0, 0], abs=1e-6)
 
 
-@pytest.mark.extended
 def test_teacher_that_changes_without_gradients_survives_a_new_launch(tmp_path):
     source = """
         import torch

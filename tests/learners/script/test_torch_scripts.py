@@ -119,12 +119,10 @@ def compare(folder, source, launcher=(), initial=make_model):
     assert len(run.params.layout.names) == 7 and len(run.params.layout.buffers) == 2  # no counter, nothing frozen
 
 
-@pytest.mark.extended
 def test_bfloat16_loop_continues_its_optimizer_after_a_crash(tmp_path):
     compare(tmp_path, LOOP.replace("DTYPE", "torch.bfloat16"), initial=lambda: make_model().bfloat16())
 
 
-@pytest.mark.extended
 def test_loop_under_torchrun(tmp_path):
     compare(tmp_path, LOOP.replace("DTYPE", "torch.float32"), TORCHRUN)
 

@@ -96,7 +96,7 @@ def make_distinct_parties(count=4):
 KINDS = ["batched", "book", "torch", "pretrained", pytest.param("jax", marks=pytest.mark.slow)]
 
 
-@pytest.mark.rotating(4)
+@pytest.mark.slow(except_for=["adam-batched", "adam-book", "nesterov-torch"])
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("optimizer", OPTIMIZERS, ids=["momentum", "nesterov", "adam", "adamw"])
 def test_rounds_equal_one_training_in_which_frozen_tensors_keep_their_state(kind, optimizer, data):
@@ -133,7 +133,6 @@ def test_dp_sgd_keeps_the_state(kind, data):
 
 
 @pytest.mark.slow
-@pytest.mark.extended
 def test_a_jax_model_with_statistics_keeps_the_state(data):
     linen = pytest.importorskip("flax.linen")
 
@@ -160,7 +159,7 @@ def test_a_repeated_round_a_diverged_one_and_fine_tuning_leave_no_trace(data):
     assert_equal_weights(params + update.delta.array, train_centrally(ADAM, 3))
 
 
-@pytest.mark.rotating(3)
+@pytest.mark.slow(except_for=["FedSAM-batched", "FedSGD-batched", "Hierarchical-batched"])
 @pytest.mark.parametrize("kind", ["batched", pytest.param("torch", marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     "protocol",

@@ -181,8 +181,8 @@ def test_killed_coordinator_continues_to_the_undisturbed_result(home, tmp_path, 
     "words",
     [
         ("main.py", "--clients", "3"),
-        pytest.param(("main.py", "--clients", "3", "--initial", "--secure-aggregation"), marks=pytest.mark.extended),
-        pytest.param(("server.py", "--client", "client.py --id {partition-id}"), marks=pytest.mark.extended),
+        ("main.py", "--clients", "3", "--initial", "--secure-aggregation"),
+        ("server.py", "--client", "client.py --id {partition-id}"),
     ],
     ids=str,
 )
@@ -197,7 +197,6 @@ def test_flower_script_gives_the_result_of_its_simulation(home, tmp_path, monkey
     assert scripts.read(submitted) == pytest.approx(scripts.read(simulated), abs=1e-5)
 
 
-@pytest.mark.extended
 def test_flower_script_cannot_change_its_clients_variables_on_nodes(home, tmp_path, monkeypatch):
     if find_spec("flwr") is None:
         pytest.skip("needs flwr")
@@ -208,7 +207,6 @@ def test_flower_script_cannot_change_its_clients_variables_on_nodes(home, tmp_pa
     assert "which nodes do not accept" in output
 
 
-@pytest.mark.extended
 def test_job_resumes_after_its_driver_has_failed_and_feeds_the_next_run(home, tmp_path, monkeypatch, capfd):
     plan = copy_project(tmp_path / "project", "replies") / "plan.toml"
     plan.write_text(SOFTMAX_PLAN)
@@ -231,7 +229,6 @@ def test_job_resumes_after_its_driver_has_failed_and_feeds_the_next_run(home, tm
     assert np.linalg.norm(continued.params.flat) > np.linalg.norm(expected.flat)
 
 
-@pytest.mark.extended
 def test_operator_runs_a_driver_without_a_learner_or_a_result(home, tmp_path, monkeypatch):
     home = home.parent / "hub"
     plan = copy_project(tmp_path / "project", "replies") / "plan.toml"

@@ -63,7 +63,7 @@ PLANS = {
 }
 
 
-@pytest.mark.rotating(7)
+@pytest.mark.slow(except_for=["FedProx-100", "clip-8", "named weights-8"])
 @pytest.mark.parametrize("capacity", [1, 3, 8, 100])
 @pytest.mark.parametrize("name", PLANS)
 def test_vectorized_rounds_equal_coroutines(name, capacity):
@@ -71,7 +71,7 @@ def test_vectorized_rounds_equal_coroutines(name, capacity):
     assert compare(hs.Plan(protocol, Batched(capacity), aggregation), digest=True) == 3
 
 
-@pytest.mark.rotating(6)
+@pytest.mark.slow(except_for=["many scalars-central DP-3", "other scalars-clip-3", "zero weight-central DP-100"])
 @pytest.mark.parametrize("capacity", [3, 100])
 @pytest.mark.parametrize("name", ["mean", "clip", "central DP"])
 @pytest.mark.parametrize("defect", DEFECTS)
@@ -81,7 +81,7 @@ def test_failures_and_invalid_updates_equal_coroutines(defect, name, capacity):
     assert compare(plan, checks_shortcuts=name == "mean", digest=True) == 3
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["float16-mean", "float32-mean"])
 @pytest.mark.parametrize("name", ["mean", "clip"])
 @pytest.mark.parametrize("dtype", ["float32", "float16", "bfloat16"])
 def test_every_dtype_equals_coroutines(dtype, name):
@@ -99,7 +99,7 @@ def test_a_missed_quorum_equals_coroutines(missed_quorum):
     assert compare(hs.Plan(replace(FEDAVG, quorum=1.0, missed_quorum=missed_quorum), Batched(defect="nan delta")))
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow(except_for=["top-k-ideal"])
 @pytest.mark.parametrize("faults", [FaultPlan(), FaultPlan(drop=0.1, duplicate=0.1)], ids=["ideal", "lossy"])
 @pytest.mark.parametrize("aggregation", [hs.mean(), hs.top_k(0.5) | hs.mean()], ids=["mean", "top-k"])
 def test_the_shortcuts_of_coroutines_change_nothing(aggregation, faults):
@@ -125,7 +125,7 @@ NETWORKS = {
 }
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["mean-3--crashes", "mean-3--partition"])
 @pytest.mark.parametrize("network", NETWORKS)
 @pytest.mark.parametrize(
     ("name", "capacity", "defect"),
@@ -145,7 +145,7 @@ def test_rounds_over_a_faulty_network_equal_coroutines(network, name, capacity, 
         assert n_vectorized == 3
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow(except_for=["exception"])
 @pytest.mark.parametrize("defect", ["nan delta", "nan weight", "exception"])
 def test_invalid_compressed_updates_are_rejected_in_bulk_as_singly(defect):
     compare(hs.Plan(FEDAVG, Batched(100, defect), quantize(4) | hs.mean()), checks_shortcuts=True, digest=True)

@@ -42,7 +42,7 @@ MPC_ATOL = 1e-4
 """Tolerance for the stochastic rounding of secret-shared steps."""
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow(except_for=["regression"])
 @pytest.mark.parametrize("name", [name for name in RUNS if name != "feature selection"])
 def test_resumes_when_one_party_is_a_checkpoint_ahead(name: str) -> None:
     plan, data, ahead = RUNS[name]

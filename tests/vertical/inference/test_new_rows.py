@@ -15,7 +15,6 @@ from hansa.errors import DataError
 from hansa.simulation.plan_data import load_role_data
 from hansa.testing.interception import attempted_anew
 from hansa.vertical.engine.checkpoint import Resumable
-from tests.ci.seed import choose_one_per_group
 
 pytestmark = pytest.mark.filterwarnings("ignore:column .zip. is read as numbers")
 
@@ -93,13 +92,11 @@ def held_out_ids(model, guest):
     return guest.ids[rows[len(rows) - round(len(rows) * 0.2) :]].tolist()
 
 
-def sample_matrix():
-    cases = [case for case in itertools.product(PROTOCOLS, OPTIONS) if case[1] != "keep" or case[0] == "trees"]
-    return choose_one_per_group(cases, get_group=lambda case: case[0])
+MATRIX = [case for case in itertools.product(PROTOCOLS, OPTIONS) if case[1] != "keep" or case[0] == "trees"]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("protocol", "option"), sample_matrix())
+@pytest.mark.parametrize(("protocol", "option"), MATRIX)
 def test_every_mode_reproduces_the_training_scores(load, protocol, option):
     options, (guest, host) = OPTIONS[option], FRAMES.values()
     data = {party: load(frame, **options) for party, frame in FRAMES.items()}
@@ -137,7 +134,7 @@ def credit():
     return model, data, by_id(predict(model, *data.values()))
 
 
-@pytest.mark.rotating(2)
+@pytest.mark.slow(except_for=["['good', None]", "['good']"])
 @pytest.mark.parametrize("labels", [["good"], ["bad"], ["GOOD"], ["good", None], [1], [0, 1]], ids=str)
 def test_labels_are_matched_to_the_models_classes(load, credit, labels):
     model, data, expected = credit
@@ -275,7 +272,6 @@ def test_guest_with_only_ids_and_labels_trains_and_predicts_from_ids(load, proto
         assert by_id(predict(model, load(one), host)) == pytest.approx({"C0": expected}, abs=1e-6)
 
 
-@pytest.mark.rotating(1)
 @pytest.mark.parametrize("write", ["to_csv", "to_parquet", "to_feather", "to_excel", "to_stata", "to_json"])
 def test_table_of_only_ids_is_intersected(tmp_path, credit, write):
     suffix = {"to_excel": "xlsx", "to_stata": "dta", "to_json": "jsonl"}.get(write, write[3:])

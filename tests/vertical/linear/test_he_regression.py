@@ -29,7 +29,7 @@ from hansa.vertical.psi.common_rows import SameRows
 from tests.vertical.linear.he_cases import COLUMNS, ROWS, SCORE, TARGETS, X, central, data, large_data, part_of, plan
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow(except_for=["poisson-14-0.0-0.1"])
 @pytest.mark.parametrize(("family", "batch_size", "l1", "l2"), [
     ("linear", 9, 0.6, 0.0), ("logistic", 14, 0.0, 0.1), ("poisson", 14, 0.0, 0.1), ("exponential", None, 0.0, 0.0)
 ])  # fmt: skip

@@ -49,11 +49,11 @@ def fit_statsmodels(x, y, **options):
         (mpc, "rare flag", 600, 2),
         (mpc, "skewed", 600, 1),
         (mpc, "unbalanced", 2500, 1),
-        pytest.param(mpc, "outlier", 600, 2, marks=pytest.mark.extended),
+        (mpc, "outlier", 600, 2),
         (he, "rare flag", 300, 2),
-        pytest.param(he, "skewed", 300, 1, marks=pytest.mark.extended),
-        pytest.param(he, "unbalanced", 1200, 1, marks=pytest.mark.extended),
-        pytest.param(no_dealer, "skewed", 100, 1, marks=pytest.mark.extended),
+        (he, "skewed", 300, 1),
+        (he, "unbalanced", 1200, 1),
+        (no_dealer, "skewed", 100, 1),
     ],
 )
 def test_coefficients_and_probabilities_equal_statsmodels(make, kind, rows, hosts):
@@ -77,7 +77,7 @@ def test_weights_and_offset_equal_statsmodels(make):
 
 
 @BOTH
-@pytest.mark.parametrize("l2", [0.01, pytest.param(30.0, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("l2", [0.01, 30.0])
 def test_one_vs_rest_ridge_equals_scikit_learn(make, l2):
     x, y = make_table("rare flag", 300)
     y = np.where(y == 0, x[:, 1] > np.random.default_rng(1).logistic(size=len(y)), 2)
@@ -91,7 +91,7 @@ def test_one_vs_rest_ridge_equals_scikit_learn(make, l2):
     assert run.results["guest"].fit.converged
 
 
-@pytest.mark.parametrize("rows", [300, pytest.param(2000, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("rows", [300, 2000])
 def test_lasso_on_shares_meets_the_optimality_conditions(rows):
     """The gradient is -l1 times the sign of a nonzero weight, and at most l1 in magnitude for a weight of 0."""
     x, y = make_table("rare flag", rows)
@@ -106,7 +106,7 @@ def test_lasso_on_shares_meets_the_optimality_conditions(rows):
     assert run.results["guest"].fit.converged
 
 
-@pytest.mark.parametrize("make", [mpc, pytest.param(he, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("make", [mpc, he])
 @pytest.mark.parametrize("is_complete", [False, True])
 def test_separation_is_reported(make, is_complete):
     x, y = make_table("rare flag", 300)
@@ -123,7 +123,7 @@ def test_too_few_epochs_are_reported():
     assert "not converged after 4 epochs" in run.summary()
 
 
-@pytest.mark.parametrize("make", [mpc, he, pytest.param(no_dealer, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("make", [mpc, he, no_dealer])
 def test_solver_resumes(make):
     laws.survives_state_loss(hs.Plan(make(epochs=3)), split(*make_table("plain", 40)))
 

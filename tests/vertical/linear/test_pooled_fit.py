@@ -42,9 +42,9 @@ def make_table(kind, rows=160):
         ("units", {}),
         pytest.param("correlated", {"hosts": 2}, marks=pytest.mark.slow),
         pytest.param("skewed", {"guest": 0}, marks=pytest.mark.slow),
-        pytest.param("outlier", {}, marks=[pytest.mark.slow, pytest.mark.extended]),
+        pytest.param("outlier", {}, marks=pytest.mark.slow),
         pytest.param("one-hot", {}, marks=pytest.mark.slow),
-        pytest.param("constant", {}, marks=[pytest.mark.slow, pytest.mark.extended]),
+        pytest.param("constant", {}, marks=pytest.mark.slow),
     ],
 )
 def test_linear_fit_is_least_squares(make, kind, layout):
@@ -60,7 +60,7 @@ def test_linear_fit_is_least_squares(make, kind, layout):
     assert run.results["guest"].fit.converged and "fit:" not in run.summary()
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow(except_for=["poisson-he"])
 @BOTH
 @pytest.mark.parametrize("family", ["linear", "logistic", "poisson"])
 def test_weight_two_equals_a_duplicated_row(make, family):

@@ -20,7 +20,7 @@ def align(guest, host, **settings):
     return [run.results[role].rows.array.tolist() for role in data]
 
 
-@pytest.mark.rotating(4)
+@pytest.mark.slow(except_for=["<lambda>-digits", "<lambda>-exact", "format3-number"])
 @pytest.mark.parametrize("rule", ["exact", "text", "number", "digits"])
 @pytest.mark.parametrize(
     "save",

@@ -10,8 +10,6 @@ import hansa as hs
 from hansa.errors import DataError
 from hansa.vertical import PSI, UnbalancedPSI
 
-pytestmark = pytest.mark.rotating(6)
-
 
 def match(guest, host, plan=None, *, options=None, **settings):
     """Return the guest's matched rows, and all warnings."""
@@ -24,6 +22,7 @@ def match(guest, host, plan=None, *, options=None, **settings):
     return sorted(run.results["guest"].rows.array.tolist()), "\n".join(str(each.message) for each in caught)
 
 
+@pytest.mark.slow(except_for=["000-00-0000-digits", "N/A-text", "not given-digits"])
 @pytest.mark.parametrize("rule", ["exact", "text", "number", "digits"])
 @pytest.mark.parametrize("placeholder", ["", "N/A", "Unknown", "(none)", "--", "not given", "000-00-0000"])
 def test_placeholders_never_match(rule, placeholder):
@@ -62,6 +61,7 @@ def test_the_first_and_last_numbers_of_a_series_are_ids():
     assert match(ids, ids) == ([0, 1, 2], "")
 
 
+@pytest.mark.slow(except_for=["'4711-text"])
 @pytest.mark.parametrize("rule", ["text", "number", "digits"])
 @pytest.mark.parametrize(
     "spelled",
@@ -75,6 +75,13 @@ def test_typographic_dashes_and_apostrophes_match():
     assert match(["AB\u201312", "O\u2019Neil"], ["ab-12", "o'neil"]) == ([0, 1], "")
 
 
+@pytest.mark.slow(
+    except_for=[
+        "digits-030 12345{}-+49 30 12345{}-a country prefix",
+        "text-00{}-{}-a leading zero",
+        "text-123{}-123-{}-separators",
+    ]
+)
 @pytest.mark.parametrize(
     ("rule", "usual", "odd", "finding"),
     [

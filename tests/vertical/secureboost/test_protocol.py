@@ -41,7 +41,7 @@ from tests.vertical.secureboost.cases import (
 )
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow(except_for=["two classes-settings0"])
 @pytest.mark.parametrize(("target", "settings"), [
     ("two classes", {}),
     ("two classes", {"leaves": 4, "depth": 5, "scheme": None, "bins": 11}),

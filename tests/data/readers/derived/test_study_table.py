@@ -79,7 +79,7 @@ def train(plan, data=None):
     return hs.simulate(plan, data, progress=False).raise_if_failed()
 
 
-@pytest.mark.rotating(1)
+@pytest.mark.slow(except_for=["pattern"])
 @pytest.mark.parametrize("way", ["pattern", "sites", "frames", "parties", "option"])
 def test_every_way_to_the_data_trains_the_model_of_the_prepared_table(way, exports, tmp_path):
     prepared = {site: prepare(frame) for site, frame in exports.items()}

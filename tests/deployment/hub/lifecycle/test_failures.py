@@ -7,7 +7,6 @@ import pytest
 
 from hansa.deployment.wire import api
 from hansa.errors import ConfigError
-from tests.ci.seed import choose_one_per_group
 from tests.deployment.federation import ANYTHING, DATA, PLAN, TWO, drive, federation
 from tests.deployment.hub.lifecycle.failing_roles import CASES, EDGES, PATIENCE, deploy, sabotage
 from tests.deployment.hub.runs import FEDAVG, get_record
@@ -15,8 +14,7 @@ from tests.deployment.hub.runs import FEDAVG, get_record
 slow = pytest.mark.slow
 FAST = {("guest", "raises"), ("client", "raises")}
 WAYS = ("raises", "is killed", "is revoked")
-# Every role raises an error, and outside an exhaustive run it fails in one of the other ways.
-FAILURES = choose_one_per_group(itertools.product(CASES, WAYS), get_group=lambda pair: (pair[0], pair[1] == "raises"))
+FAILURES = list(itertools.product(CASES, WAYS))
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,6 @@ from hansa.deployment.wire import api, versions
 from hansa.deployment.wire.reasons import OnStandby
 from hansa.deployment.wire.waiting import describe_wait
 from hansa.errors import ConfigError
-from tests.ci.seed import choose
 from tests.deployment.federation import ANYTHING, DATA, drive, federation, iris
 from tests.deployment.guard.limited_queries import QUERY
 from tests.deployment.guard.private_plan import PLAN as BUDGETED
@@ -108,7 +107,7 @@ def test_approved_run_waits_for_the_hubs_slot(tmp_path):
 
 
 @slow
-@pytest.mark.parametrize("seed", choose(range(20), 2))
+@pytest.mark.parametrize("seed", range(20))
 def test_runs_approved_in_any_order_all_complete_one_at_a_time(seed, tmp_path):
     rng = random.Random(seed)
 
