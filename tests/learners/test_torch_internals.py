@@ -28,8 +28,12 @@ from torch import nn
 from hansa.client.models.pytorch import TorchView
 from hansa.errors import ConfigError
 from hansa.fleet.device_graphs.pytorch.model import export_torch
-from tests.learners.test_torch_engines import *
-from tests.learners.test_torch_random_models import check_engines, make_model
+from hansa.core.learner import LocalWork
+from hansa.core.rng import Key
+from hansa.learners.optimizers import AdamW
+from hansa.learners.torch import Torch
+from tests.learners.torch_cohorts import check_against_reference, deep, make_cohort
+from tests.learners.composed_models import check_engines, make_model
 
 assert check_engines(partial(make_model, ["tanh"]), [10, 7, 4, 11]) == {"auto", "sequential", *engines}
 stateful = partial(make_model, ["running norm", "averaged", "counted", "dropout"], "gradient", "layer")
