@@ -33,7 +33,7 @@ demo-devices: $(SDK) $(VENV)/.hansa-devices ## train a keyboard on virtual phone
 
 # With xdist, each worker would import every test file and every library. Two processes with their own folders do most of
 # that only once. These folders take about half of the time.
-TRAINING_TESTS := src $(addprefix tests/,aggregation algorithms attacks auditing export generated horizontal learners simulation)
+TRAINING_TESTS := src $(addprefix tests/,aggregation algorithms analytics attacks auditing data export generated horizontal learners simulation)
 
 test: $(VENV)/.hansa-dev ## run the doctests and every test that is not marked slow
 	@$(MAKE) --no-print-directory --jobs 2 --keep-going test-training test-others

@@ -103,6 +103,7 @@ def test_folds_keep_a_patient_together(options: dict[str, str]) -> None:
     assert sum(map(len, patients)) == table.patient.nunique()
 
 
+@pytest.mark.slow(except_for=["False-none-held_out1"])
 @pytest.mark.filterwarnings("ignore:.*standardize=global")
 @pytest.mark.parametrize("held_out", [HeldOut(3, 1), HeldOut(site="east")])
 @pytest.mark.parametrize("standardize", ["none", "party", "global"])

@@ -95,6 +95,7 @@ specs = st.none() | st.builds(
 plans = st.builds(Plan, protocols, some_learners, aggregations, st.integers(-(2**62), 2**62), words, specs)
 
 
+@pytest.mark.slow
 @given(plans)
 def test_toml_round_trip(plan: Plan) -> None:
     text = plan.to_toml()
@@ -104,12 +105,14 @@ def test_toml_round_trip(plan: Plan) -> None:
     assert again.to_toml() == text
 
 
+@pytest.mark.slow
 @given(plans, plans)
 def test_digests_are_equal_iff_plans_are(first: Plan, second: Plan) -> None:
     assert (first.digest == second.digest) == (first == second)
     assert re.fullmatch("[0-9a-f]{64}", first.digest)
 
 
+@pytest.mark.slow
 @given(plans, st.integers(0, 9))
 def test_digest_depends_on_seed_but_not_formatting(plan: Plan, seed: int) -> None:
     assert (plan.with_seed(seed).digest == plan.digest) == (plan.seed == seed)
@@ -274,6 +277,7 @@ def test_rejects_invalid_plan(text: str) -> None:
     assert parse_errors(text)
 
 
+@pytest.mark.slow
 @given(st.text(max_size=60))
 def test_fuzz_parser_with_arbitrary_text(text: str) -> None:
     try:
@@ -282,6 +286,7 @@ def test_fuzz_parser_with_arbitrary_text(text: str) -> None:
         return
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_fuzz_parser_with_mutated_plans(draws: st.DataObject) -> None:
     text = draws.draw(plans).to_toml()

@@ -47,12 +47,13 @@ def test_unseen_clients_do_not_shift_restart_round(tmp_path: Path) -> None:
     assert outcome.params.equals(retrained.params), "the party left a trace in the checkpoint"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "aggregation",
     [
         hs.top_k(0.5) | hs.mean(),
-        pytest.param(hs.mean(), marks=pytest.mark.slow),
-        pytest.param(hs.clip(5.0) | hs.secure_sum(), marks=pytest.mark.slow),
+        hs.mean(),
+        hs.clip(5.0) | hs.secure_sum(),
     ],
     ids=["error feedback", "mean", "secure sum"],
 )

@@ -119,6 +119,7 @@ def test_invalid_position_or_setting_is_rejected(stages: Any, error_text: str) -
         compose(stages())
 
 
+@pytest.mark.slow
 def test_audit_detects_disabled_clipping(monkeypatch: pytest.MonkeyPatch) -> None:
     pipeline = hs.adaptive_clip() | hs.mean("uniform") | hs.gaussian(2.1)
     assert audit_mechanism(pipeline, draws=40).epsilon < 1

@@ -394,11 +394,8 @@ def test_residual_is_added_to_next_update(aggregation: Any, select: Any, weights
     np.testing.assert_allclose(retained.memory[name].array, residual[0], rtol=0, atol=atol)
 
 
-@pytest.mark.slow(except_for=["random_k"])
-@pytest.mark.parametrize(
-    "name",
-    [name if name in ("top_k", "random_k") else pytest.param(name, marks=pytest.mark.slow) for name in PIPELINES],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", PIPELINES)
 def test_protocol_conformance(name: str) -> None:
     aggregation, sent = PIPELINES[name]
     laws.resumes_identically(plan(aggregation, rounds=2), DATA)

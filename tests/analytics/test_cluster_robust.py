@@ -122,6 +122,7 @@ def test_clusters_by_site_are_output_per_site(formula):
         ask_nodes(Regression(formula=formula, cluster="site"), VISITS, person="mrn")
 
 
+@pytest.mark.slow
 def test_groups_and_sites_are_clustered():
     groups = ask(Regression(formula=FORMULA, by="stage"), VISITS, person="mrn")
     assert groups.tables["stage=late"].columns["standard_error"] == compute_errors(VISITS[VISITS.stage == "late"])

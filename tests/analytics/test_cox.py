@@ -99,7 +99,8 @@ def test_proportional_hazards_are_tested_by_the_score_of_a_product_with_time(str
     assert answer.tables["proportional hazards"].columns["chi_squared"] == pytest.approx([expected, expected])
 
 
-@pytest.mark.parametrize("strata", ["site", pytest.param("stage", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("strata", ["site", "stage"])
 def test_copies_of_a_person_add_no_precision(strata):
     settings = {"strata": strata, "ties": "breslow"}
     expected = ask(make_query("age", robust=True, **settings))
@@ -358,6 +359,7 @@ def test_ridge_fit_says_so_and_reports_the_likelihood_without_its_penalty():
     assert "penalized" in str(answer)
 
 
+@pytest.mark.slow
 def test_rows_that_are_never_at_risk_or_have_no_stratum_are_excluded_and_counted():
     frame = COHORT.copy()
     frame.loc[:9, "enrolled"] = frame.days[:10] + np.arange(10) % 2
@@ -386,6 +388,7 @@ def test_fit_predicts_the_log_hazard_ratio():
     np.testing.assert_allclose(np.sort(predicted), np.sort(rows[["age", "female"]] @ answer.columns["coefficient"]))
 
 
+@pytest.mark.slow
 def test_events_at_one_time_give_no_test_of_proportional_hazards():
     for strata in ((), "site"):
         answer = ask(make_query("age", strata=strata), COHORT.assign(days=7.0))

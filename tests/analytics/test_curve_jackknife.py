@@ -31,6 +31,7 @@ def make_query(grid=(10, 20, 40), **settings):
     return Survival("days", grid, "cause", **{"event_value": "relapse", "competing": "death"} | settings)
 
 
+@pytest.mark.slow(except_for=["5-{}"])
 @pytest.mark.parametrize("settings", [{}, {"entry": "enrolled"}, {"entry": "enrolled", "cluster": "ward"}], ids=str)
 @pytest.mark.parametrize("step", [1, 5])
 def test_incidence_and_time_lost_have_the_errors_of_the_jackknife(settings, step):
@@ -62,6 +63,7 @@ def test_incidence_and_time_lost_have_the_errors_of_the_jackknife(settings, step
     assert "median" not in summary
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("entry", [None, "enrolled"])
 def test_weight_two_equals_a_repeated_row(entry):
     query = make_query(by="stage", entry=entry, horizon=40)
@@ -75,6 +77,7 @@ def test_incidence_without_competing_events_is_one_minus_survival():
     np.testing.assert_allclose(np.add(incidence["low"], survival["high"]), 1)
 
 
+@pytest.mark.slow
 def test_split_follow_up_keeps_greenwood_and_the_log_rank_test():
     spans = (ROWS.enrolled < 15) & (ROWS.days > 15)
     split = pd.concat([ROWS[~spans], ROWS[spans].assign(enrolled=15), ROWS[spans].assign(days=15, cause="censored")])
@@ -85,6 +88,7 @@ def test_split_follow_up_keeps_greenwood_and_the_log_rank_test():
     np.testing.assert_allclose(answer.columns["stage late low"], whole.columns["stage late low"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("run", [ask, ask_nodes])
 def test_copies_of_a_person_neither_narrow_nor_lengthen_a_curve(run):
     query = make_query(DAILY, by="stage", competing=None, strata="site")
@@ -103,6 +107,7 @@ def test_group_in_one_cluster_has_no_interval():
     assert np.isfinite(answer.columns["arm drug low"]).all()
 
 
+@pytest.mark.slow
 def test_nodes_round_for_chosen_clusters_and_need_more_than_a_few():
     answer = ask_nodes(make_query(cluster="ward"), ROWS)
     assert all(text.startswith("~") for text in answer.get_texts("standard_error"))

@@ -210,6 +210,7 @@ def test_separation_names_the_column_and_ridge_resolves_it(ask, family, directio
     assert np.isfinite(ask(make(1e-12), frame).values[:2]).all()
 
 
+@pytest.mark.slow(except_for=["query2-the columns age, months are collinear"])
 @pytest.mark.parametrize(
     ("query", "message"),
     [
@@ -272,6 +273,7 @@ def test_variant_spelling_counts_as_the_event(ask):
     assert_same(answer, ask(Cox(("age",), "days", event="died")))
 
 
+@pytest.mark.slow
 def test_rare_level_is_neither_named_nor_fitted(ask):
     frame = COHORT.assign(arm=COHORT.arm.mask(COHORT.index < 3, "secret"))
     answer = ask(Regression(("arm",), "pressure", reference={"arm": "placebo"}), frame, secure=True)

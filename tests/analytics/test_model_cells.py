@@ -71,6 +71,7 @@ def list_shown(answer):
     return [name for name, value in answer["coefficient"].items() if np.isfinite(value)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_secure", [True, False])
 def test_an_odds_ratio_gives_the_events_only_if_they_are_no_small_count(is_secure):
     def recover_events(count):

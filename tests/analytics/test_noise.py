@@ -149,6 +149,7 @@ ALL_QUERIES: Any = [
 ]
 
 
+@pytest.mark.slow(except_for=["DistinctValues"])
 @pytest.mark.parametrize("query", ALL_QUERIES, ids=lambda query: type(query).__name__)
 def test_overwhelming_noise_leaves_no_value(query: Query) -> None:
     answer = ask_with_noise(query, 1e5, seed=1)

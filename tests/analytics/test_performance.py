@@ -70,7 +70,7 @@ def assert_calibration(answer, y, p):
 
 @pytest.mark.slow(except_for=["False-9"])
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("secure", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("secure", [False, True])
 def test_probabilities_equal_the_oracles(seed, secure):
     rows = make_rows(seed)
     answer = ask(RISK, rows, secure=secure)
@@ -84,7 +84,7 @@ def test_probabilities_equal_the_oracles(seed, secure):
 
 @pytest.mark.slow(except_for=["linear-fitted-pressure-False-9", "poisson-rate-visits-False-9"])
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("secure", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("secure", [False, True])
 @pytest.mark.parametrize(
     ("family", "prediction", "target"), [("linear", "fitted", "pressure"), ("poisson", "rate", "visits")]
 )

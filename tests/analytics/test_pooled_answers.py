@@ -147,6 +147,7 @@ def test_code_is_one_value_whether_a_party_reads_it_as_number_or_text():
     assert run.results["server"]["count"] == {"250": 4, "E11": 2}
 
 
+@pytest.mark.slow
 def test_large_integers_and_dates_are_exact():
     shares = (0.1, 0.5, 0.7, 1)
     table = ask(Quantiles(("code",), shares)).table()

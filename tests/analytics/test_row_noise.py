@@ -191,6 +191,7 @@ def test_server_cannot_request_extra_sums() -> None:
     assert [type(message) for _, message in me.sent] == [Withdraw]
 
 
+@pytest.mark.slow
 def test_privacy_statement_names_mechanism_and_unit() -> None:
     result = statement(hs.Plan(Analysis(query=BOUNDED_QUERIES[0], row_noise=NOISE))).guarantee
     assert "epsilon 1 for the query, at delta 1e-06, when one row is added or removed" in result

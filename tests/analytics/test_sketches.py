@@ -22,6 +22,7 @@ from hansa.errors import ConfigError, RunError
 from tests.analytics.query_data import AGE, DATA, SECURE, TIME, WARD, answer
 
 
+@pytest.mark.slow
 def test_heavy_hitters_match_pooled_counts() -> None:
     values, counts = np.unique(TIME, return_counts=True)
     result = answer(HeavyHitters("time", 15))["count"]
@@ -65,6 +66,7 @@ def test_sketch_finds_heavy_hitters_in_two_rounds(settings: Any) -> None:
         assert len(result.keys() & expected.keys()) > 0.8 * len(expected) and result != expected
 
 
+@pytest.mark.slow
 def test_heavy_hitter_is_found_under_a_rare_prefix() -> None:
     rng = np.random.default_rng(0)
     rare = np.exp(rng.uniform(-14, 14, 20_000)) * rng.choice(

@@ -217,6 +217,7 @@ def test_settings_are_validated(settings, message):
         make_query(**settings)
 
 
+@pytest.mark.slow
 def test_simulation_warns_of_the_analyses_that_nodes_refuse():
     analyses = {
         "exact curve": make_query(),

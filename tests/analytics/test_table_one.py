@@ -99,7 +99,7 @@ def make_query(by, **settings):
 @pytest.mark.slow(except_for=["False-None-9"])
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("by", [None, "ill", "site"])
-@pytest.mark.parametrize("secure", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("secure", [False, True])
 def test_table_equals_pandas(seed, by, secure):
     rows = make_rows(seed)
     assert_equals_pandas(ask(make_query(by), rows, secure=secure), rows, by)

@@ -138,6 +138,7 @@ def test_single_output_needs_declared_scale() -> None:
     assert predict_classes(unscaled, params, x, np.array([[0.2, 0.1], [0.1, 0.7]])).tolist() == [0, 1]
 
 
+@pytest.mark.slow
 def test_probabilities_match_sklearn(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     linear_model = pytest.importorskip("sklearn.linear_model")
     (tmp_path / "train.csv").write_text(TABLE)
@@ -160,6 +161,7 @@ def test_probabilities_match_sklearn(tmp_path: Path, capsys: pytest.CaptureFixtu
     assert all((float(row["probability_ill"]) > 0.5) == (row["prediction"] == "ill") for row in rows)
 
 
+@pytest.mark.slow
 def test_predict_uses_node_data_for_fetched_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("grpc")
     train(tmp_path, "&standardize=global")

@@ -38,7 +38,7 @@ def test_unknown_categories_are_encoded_as_scikit_learn_ignores_them(tmp_path, o
     np.testing.assert_array_equal(features[:, 1:], expected)
 
 
-@pytest.mark.slow(except_for=["plan1-options1-nan"])
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("plan", "options", "encoded_gap"),
     [

@@ -46,7 +46,7 @@ def clean() -> hs.Run:
     return run()
 
 
-@pytest.mark.slow(except_for=["LabelFlip-float", "Tailored-float"])
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("attack", "max_accuracy"),
     [

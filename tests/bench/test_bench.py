@@ -27,45 +27,8 @@ from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo
 from hansa.horizontal.optimization.fedavg import FedAvg
 
 FIELDS = ["name", "value", "unit", "reference", "reference_value", "ratio"]
-_SLOW_PREFIXES = (
-    "deployment/",
-    "fleet/rounds",
-    "fleet/proofs",
-    "fleet/python",
-    "simulation/population",
-    "simulation/personal",
-    "simulation/image_folder",
-    "simulation/mlp",
-    "simulation/architectures",
-    "simulation/cores",
-    "simulation/scheduler",
-    "simulation/secure_sum",
-    "vertical/",
-    "scaling/",
-    "analytics/study",
-    "analytics/regression",
-    "simulation/cnn",
-    "learners/boosting",
-    "horizontal/pooled_boosting",
-    "data/expressions",
-    "data/linked",
-    "data/tables",
-    "cli/first_run",
-    "cli/starter",
-    "crypto/norm_proof",
-    "crypto/committed_sum",
-    "incentives/gtg_shapley",
-    "learners/private",
-    "learners/jax",
-    "learners/own_loop",
-    "fleet/check_ins",
-    "fleet/browser",
-)
 INSTALLED = [
-    pytest.param(
-        name,
-        marks=[pytest.mark.slow] if name.startswith(_SLOW_PREFIXES) else [],
-    )
+    name
     for name in command.SUITES
     # The failover, Ray and console setups are covered by their own packages' tests.
     if not name.startswith(("peers/", "quality/", "deployment/failover", "simulation/ray", "console/round"))
@@ -83,6 +46,7 @@ def make_record(number: int) -> RoundRecord:
     return RoundRecord(number, {}, {}, "", 0.0, 0.0)
 
 
+@pytest.mark.slow(except_for=["analytics/statistics"])
 @pytest.mark.parametrize("suite", INSTALLED)
 def test_every_suite_prints_well_formed_figures(suite: str, capsys: pytest.CaptureFixture[str]) -> None:
     if suite == "deployment/postgresql":
@@ -247,6 +211,7 @@ def make_fake_peer(folder: Path, body: str) -> peers.Peer:
     return replace(peers.PFL, script=str(script), timeout=30.0)
 
 
+@pytest.mark.slow
 def test_peer_gets_same_data_and_result_is_parsed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "ensure_environment", lambda peer: Path(sys.executable))
     body = """
@@ -264,6 +229,7 @@ assert not input_line, "more steps than rounds"
     assert (figure.name, figure.reference, figure.reference_value) == ("peers/pfl", "pfl 9", 2.0)
 
 
+@pytest.mark.slow(except_for=["print('no figure')-printed no result"])
 @pytest.mark.parametrize(
     ("body", "message"),
     [

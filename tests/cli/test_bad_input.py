@@ -142,6 +142,7 @@ CASES = {
 }
 
 
+@pytest.mark.slow(except_for=["wrong type"])
 @pytest.mark.parametrize("case", CASES)
 def test_invalid_input_exits_2_with_message(
     case: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]

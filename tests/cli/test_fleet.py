@@ -104,6 +104,7 @@ def test_refusals_are_counted_and_fail_the_command(gateway: MockGateway, capfd: 
     assert "refused batch_too_small 1" in " ".join(output.split())
 
 
+@pytest.mark.slow(except_for=["options1-allow_no_privacy"])
 @pytest.mark.parametrize(
     ("options", "name"),
     [

@@ -100,11 +100,13 @@ def run(capfd, *args):
     return stopped.value.code or 0, "".join(capfd.readouterr())
 
 
+@pytest.mark.slow(except_for=["audit run P-privacy-audit canaries P"])
 @pytest.mark.parametrize(("former", "standard"), EQUIVALENT_LINES.items())
 def test_former_line_calls_the_standard_command_with_the_same_arguments(former, standard, parse):
     assert parse(former) == parse(standard)
 
 
+@pytest.mark.slow(except_for=["model questions"])
 @pytest.mark.parametrize("command", FORMER_COMMANDS)
 def test_former_command_is_tested_documented_and_hidden(command, capfd):
     *group, name = command.split()
@@ -135,6 +137,7 @@ def test_source_and_documents_advise_no_former_line():
     assert [path for path in checked if former_line.search(path.read_text(encoding="utf-8"))] == []
 
 
+@pytest.mark.slow(except_for=["audit -- export --copy-export-params6"])
 @pytest.mark.parametrize(
     ("line", "subcommand", "params"),
     [
@@ -161,6 +164,7 @@ def test_flat_line_selects_subcommand(line, subcommand, params, parse):
     assert parse(line) == (subcommand, params)
 
 
+@pytest.mark.slow(except_for=["audit mechanism P --out O---out"])
 @pytest.mark.parametrize(
     ("line", "message"),
     [

@@ -59,6 +59,7 @@ def run_invalid(capfd: pytest.CaptureFixture[str], *arguments: str) -> str:
     return capfd.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command", [("pending",), ("approve", "ab12"), ("reject", "ab12"), ("release",), ("withhold", "ab12")]
 )
@@ -194,6 +195,7 @@ def test_doctor_reports_allowed_learner_without_extra(monkeypatch: pytest.Monkey
     assert "needs the 'torch' extra" in warning
 
 
+@pytest.mark.slow(except_for=['clinic-"1GB"-1500000000.0-'])
 @pytest.mark.parametrize(
     ("home", "spool", "free", "warning"),
     [

@@ -130,6 +130,7 @@ def test_kind_selects_among_equal_names(listed):
     assert [row["kind"] for row in listed("sources", "sklearn", "--json")] == ["sources"]
 
 
+@pytest.mark.slow(except_for=["protocols-psi-align"])
 @pytest.mark.parametrize(
     ("kind", "standard", "former"), [(kind, *pair) for kind, names in spellings.NAMES.items() for pair in names.items()]
 )

@@ -58,6 +58,7 @@ def hansa(command):
     return end.value.code or 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("release", "name"), cases(*CASES))
 def test_resumes_to_same_model_across_a_second_interruption(stored, release, name):
     cut = stored / f"{name}-cut"
@@ -89,6 +90,7 @@ def test_old_checkpoint_of_other_settings_is_refused(stored, release, name):
             simulate(release, name, cut, resume=True, **change)
 
 
+@pytest.mark.slow(except_for=["True-0.1.0-fedbuff"])
 @pytest.mark.parametrize(("release", "name"), cases("0.1.0"))
 @pytest.mark.parametrize("checkpoint", [True, False])
 def test_model_without_layout_has_its_original_order(stored, release, name, checkpoint):
@@ -125,6 +127,7 @@ def test_predict_refuses_data_that_changed_since_the_run(first_release):
         hs.read_run("runs/fedavg").predict("tables/new.csv")
 
 
+@pytest.mark.slow
 def test_warm_start_from_a_run_without_states(first_release):
     Path("next.toml").write_text(Path("fedadam.toml").read_text() + '\n[inputs]\nmodel = "run:fedadam"\n')
     first = hs.simulate("next.toml").raise_if_failed().history[0]

@@ -160,6 +160,7 @@ def test_digest_and_canonical_text_are_those_of_earlier_releases(case, standard)
     assert plan == parse(plan.to_toml(), {})[0] == parse(plan.to_toml(spelling="standard"), {})[0]
 
 
+@pytest.mark.slow
 def test_both_spellings_give_equal_objects():
     assert build_examples(standard=True) == build_examples(standard=False)
 
@@ -314,6 +315,7 @@ SETTINGS = [
 ]
 
 
+@pytest.mark.slow(except_for=["BoostedTrees-subsample-rows"])
 @pytest.mark.parametrize(("class_name", "standard", "former"), SETTINGS)
 def test_keywords_attributes_and_replace(examples, class_name, standard, former):
     instance = examples[class_name, standard]
@@ -586,6 +588,7 @@ class FormerLearner:
         return self.inner.loss_and_slope(output, y)
 
 
+@pytest.mark.slow
 def test_a_learner_with_only_loss_and_slope_trains_in_split_learning():
     top, x, ids = MLP(hidden=(4,)), np.random.default_rng(0).normal(size=(40, 2)), np.arange(40)
     assert isinstance(FormerLearner(top), Splits) and isinstance(top, Splits) and isinstance(top, SupportsSplit)

@@ -53,6 +53,7 @@ def test_owner_approves_and_refuses(tmp_path: Path) -> None:
     assert "hansa node --home" in owner.ask("/requests")[2]
 
 
+@pytest.mark.slow(except_for=["approve"])
 @pytest.mark.parametrize("answer", ["approve", "approve-definitions"])
 def test_outdated_page_cannot_approve_changed_data(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answer: str

@@ -59,6 +59,7 @@ def serving(tmp_path: Path, certificate: Certificate) -> Iterator[tuple[int, str
     thread.join(30)
 
 
+@pytest.mark.slow
 def test_tls_login_sets_secure_cookie(serving: tuple[int, str], certificate: Certificate) -> None:
     port, link = serving
     assert link.startswith(f"https://{NAME}/login#")

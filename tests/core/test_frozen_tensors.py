@@ -64,15 +64,7 @@ def assert_only_the_body_is_unchanged(params: Params) -> None:
 
 
 @pytest.mark.slow(except_for=["local_gaussian", "screen", "signsgd"])
-@pytest.mark.parametrize(
-    "stage",
-    [
-        pytest.param(name, marks=pytest.mark.slow)
-        if name.startswith(("secure", "skellam", "discrete")) or "_sum" in name
-        else name
-        for name in pipelines.ALL
-    ],
-)
+@pytest.mark.parametrize("stage", pipelines.ALL)
 def test_no_stage_moves_a_frozen_tensor(stage: str) -> None:
     protocol = hs.FedAvg(**ROUNDS | {"rounds": 1})
     assert_only_the_body_is_unchanged(train(protocol, pipelines.ALL[stage]()).params)

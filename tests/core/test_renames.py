@@ -99,6 +99,7 @@ def test_every_entry_of_the_table_is_used():
 # Fields
 
 
+@pytest.mark.slow(except_for=["False-hansa.core.terms:Terms-timeout-wait"])
 @pytest.mark.parametrize(("place", "standard", "former"), FIELDS)
 @pytest.mark.parametrize("is_subclass", [False, True])
 def test_a_field_is_given_read_and_replaced_under_either_name(place, standard, former, is_subclass):
@@ -354,6 +355,7 @@ def test_a_setting_with_a_methods_standard_name_does_not_hide_the_method():
     assert with_standard_names(Own()).output_type.__func__ is hs.learners.Softmax.output_type
 
 
+@pytest.mark.slow
 def test_hansa_calls_a_learners_renamed_methods_through_the_standard_view():
     """A direct call would fail on a learner that defines only the former name."""
     call = re.compile(rf"(?<![`\w.])(?:self\.|plan\.)?learner\.({'|'.join(table.LEARNER.members)})\b")

@@ -72,6 +72,7 @@ def test_calls_per_step_of_parties_with_different_sizes():
     check_budget(count_calls_per_unit(prepare, 20, 120), 46)
 
 
+@pytest.mark.slow(except_for=["Statistics"])
 @pytest.mark.parametrize("query_type", [Statistics, Correlation])
 def test_calls_per_party_of_a_query_on_forty_columns(query_type):
     names = tuple(f"x{column}" for column in range(40))

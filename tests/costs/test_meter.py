@@ -8,6 +8,7 @@ def identity(value):
     return value
 
 
+@pytest.mark.slow
 def test_calls_are_counted_without_fixed_costs():
     def run(count):
         sorted(range(1000), key=identity)
@@ -17,6 +18,7 @@ def test_calls_are_counted_without_fixed_costs():
     assert measure_per_unit(run, 10, 30).calls == 2
 
 
+@pytest.mark.slow
 def test_allocations_are_counted_even_if_freed():
     def run(count, allocate):
         for _ in range(count):
@@ -27,6 +29,7 @@ def test_allocations_are_counted_even_if_freed():
     assert with_buffer - without == pytest.approx(2, abs=0.1)  # the object and its buffer
 
 
+@pytest.mark.slow
 def test_copies_are_counted_and_views_are_not():
     array = np.zeros(1 << 20, np.uint8)
 

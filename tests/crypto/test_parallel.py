@@ -60,6 +60,7 @@ def test_error_of_any_slice_is_raised(compute, bad_row):
         compute(reject)
 
 
+@pytest.mark.slow
 @needs_fork
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP])
 def test_caller_replaces_a_child_that_dies_or_hangs(fault, monkeypatch):

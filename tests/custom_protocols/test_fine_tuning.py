@@ -43,6 +43,7 @@ def test_personalized_models_are_never_sent() -> None:
     laws.discloses_only(hs.Plan(FineTune(), LeastSquares()), DATA, {"server": {Tuned}, "client": {TuneTask}})
 
 
+@pytest.mark.slow
 def test_terminates_under_dropouts() -> None:
     laws.never_deadlocks(hs.Plan(FineTune(), LeastSquares()), DATA, within=10.0, examples=15)
 

@@ -68,15 +68,18 @@ def test_features_are_never_sent() -> None:
     laws.discloses_only(plan(3), DATA, received)
 
 
+@pytest.mark.slow
 def test_resumes_from_saved_state() -> None:
     laws.resumes_identically(plan(4), DATA)
     laws.survives_state_loss(plan(4), DATA)
 
 
+@pytest.mark.slow
 def test_host_dropout_raises_named_error() -> None:
     laws.survives_dropouts(plan(2), DATA, 0, assert_correct)
 
 
+@pytest.mark.slow
 def test_no_schedule_deadlocks_or_corrupts_result() -> None:
     laws.never_deadlocks(plan(2), DATA, right=assert_correct, within=80.0, examples=25)
 

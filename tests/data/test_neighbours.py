@@ -89,6 +89,7 @@ def train_at_node(source, options, secret="ab"):
     return count_examples(loading.load_serialized(table, True).train)
 
 
+@pytest.mark.slow(except_for=["train_by_site-changes1"])
 @pytest.mark.parametrize(
     ("train", "changes"),
     [
@@ -252,6 +253,7 @@ def load_at_node(tmp_path_factory):
     return load
 
 
+@pytest.mark.slow(except_for=["{6: ''}-drop-False"])
 @pytest.mark.parametrize("declared", [True, False])
 @pytest.mark.parametrize("missing", ["mean", "drop", "refuse"])
 @pytest.mark.parametrize(
@@ -278,6 +280,7 @@ def test_node_skips_an_invalid_row(load_at_node, cells, missing, declared):
     assert load_at_node((tuple(row), *rows), missing, declared) == load_at_node(rows, missing, declared)
 
 
+@pytest.mark.slow(except_for=["csv-nan-1-classes1"])
 @pytest.mark.parametrize("classes", [(), ("0", "1")])
 @pytest.mark.parametrize(("feature", "label"), [(np.nan, 1), (1e39, 1), (0, -1), (0, 2), (0, 10**9)])
 @pytest.mark.parametrize("scheme", ["csv", "npz"])

@@ -308,6 +308,7 @@ def test_sklearn_toy_datasets(name: str) -> None:
         assert d.load("sklearn:digits?shape=1,8,8").x.shape == (1797, 1, 8, 8)
 
 
+@pytest.mark.slow
 def test_hugging_face_parquet_folder_keeps_float64(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     datasets = pytest.importorskip("datasets")
     monkeypatch.setattr(datasets.config, "HF_DATASETS_CACHE", tmp_path / "cache")

@@ -31,6 +31,7 @@ def test_table_with_ids_needs_no_target_and_excludes_ids_from_features(accounts:
     np.testing.assert_allclose([rows.x.mean(), rows.x.std()], [0, 1], atol=1e-6)
 
 
+@pytest.mark.slow
 def test_ids_are_read_in_bounded_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Holding all ids at once would take 80 bytes per row as Python strings, or 96 as fixed-width NumPy strings."""
     for module, name in (

@@ -155,6 +155,7 @@ def case(request: pytest.FixtureRequest) -> Case:
     return CASES.get(request.param, ASYNCHRONOUS)
 
 
+@pytest.mark.slow(except_for=["exact diffusion"])
 @pytest.mark.parametrize("name", sorted(CASES))
 def test_matches_paper_recursion(name: str) -> None:
     case = CASES[name]
@@ -171,6 +172,7 @@ def test_discloses_only_neighbours_messages(case: Case) -> None:
     laws.discloses_only(plan, DATA, {"peer": {PeerScores, *case.messages}}, single_updates={"peer"})
 
 
+@pytest.mark.slow(except_for=["d2"])
 def test_interrupted_run_resumes(case: Case) -> None:
     devices = Devices(named={name: Device(latency=0.01 * (i + 1)) for i, name in enumerate(PEERS)})
     faults = FaultPlan(drop=0.1, delay=(0.0, 3.0), duplicate=0.2)

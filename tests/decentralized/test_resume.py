@@ -84,7 +84,7 @@ class Interrupter:
         pass
 
 
-@pytest.mark.slow(except_for=["gosgd", "gradient_tracking"])
+@pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 def test_interrupted_simulation_can_be_extended(name, tmp_path):
     def simulate(rounds, **options):

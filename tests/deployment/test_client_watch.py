@@ -26,6 +26,7 @@ def serve_streams(monkeypatch, seconds, error, count):
     monkeypatch.setattr(client, "RECONNECT_TIMEOUT", 0.01)
 
 
+@pytest.mark.slow
 def test_quiet_stream_may_break_again_and_again(monkeypatch):
     serve_streams(monkeypatch, 0.02, Unreachable("Stream removed"), 3)
     monkeypatch.setattr(client, "_STABLE_AFTER", 0.01)

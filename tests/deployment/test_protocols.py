@@ -230,6 +230,7 @@ def test_concurrent_runs_match_their_simulations(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_run_uses_only_invited_nodes(tmp_path: Path) -> None:
     text, invited = make_plan("fedavg").replace("cohort = 4", "cohort = 2"), ("node-3", "node-1")
 

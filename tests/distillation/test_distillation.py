@@ -244,9 +244,10 @@ PROTOCOLS: list[Distilling] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "protocol",
-    [PROTOCOLS[0], *(pytest.param(protocol, marks=pytest.mark.slow) for protocol in PROTOCOLS[1:])],
+    PROTOCOLS,
     ids=[type(protocol).__name__ for protocol in PROTOCOLS],
 )
 def test_each_protocol_terminates_under_faults_and_resumes(protocol: Distilling) -> None:

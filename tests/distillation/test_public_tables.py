@@ -31,6 +31,7 @@ def write_tables(folder, file_format):
     return *sources, features
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file_format", FORMATS)
 def test_simulation_distils_the_same_model_without_public_labels(tmp_path, file_format):
     labelled, unlabelled, _ = write_tables(tmp_path, file_format)

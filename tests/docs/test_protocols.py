@@ -33,6 +33,7 @@ def test_no_stale_golden_files() -> None:
     assert {file.stem for file in GOLDEN.iterdir()} == set(names())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in names() if name != "flower"])  # its page has no run
 def test_diagram_shows_every_message_and_report(name: str, shown: dict[str, Shown]) -> None:
     root = ET.fromstring(picture(shown[name]))
@@ -62,6 +63,7 @@ def test_diagram_shows_every_message_and_report(name: str, shown: dict[str, Show
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", names())
 def test_page_documents_disclosures_and_settings(name: str, shown: dict[str, Shown]) -> None:
     text = page(shown[name])

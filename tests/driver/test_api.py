@@ -185,6 +185,7 @@ MISTAKES = {
 }
 
 
+@pytest.mark.slow(except_for=["some of the parties"])
 @pytest.mark.parametrize("words", MISTAKES)
 def test_mistake_ends_the_run_and_the_driver(words):
     settings, mistake = MISTAKES[words]

@@ -137,6 +137,7 @@ def test_new_attempt_repeats_a_query_of_several_rounds(tmp_path):
     np.testing.assert_allclose(second.params.flat, first.params.flat, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_simulation_does_not_resume_on_other_cells(tmp_path):
     def load(seed):
         table = hs.data.load(write_table(tmp_path / f"{seed}.csv", seed), target="sick", missing="mean")

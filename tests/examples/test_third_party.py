@@ -128,6 +128,7 @@ def test_fedproto_plan_runs_over_a_hub_as_in_simulation(installed: Path, tmp_pat
     assert float(output) > 0.7
 
 
+@pytest.mark.slow
 def test_plugin_names_are_unknown_until_installed(tmp_path: Path) -> None:
     script = "import sys; from hansa.plan import Plan; Plan.load(sys.argv[1])"
     process = subprocess.run(

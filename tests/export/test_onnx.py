@@ -27,6 +27,7 @@ def run_onnx(file: bytes, x: Any) -> Any:
     return session.run(["output"], {graph_input.name: x.astype(kind)})[0]
 
 
+@pytest.mark.slow(except_for=["two targets"])
 @pytest.mark.parametrize(
     "name", ["linear", "softmax", "mlp", "logistic regression", "ridge", "two targets", "perceptron"]
 )

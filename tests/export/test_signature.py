@@ -48,6 +48,7 @@ def enrol_node(authority: Authority, name: str, home: str) -> None:
     Credentials.save_new(Path(home), authority.certificate_pem, pem, key, sealing, ("h:1",), now)
 
 
+@pytest.mark.slow
 def test_key_signature_detects_any_modification(ran: Run) -> None:
     address, other = (json.loads(ran(f"model key {name} --json"))["address"] for name in ("own", "other"))
     models = set()

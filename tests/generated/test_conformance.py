@@ -125,7 +125,7 @@ def list_algorithm_cases():
 ALGORITHM_CASES = list(list_algorithm_cases())
 
 
-@pytest.mark.slow(except_for=["push_sum-mlp"])
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "learner"), ALGORITHM_CASES)
 def test_algorithm_declares_what_it_does(name, learner):
     built = build_torch_learner(name) if learner == "torch" else build_learner(learner)

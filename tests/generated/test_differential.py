@@ -46,7 +46,7 @@ def test_few_integer_targets_are_numbers(name, tmp_path):
     assert_close(SUBJECTS[name].run(table, tmp_path), SUBJECTS[name].oracle(table), SUBJECTS[name].tolerance)
 
 
-@pytest.mark.slow(except_for=["regression.poisson"])
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["regression.logistic", "regression.poisson", "cox"])
 def test_separation_names_the_column(name, tmp_path):
     """No finite estimate exists if nobody with a marker has the event."""

@@ -157,7 +157,7 @@ def test_warm_start_matches_columns_by_name(name, relation, tmp_path, tmp_path_f
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["softmax", pytest.param("torch", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("name", ["softmax", "torch"])
 def test_weight_equals_duplicated_row(name, tmp_path_factory):
     predictions = []
     for table in RELATIONS["duplicate"](generate("strings")):
@@ -185,6 +185,7 @@ def test_party_predicts_with_its_personal_model(name, tmp_path):
     assert (np.array(labels, int) == table.frame.event)[is_reversed].mean() > 0.65
 
 
+@pytest.mark.slow
 def test_result_tables_hold_no_formulas(tmp_path):
     table = replace(generate("plain"), ids="={}+1".format, names={"x": "=3+3", "z": "@z"})
     data = vertical.load_roles(table, tmp_path, "event")

@@ -234,6 +234,7 @@ def test_options_of_the_data_table_reach_every_role(table):
     assert hs.simulate(plan).raise_if_failed().results["guest"].common == 62
 
 
+@pytest.mark.slow
 def test_harmless_settings_that_are_unused_warn(table):
     source = f"csv:{table}?target=y&drop=gap&party=site&ids=id"
     data, plan = hs.data.load(source), make_plan("softmax")

@@ -317,7 +317,7 @@ def test_messages_and_state_round_trip_through_codec(name: str, data: SmallData)
         assert encode(decoded) == encode(state)
 
 
-@pytest.mark.slow(except_for=["fedadagrad", "fedadam"])
+@pytest.mark.slow
 @every_protocol
 def test_interrupted_run_resumes_identically(name: str, data: SmallData) -> None:
     devices = Devices(

@@ -100,6 +100,7 @@ def test_qfedavg_matches_paper_and_reduces_to_fedavg() -> None:
     np.testing.assert_allclose(model(run(hs.QFedAvg(q=q, **settings), DATA, learner)), expected, rtol=1e-8)
 
 
+@pytest.mark.slow
 def test_larger_q_lowers_worst_client_loss() -> None:
     def worst(q: float) -> float:
         actual = model(run(hs.QFedAvg(rounds=30, cohort=5, q=q, evaluation=QUIET), DATA, LeastSquares(epochs=1)))

@@ -34,6 +34,7 @@ def plan(protocol: Any) -> hs.Plan:
     return hs.Plan(protocol, NORM)
 
 
+@pytest.mark.slow(except_for=["never trained"])
 @pytest.mark.parametrize(
     ("protocol", "kind", "of"),
     [
@@ -60,6 +61,7 @@ def test_new_client_estimates_its_local_statistics() -> None:
     assert len(new_clients) == 2 and min(new_clients) > 0.85
 
 
+@pytest.mark.slow(except_for=["distributed dp"])
 @pytest.mark.parametrize(
     ("kind", "end"),
     [
@@ -87,6 +89,7 @@ def test_central_evaluation_is_skipped_with_note() -> None:
     assert "test_accuracy" not in run.metrics
 
 
+@pytest.mark.slow
 def test_statistics_survive_restart() -> None:
     laws.survives_state_loss(plan(hs.FedAvg(rounds=2, cohort=3)), DATA)
 

@@ -167,6 +167,7 @@ def test_scaffold_follows_algorithm_1(data: SmallData, cohort: int) -> None:
     np.testing.assert_allclose(c, np.mean(c_i, axis=0), rtol=0, atol=TOLERANCE)
 
 
+@pytest.mark.slow
 def test_scaffold_finds_the_optimum_where_fedavg_drifts(data: SmallData) -> None:
     # With several local steps on non-IID data, FedAvg's fixed point does not minimize the mean loss.
     learner = LeastSquares(SGD(0.3), batch_size=64, epochs=3)

@@ -24,6 +24,7 @@ def scale_game(factor: float, utility: Utility) -> Utility:
     return lambda coalition: factor * utility(coalition)
 
 
+@pytest.mark.slow
 @given(st.integers(1, 4), seeds)
 def test_full_participation_sums_exact_shapley_values(players: int, seed: int) -> None:
     games = [game(players, seed), game(players, seed + 1)]

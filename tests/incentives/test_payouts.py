@@ -19,6 +19,7 @@ credits = st.dictionaries(
 )
 
 
+@pytest.mark.slow
 @given(credits, st.integers(0, 10**9), st.floats(0, 1), st.floats(0, 1))
 def test_payouts_respect_budget_floor_and_cap(credits: dict[str, float], cents: int, low: float, high: float) -> None:
     floor = int(low * cents / len(credits)) / 100

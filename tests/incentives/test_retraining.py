@@ -379,6 +379,7 @@ def test_default_retrains_under_a_budget():
     assert avoid_retraining(plan).for_parties(3).protocol.attribution.retrains
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["gtg_shapley", "retraining"])
 def test_default_resumes_with_the_stored_method(method, tmp_path):
     data = make_parties(0.3)

@@ -95,6 +95,7 @@ def test_every_command_names_all_missing_extras_at_once(tmp_path):
     assert not (tmp_path / "runs").exists()
 
 
+@pytest.mark.slow
 def test_readers_of_all_data_files_are_named_at_once(tmp_path):
     exports = tmp_path / "study" / "exports"
     exports.mkdir(parents=True)

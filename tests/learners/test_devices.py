@@ -110,7 +110,7 @@ def test_engines_train_on_a_device(kind, engine):
         np.testing.assert_allclose(fit(kind), expected, atol=1e-6)
 
 
-@pytest.mark.slow(except_for=["Recurrent-mps"])
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("model", [dense, Recurrent])
 def test_dp_sgd_trains_on_a_device(kind, model):
@@ -123,7 +123,7 @@ def test_dp_sgd_trains_on_a_device(kind, model):
         np.testing.assert_allclose(fit(kind), expected, atol=1e-5)
 
 
-@pytest.mark.slow(except_for=["torch-mps"])
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("learner", LEARNERS)
 def test_training_seeds_and_restores_the_device_generator(kind, learner):

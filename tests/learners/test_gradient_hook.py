@@ -77,7 +77,7 @@ ALGORITHMS = {
 
 @pytest.mark.slow(except_for=["train-adabest", "train-scaffold"])
 @pytest.mark.parametrize("name", ALGORITHMS)
-@pytest.mark.parametrize("loop", [train, pytest.param(train_manually, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("loop", [train, train_manually])
 def test_algorithm_matches_managed_learner(name, loop):
     assert_same_run(registry.find("protocols", name)(rounds=3, cohort=3, **ALGORITHMS[name]), loop, SGD(0.1))
 
@@ -97,7 +97,7 @@ def test_step_limit_stops_or_repeats_the_loop(steps):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("workers", [1, 2])
 def test_scaffold_with_adam_matches_a_reference_implementation(workers):
     def make_adam(model):
         return [torch.optim.Adam(model.parameters(), 0.05)]

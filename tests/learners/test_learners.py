@@ -28,6 +28,7 @@ def test_unknown_names_are_attribute_errors() -> None:
         learners.Torhc  # noqa: B018
 
 
+@pytest.mark.slow
 def test_import_is_lazy_and_missing_library_names_its_extra() -> None:
     program = """
 import sys

@@ -35,13 +35,8 @@ def fit(data, **settings):
     return learner.fit(learner.init(KEY, data), data, LocalWork(round=1), KEY)
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        name if name in ("gan", "images", "detection") else pytest.param(name, marks=pytest.mark.slow)
-        for name in programs.PROGRAMS
-    ],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", programs.PROGRAMS)
 def test_program_equals_plain_training_and_runs_behind_secure_sum(name):
     make_model, loader, train = programs.PROGRAMS[name]
     seeds, starts = [], []

@@ -129,6 +129,7 @@ def test_protocol_without_client_state_rejects_local_tensors():
         hs.Plan(hs.FedBuff(rounds=1, concurrency=2, buffer=1), make_learner(roles=ROLES))
 
 
+@pytest.mark.slow
 def test_proximal_term_does_not_pull_local_tensors_to_their_initial_values():
     # With one party the global model is that party's model, so a local tensor must train as a shared one does.
     alone = hs.data.from_parties({"only": (X, EXAMPLES.y)}, test=0.0)

@@ -82,6 +82,7 @@ def assert_sensitivity(learner, adjacent=WITH_CANARY):
     np.testing.assert_array_equal(after, before)
 
 
+@pytest.mark.slow(except_for=["list attribute"])
 @pytest.mark.parametrize("effect", EFFECTS)
 def test_side_effect_of_one_example_is_discarded(effect):
     assert_sensitivity(make_learner(lambda: Net(EFFECTS[effect])))

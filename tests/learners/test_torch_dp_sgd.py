@@ -70,6 +70,7 @@ def make_examples(size: int = 23) -> Examples:
     return Examples(rng.normal(size=(size, 6)).astype(np.float32), rng.integers(0, 3, size))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "layered"),
     [(convolutional, True), (images, True), (Tied, False), (SequenceFirst, True)],
@@ -194,6 +195,7 @@ def test_ghost_norm_does_not_underflow() -> None:
     assert float(squares.sqrt()) == pytest.approx(2e-5)
 
 
+@pytest.mark.slow
 def test_clip_norm_is_accurate_for_millions_of_parameters() -> None:
     clipped = _clip_rows([torch.full((1, 8_000_000), 0.1)], 1.0)
     assert float(clipped.double().norm()) == pytest.approx(1.0, abs=1e-5)

@@ -156,9 +156,7 @@ def make_learner(function, **settings):
 
 
 @pytest.mark.slow(except_for=["clamp_an_alias_if_large-auto", "clamp_in_numpy-auto", "hook_a_tensor-auto"])
-@pytest.mark.parametrize(
-    "engine", ["auto", *(pytest.param(name, marks=pytest.mark.slow) for name in ("low_rank", "layerwise", "batched"))]
-)
+@pytest.mark.parametrize("engine", ["auto", "low_rank", "layerwise", "batched"])
 @pytest.mark.parametrize(
     "function",
     [

@@ -148,7 +148,7 @@ def test_run_sends_only_trainable_parameters_and_returns_full_model(protocol: An
     assert vectors and max(vectors) < 4 * (run.params.size - 63) + 600
 
 
-@pytest.mark.slow(except_for=["run"])
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["run", "file", "layers"])
 def test_a_run_with_frozen_parameters_starts_the_next_under_another_seed(source, tmp_path):
     def plan(scale):

@@ -97,6 +97,7 @@ def test_matches_sequential_with_unequal_parties_and_dropout(model):
     assert torch.equal(state, torch.get_rng_state())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "sgd",
     [
@@ -128,6 +129,7 @@ def test_float32_matches_sequential():
     check_against_sequential(Torch(model=smooth, batch_size=4, engine="layerwise"), make_parties(), tolerance=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [np.nan, np.inf, 1e200])
 def test_diverged_party_does_not_reach_the_others(value):
     learner, datas = make_learner(cnn), make_parties((8, 8, 8))
@@ -172,6 +174,7 @@ def test_declines_a_forward_that_a_merged_batch_would_change(function, reason):
     assert reason in fallbacks[0]
 
 
+@pytest.mark.slow
 def test_auto_selects_it_for_a_cohort_and_falls_back_for_other_layers(monkeypatch):
     calls, original = [], engine.fit_layerwise
     monkeypatch.setattr(engine, "fit_layerwise", lambda *args: calls.append(args) or original(*args))

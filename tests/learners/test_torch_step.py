@@ -226,7 +226,7 @@ SOURCES = {
 }
 
 
-@pytest.mark.slow(except_for=["accumulation-dataset", "adam-loader", "layers-arrays"])
+@pytest.mark.slow(except_for=["layers-arrays"])
 @pytest.mark.parametrize("source", SOURCES)
 @pytest.mark.parametrize("settings", SETTINGS)
 def test_neutral_work_trains_exactly_as_no_work_does(settings, source):

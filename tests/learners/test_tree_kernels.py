@@ -87,6 +87,7 @@ def test_histograms(size):
         build_histograms(codes, [np.array([size])], grad_hess, BINS)
 
 
+@pytest.mark.slow(except_for=["numpy"])
 @pytest.mark.usefixtures("each_implementation")
 def test_codes_beyond_the_bins_count_as_missing():
     codes, grad_hess, leaves = draw_rows(0, 100)
@@ -110,6 +111,7 @@ def test_bundles_change_no_histogram(bins):
     assert build_histograms(bundled, leaves, grad_hess, bins).tobytes() == expected.tobytes()
 
 
+@pytest.mark.slow(except_for=["numpy-254", "numpy-1"])
 @pytest.mark.usefixtures("each_implementation")
 @pytest.mark.parametrize("n_edges", [0, 1, 15, 16, 17, 62, 254])
 def test_binning(n_edges):
@@ -144,6 +146,7 @@ def test_routing_goes_on_only_from_a_tree_that_has_grown():
         np.testing.assert_array_equal(actual, tree.leaves(codes))
 
 
+@pytest.mark.slow(except_for=["numpy-2-inf", "numpy-2-0.25"])
 @pytest.mark.parametrize("max_step", [np.inf, 0.25])
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.usefixtures("each_implementation")
@@ -172,6 +175,7 @@ def test_best_split(seed, max_step):
     assert split.gain == pytest.approx(gain)
 
 
+@pytest.mark.slow(except_for=["numpy"])
 @pytest.mark.usefixtures("each_implementation")
 def test_routing():
     x = np.random.default_rng(0).normal(size=(9000, 3))
@@ -218,6 +222,7 @@ def test_merging_bins_equals_microaggregating_rows(seed, has_persons):
         np.testing.assert_array_equal(histogram, expected)
 
 
+@pytest.mark.slow(except_for=["numpy-1073741824-2", "numpy-1-2"])
 @pytest.mark.parametrize(("scale", "integers_per_bin"), [(1, 2), (2**30, 2), (2**40, 3)])
 @pytest.mark.usefixtures("each_implementation")
 def test_compact_answers_add_up_to_the_pooled_histogram(scale, integers_per_bin):
@@ -260,6 +265,7 @@ def test_both_implementations_round_alike_beyond_one_chunk_of_rows(assert_same_b
     assert_same_bits(partial(build_histograms, codes, leaves, rng.normal(size=(300_000, 2)), BINS))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("max_step", [np.inf, 0.7])
 @pytest.mark.parametrize("kind", ["ties", "no missing values", "noise", "not finite"])
 def test_both_implementations_choose_the_same_cuts(kind, max_step, assert_same_bits):
@@ -310,6 +316,7 @@ def test_both_implementations_grow_the_same_trees(classes, settings, assert_same
     assert_same_bits(train)
 
 
+@pytest.mark.slow
 def test_both_implementations_give_the_same_federated_model(assert_same_bits):
     data = hs.data.arrays(*draw_table(3), missing="keep").partition(hs.data.IID(), parties=3, test=0.0)
     learner = hs.learners.BoostedTrees(min_samples_leaf=5, subsample=0.8, colsample_bynode=0.6)

@@ -153,6 +153,7 @@ def test_constant_target_is_predicted(loss, value, how):
     np.testing.assert_allclose(train(how, loss, np.full(ROWS, value)).predict(X), value, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "learner",
     [
@@ -323,6 +324,7 @@ def test_target_keeps_its_digits_under_an_offset(tmp_path, source):
     assert fit_table(data, "squared_error").start[0] == pytest.approx(y.mean(), abs=1e-5, rel=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("loss", "largest"), [("poisson", 1), ("poisson", 3), ("squared_error", 3)])
 def test_small_counts_are_predicted_as_numbers(tmp_path, loss, largest):
     data = load_table(tmp_path, "target=claims", claims=TARGETS["poisson"].clip(max=largest).astype(int))

@@ -63,6 +63,7 @@ def events(folder: Path) -> Any:
     return EventAccumulator(str(folder)).Reload()
 
 
+@pytest.mark.slow
 def test_tensorboard_logs_values_by_round(tmp_path: Path) -> None:
     pytest.importorskip("tensorboard")
     follow(TensorBoard(tmp_path / "deep" / "er", clock=lambda: 5.0), "failed", "server: it broke")

@@ -109,6 +109,7 @@ def test_workbook_has_every_table_and_note(tmp_path: Path) -> None:
     assert "no output per site" in workbook["rare"]["A1"].value
 
 
+@pytest.mark.slow
 def test_workbook_keeps_text_as_text(tmp_path: Path) -> None:
     texts = [*FORMULAS, *CONVERTIBLE, *MARKUP, "{=1+1}", "https://example.org", "external:a.xlsx", "<r><t>x</t></r>"]
     workbook = openpyxl.load_workbook(make_hostile(texts).to_excel(tmp_path / "hostile.xlsx"), read_only=True)

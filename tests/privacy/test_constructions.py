@@ -114,6 +114,7 @@ def test_published_only_makes_every_default_vertical_plan_comply(kind):
     assert parse(plan.to_toml(), {})[0] == plan
 
 
+@pytest.mark.slow(except_for=["InformationValue"])
 @pytest.mark.parametrize("kind", [kind for kind in VERTICAL if any(item.name == "scheme" for item in fields(kind))])
 def test_published_only_runs_on_textbook_paillier(kind, monkeypatch):
     monkeypatch.delattr(FixedBaseTable, "random")  # the source of all short exponents

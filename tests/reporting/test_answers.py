@@ -26,7 +26,8 @@ def test_every_registered_query_is_covered() -> None:
     assert QUERIES.keys() - PLOTS.keys() == {"per_site"}  # its answer has the kind "groups"
 
 
-@pytest.mark.parametrize("name", [n if n == "histogram" else pytest.param(n, marks=pytest.mark.slow) for n in QUERIES])
+@pytest.mark.slow
+@pytest.mark.parametrize("name", QUERIES)
 def test_report_shows_question_table_and_plot(tmp_path: Path, name: str) -> None:
     answer = analyze(name, tmp_path)
     page = report(tmp_path)

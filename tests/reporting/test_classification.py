@@ -53,6 +53,7 @@ def check(result: Classification, learner: Any, params: Any, test: Examples) -> 
             assert np.abs(corners - point).max(axis=1).min() < 1e-5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("classes", [2, 4])
 def test_simulation_matches_scikit_learn(tmp_path: Path, classes: int) -> None:
     data, plan = make_data(classes), hs.Plan(hs.FedAvg(rounds=3, cohort=3), POOLED)

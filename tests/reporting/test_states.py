@@ -104,7 +104,8 @@ def test_networked_report_in_every_state(tmp_path: Path, kind: str) -> None:
         assert "Source: iris" in card and "wine" not in card
 
 
-@pytest.mark.parametrize("kind", [*PLANS][:1] + [pytest.param(kind, marks=pytest.mark.slow) for kind in [*PLANS][1:]])
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", PLANS)
 def test_simulated_report_in_every_state(tmp_path: Path, kind: str) -> None:
     plan = hs.plan.parse(PLANS[kind].format(rounds=3) + UNUSED, {})[0]
     data: Any = {"guest": COLUMNS["node-0"], "host": COLUMNS["node-1"]} if kind == "vertical" else DATA
@@ -139,6 +140,7 @@ def test_simulated_report_in_every_state(tmp_path: Path, kind: str) -> None:
         assert ("The federation reaches" in words) == (state == "completed" and kind != "analysis")
 
 
+@pytest.mark.slow
 def test_only_contributors_are_named(tmp_path: Path) -> None:
     plan = hs.plan.parse(PLANS["horizontal"].format(rounds=1).replace("cohort = 3", "cohort = 2") + UNUSED, {})[0]
     run = hs.simulate(plan, folder=tmp_path, progress=False).raise_if_failed()
@@ -158,6 +160,7 @@ def test_compression_is_credited_only_to_a_compressing_stage(tmp_path: Path, agg
     assert ("compression saves" in report(tmp_path)) == saves
 
 
+@pytest.mark.slow
 def test_guarantee_is_green_only_with_differential_privacy(tmp_path: Path) -> None:
     plan = hs.Plan(hs.FedAvg(rounds=1, cohort=3), hs.learners.Softmax(), hs.clip(1.0) | hs.mean("uniform"))
     hs.simulate(replace(plan, privacy=hs.privacy.PrivacyBudget(8.0)), DATA, folder=tmp_path / "dp", progress=False)

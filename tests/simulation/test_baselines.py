@@ -14,6 +14,7 @@ from hansa.learners import GradientBoosting
 from hansa.reporting.report import result_picture
 
 
+@pytest.mark.slow
 def test_vertical_baseline_uses_guest_features_only(tmp_path: Path) -> None:
     ids, x = np.arange(300), np.random.default_rng(0).normal(size=(300, 2))
     bank = hs.data.arrays(x[:, :1], (x[:, 1] > 0).astype(int), ids=ids)  # its feature is uninformative
@@ -52,6 +53,7 @@ def test_baselines_need_a_model() -> None:
         hs.simulate(hs.Plan(Analysis(query=Statistics(columns=("0",)))), data, baselines=True)
 
 
+@pytest.mark.slow
 def test_federated_trees_match_central_baseline() -> None:
     rng = np.random.default_rng(0)
     parties = {name: (x := rng.normal(size=(60, 2)), (x.sum(axis=1) > 0).astype(int)) for name in ("a", "b", "c")}

@@ -33,7 +33,7 @@ def run(case: Case, learner: Any = None, seed: int = 3, **changes: Any) -> hs.Ru
     return result.raise_if_failed()
 
 
-@pytest.mark.slow(except_for=["fedbuff at once"])
+@pytest.mark.slow
 @forks
 @every_case
 def test_log_depends_on_seed_but_not_workers(case: Case) -> None:

@@ -67,6 +67,7 @@ def test_model_file_loads_into_module(tmp_path: Path) -> None:
     assert read.two.weight is read.one.weight
 
 
+@pytest.mark.slow
 def test_saved_run_restores_model_and_metrics(tmp_path: Path) -> None:
     result = run(
         hs.learners.Sklearn("sklearn.linear_model:SGDClassifier", params={"loss": "log_loss"}), folder=tmp_path

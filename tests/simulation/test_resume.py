@@ -55,6 +55,7 @@ def test_worker_count_may_change_on_resume(tmp_path: Path) -> None:
     assert get_model_bytes(run(case, tmp_path / "run", resume=True)) == get_model_bytes(run(case, None))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unit", ["example", "client"])
 def test_adding_rounds_to_a_private_run_is_rejected_because_of_its_budget(unit: Any, tmp_path: Path) -> None:
     def make_plan(rounds: int) -> hs.Plan:
@@ -92,6 +93,7 @@ def test_resuming_completed_run_changes_nothing(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.slow
 def test_completed_run_can_be_extended(tmp_path: Path) -> None:
     learner = hs.learners.Softmax(optimizer=hs.SGD(0.1))
 

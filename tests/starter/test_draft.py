@@ -68,6 +68,7 @@ def shorten(plan):
     return replace(plan, protocol=replace(plan.protocol, rounds=2))
 
 
+@pytest.mark.slow(except_for=["turnover"])
 @pytest.mark.parametrize("name", COLUMNS)
 def test_choice_for_a_column(name):
     values, action = COLUMNS[name]

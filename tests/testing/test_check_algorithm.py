@@ -33,6 +33,7 @@ def request(**fields):
     return lambda learner: {"work": lambda local: LocalWork(local.round, **fields)}
 
 
+@pytest.mark.slow
 def test_correct_algorithm_passes():
     check(Requirements(features={Feature.EPOCHS}, overrides={"epochs": 3}), request(epochs=3))
 

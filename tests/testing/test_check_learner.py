@@ -54,6 +54,7 @@ def test_correct_learner_passes():
     check_learner(Altered(), DATA)
 
 
+@pytest.mark.slow(except_for=["trainable-FROZEN_TENSORS"])
 @pytest.mark.parametrize(
     ("field", "feature"),
     [

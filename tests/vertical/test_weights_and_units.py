@@ -91,6 +91,7 @@ def test_split_learning_rejects_unweighted_metrics():
     assert "sample weights" in str(hs.simulate(hs.Plan(protocol), split(X, (Y > 1) * 1, weights=COUNTS)).error)
 
 
+@pytest.mark.slow
 def test_feature_selection_accepts_a_guest_without_features():
     run = train(hs.vertical.FeatureSelection(level="toy"), split(X, (Y > 1) * 1, guest=0))
     assert len(run.results["guest"].places.array) == 0 < len(run.results["host0"].places.array)

@@ -26,7 +26,7 @@ def key(number: int) -> bytes:
     return number.to_bytes(32, "little")
 
 
-@pytest.mark.slow(except_for=["values0-mechanism3", "values1-mechanism3"])
+@pytest.mark.slow
 @pytest.mark.parametrize("mechanism", [LocalGaussian(0.5), LocalLaplace(9.0), Duchi(1.0), PrivUnit(3.0)])
 @pytest.mark.parametrize("values", [(0.6, -0.4, 1.0), (0.0, 0.0)])
 def test_mechanism_is_unbiased(mechanism: Any, values: tuple[float, ...]) -> None:
@@ -35,6 +35,7 @@ def test_mechanism_is_unbiased(mechanism: Any, values: tuple[float, ...]) -> Non
     assert outputs.dtype == np.float32 and (np.abs(errors) < 4.5).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "epsilon", "cap_fraction"), [(3, 1.0, 0.5), (3, 2.0, 0.2), (40, 1.5, 0.3)])
 def test_likelihood_ratio_matches_epsilon(size: int, epsilon: float, cap_fraction: float) -> None:
     """The sphere fraction closer to the input than a sample is uniform inside and outside the cap.

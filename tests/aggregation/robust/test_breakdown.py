@@ -29,6 +29,7 @@ def honest_updates(seed: int = 0) -> Array:
     return rng.standard_normal(SIZE) + rng.standard_normal((HONEST, SIZE))
 
 
+@pytest.mark.slow(except_for=["a little is enough-meamed"])
 @pytest.mark.parametrize("name", SELF_CONTAINED_RULES)
 @pytest.mark.parametrize("attack", ATTACKS)
 def test_colluding_attackers_do_not_reverse_the_aggregate(name: str, attack: str) -> None:

@@ -77,6 +77,7 @@ def test_median_stays_in_honest_range_with_two_byzantine_of_five() -> None:
     assert averaged.min() > 1e7
 
 
+@pytest.mark.slow
 def test_protocol_conformance() -> None:
     laws.resumes_identically(plan(hs.median()), DATA)
     laws.survives_state_loss(plan(hs.median()), DATA)

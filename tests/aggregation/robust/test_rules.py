@@ -322,6 +322,7 @@ def test_distances_ignore_running_statistics() -> None:
     np.testing.assert_allclose(ends[0], ends[1], atol=1e-9)
 
 
+@pytest.mark.slow(except_for=["median"])
 @pytest.mark.parametrize("name", ["median", "bulyan", "geometric_median", "centered_clip"])
 def test_rules_do_not_copy_updates(name: str) -> None:
     """Besides the updates, a rule needs only fixed-size blocks and a few vectors."""

@@ -60,6 +60,7 @@ def is_accepted(group, survivors, honest):
     return True
 
 
+@pytest.mark.slow(except_for=["6-0.3333333333333333"])
 @pytest.mark.parametrize(("cohort", "fraction"), [*((size, 0.2) for size in range(3, 11)), (6, 1 / 3), (9, 1 / 3)])
 def test_every_accepted_roster_and_survivor_list_resists_all_accomplices(cohort, fraction):
     names = [str(number) for number in range(cohort)]
@@ -102,6 +103,7 @@ def test_no_unmasking_with_one_honest_client_among_colluders(name, malicious):
     assert isinstance(run.error, QuorumNotReached) and not run.view("server").of(SUMS[name][1])
 
 
+@pytest.mark.slow(except_for=["secure_sum"])
 @pytest.mark.parametrize("name", SUMS)
 def test_smallest_safe_roster_completes(name):
     run = simulate(hs.clip(1.0) | getattr(hs, name)(), cohort=20, roster=6, quorum=0.25).raise_if_failed()

@@ -213,6 +213,7 @@ def test_model_and_metrics_match_plain_mean(monkeypatch, name, learner, secure, 
     assert losses and all(abs(run.metrics[loss] - plain.metrics[loss]) < 20 * bound for loss in losses)
 
 
+@pytest.mark.slow(except_for=["300000.0-two_server_sum"])
 @pytest.mark.parametrize("secure", [*SUMS, "verifiable_sum"])
 @pytest.mark.parametrize("scale", [1e-8, 3e5, 1e15])
 def test_loss_of_any_magnitude_is_exact(secure, scale):
@@ -222,6 +223,7 @@ def test_loss_of_any_magnitude_is_exact(secure, scale):
     assert run.metrics["train_loss"] == pytest.approx(plain.metrics["train_loss"], rel=1e-7, abs=0)
 
 
+@pytest.mark.slow(except_for=["1000.0-settings2-set bits = 32-secure_sum"])
 @pytest.mark.parametrize("secure", SUMS)
 @pytest.mark.parametrize(
     ("bound", "settings", "remedy"),
@@ -254,7 +256,7 @@ def test_explain_and_summary_state_weights(secure, settings, phrase):
     assert phrase in run.summary() and phrase in statement(run.plan).protections[-1][1]
 
 
-@pytest.mark.slow(except_for=["secure_sum"])
+@pytest.mark.slow
 @pytest.mark.parametrize("secure", SUMS)
 def test_exact_sums_ignore_example_weights(secure):
     data, protocol = make_data(), hs.FederatedGBDT(rounds=1, shown=True)
@@ -277,6 +279,7 @@ def test_two_parties_are_rejected_before_the_run(secure, parts):
     assert summary_of(plan).terms.min_parties == 3  # the hub compares this with the invited parties
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [16, 32])
 def test_hierarchical_bound_covers_largest_region_and_edge_rounds(monkeypatch, bits):
     logged = []

@@ -201,6 +201,7 @@ def run_with_dropouts(first_missing):
     return run_tampered(drop)
 
 
+@pytest.mark.slow(except_for=["RandomizerCommitment-client-0"])
 @pytest.mark.parametrize("client", ["client-0", "client-1", "client-4"])
 @pytest.mark.parametrize("step", STEPS)
 def test_any_client_may_drop_out_at_any_step(client, step):

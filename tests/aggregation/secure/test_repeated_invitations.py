@@ -30,7 +30,7 @@ def simulate_both(plan, data):
     return (hs.simulate(plan, data, faults=faults).raise_if_failed() for faults in (FaultPlan(), DUPLICATES))
 
 
-@pytest.mark.slow(except_for=["encrypted_sum"])
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SUMS)
 def test_every_round_has_all_clients(name, monkeypatch):
     monkeypatch.setitem(threshold_paillier.MODULUS_BITS, "128-bit", 512)
@@ -40,6 +40,7 @@ def test_every_round_has_all_clients(name, monkeypatch):
     assert not run.failures
 
 
+@pytest.mark.slow
 def test_edges_ignore_a_repeated_invitation():
     protocol = Hierarchical(rounds=3, edges=2, cohort=3, edge_quorum=1.0)
     expected, run = simulate_both(hs.Plan(protocol, LeastSquares(), hs.clip(1.0) | hs.secure_sum()), DATA)

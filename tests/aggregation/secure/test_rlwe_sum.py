@@ -143,6 +143,7 @@ def exposed_clients(run: Run) -> list[str]:
     return exposed
 
 
+@pytest.mark.slow
 def test_views_hold_only_what_is_declared() -> None:
     laws.discloses_only(plan(), DATA, RECEIVED)
 

@@ -78,6 +78,7 @@ class ByzantineLearner:
         return Update(Tensor(np.full(5, 1e6)), 1.0, honest.scalars) if len(data) == 10 else honest
 
 
+@pytest.mark.slow
 def test_byzantine_client_corrupts_only_its_group() -> None:
     honest = np.delete(group_means(), group_of("client-3"), axis=0)
     result, undefended = (
@@ -88,6 +89,7 @@ def test_byzantine_client_corrupts_only_its_group() -> None:
     assert not (undefended <= honest.max(axis=0)).all()
 
 
+@pytest.mark.slow
 def test_no_message_leaks_update_and_restart_is_deterministic() -> None:
     received: dict[str, set[Any]] = {
         "server": {Keys, Shares, Masked, Witnessed, Opened},
@@ -130,6 +132,7 @@ CLIENT_ATTACKS: dict[str, Any] = {
 }  # fmt: skip
 
 
+@pytest.mark.slow(except_for=["too few clients remain in its group (2)"])
 @pytest.mark.parametrize("error_text", CLIENT_ATTACKS)
 def test_corrupted_group_is_excluded(error_text: str) -> None:
     kind, change = CLIENT_ATTACKS[error_text]
@@ -236,6 +239,7 @@ def test_no_schedule_deadlocks_and_runs_over_network() -> None:
     laws.runs_over_a_network(secure_sums.plan(three, learner, rounds=1, cohort=9, deadline=60.0), data)
 
 
+@pytest.mark.slow
 def test_group_with_lost_update_is_excluded() -> None:
     faults = hs.simulation.FaultPlan(drop=0.1, only=("Masked",))
     run = hs.simulate(plan(rounds=4, missed_quorum="skip"), DATA, faults=faults).raise_if_failed()

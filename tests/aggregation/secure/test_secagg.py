@@ -107,6 +107,7 @@ def test_fewer_bits_increase_quantization_error(bits: int, atol: float) -> None:
     laws.equals_oracle(plan(hs.clip(1.0) | hs.secure_sum(bits=bits)), DATA, train_model(PLAIN), atol=atol)
 
 
+@pytest.mark.slow
 def test_example_weights_are_capped() -> None:
     weighted = hs.clip(1.0) | hs.secure_sum(weights="examples", most_examples=100)
     laws.equals_oracle(plan(weighted), DATA, train_model(hs.clip(1.0) | hs.mean()), atol=1e-6)
@@ -136,6 +137,7 @@ def test_no_message_leaks_update(monkeypatch: pytest.MonkeyPatch) -> None:
         laws.discloses_only(plan(), DATA, RECEIVED)
 
 
+@pytest.mark.slow
 def test_resumes_and_restores_saved_state() -> None:
     laws.resumes_identically(plan(), DATA)
     laws.survives_state_loss(plan(), DATA)

@@ -17,6 +17,7 @@ from hansa.testing import laws
 from tests.aggregation.secure_sums import DATA, PLAIN, ROUNDING_ATOL, plan, train_model
 
 
+@pytest.mark.slow(except_for=["a copy-two servers"])
 @pytest.mark.parametrize(
     ("module", "secure_sum"),
     [

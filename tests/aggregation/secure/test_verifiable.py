@@ -99,6 +99,7 @@ def test_resumes_from_checkpoint() -> None:
     laws.resumes_identically(plan(), DATA)
 
 
+@pytest.mark.slow
 def test_programs_restore_saved_state() -> None:
     laws.survives_state_loss(plan(), DATA)
 

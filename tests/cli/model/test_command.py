@@ -84,6 +84,7 @@ def test_make_triggers_writes_labelled_trigger_set(capfd: pytest.CaptureFixture[
     assert not Path("other.key").exists()
 
 
+@pytest.mark.slow
 def test_encrypted_model_decrypts_only_for_recipient(capfd: pytest.CaptureFixture[str]) -> None:
     owner, north, south = (
         json.loads(run_cli(capfd, f"model key {name} --json"))["address"] for name in ("own", "north", "south")
@@ -133,6 +134,7 @@ def test_each_subcommand_has_its_own_options(capfd: pytest.CaptureFixture[str]) 
     assert "No such option" in run_cli(capfd, "watermark detect run --key a.key --out b", code=2)
 
 
+@pytest.mark.slow(except_for=["model key good-good exists"])
 @pytest.mark.parametrize(
     ("command", "message"),
     [

@@ -62,7 +62,7 @@ def summarize_in_pandas(visit, labs, low, high):
     }
 
 
-@pytest.mark.slow(except_for=["ages ages-window1", "dates stamps-window1"])
+@pytest.mark.slow
 @pytest.mark.parametrize("window", [(-3, 2), (0, 0), (1, math.inf)])
 @pytest.mark.parametrize("times", ["dates dates", "dates stamps", "stamps dates", "stamps stamps", "ages ages"])
 def test_windows_equal_pandas_in_any_row_order(times, window):

@@ -75,6 +75,7 @@ def test_okamoto_uchiyama_decrypts_as_the_paper_does() -> None:
         assert key.decrypt(write_residues([to_mpz(c)], n), 16) == [number]
 
 
+@pytest.mark.slow
 @each_scheme
 @given(plain=numbers, factor=st.integers(-(2**15), 2**15))
 def test_addition_and_scalar_multiplication_are_homomorphic(scheme: Scheme, plain: list[int], factor: int) -> None:
@@ -210,6 +211,7 @@ def test_paillier_randomizer_encrypts_zero() -> None:
     assert toy_key("paillier").decrypt(write_residues([key.base], key.modulus), 8) == [0]
 
 
+@pytest.mark.slow(except_for=["okamoto-uchiyama-toy-768"])
 @pytest.mark.parametrize(("level", "bits"), [("112-bit", 2048), ("toy", 768)])
 @each_scheme
 def test_security_level_sets_the_modulus_length(scheme: Scheme, level: str, bits: int) -> None:

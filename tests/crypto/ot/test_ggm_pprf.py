@@ -37,6 +37,7 @@ def run_setup(trees: GGMForest, punctures: Array) -> tuple[Array, Array, Array]:
     return leaves, trees.expand_punctured(ggm_pprf.decrypt_sums(ciphertexts, sides, keys), punctures, SALT), request
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32 - 1), st.integers(1, 9), st.lists(st.integers(1, 33), min_size=1, max_size=5))
 def test_receiver_lacks_only_the_punctured_leaves(seed: int, rows: int, widths: list[int]) -> None:
     trees = GGMForest(tuple(widths))

@@ -74,6 +74,7 @@ def test_disconnection_needs_two_arcs_with_enough_corrupt_clients() -> None:
     assert cuts > 0
 
 
+@pytest.mark.slow
 def test_ring_order_depends_on_all_keys() -> None:
     order = permute_ring(b"one" * 11, 101)
     assert sorted(order) == list(range(101))

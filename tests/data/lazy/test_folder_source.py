@@ -28,6 +28,7 @@ def test_pixels_of_every_mode_are_upright_and_scaled(tmp_path):
     torch.testing.assert_close(x, torch.full((1, 2, 3), 0.2))
 
 
+@pytest.mark.slow
 def test_hidden_and_corrupt_files_are_skipped(tmp_path):
     source = write_images(tmp_path, a=2, b=1, **{".ipynb_checkpoints": 1})
     whole = (tmp_path / "a" / "0.png").read_bytes()
@@ -93,6 +94,7 @@ def train(model, batches):
         optimizer.step()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "parties",
     [

@@ -77,6 +77,7 @@ def test_labels_agree_across_parties(load):
     assert [collate(skewed.shard(party))["labels"] for party in (0, 1)] == [[0], [1]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("content", "message"),
     [

@@ -56,6 +56,7 @@ def load_guessing(source, **options):
         return hs.data.load(source, target="ill", **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("codec", "text"), [(codec, text) for codec, texts in SAMPLES.items() for text in texts])
 def test_a_few_words_tell_the_code_page(codec, text):
     write("t.csv", text.split(), codec)

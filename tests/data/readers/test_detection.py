@@ -101,6 +101,7 @@ def test_streamed_file_is_detected_alike(tmp_path, monkeypatch, form):
     assert large.recipe == small.recipe
 
 
+@pytest.mark.slow
 def test_parties_agree_whatever_their_spelling(tmp_path):
     forms = {"clean": {}, **SPELLINGS, **OTHER_WORDS}
     parties = {form: load(tmp_path, spell(**forms[form]), f"{index:02}.csv") for index, form in enumerate(forms)}

@@ -179,6 +179,7 @@ def test_odd_cell_after_the_sample_is_read_as_without_conversion(tmp_path, strea
         assert threading.active_count() == threads
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delimiter", converted_numbers.DELIMITERS)
 def test_converted_block_has_the_plain_columns_of_its_text(delimiter, monkeypatch):
     def tokenize(data):

@@ -63,6 +63,7 @@ def test_screening_is_as_with_the_reference_parser(read, column):
         assert read(rows, [column], streams=True) == read(rows, [column], streams=False)
 
 
+@pytest.mark.slow(except_for=["100-note,id,CRP,taken,filed,cost-entry1"])
 @pytest.mark.parametrize("entry", [{}, {"columns": {"crp": "2 * CRP", "taken": "taken"}}])
 @pytest.mark.parametrize(
     ("position", "line"),

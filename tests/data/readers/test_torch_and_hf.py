@@ -13,6 +13,7 @@ from hansa.errors import DataError
 X, Y = np.arange(12.0, dtype=np.float32).reshape(6, 2), np.array([0, 1, 2, 0, 1, 2])
 
 
+@pytest.mark.slow
 def test_loads_torch_datasets_and_loaders() -> None:
     torch = pytest.importorskip("torch")
     data = torch.utils.data

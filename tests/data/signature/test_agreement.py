@@ -151,6 +151,7 @@ def test_a_model_skips_incomplete_rows_instead_of_imputing_from_new_ones(tmp_pat
         hs.data.Preprocessor(build_signature(schema).recipe).transform(tmp_path / "new.csv")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("learner_name", ["softmax", "sklearn"])
 def test_a_declared_fill_applies_although_another_column_has_none(tmp_path: Path, learner_name: str) -> None:
     onnxruntime = pytest.importorskip("onnxruntime")

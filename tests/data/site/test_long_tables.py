@@ -77,6 +77,7 @@ def assert_same_features(actual, expected):
         np.testing.assert_array_equal(actual[index], expected[index], strict=True)
 
 
+@pytest.mark.slow(except_for=["options0-True"])
 @pytest.mark.parametrize(
     ("options", "is_lazy"),
     [

@@ -149,6 +149,7 @@ def test_client_without_certificate_receives_no_http2(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_malformed_http2_does_not_affect_others(tmp_path: Path) -> None:
     settings = http2(4, 0, 0, b"")
 

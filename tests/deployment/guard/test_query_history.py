@@ -54,6 +54,7 @@ NEAR_THE_MEAN = {
 }
 
 
+@pytest.mark.slow(except_for=["other weight--1"])
 @pytest.mark.parametrize("order", [1, -1])
 @pytest.mark.parametrize("name", NEAR_THE_MEAN)
 def test_difference_of_one_person_is_asked_once(name, order):
@@ -71,6 +72,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.slow(except_for=["corrected-30-3"])
 @pytest.mark.parametrize("visits", [1, 3])
 @pytest.mark.parametrize("count", [0, 1, 4, 5, 30])
 @pytest.mark.parametrize("change", CHANGES)

@@ -122,6 +122,7 @@ def test_failed_run_files_give_the_cause(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_model_on_a_node_is_not_fetched_from_hub(tmp_path: Path) -> None:
     async def scenario() -> None:
         (tmp_path / "fed").mkdir()
@@ -191,6 +192,7 @@ def test_concurrent_fetches_return_identical_files(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_node_fetches_only_runs_it_accepted(tmp_path: Path) -> None:
     async def scenario() -> None:
         (tmp_path / "fed").mkdir()

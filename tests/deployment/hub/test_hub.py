@@ -73,6 +73,7 @@ def test_invitation_lifetime_setting_is_capped_at_30_days(tmp_path: Path) -> Non
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_spooled_progress_report_is_recorded(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:

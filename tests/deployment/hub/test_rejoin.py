@@ -20,7 +20,8 @@ from tests.deployment.federation import TWO, drive, federation
 NAME = "node-0"
 
 
-@pytest.mark.parametrize("home_is_lost", [True, pytest.param(False, marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("home_is_lost", [True, False])
 def test_revoked_node_can_rejoin_and_run(tmp_path: Path, home_is_lost: bool) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:

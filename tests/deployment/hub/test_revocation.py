@@ -67,6 +67,7 @@ async def start_peer_run(fed: Federation) -> tuple[str, Credentials]:
     return run, credentials
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("away", [False, True], ids=["revoked before the crash", "revoked after the crash"])
 def test_revocation_survives_node_crash(tmp_path: Path, away: bool) -> None:
     async def scenario() -> None:
@@ -94,6 +95,7 @@ def test_revocation_survives_node_crash(tmp_path: Path, away: bool) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_uncommitted_revocation_is_redelivered(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, iris(3)) as fed:
@@ -130,6 +132,7 @@ def test_revocation_between_accept_and_start_applies(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_revocation_applies_to_unexamined_offer(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, iris(3), start=["node-0", REVOKED], limits=NodeLimits(runs_at_once=1)) as fed:

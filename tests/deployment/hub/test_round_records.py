@@ -40,6 +40,7 @@ noise_multiplier = 4.0
 )
 
 
+@pytest.mark.slow
 def test_round_records_hide_cohort_and_include_commitments(
     tmp_path: Path,
 ) -> None:

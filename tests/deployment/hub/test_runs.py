@@ -48,6 +48,7 @@ def refuse_all(fed: Federation, name: str) -> Callable[[], Any]:
     return lambda: fed.start_node(name, fed.settings(name, policy=replace(ANYTHING, protocols=("fedsgd",))))
 
 
+@pytest.mark.slow
 def test_completed_run_has_expected_events_and_state(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:
@@ -178,6 +179,7 @@ def test_decisive_refusal_fails_run_immediately(tmp_path: Path) -> None:
     drive(scenario(), 15.0)
 
 
+@pytest.mark.slow
 def test_cause_lists_all_timely_refusals(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO, start=[]) as fed:
@@ -239,6 +241,7 @@ def test_offline_revocation_stops_runs_at_startup(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_client_roster_has_only_server_and_client_count(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:
@@ -325,6 +328,7 @@ def test_long_offline_list_is_abbreviated(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_server_refusal_fails_run_immediately(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, start=["node-0"]) as fed:
@@ -585,6 +589,7 @@ def test_decentralized_run_reports_a_lost_peer(others_finished: bool, tmp_path: 
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_control_messages_for_foreign_parties_are_rejected(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, start=["node-0", "node-1"]) as fed:
@@ -650,6 +655,7 @@ INVALID_REQUESTS: list[tuple[dict[str, Any], str]] = [
 ]
 
 
+@pytest.mark.slow
 def test_invalid_submission_stores_nothing(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO, start=[]) as fed:

@@ -43,6 +43,7 @@ def test_settled_change_applies_once(file):
     assert reloader.poll() is None
 
 
+@pytest.mark.slow
 def test_offer_waits_for_a_file_that_has_just_been_saved(file):
     reloader = SettingsReloader(file, load_node(file), Log("node"))
 
@@ -87,6 +88,7 @@ def reload(node, **changes):
     node.reload(Reload(replace(node.settings, **changes), tuple(changes), "0" * 64))
 
 
+@pytest.mark.slow
 def test_waiting_run_is_judged_by_the_new_terms(tmp_path):
     async def scenario():
         async with federation(tmp_path, start=["node-0"], policy=MANUAL) as fed:
@@ -116,6 +118,7 @@ def test_waiting_run_is_judged_by_the_new_terms(tmp_path):
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_node_withdraws_from_a_run_that_is_no_longer_allowed(tmp_path):
     async def scenario():
         async with federation(tmp_path, start=["node-0"]) as fed:

@@ -182,6 +182,7 @@ def test_run_resumed_after_backup_restarts_from_scratch(tmp_path: Path) -> None:
     drive(scenario(), 60.0)
 
 
+@pytest.mark.slow
 def test_joining_run_fails_and_completed_run_is_kept(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO, start=["node-0"]) as fed:
@@ -198,6 +199,7 @@ def test_joining_run_fails_and_completed_run_is_kept(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_node_rejects_original_home_after_restore(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO, start=["node-0"]) as fed:
@@ -260,6 +262,7 @@ def rejection(hub: Hub, certificate: Certificate) -> str:
     return str(caught.value)
 
 
+@pytest.mark.slow
 def test_certificate_renewed_after_backup_is_adopted(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:
@@ -295,6 +298,7 @@ def test_certificate_renewed_within_a_second_becomes_current(tmp_path: Path) -> 
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_other_unknown_certificates_are_rejected(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, start=[]) as fed:
@@ -326,6 +330,7 @@ def test_other_unknown_certificates_are_rejected(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_revocation_survives_restore(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:
@@ -343,6 +348,7 @@ def test_revocation_survives_restore(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_restore_invalidates_invitations(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, start=[]) as fed:
@@ -418,6 +424,7 @@ def test_run_continues_without_restored_client(tmp_path: Path) -> None:
     drive(scenario(), 60.0)
 
 
+@pytest.mark.slow
 def test_restored_node_counts_as_refusing_open_offer(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:
@@ -493,6 +500,7 @@ def test_sequence_mismatch_within_epoch_is_rejected(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_old_messages_cannot_be_replayed_to_restored_node(tmp_path: Path) -> None:
     """A malicious hub replays a finished attempt that the restored node no longer remembers."""
 

@@ -82,6 +82,7 @@ def is_deleted(fed: Federation, run: str) -> bool:
     return not left and not {name for name in files(fed.hub.spool.folder) if not name.endswith(".free")}
 
 
+@pytest.mark.slow
 def test_forget_deletes_everything_and_is_audited(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, iris(1)) as fed, fed.person("ada", "submitter") as ada:
@@ -301,6 +302,7 @@ def test_sweep_deletes_expired_runs(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_sweep_runs_daily_and_sooner_with_backlog(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     now = [time.time()]
 
@@ -348,6 +350,7 @@ def test_keep_zero_never_deletes(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_retention_counts_from_last_end(tmp_path: Path) -> None:
     now = [time.time()]
 
@@ -371,6 +374,7 @@ def test_retention_counts_from_last_end(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_forget_during_fetch_leaves_no_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, iris(1)) as fed:
@@ -516,6 +520,7 @@ def test_node_deletes_expired_runs_at_start(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_end_time", [True, False])
 def test_retention_that_is_set_later_counts_from_end_of_run(tmp_path: Path, has_end_time: bool) -> None:
     """Earlier releases recorded no end time while retention was off, so their runs count from the first sweep."""
@@ -627,6 +632,7 @@ def _files_containing(home: Path, samples: Sequence[bytes]) -> set[str]:
     return {name for name, data in files.items() if any(piece in data for piece in samples)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("inline", [1 << 16, 64], ids=["in the database", "in the spool"])
 def test_no_file_retains_data_of_deleted_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, inline: int) -> None:
     monkeypatch.setattr(supervisor, "INLINE", inline)
@@ -654,6 +660,7 @@ def test_no_file_retains_data_of_deleted_run(tmp_path: Path, monkeypatch: pytest
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_scrub_is_deferred_until_backup_ends(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, iris(1)) as fed:

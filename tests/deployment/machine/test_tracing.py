@@ -29,6 +29,7 @@ noise_multiplier = 1.0
 """
 
 
+@pytest.mark.slow
 def test_round_is_one_trace_unless_cohorts_are_secret(tmp_path: Path) -> None:
     spans: list[Span] = []
 

@@ -45,6 +45,7 @@ def params_equal(left: Params, right: Params) -> bool:
     return left.layout == right.layout and np.array_equal(left.flat, right.flat)
 
 
+@pytest.mark.slow
 def test_only_server_node_holds_global_model(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:
@@ -103,6 +104,7 @@ def test_fetched_model_file_has_the_tensors_of_a_simulated_one(tmp_path: Path, s
     assert describe(path) == describe(simulated)
 
 
+@pytest.mark.slow
 def test_each_peer_holds_its_decentralized_model(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:
@@ -130,6 +132,7 @@ def test_model_file_names(tmp_path: Path) -> None:
     assert load_file(tmp_path / "bela.safetensors")["w"].tolist() == [0.0, 1.0, 2.0]
 
 
+@pytest.mark.slow
 def test_table_result_is_decoded_with_accepted_plan(tmp_path: Path) -> None:
     """The hub's plan.toml could differ and import arbitrary code, so it is never read."""
 

@@ -42,6 +42,7 @@ def current_round(fed: Federation, run: str) -> int:
     return record.round or 0
 
 
+@pytest.mark.slow
 def test_refusal_names_node_and_policy_line(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO, start=["node-0"]) as fed:
@@ -156,6 +157,7 @@ def test_reconnection_loses_and_duplicates_nothing(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_end_followed_by_offer_does_not_affect_next_attempt(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:
@@ -176,6 +178,7 @@ def test_end_followed_by_offer_does_not_affect_next_attempt(tmp_path: Path) -> N
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_ended_run_stays_ended_after_crash(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:
@@ -193,6 +196,7 @@ def test_ended_run_stays_ended_after_crash(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_end_of_another_attempt_is_ignored(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:
@@ -225,6 +229,7 @@ def test_peer_message_before_start_is_retryable(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_peer_with_changed_sealing_keys_is_rejected(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:
@@ -243,6 +248,7 @@ def test_peer_with_changed_sealing_keys_is_rejected(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_certificate_renewal_does_not_interrupt_run(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:
@@ -262,6 +268,7 @@ def test_certificate_renewal_does_not_interrupt_run(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_revoked_node_exits(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:
@@ -284,6 +291,7 @@ def test_home_is_locked_against_second_process(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_invalid_control_messages_are_rejected(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:
@@ -310,6 +318,7 @@ def test_invalid_control_messages_are_rejected(tmp_path: Path) -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_run_time_limit_persists_across_restarts(tmp_path: Path) -> None:
     now = [0.0]
     limits = NodeLimits(run=3600.0)

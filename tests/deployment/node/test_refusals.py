@@ -53,6 +53,7 @@ def read_terms(policy, *run):
     return replace(terms, submitters=(), data=(), rules=()) if terms.covers(*run) else None
 
 
+@pytest.mark.slow(except_for=["scope10"])
 @pytest.mark.parametrize(
     "scope",
     [

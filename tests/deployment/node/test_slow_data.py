@@ -1,5 +1,7 @@
 """A node that is still loading its data is waited for, until its owner's timeout."""
 
+import pytest
+
 from hansa.deployment.guard import offers
 from hansa.deployment.machine.settings import NodeLimits
 from tests.deployment.federation import TWO, drive, federation
@@ -7,6 +9,7 @@ from tests.deployment.hub.runs import FEDAVG, get_answers, get_record
 from tests.deployment.node.slow_data import delay_loading
 
 
+@pytest.mark.slow
 def test_hub_waits_beyond_its_join_window(tmp_path, monkeypatch):
     monkeypatch.setattr(offers, "READING_NOTICE", 0.01)
 

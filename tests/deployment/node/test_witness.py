@@ -180,6 +180,7 @@ def test_claimed_restores_keep_every_checkpoint_and_warn_owner(tmp_path: Path, c
     assert "the hub reported a restore from backup" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_unsolicited_checkpoint_is_ignored(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path) as fed:

@@ -330,6 +330,7 @@ CORRUPTIONS: dict[str, tuple[Callable[[Archive], object], str]] = {
 }  # fmt: skip
 
 
+@pytest.mark.slow(except_for=["a symbolic link"])
 @pytest.mark.parametrize("flaw", sorted(CORRUPTIONS))
 def test_corrupt_archive_is_rejected_without_writing(
     tmp_path: Path, file: Path, flaw: str, monkeypatch: pytest.MonkeyPatch

@@ -124,6 +124,7 @@ def test_limit_applies_to_decoded_body_in_bounded_memory(serve):
         tracemalloc.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("start", [b"HTTP/1.1 200 OK\r\nx: ", b"HTTP/1.1 200 OK\r\n\r\n"])
 def test_timeout_is_total_and_closes_the_connection(serve, start):
     closed = threading.Event()
@@ -216,6 +217,7 @@ def test_route_selects_the_proxy(serve):
     assert [command for command, *_ in seen] == ["CONNECT"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variable", ["SSL_CERT_FILE", "REQUESTS_CA_BUNDLE"])
 def test_https_needs_a_trusted_ca_and_is_never_downgraded(serve, monkeypatch, tmp_path, variable):
     key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string("CN=test")

@@ -216,6 +216,7 @@ def test_slowloris_does_not_extend_timeout() -> None:
     run(test)
 
 
+@pytest.mark.slow
 def test_client_that_does_not_read_times_out() -> None:
     async def test() -> None:
         async with HttpServer("127.0.0.1:0", App(list, lambda: "x" * 50_000_000), timeout=0.2) as health:

@@ -101,6 +101,7 @@ def test_second_signal_stops_immediately(second: signal.Signals) -> None:
     assert process.returncode == 0
 
 
+@pytest.mark.slow
 def test_drain_times_out() -> None:
     with script(drain_script("await asyncio.Event().wait()", within=0.05)) as process:
         assert read_line(process) == "ready"

@@ -139,6 +139,7 @@ def test_endpoint_forwards_only_to_the_hub_and_bounds_strangers() -> None:
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_slow_receiver_stalls_sender_and_gets_every_byte() -> None:
     async def scenario() -> None:
         async with endpoint() as (url, accepted, _), Dialer(url, Route()).connect(60) as stream:

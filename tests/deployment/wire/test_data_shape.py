@@ -165,6 +165,7 @@ def test_party_with_mismatched_features_is_excluded(tmp_path: Path, least: int) 
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_unreadable_data_refusal_hides_path(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path) as fed:

@@ -150,6 +150,7 @@ def faulty_workers(mode: str, **environment: str) -> Workers:
     return Workers(command, spares=0, environment=environment)
 
 
+@pytest.mark.slow(except_for=["tag-'nope/1' is not accepted"])
 @pytest.mark.parametrize(
     ("mode", "reason"),
     [

@@ -26,6 +26,7 @@ def test_crash_after_every_report_of_every_party(name: str, tmp_path: Path) -> N
             assert [p.metrics for p in after.progress] == [p.metrics for p in baseline.progress], (party, n_reports)
 
 
+@pytest.mark.slow(except_for=["fedavg"])
 @pytest.mark.parametrize("name", PLANS)
 def test_baseline_matches_simulation(name: str) -> None:
     baseline, simulated = run_baseline(name), hs.simulate(PLANS[name], DATA, devices=UNBATCHED).raise_if_failed()

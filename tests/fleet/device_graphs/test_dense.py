@@ -18,6 +18,7 @@ X = RNG.standard_normal((6, 2, 2))
 LABELS = Examples(X, np.array([0, 1, 2, 2, 1, 0]))
 
 
+@pytest.mark.slow(except_for=["1-learner3-data3"])
 @pytest.mark.parametrize(
     ("learner", "data"),
     [

@@ -21,6 +21,7 @@ from hansa.testing.interception import attempted_anew, tampered
 from tests.fleet.protocols.simulated_fleet import LEARNER, make_devices, make_fleet, simulate
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("server_optimizer", "algorithm", "settings"),
     [

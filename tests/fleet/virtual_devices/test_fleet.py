@@ -47,6 +47,7 @@ def count_outcomes(fleet: VirtualFleet) -> Counter[str]:
     return Counter({count.code: count.times for count in fleet.list_counts()})
 
 
+@pytest.mark.slow
 def test_each_device_reports_with_its_own_token_and_then_keeps_the_pace(gateway: MockGateway, tmp_path: Path) -> None:
     with VirtualFleet(make_app(gateway), 12, concurrency=4) as fleet:
         wait_until(lambda: count_outcomes(fleet).total() >= 12)

@@ -19,7 +19,6 @@ from tests.horizontal.helpers import QUIET, model, run
 DATA = regression([20] * 7, features=6)
 LEARNER = LeastSquares(hs.SGD(0.1), batch_size=20, epochs=5)
 LINEAR = hs.learners.Linear(optimizer=hs.SGD(0.05), batch_size=20, epochs=3)
-COSTLY = ("secure_sum", "two_server_sum", "encrypted_sum", "verifiable_sum")
 
 
 def scaffold(rounds: int, cohort: int = 7, **settings: Any) -> Any:
@@ -63,13 +62,7 @@ def test_every_registered_stage_has_a_pipeline() -> None:
 
 @pytest.mark.slow(except_for=["mean-feddyn", "signsgd-scaffold", "top_k-scaffold"])
 @ALGORITHMS
-@pytest.mark.parametrize(
-    "stage",
-    [
-        pytest.param(name, marks=pytest.mark.slow) if name in COSTLY else name
-        for name in pipelines.MEANS | pipelines.ERROR_FEEDBACK
-    ],
-)
+@pytest.mark.parametrize("stage", pipelines.MEANS | pipelines.ERROR_FEEDBACK)
 def test_server_state_is_the_mean_of_the_client_states(make_protocol: Any, stage: str) -> None:
     protocol = make_protocol(rounds=2, cohort=4)
     aggregation = pipelines.ALL[stage]()

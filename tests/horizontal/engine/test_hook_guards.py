@@ -112,6 +112,7 @@ def test_default_hooks_stay_recognizable():
     assert guarded.server_step is fedavg_step and guarded.has_default_work and guarded.trains_plainly
 
 
+@pytest.mark.slow(except_for=["hooks10-a number as 'layers', not dict"])
 @pytest.mark.parametrize(
     ("hooks", "message"),
     [

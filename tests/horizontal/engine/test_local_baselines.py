@@ -84,6 +84,7 @@ def test_invalid_comparison_is_rejected() -> None:
         PersonalizationBaselines(("globl",))  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_report_compares_baselines(tmp_path: Path) -> None:
     settings = hs.Ditto(rounds=2, cohort=4, evaluation=hs.Evaluation(compare=PersonalizationBaselines()))
     outcome = hs.simulate(hs.Plan(settings, LEARNER), DATA, folder=tmp_path / "run").raise_if_failed()

@@ -72,6 +72,7 @@ def simulate(monkeypatch):
     return run
 
 
+@pytest.mark.slow(except_for=["gossip"])
 @pytest.mark.parametrize("name", PLANS)
 def test_pooled_metrics_equal_those_of_consenting_sites(name, simulate):
     plan, data = PLANS[name](), make_data(is_regression=name == "regression")
@@ -92,6 +93,7 @@ def test_pooled_metrics_equal_those_of_consenting_sites(name, simulate):
             assert pooled.metrics[metric] == pytest.approx(value, rel=1e-5)
 
 
+@pytest.mark.slow
 def test_one_refusal_hides_all_sites(simulate, monkeypatch):
     shard = Federation.shard
 
@@ -169,6 +171,7 @@ def test_masked_sum_equals_its_emulation(name, simulate):
     assert masked.metrics["party_loss"] == pytest.approx(emulated.metrics["party_loss"], rel=1e-5)
 
 
+@pytest.mark.slow
 def test_sum_goes_on_without_an_absent_site(simulate):
     faults = hs.simulation.FaultPlan(partitions=(hs.simulation.NetworkPartition(("site-1",), 0.0, math.inf),))
     run, seen = simulate(PLANS["secure"](), make_data(), faults=faults)

@@ -71,6 +71,7 @@ def test_round_robin_respects_minimum_separation(parties: int, cohort: int) -> N
     assert len(last) == parties
 
 
+@pytest.mark.slow
 def test_poisson_samples_clients_independently() -> None:
     roster = Roster("client", 10)
     sampled = [Poisson().draw(Key.root(4).child("c", i), roster, 3) for i in range(DRAWS)]

@@ -67,6 +67,7 @@ def fit_bins(how, column, weights=None):
     return search_bins(column, weights)[0] if how == "federated" else Bins.of(column[:, None], 64, weights=weights)
 
 
+@pytest.mark.slow(except_for=["one 0 among ones-federated"])
 @pytest.mark.parametrize("how", ["pooled", "federated"])
 @pytest.mark.parametrize("name", FEW)
 def test_each_of_few_values_gets_a_bin(name, how):
@@ -171,6 +172,7 @@ def test_counts_up_to_thresholds_equal_direct_comparisons(dtype: str) -> None:
     np.testing.assert_array_equal(column, before)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", ["squared_error", "absolute_error"])
 def test_the_memory_for_sorted_columns_changes_no_model(loss, monkeypatch) -> None:
     """With weights, the search repeats its first round, for which the columns were sorted without them."""

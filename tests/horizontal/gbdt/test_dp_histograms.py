@@ -134,6 +134,7 @@ def test_dp_trees_learn_on_large_data() -> None:
     assert not any(name.startswith("party_") for name in outcome.metrics)
 
 
+@pytest.mark.slow
 def test_resume_reproduces_the_same_noise() -> None:
     plan = hs.Plan(
         FederatedGBDT(rounds=2, row_noise=RecordLevelDP(50.0), ranges=RANGE, shown=True), BoostedTrees(**SMALL)

@@ -17,6 +17,7 @@ def train(loss="squared_error"):
     return hs.simulate(plan, data).params
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", ["squared_error", "cox"])
 def test_losing_the_memo_changes_nothing(monkeypatch, loss):
     expected = train(loss)

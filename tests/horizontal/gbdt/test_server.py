@@ -179,6 +179,7 @@ def test_early_stopping_keeps_best_model() -> None:
     assert run.best is not None and len(run.best["ends"]) == best
 
 
+@pytest.mark.slow
 def test_run_predicts_new_rows(tmp_path: Path) -> None:
     x, y = table(3)
     lines = [f"{a:.4f},{b:g},{c:g},{'abc'[label]}".replace("nan", "") for (a, b, c), label in zip(x, y, strict=True)]

@@ -50,6 +50,7 @@ def test_all_clients_are_excused_if_one_does_not_know_the_offer(monkeypatch):
     assert run.params.equals(simulate_plaintext().params)
 
 
+@pytest.mark.slow
 def test_request_is_repeated_if_a_client_has_lost_its_keys():
     delays = FaultPlan(delay=(1.0, 1.0))
     undisturbed = simulate(faults=delays)

@@ -179,6 +179,7 @@ def test_edge_without_quorum_withdraws_instead_of_sending_zero() -> None:
     assert isinstance(strict.error, QuorumNotReached)
 
 
+@pytest.mark.slow
 def test_secure_aggregation_hides_updates_within_a_region() -> None:
     secure = plan(hs.clip(100.0) | hs.secure_sum(), edges=2, cohort=3, edge_rounds=2)
     at_edge = {*secure.aggregation.messages, TrainTask} - {Withdraw}

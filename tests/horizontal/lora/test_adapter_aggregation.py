@@ -144,6 +144,7 @@ def test_merged_model_matches_trained_adapters(rank: int) -> None:
     assert np.abs(LEARNER.predict(first, data.x) - logits).max() > 0.1
 
 
+@pytest.mark.slow
 def test_equal_ranks_and_low_rank_compression_change_nothing() -> None:
     plain = simulate(kind=hs.FLoRA, rounds=1).params
     assert simulate(kind=hs.FLoRA, rounds=1, ranks={"p0": 2, "p2": 2}).params.equals(plain)

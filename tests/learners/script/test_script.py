@@ -236,6 +236,7 @@ def test_script_outside_hansa_trains_locally_or_saves_its_model(tmp_path):
     assert "not launched by Hansa" in run("from hansa import client; client.receive()").stderr
 
 
+@pytest.mark.slow
 def test_client_imports_only_numpy():
     source = "import sys; before = {*sys.modules}; import hansa.client; print(*{*sys.modules} - before)"
     modules = subprocess.run([sys.executable, "-c", source], capture_output=True, text=True, check=True).stdout.split()

@@ -51,6 +51,7 @@ def test_unit_rates_change_nothing_and_zero_rate_freezes() -> None:
     np.testing.assert_allclose(fit_deltas(half), fit_deltas(slower), rtol=1e-9, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "optimizer", [SGD(0.1), MOMENTUM_SGD, Adam(0.05, weight_decay=0.1), AdamW(0.05, weight_decay=0.3)]
 )

@@ -160,7 +160,7 @@ def test_a_repeated_round_a_diverged_one_and_fine_tuning_leave_no_trace(data):
 
 
 @pytest.mark.slow(except_for=["FedSAM-batched", "FedSGD-batched", "Hierarchical-batched"])
-@pytest.mark.parametrize("kind", ["batched", pytest.param("torch", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("kind", ["batched", "torch"])
 @pytest.mark.parametrize(
     "protocol",
     [

@@ -131,10 +131,10 @@ NETWORKS = {
     ("name", "capacity", "defect"),
     [
         ("mean", 3, ""),
-        pytest.param("mean", 100, "nan delta", marks=pytest.mark.slow),
-        pytest.param("clip", 3, "exception", marks=pytest.mark.slow),
-        pytest.param("central DP", 100, "", marks=pytest.mark.slow),
-        pytest.param("own work", 3, "nan loss", marks=pytest.mark.slow),
+        ("mean", 100, "nan delta"),
+        ("clip", 3, "exception"),
+        ("central DP", 100, ""),
+        ("own work", 3, "nan loss"),
     ],
 )
 def test_rounds_over_a_faulty_network_equal_coroutines(network, name, capacity, defect):

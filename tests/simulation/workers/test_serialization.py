@@ -130,6 +130,7 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> Iterator[Batching]:
     pool.close()
 
 
+@pytest.mark.slow
 @forks
 def test_calls_are_offloaded_and_keep_order(calls: Batching) -> None:
     jobs = [calls.submit(pid_and_increment, (np.full(200_000, number, np.float32),)) for number in range(9)]
@@ -186,6 +187,7 @@ def test_fast_function_runs_locally(calls: Batching, monkeypatch: pytest.MonkeyP
     assert {calls.result(job)[0] for job in jobs} == {os.getpid()}
 
 
+@pytest.mark.slow
 @forks
 def test_secure_aggregation_is_identical_with_workers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batching, "MIN_OFFLOAD_SECONDS", -1.0)

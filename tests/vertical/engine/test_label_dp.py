@@ -24,6 +24,7 @@ PROTOCOLS = [
 each_protocol = pytest.mark.parametrize("protocol", PROTOCOLS, ids=lambda protocol: type(protocol).__name__)
 
 
+@pytest.mark.slow
 @each_protocol
 def test_metrics_depend_only_on_randomized_labels(protocol, monkeypatch):
     rng, ids = np.random.default_rng(0), np.arange(ROWS)

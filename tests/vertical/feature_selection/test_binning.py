@@ -148,6 +148,7 @@ def test_guest_receives_no_name_or_bound_outside_the_plan():
     assert run.results["guest"].to_pandas().name.tolist() == ["age", "", "", ""]
 
 
+@pytest.mark.slow(except_for=["binning4-region z"])
 @pytest.mark.parametrize(
     ("binning", "fault"),
     [

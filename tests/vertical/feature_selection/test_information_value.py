@@ -66,6 +66,7 @@ def test_network_and_failure_conformance() -> None:
     laws.never_deadlocks(plan(), data(), examples=15)
 
 
+@pytest.mark.slow
 def test_invalid_input_is_rejected() -> None:
     assert "needs binary labels" in str(hs.simulate(plan(), data("three classes")).error)
     for settings, pattern in (

@@ -312,6 +312,7 @@ def test_resume_with_a_changed_table_names_the_change(load, credit, reason):
         train(attempted_anew(PROTOCOLS["shared"], model.states), data | {"guest": guest})
 
 
+@pytest.mark.slow
 def test_warm_start_is_rejected_rather_than_ignored(credit):
     model, data, _ = credit
     with pytest.raises(hs.errors.HansaError, match="no warm start"):

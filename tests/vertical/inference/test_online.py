@@ -40,6 +40,7 @@ def test_discloses_only_declared_messages(model: hs.Run) -> None:
         assert not masks or np.abs(answer.values.array.view(np.int64)).max() > 2**50
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", ["regression"], indirect=True)
 def test_host_score_stays_masked_if_other_host_lacks_row(model: hs.Run) -> None:
     tables = new_rows()

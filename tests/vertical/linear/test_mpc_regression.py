@@ -158,6 +158,7 @@ def test_too_many_features_are_rejected() -> None:
     assert message in str(hs.simulate(plan("logistic", None, epochs=1), {"guest": bank, "host": shop}).error)
 
 
+@pytest.mark.slow
 def test_divergent_learning_rate_is_rejected() -> None:
     error = hs.simulate(plan("linear", 4.0), data("linear")).error
     assert isinstance(error, ConfigError)

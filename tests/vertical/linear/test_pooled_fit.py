@@ -35,16 +35,17 @@ def make_table(kind, rows=160):
     return x, y
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize(
     ("kind", "layout"),
     [
         ("units", {}),
-        pytest.param("correlated", {"hosts": 2}, marks=pytest.mark.slow),
-        pytest.param("skewed", {"guest": 0}, marks=pytest.mark.slow),
-        pytest.param("outlier", {}, marks=pytest.mark.slow),
-        pytest.param("one-hot", {}, marks=pytest.mark.slow),
-        pytest.param("constant", {}, marks=pytest.mark.slow),
+        ("correlated", {"hosts": 2}),
+        ("skewed", {"guest": 0}),
+        ("outlier", {}),
+        ("one-hot", {}),
+        ("constant", {}),
     ],
 )
 def test_linear_fit_is_least_squares(make, kind, layout):
@@ -60,7 +61,7 @@ def test_linear_fit_is_least_squares(make, kind, layout):
     assert run.results["guest"].fit.converged and "fit:" not in run.summary()
 
 
-@pytest.mark.slow(except_for=["poisson-he"])
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize("family", ["linear", "logistic", "poisson"])
 def test_weight_two_equals_a_duplicated_row(make, family):
@@ -80,7 +81,7 @@ def test_weight_two_equals_a_duplicated_row(make, family):
 @BOTH
 @pytest.mark.parametrize(
     ("setting", "rate", "options"),
-    [("exposure", 0.2, {"standardize": "party"}), pytest.param("offset", 1e13, {}, marks=pytest.mark.slow)],
+    [("exposure", 0.2, {"standardize": "party"}), ("offset", 1e13, {})],
 )
 def test_poisson_rates_use_the_exposure(make, setting, rate, options):
     rng = np.random.default_rng(0)
@@ -148,6 +149,7 @@ def test_coefficients_undo_a_codebook_scale(tmp_path):
     assert actual == pytest.approx({"c0": pooled.coef_[0], "(intercept)": pooled.intercept_}, rel=5e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "protocol",
     [

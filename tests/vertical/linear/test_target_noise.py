@@ -23,6 +23,7 @@ def tables(hosts=1):
     return {"guest": hs.data.arrays(rng.normal(size=(ROWS, 2)), y, ids=ids), "host": hs.data.Columns(columns)}, x, y
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", ["logistic", "exponential"])
 def test_lattice_attack_succeeds_only_without_noise(family, monkeypatch):
     pytest.importorskip("fpylll")

@@ -82,6 +82,7 @@ def test_guest_knows_oprf_outputs_of_intersection_only(monkeypatch: pytest.Monke
     assert len(sent & guest_outputs) == outcome.metrics["common"] == 3
 
 
+@pytest.mark.slow
 def test_host_output_is_independent_of_guests_other_ids() -> None:
     """An id's cuckoo slot would reveal which of its three hashes was used, and so that other ids occupy the others."""
     outputs = []
@@ -105,6 +106,7 @@ def test_restart_network_and_failure_conformance() -> None:
     laws.survives_state_loss(hs.Plan(FAST), two_party_data())
 
 
+@pytest.mark.slow
 def test_batches_may_be_duplicated_and_reordered(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kkrt_steps, "BATCH", 120)
     many, more = [f"p{n}" for n in range(40)], [f"p{n}" for n in range(30, 280)]

@@ -126,6 +126,7 @@ def test_split_by_of_any_party_chooses_the_test_rows(party: str) -> None:
     assert all((part.family.value_counts() == 4).all() for part in (*folds, hold_out("group:family")))
 
 
+@pytest.mark.slow(except_for=["align0-sources0-hold out different rows"])
 @pytest.mark.parametrize(
     ("align", "sources", "message"),
     [

@@ -33,6 +33,7 @@ def leaf_sums(
     return encryption, counts, packed, np.stack([np.append(grad_hess[rows].sum(axis=0), len(rows)) for rows in leaves])
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32 - 1), st.sampled_from([0.2, 0.7]), st.sampled_from(get_args(Scheme)))
 def test_decrypted_histograms_match_plaintext(seed: int, skew: float, scheme: Scheme) -> None:
     rng = np.random.default_rng(seed)

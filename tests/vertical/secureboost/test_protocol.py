@@ -135,6 +135,7 @@ def test_missing_library_error_names_extra(monkeypatch: pytest.MonkeyPatch) -> N
         hs.vertical.__getattr__("SecureBoost")
 
 
+@pytest.mark.slow
 def test_goss_reveals_minority_class() -> None:
     """As the threat model warns, a row that GOSS omits from the first tree is in the majority class."""
     y = (np.quantile(SCORE, 0.9) < SCORE).astype(np.int64)
@@ -147,6 +148,7 @@ def test_goss_reveals_minority_class() -> None:
     assert y.sum() == y[first.rows.array].sum() > 0
 
 
+@pytest.mark.slow
 def test_trees_depend_only_on_randomized_labels() -> None:
     run = hs.simulate(plan(label_epsilon=1.0), data())
     guest, _ = parts(run)
@@ -208,6 +210,7 @@ def fewer_sides(message: Message) -> Message:
     return msgspec.structs.replace(message, left=Tensor(message.left.array[1:]))
 
 
+@pytest.mark.slow(except_for=["BinSums-wrong_counts-inconsistent histogram"])
 @pytest.mark.parametrize(("kind", "change", "expected_error"), [
     (tree_messages.HostColumns, two_dimensional_flags, "'shop': expected one categorical flag"),
     (tree_messages.HostColumns, no_filled_bins, "invalid feature layout from 'shop'"),
@@ -252,6 +255,7 @@ def test_ot_backend_is_default_for_small_hosts() -> None:
     assert SecureBoost().transfers(yes_or_no, 1000, 1)  # empty bins cost nothing
 
 
+@pytest.mark.slow
 def test_invalid_settings_are_rejected() -> None:
     cases: list[tuple[dict[str, Any], str]] = [
         ({"trees": replace(SMALL_TREES, categorical=(1,))}, "set SecureBoost.categorical"),

@@ -136,6 +136,7 @@ def test_restart_resume_network_and_failure_conformance() -> None:
         laws.never_deadlocks(variant, data(), right=right, examples=15)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("depth", "secure_sum"), [(0, False), (2, False), (2, True)])
 def test_message_reordering_changes_nothing(depth: int, secure_sum: bool) -> None:
     variant = plan(batch_size=5, pipeline_depth=depth, secure_sum=secure_sum)
@@ -235,6 +236,7 @@ def test_default_defence_resists_the_unsigned_direction_attack() -> None:
     assert attack(SplitLearning(epochs=10)) < 0.65 < 0.85 < attack(SplitLearning(epochs=10, hide_labels="none"))
 
 
+@pytest.mark.slow
 def test_max_norm_equalizes_expected_norms() -> None:
     grads = np.array([[3.0, 4.0], [0.3, 0.4], [0.0, 0.0]])
     squares = np.mean(

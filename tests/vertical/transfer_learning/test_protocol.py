@@ -190,6 +190,7 @@ def test_an_unfinished_network_starts_over():
     np.testing.assert_allclose(resumed.results["host"].scores.array, fresh.results["host"].scores.array, atol=1e-3)
 
 
+@pytest.mark.slow(except_for=["SplitLearning"])
 @pytest.mark.parametrize(
     "protocol",
     [

@@ -105,6 +105,7 @@ def test_every_way_to_the_data_trains_the_model_of_the_prepared_table(way, expor
     np.testing.assert_array_equal(run.params.flat, train(make_plan(), expected).params.flat)
 
 
+@pytest.mark.slow
 def test_model_predicts_from_a_raw_table(exports, tmp_path):
     plan = make_plan(**STUDY, data=hs.plan.DataSpec(f"csv:{tmp_path}/*.csv"))
     hs.simulate(plan, folder=tmp_path / "run", progress=False)

@@ -64,6 +64,7 @@ def test_checked_profile_promises_nothing_about_training():
     assert all(subject in unchecked for subject in ("model updates", "vertical", "other code"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("profile", "is_secure", "is_held"),
     [("checked", False, True), ("checked", True, False), ("", False, False), ("trusted", False, False)],

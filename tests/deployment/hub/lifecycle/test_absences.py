@@ -61,6 +61,7 @@ async def get_rounds(fed, run):
     return [decode(event.progress, Progress) for event in await fed.events(run, "round")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "server", "after"),
     [

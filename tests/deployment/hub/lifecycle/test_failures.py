@@ -17,6 +17,7 @@ WAYS = ("raises", "is killed", "is revoked")
 FAILURES = list(itertools.product(CASES, WAYS))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("case", "how"),
     [pytest.param(case, how, marks=() if (case, how) in FAST else slow) for case, how in FAILURES],
@@ -41,6 +42,7 @@ def test_failed_role_ends_the_run_with_its_own_cause(case, how, tmp_path, monkey
     drive(scenario(), PATIENCE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("plan", "party"),
     [

@@ -30,6 +30,7 @@ from tests.deployment.hub.runs import LONG, get_record, wait_for_round
 slow = pytest.mark.slow
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restart", ["", pytest.param("hub", marks=slow), pytest.param("node", marks=slow)])
 def test_unapproved_run_blocks_neither_nodes_nor_hub(restart, tmp_path):
     hub = HubSettings(limits=HubLimits(runs_at_once=1))
@@ -64,6 +65,7 @@ def test_unapproved_run_blocks_neither_nodes_nor_hub(restart, tmp_path):
     drive(scenario())
 
 
+@pytest.mark.slow
 def test_busy_node_refuses_at_once_and_keeps_other_runs_queued(tmp_path):
     async def scenario():
         async with federation(tmp_path, iris(2), limits=ONE_SLOT) as fed:

@@ -121,6 +121,7 @@ def test_address_of_the_bucket(configure, monkeypatch, variables, endpoint):
     assert read_aws_settings("hearts").config["endpoint"] == endpoint
 
 
+@pytest.mark.slow(except_for=["arguments0-ConfigError-no AWS credentials"])
 @pytest.mark.parametrize(
     ("arguments", "kind", "reason"),
     [

@@ -222,6 +222,7 @@ def serve_response(body: Callable[[BaseHTTPRequestHandler], bytes], status: int,
         server.shutdown()
 
 
+@pytest.mark.slow
 def test_errors_omit_credentials_echoed_by_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("obstore", reason="the extra 'site' is not installed")
     token = "tokenofatest"

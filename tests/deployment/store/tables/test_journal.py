@@ -146,6 +146,7 @@ def with_journals(starts: bool, check: Callable[[JournalPair], None]) -> None:
         shutil.rmtree(folder)
 
 
+@pytest.mark.slow
 @given(st.booleans(), ACTIONS, st.sampled_from((1, 1, 3, 8)))
 def test_journal_matches_reference_after_every_transaction(
     starts: bool, words: list[tuple[str, bool]], length: int

@@ -2,6 +2,7 @@
 
 import contextlib
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -28,6 +29,7 @@ def open_tables(folder):
         yield lambda: RunTable(database, Mailbox(database, Spool(folder / "spool")))
 
 
+@pytest.mark.slow
 @given(st.lists(CHANGES, max_size=30))
 def test_cached_seats_equal_stored_ones(tmp_path_factory, changes):
     with open_tables(tmp_path_factory.mktemp("hub")) as make_table:

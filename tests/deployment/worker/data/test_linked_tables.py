@@ -125,6 +125,7 @@ def test_hidden_columns_are_neither_read_nor_published(tmp_path, suffix, entry):
             derive(binding, {**MEAN, "value": name})
 
 
+@pytest.mark.slow(except_for=["entry1-parquet"])
 @pytest.mark.parametrize("suffix", ["csv", "parquet", "sqlite", "xlsx"])
 @pytest.mark.parametrize("entry", [{"options": {"drop": "secret"}}, {"columns": {"crp": "crp * 10"}}])
 @pytest.mark.filterwarnings("ignore:.*has no rows")
@@ -197,6 +198,7 @@ def test_approval_policy_and_older_nodes_see_the_link():
     assert "linked tables" in explain_outdated(described, Peer("0.4.0", 3), "north", "the hub")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("take", ["count", "mean", "exists"])
 def test_history_holds_a_nearly_equal_window_and_an_erased_row(take):
     rng = np.random.default_rng(0)
