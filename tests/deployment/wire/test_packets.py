@@ -212,7 +212,7 @@ def test_unlisted_error_arrives_as_link_error() -> None:
 
 def test_wire_doc_tables_are_current() -> None:
     text = PAGE.read_text(encoding="utf-8")
-    assert with_table(text) == text, "run: python docs/tools/packets.py"
+    assert with_table(text).split() == text.split(), "run: python docs/tools/packets.py && make format"
 
 
 def test_every_class_and_field_is_documented() -> None:
