@@ -13,6 +13,8 @@ from hansa.analytics.factors import query as factors
 from tests.analytics.pooled import SECURE, load, make_cohort
 from tests.analytics.simulation import ask
 
+pytestmark = pytest.mark.slow
+
 COHORT = make_cohort(rows=300)
 
 
@@ -28,7 +30,6 @@ def fit(frame, folder):
     return run.results["server"], len(run.history)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("lookalikes", "saved_rounds"), [(0, 3), (2, -1), (40, -1)])
 def test_a_guess_changes_only_the_number_of_rounds(tmp_path, monkeypatch, lookalikes, saved_rounds):
     cohort = COHORT.assign(sex=np.where(np.arange(len(COHORT)) < lookalikes, find_lookalike("male"), COHORT.sex))
@@ -40,7 +41,6 @@ def test_a_guess_changes_only_the_number_of_rounds(tmp_path, monkeypatch, lookal
     assert searched_rounds - rounds == saved_rounds
 
 
-@pytest.mark.slow
 def test_a_guess_that_no_row_has_is_not_reported_as_a_rare_value():
     # The name of a site is a public label, and this one is also a guess for sex.
     cohort = COHORT.replace({"hospital": {"a": find_lookalike("male")}})

@@ -14,8 +14,9 @@ pytest.importorskip("grpc")
 
 from tests.cli.federation.processes import DATASET, PLAN, POLICY, Federation
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_nodes_reconnect_to_restored_hub(tmp_path: Path) -> None:
     tmp_path.chmod(0o700)
     federation = Federation(tmp_path)

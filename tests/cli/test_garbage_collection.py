@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 MODULE = """
 import numpy as np
 
@@ -23,7 +25,6 @@ data = { source = "python:my_data:load", parties = 2 }
 """
 
 
-@pytest.mark.slow
 def test_the_exit_flushes_a_file_that_the_users_module_keeps_open(tmp_path):
     (tmp_path / "my_data.py").write_text(MODULE)
     (tmp_path / "plan.toml").write_text(PLAN)

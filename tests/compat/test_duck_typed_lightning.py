@@ -69,6 +69,7 @@ def test_scheduler_steps_at_its_interval(interval, distance):
     assert learner.fit(learner.init(KEY, DATA), DATA, LocalWork(), KEY).delta.array[-1] == pytest.approx(-distance)
 
 
+@pytest.mark.slow
 def test_run_on_dict_samples_weights_parties_by_their_examples():
     samples = torch.utils.data.StackDataset(features=torch.from_numpy(X), label=torch.from_numpy(Y))
     data, learner = hs.data.from_parties({"north": (samples, samples)}), Lightning(model=Classifier, batch_size=22)

@@ -34,6 +34,8 @@ from tests.deployment.node.reviews import make_facts
 from tests.monitoring.folders import write_run_named
 from tests.reporting.html_page import Page
 
+pytestmark = pytest.mark.slow
+
 NAME = "\"'><xss>\u202e\" xss='"
 QUOTED = quote(NAME)
 PATHS = [
@@ -113,7 +115,6 @@ def open_console(home, patch, name):
     return log_in(member, home / "runs")
 
 
-@pytest.mark.slow
 def test_hostile_names_are_text_on_every_page(tmp_path, monkeypatch):
     browser = open_console(tmp_path, monkeypatch, NAME)
 

@@ -8,6 +8,8 @@ from hansa.data.readers import csv as csv_reader
 from hansa.data.readers.tokenizing import large_csv
 from tests.costs.meter import check_budget, measure_per_unit
 
+pytestmark = pytest.mark.slow
+
 COLUMNS = {
     "numbers": lambda row: str(row * 37 - 9000) if row % 5 else "NA",
     "categories": lambda row: ["north", '"Doe; J"', '"a ""b"""'][row % 3],
@@ -41,7 +43,6 @@ def load(source):
     hs.data.load(source, target="label", drop="ids", missing="mean")
 
 
-@pytest.mark.slow
 def test_row_needs_no_python_call_or_object(write_file):
     sources = {rows: write_file(rows) for rows in (4000, 14_000)}
     cost = measure_per_unit(lambda rows: load(sources[rows]), *sources)
@@ -51,7 +52,6 @@ def test_row_needs_no_python_call_or_object(write_file):
     check_budget(cost.allocations, 0.3)
 
 
-@pytest.mark.slow
 def test_file_is_read_once_although_a_column_needs_the_evidence_of_the_others(write_file, monkeypatch):
     passes = []
     iter_blocks = large_csv._iter_blocks

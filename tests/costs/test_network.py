@@ -26,6 +26,8 @@ from tests.costs.meter import BUFFER_BYTES, DEALLOCATORS, check_budget, memray
 from tests.deployment.faults import homes as testbed
 from tests.deployment.faults.memory_cluster import run_plan
 
+pytestmark = pytest.mark.slow
+
 FEW, MANY = 2, 12
 NODES = len(testbed.NAMES)
 LARGE_FEATURES = 10_000
@@ -59,7 +61,6 @@ def statements(monkeypatch):
     return statements
 
 
-@pytest.mark.slow
 def test_transactions_statements_and_packets_per_round(homes, statements):
     few, before = run(homes, FEW), statements.copy()
     statements.clear()
@@ -72,7 +73,6 @@ def test_transactions_statements_and_packets_per_round(homes, statements):
     check_budget((statements["node.db"] - before["node.db"]) / rounds / NODES, 13)
 
 
-@pytest.mark.slow
 def test_transactions_statements_and_packets_per_secure_sum_of_histograms(homes, statements):
     def grow(rounds):
         protocol = hs.FederatedGBDT(rounds=rounds, evaluation=hs.Evaluation(every=0, parties=0))
@@ -91,7 +91,6 @@ def test_transactions_statements_and_packets_per_secure_sum_of_histograms(homes,
     check_budget((after["node.db"] - before["node.db"]) / sums / NODES, 15)
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("strace") is None, reason="needs strace")
 def test_system_calls_per_round(homes, tmp_path):
     trace = tmp_path / "trace"
@@ -128,7 +127,6 @@ def large_homes(tmp_path_factory):
     return testbed.make(tmp_path_factory.mktemp("large"), features=LARGE_FEATURES, rows=15)
 
 
-@pytest.mark.slow
 def test_bodies_of_one_piece_need_no_further_commit(large_homes):
     few, many = run(large_homes, FEW), run(large_homes, MANY)
     for machine in ("hub", *testbed.NAMES):
@@ -137,14 +135,12 @@ def test_bodies_of_one_piece_need_no_further_commit(large_homes):
     check_budget(packets / (MANY - FEW) / NODES, 4.6)
 
 
-@pytest.mark.slow
 def test_bytes_copied_per_update(large_homes, tmp_path):
     """A node's model and its update are each copied once, into packets."""
     few, many = (count_copied_bytes(large_homes, rounds, tmp_path / f"{rounds}.bin") for rounds in (1, 3))
     check_budget((many - few) / 2 / NODES / LARGE_MODEL_BYTES, 2.2)
 
 
-@pytest.mark.slow
 def test_bytes_hashed_and_spooled_per_round(large_homes, monkeypatch):
     """Count, in models, the passes that the transport makes over a round's large messages."""
     counted = Counter()

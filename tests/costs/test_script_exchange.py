@@ -11,9 +11,10 @@ from hansa.client.tensor_file import TensorFile
 from hansa.core.untrusted_folder import UntrustedFolder
 from tests.costs.meter import check_budget, measure
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.skipif(sys.platform == "win32", reason="scripts need POSIX")
-@pytest.mark.slow
 def test_model_is_copied_only_by_each_reader(tmp_path):
     model = {"weight": np.ones((500, 500), np.float32)}
     folder = UntrustedFolder(tmp_path)

@@ -7,13 +7,14 @@ import hansa as hs
 from bench.noop_learner import Resting
 from tests.costs.meter import check_budget, measure_per_unit
 
+pytestmark = pytest.mark.slow
+
 PARTIES = 3
 QUIET = hs.Evaluation(every=0, parties=0)
 
 
 @pytest.mark.parametrize("bound", [0.01, 1000.0], ids=["clipped", "unclipped"])
 @pytest.mark.parametrize(("has_session", "budget"), [(True, 2.0), (False, 2.4)])
-@pytest.mark.slow
 def test_copies_of_an_update(bound, has_session, budget, monkeypatch):
     """A client allocates its masked vector; the server the masked sum, the unmasked sum, the mean and the model."""
     monkeypatch.setattr("hansa.simulation.engine.party.SimulatedParty.keeps_session_keys", has_session)
@@ -27,7 +28,6 @@ def test_copies_of_an_update(bound, has_session, budget, monkeypatch):
     check_budget(measure_per_unit(run, 1, 2).copied / (4 * parameters * PARTIES), budget)
 
 
-@pytest.mark.slow
 def test_copies_of_a_gradient_histogram():
     """Counted beyond plaintext sums, so that the budget does not depend on how trees are grown."""
     x = np.random.default_rng(0).normal(size=(255, 8)).astype(np.float32)  # a value for every bin

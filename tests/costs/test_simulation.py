@@ -15,6 +15,8 @@ from hansa.simulation.engine import scheduler
 from hansa.simulation.engine.message_log import MessageLog
 from tests.costs.meter import check_budget, count_calls, measure_per_unit
 
+pytestmark = pytest.mark.slow
+
 COHORT = 100
 X = np.random.default_rng(0).normal(size=(18 * COHORT, 64)).astype(np.float32)
 DATA = hs.data.arrays(X, np.arange(len(X)) % 10).partition(hs.data.IID(examples=18), parties=COHORT, test=0.0)
@@ -68,21 +70,18 @@ def count_client_calls(aggregation, **settings):
     return (count_calls(lambda: run(3 * COHORT)) - count_calls(lambda: run(COHORT))) / (2 * COHORT)
 
 
-@pytest.mark.slow
 def test_a_client_of_a_vectorized_round():
     cost = measure_client(NoOp(), hs.mean())
     check_budget(cost.calls, 21)
     check_budget(cost.allocations, 63)
 
 
-@pytest.mark.slow
 def test_a_client_under_central_dp():
     cost = measure_client(NoOp(), hs.clip(1.0) | hs.mean("uniform") | hs.aggregation.gaussian(1.0))
     check_budget(cost.calls, 45)
     check_budget(cost.allocations, 100)
 
 
-@pytest.mark.slow
 def test_a_client_with_its_own_coroutine(monkeypatch):
     monkeypatch.setattr(scheduler, "plan_round", lambda *_: None)
     cost = measure_client(NoOp(), hs.mean())
@@ -90,32 +89,26 @@ def test_a_client_with_its_own_coroutine(monkeypatch):
     check_budget(cost.allocations, 160)
 
 
-@pytest.mark.slow
 def test_a_client_whose_messages_are_delayed():
     check_budget(count_client_calls(hs.mean(), faults=hs.simulation.FaultPlan(delay=(0.0, 1.0))), 162)
 
 
-@pytest.mark.slow
 def test_a_client_whose_messages_may_be_lost():
     check_budget(count_client_calls(hs.mean(), faults=hs.simulation.FaultPlan(drop=0.05)), 78)
 
 
-@pytest.mark.slow
 def test_a_client_that_compresses_its_update():
     check_budget(count_client_calls(hs.top_k(0.1) | hs.mean()), 246)
 
 
-@pytest.mark.slow
 def test_a_client_that_quantizes_its_update():
     check_budget(count_client_calls(hs.aggregation.quantize(8) | hs.mean()), 225)
 
 
-@pytest.mark.slow
 def test_a_client_of_an_emulated_secure_sum():
     check_budget(count_client_calls(hs.clip(1.0) | hs.secure_sum(), emulate_secure_sums=True), 112)
 
 
-@pytest.mark.slow
 def test_a_client_of_the_pytorch_logistic_model():
     torch = pytest.importorskip("torch")
     learner = hs.learners.Torch(model=lambda: torch.nn.Linear(64, 10), optimizer=hs.SGD(0.05), batch_size=10, epochs=1)
@@ -124,7 +117,6 @@ def test_a_client_of_the_pytorch_logistic_model():
     check_budget(cost.allocations, 98)
 
 
-@pytest.mark.slow
 def test_the_simulator_copies_no_update():
     size = 20_000
     check_budget(measure_client(NoOp(size), hs.mean()).copied / (4 * size), 1.1)  # 1 is the learner's own allocation

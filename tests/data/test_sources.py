@@ -323,6 +323,7 @@ def test_hugging_face_parquet_folder_keeps_float64(tmp_path: Path, monkeypatch: 
     assert len({*data.columns["site"].tolist()}) == 40
 
 
+@pytest.mark.slow
 def test_hugging_face_folder(tmp_path: Path) -> None:
     datasets = pytest.importorskip("datasets")
     features = datasets.Features(

@@ -11,6 +11,8 @@ from hansa.deployment.wire.bodies import round_of
 from tests.decentralized.helpers import DATA, LEARNER
 from tests.deployment.federation import drive, federation
 
+pytestmark = pytest.mark.slow
+
 ROUNDS = 6
 METHODS = {
     "d_psgd": lambda rounds: hs.decentralized.DecentralizedSGD(rounds=rounds, evaluate_every=1),
@@ -60,12 +62,10 @@ def check_resume(name, behind, round, folder, monkeypatch):
     drive(scenario())  # its timeout is shorter than the methods' 600 s
 
 
-@pytest.mark.slow
 def test_first_peer_waits_for_neither_models_nor_metrics_of_passed_rounds(tmp_path, monkeypatch):
     check_resume("d_psgd", "node-0", 3, tmp_path, monkeypatch)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("behind", "round"), [("node-1", 3), ("node-0", ROUNDS)])
 @pytest.mark.parametrize("name", METHODS)
 def test_peer_that_is_behind_waits_for_no_timeout(name, behind, round, tmp_path, monkeypatch):
@@ -84,7 +84,6 @@ class Interrupter:
         pass
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", METHODS)
 def test_interrupted_simulation_can_be_extended(name, tmp_path):
     def simulate(rounds, **options):

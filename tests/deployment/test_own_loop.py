@@ -11,10 +11,11 @@ from hansa.deployment.worker.data.binding import Binding
 from tests.deployment.federation import ANYTHING, DATA, drive, federation, iris
 from tests.learners import loop_programs as programs
 
+pytestmark = pytest.mark.slow
+
 CODE = (f"{programs.__name__}:*",)
 
 
-@pytest.mark.slow
 def test_state_survives_crashes_of_a_worker_and_a_node(tmp_path, monkeypatch, request):
     monkeypatch.setenv("PYTHONPATH", str(request.config.rootpath), prepend=":")
     learner = hs.learners.TorchLoop(model=programs.make_convnet, train=programs.train_with_state)

@@ -9,6 +9,8 @@ from docs.tools.replay.steps import File, read_steps
 from tests.docs.pages import PAGES, ROOT, page_name
 from tests.docs.tutorials import follow_to_the_end
 
+pytestmark = pytest.mark.slow
+
 # These need a browser or downloaded data, or have further results to check, so tests of their own follow them.
 FOLLOWED_ELSEWHERE = {
     "compare.md",
@@ -37,7 +39,6 @@ RUNNABLE = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("page", RUNNABLE, ids=page_name)
 def test_page_prints_what_it_shows(page, tmp_path):
     if page.name in NEED_FLOWER and find_spec("flwr") is None:

@@ -8,6 +8,8 @@ import pytest
 from docs.tools.replay.reader import open_page
 from tests.docs.tutorials import follow_to_the_end
 
+pytestmark = pytest.mark.slow
+
 DOCS = Path(__file__).parents[2] / "docs"
 DECIMAL = re.compile(r"\d+(?:\.\d+)?(?=[^<]*>)|\d+\.\d+")  # Within a tag, a coordinate may happen to be whole.
 TOLERANCE_IN_PIXELS = 3.0
@@ -22,7 +24,6 @@ def assert_same_picture(actual, expected):
     assert actual_numbers == pytest.approx(expected_numbers, abs=TOLERANCE_IN_PIXELS)
 
 
-@pytest.mark.slow
 def test_grids_draw_the_figures_of_the_page(tmp_path):
     with open_page(DOCS / "research" / "compare.md", tmp_path) as reader:
         follow_to_the_end(reader)

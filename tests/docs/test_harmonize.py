@@ -19,6 +19,8 @@ from hansa.deployment.worker.inline import InlineWorkers
 from hansa.errors import ConfigError
 from tests.deployment.federation import ANYTHING, drive, federation, rename_parties
 
+pytestmark = pytest.mark.slow
+
 PAGE = Path(__file__).parents[2] / "docs" / "analyse" / "cohorts.md"
 SITES = ("leeds", "bremen", "tartu")
 
@@ -43,7 +45,6 @@ def bind_sites(folder, plan):
     return {site: binding.resolve_paths(binding.read(table | settings), folder) for site, table in tables.items()}
 
 
-@pytest.mark.slow
 def test_nodes_give_the_results_of_the_simulation(folder, monkeypatch):
     # The nodes share the hub's event loop here, and calibrating their noise would block it past the submitter's timeout.
     monkeypatch.setattr("hansa.deployment.worker.inline._run_inline", asyncio.to_thread)

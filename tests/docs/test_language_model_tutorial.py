@@ -6,8 +6,9 @@ from docs.tools.replay.reader import open_page
 from tests.docs.pages import DOCS
 from tests.docs.tutorials import follow_to_the_end, skip_without_base_model
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_adapter_changes_the_answers_as_shown(tmp_path):
     skip_without_base_model()
 

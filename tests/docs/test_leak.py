@@ -10,8 +10,9 @@ from PIL import Image
 
 from docs.tools.leak import FILE, draw, leaks
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_figure_matches_attack() -> None:
     plain, secure = leaks()
     page = " ".join((FILE.parents[1] / "research" / "attacks.md").read_text(encoding="utf-8").split())

@@ -10,10 +10,11 @@ import pytest
 import hansa as hs
 from hansa.plan import parse
 
+pytestmark = pytest.mark.slow
+
 PAGE = (Path(__file__).parents[2] / "docs" / "train" / "migrate.md").read_text(encoding="utf-8")
 
 
-@pytest.mark.slow
 def test_toml_plan_learns() -> None:
     (text,) = re.findall(r'^```toml title="fedml.toml"\n(.*?)^```$', PAGE, re.MULTILINE | re.DOTALL)
     assert hs.simulate(parse(text, {})[0]).raise_if_failed().metrics["test_accuracy"] > 0.85

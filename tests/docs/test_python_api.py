@@ -16,6 +16,8 @@ from hansa.remote import Federation, RemoteRun
 from tests.deployment.federation import ANYTHING, drive, federation, rename_parties
 from tests.docs.pages import ROOT, blocks
 
+pytestmark = pytest.mark.slow
+
 HOSPITALS = ("cleveland", "hungarian", "switzerland", "va")
 
 
@@ -26,7 +28,6 @@ def train_and_continue(connection: Federation) -> RemoteRun:
     return connection.submit(plan, "hearts", inputs={"model": run}, overrides={"protocol.rounds": 2}).result()
 
 
-@pytest.mark.slow
 def test_examples_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("tensorboard")
     monkeypatch.chdir(tmp_path)

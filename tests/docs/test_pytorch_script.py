@@ -8,8 +8,9 @@ from docs.tools.replay.reader import open_page
 from tests.docs.pages import DOCS
 from tests.docs.tutorials import follow_to_the_end
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 @pytest.mark.skipif(sys.platform == "win32", reason="scripts need POSIX")
 def test_tutorial_runs_as_written(tmp_path):
     with open_page(DOCS / "train/your-script.md", tmp_path) as reader:

@@ -18,6 +18,8 @@ from docs.tools.replay.steps import File, read_steps
 from tests.docs.pages import DOCS
 from tests.docs.tutorials import follow_to_the_end
 
+pytestmark = pytest.mark.slow
+
 PAGE = DOCS / "analyse" / "vertical.md"
 APPLICANTS = [f"C{number}" for number in range(600, 700)]
 
@@ -31,7 +33,6 @@ def read_risks(run_folder: Path) -> list[float]:
     return [float(row["prediction"]) for row in rows]
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="hubs and nodes need a POSIX system")
 def test_only_the_guest_gets_useful_risks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with open_page(PAGE, tmp_path) as reader:
@@ -52,7 +53,6 @@ def test_only_the_guest_gets_useful_risks(tmp_path: Path, monkeypatch: pytest.Mo
         assert not list(Path(member).rglob("result-guest.csv"))
 
 
-@pytest.mark.slow
 def test_regression_predicts_as_a_pooled_fit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     files = {step.name: step.text for step in read_steps(PAGE.read_text(encoding="utf-8")) if isinstance(step, File)}

@@ -11,6 +11,8 @@ from docs.tools.replay.steps import Command, Options, Session
 from tests.docs.pages import DOCS, ROOT
 from tests.docs.tutorials import follow_to_the_end
 
+pytestmark = pytest.mark.slow
+
 
 def press(page, button, output, expected):
     from playwright.sync_api import expect
@@ -19,7 +21,6 @@ def press(page, button, output, expected):
     expect(page.locator(output)).to_have_text(expected, timeout=TIMEOUT * 1000)
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(bool(find_obstacle()), reason=find_obstacle())
 def test_tutorial_leads_to_a_prediction_in_the_page(tmp_path):
     with open_page(DOCS / "devices/web-app.md", tmp_path) as reader, launch_chromium() as browser:

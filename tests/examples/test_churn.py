@@ -11,8 +11,9 @@ import pytest
 from tests.examples.conftest import ExampleRun, run_python
 from tests.examples.readme import EXAMPLES
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_companies_get_most_of_the_gain_of_pooling(
     run_example: Callable[..., ExampleRun], real_data: Callable[[str], Path]
 ) -> None:
@@ -36,7 +37,6 @@ def test_companies_get_most_of_the_gain_of_pooling(
     assert all(0 < float(customer["probability_Yes"]) < 1 for customer in customers)
 
 
-@pytest.mark.slow
 def test_a_company_without_labels_gets_a_model_on_new_nodes(tmp_path: Path, real_data: Callable[[str], Path]) -> None:
     pytest.importorskip("pandas")
     output = run_python(tmp_path, EXAMPLES / "churn" / "transfer" / "run.py", real_data("telco-churn"))

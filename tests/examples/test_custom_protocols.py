@@ -5,8 +5,9 @@ from dataclasses import replace
 
 import pytest
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_programs_print_what_the_readme_shows(run_example):
     pytest.importorskip("sklearn")
     fedavg = run_example("custom_protocols", script="fedavg_from_scratch.py")

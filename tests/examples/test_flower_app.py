@@ -4,8 +4,9 @@ from importlib.util import find_spec
 
 import pytest
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_app_matches_pooled_training(run_example, real_data):
     if not (find_spec("flwr") and find_spec("torch")):
         pytest.skip("needs flwr and torch")

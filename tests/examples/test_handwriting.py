@@ -7,8 +7,9 @@ import pytest
 import hansa as hs
 from examples.handwriting.run import HERE, load_writers
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_personalization_improves_the_global_model(real_data):
     writers = load_writers(real_data("femnist-writers"))
     plan = hs.Plan.load(HERE / "plan.toml")

@@ -4,8 +4,9 @@ import json
 
 import pytest
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_archives_tune_a_tiny_model(run_example, tmp_path, monkeypatch):
     pytest.importorskip("trl")
     from tests.learners import hf_programs

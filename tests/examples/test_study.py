@@ -4,8 +4,9 @@ from dataclasses import replace
 
 import pytest
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_hospitals_gain_precision_but_little_accuracy(run_example, real_data):
     example = run_example("study", real_data("heart-disease-4-hospitals"))
 

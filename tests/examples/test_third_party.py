@@ -15,6 +15,8 @@ import pytest
 
 from tests.examples.readme import EXAMPLES
 
+pytestmark = pytest.mark.slow
+
 ROOT = EXAMPLES.parent
 
 
@@ -80,7 +82,6 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return target
 
 
-@pytest.mark.slow
 def test_plugin_extends_every_registry_group_and_passes_conformance(installed: Path, tmp_path: Path) -> None:
     plan = EXAMPLES / "third_party" / "plan.toml"
     result = json.loads(run([sys.executable, "-c", PLUGIN_SCRIPT, str(plan)], tmp_path, {"PYTHONPATH": str(installed)}))
@@ -120,7 +121,6 @@ print(laws.runs_over_a_network(plan, data).metrics["party_accuracy"])
 """
 
 
-@pytest.mark.slow
 def test_fedproto_plan_runs_over_a_hub_as_in_simulation(installed: Path, tmp_path: Path) -> None:
     pytest.importorskip("torch")
     plan = EXAMPLES / "third_party" / "plans" / "fedproto.toml"
@@ -128,7 +128,6 @@ def test_fedproto_plan_runs_over_a_hub_as_in_simulation(installed: Path, tmp_pat
     assert float(output) > 0.7
 
 
-@pytest.mark.slow
 def test_plugin_names_are_unknown_until_installed(tmp_path: Path) -> None:
     script = "import sys; from hansa.plan import Plan; Plan.load(sys.argv[1])"
     process = subprocess.run(
@@ -144,7 +143,6 @@ def test_plugin_names_are_unknown_until_installed(tmp_path: Path) -> None:
         assert f"'{name}'" in process.stderr.splitlines()[-1] or f"is named '{name}'" in process.stderr
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("plan", ["plan.toml", "plans/fedproto.toml"])
 def test_simulation_names_what_new_nodes_refuse(installed: Path, plan: str) -> None:
     command = [sys.executable, "-m", "tests.examples.admission", str(EXAMPLES / "third_party" / plan)]

@@ -14,6 +14,8 @@ import hansa as hs
 from hansa.artifacts.prediction import probabilities
 from hansa.export import export
 
+pytestmark = pytest.mark.slow
+
 pd = pytest.importorskip("pandas")
 onnxruntime = pytest.importorskip("onnxruntime")
 
@@ -72,7 +74,6 @@ def predict_with_export(file, x):
     return pytest.importorskip("xgboost").Booster(model_file=file).inplace_predict(x)
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*standardize=global")
 @pytest.mark.parametrize(("source", "learner_name"), ALL)
 def test_every_route_predicts_alike(source, learner_name, tmp_path: Path):

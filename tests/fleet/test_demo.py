@@ -15,6 +15,8 @@ import pytest
 from tests.console.accessibility import require_accessible
 from tests.offline import CHROMIUM, CHROMIUM_ARGUMENTS
 
+pytestmark = pytest.mark.slow
+
 if TYPE_CHECKING:
     from playwright.sync_api import Page, Request
 
@@ -59,7 +61,6 @@ def visit(page: Page, url: str) -> None:
     assert not errors
 
 
-@pytest.mark.slow
 def test_visitor_joins_the_training_without_shakespeare(tmp_path: Path) -> None:
     pytest.importorskip("torch")
     if CHROMIUM is None or not (ROOT / "sdk" / "dist" / "browser" / "index.js").exists():

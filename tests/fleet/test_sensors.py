@@ -14,6 +14,8 @@ import pytest
 from tests.cli.invocation import ran
 from tests.fleet.federation import federation
 
+pytestmark = pytest.mark.slow
+
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "sensors"
 TRUE_MEAN = 77.8
 """The mean of the stations' mean PM2.5, with each reading clamped to 300."""
@@ -29,7 +31,6 @@ def here(tmp_path, real_data, monkeypatch):
     return here
 
 
-@pytest.mark.slow
 def test_stations_learn_a_forecast_and_virtual_ones_measure_the_air(here, tmp_path, capfd):
     (tmp_path / "federation").mkdir()
     with federation(tmp_path / "federation") as fed:

@@ -20,6 +20,8 @@ from hansa.errors import HansaError
 from tests.deployment.federation import ANYTHING, drive
 from tests.deployment.table_sites import fetch_run, start_sites
 
+pytestmark = pytest.mark.slow
+
 POLICY = replace(ANYTHING, min_rows=SAFE_POLICY.min_rows, disclosure=SAFE_POLICY.disclosure, expressions="any")
 SIZES = {"north": 220, "south": 160, "west": 130}
 SHARED = ("columns", "categories", "classes")
@@ -162,7 +164,6 @@ TRAININGS = sorted(
 )
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @pytest.mark.parametrize(("options", "split", "learner"), TRAININGS)
 def test_training(tmp_path, options, split, learner):
@@ -183,7 +184,6 @@ def test_training(tmp_path, options, split, learner):
     np.testing.assert_allclose(*predictions, rtol=1e-3)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("query", "options"), list(itertools.product(QUERIES, ["defaults", "cohort", "ids", "person"]))
 )
@@ -198,7 +198,6 @@ def test_query(tmp_path, query, options):
         assert "min_rows" in " ".join(second.remarks)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("refusal", "learner"), list(itertools.product(REFUSALS, LEARNERS)))
 def test_refusal(tmp_path, refusal, learner):
     part, words = REFUSALS[refusal]

@@ -76,6 +76,7 @@ def textbook_histogram(codes, grad_hess):
     return np.array([[sum_rows(grad_hess[column == code]) for code in range(BINS)] for column in codes])
 
 
+@pytest.mark.slow(except_for=["numpy-10000", "numpy-0", "numpy-1"])
 @pytest.mark.parametrize("size", [0, 1, 10_000])
 @pytest.mark.usefixtures("each_implementation")
 def test_histograms(size):
@@ -96,6 +97,7 @@ def test_codes_beyond_the_bins_count_as_missing():
     np.testing.assert_array_equal(*(build_histograms(each, leaves, grad_hess, BINS) for each in (beyond, codes)))
 
 
+@pytest.mark.slow(except_for=["numpy-7", "numpy-3", "numpy-256", "numpy-64"])
 @pytest.mark.usefixtures("each_implementation")
 @pytest.mark.parametrize("bins", [3, 7, 64, 256])
 def test_bundles_change_no_histogram(bins):
@@ -125,12 +127,14 @@ def test_binning(n_edges):
     np.testing.assert_array_equal(Bins(256, (edges,)).codes(values[:, None])[0], expected)
 
 
+@pytest.mark.slow(except_for=["numpy"])
 @pytest.mark.usefixtures("each_implementation")
 def test_selecting_the_rows_of_leaves():
     rows, slots = kernels.select_rows(np.int32([2, 0, -1, 1, 2, 1]), np.int32([1, -1, 0, -1]))
     assert (rows.tolist(), slots.tolist()) == ([0, 1, 4], [0, 1, 0])
 
 
+@pytest.mark.slow(except_for=["numpy"])
 @pytest.mark.usefixtures("each_implementation")
 def test_routing_goes_on_only_from_a_tree_that_has_grown():
     x, y = draw_table(2)
@@ -238,6 +242,7 @@ def test_compact_answers_add_up_to_the_pooled_histogram(scale, integers_per_bin)
     np.testing.assert_array_equal(compact.expand(total, cells, radix, units, (4, BINS)), pooled * units)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("values_per_pass", [1, 1 << 15])
 @pytest.mark.parametrize("seed", range(6))
 def test_both_implementations_round_alike(seed, values_per_pass, assert_same_bits, monkeypatch):
@@ -258,6 +263,7 @@ def test_both_implementations_round_alike(seed, values_per_pass, assert_same_bit
         assert_same_bits(partial(compact.expand, sums, cells, radix, rng.random(3), (columns, bins)))
 
 
+@pytest.mark.slow
 def test_both_implementations_round_alike_beyond_one_chunk_of_rows(assert_same_bits):
     rng = np.random.default_rng(0)
     codes = rng.integers(BINS, size=(5, 300_000), dtype=np.uint8)
@@ -301,6 +307,7 @@ def draw_table(classes):
     return x, y
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("classes", "settings"),
     [(2, {"categorical": (1,)}), (3, {"max_leaves": 9}), (4, {"loss": "poisson", "top_rate": 0.3, "other_rate": 0.3})],

@@ -12,6 +12,8 @@ from hansa.reporting.report import report
 from tests.monitoring.folders import write_run_named
 from tests.offline import CHROMIUM, CHROMIUM_ARGUMENTS
 
+pytestmark = pytest.mark.slow
+
 FRAME = """<!doctype html><pre id="found"></pre><iframe src="report.html" style="width:{width}px;height:900px"></iframe><script>
 addEventListener("load", () => {{
   const frame = document.querySelector("iframe"), page = frame.contentDocument
@@ -22,7 +24,6 @@ addEventListener("load", () => {{
 }})</script>"""
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(CHROMIUM is None, reason="needs Chromium")
 @pytest.mark.parametrize("width", [320, 1000])
 def test_no_element_overflows_page(tmp_path: Path, width: int) -> None:

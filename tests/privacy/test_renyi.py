@@ -5,8 +5,9 @@ import pytest
 from hansa.privacy.accountant import INTEGER_ORDERS
 from hansa.privacy.renyi import compute_gaussian_divergences, convert_to_epsilon
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_closed_forms_equal_dp_accounting():
     dp = pytest.importorskip("dp_accounting")
 

@@ -10,8 +10,9 @@ import pytest
 from bench.quality import boosting
 from hansa.learners.metrics import roc_auc
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_federated_trees_match_pooled_xgboost(real_data: Callable[[str], Path]) -> None:
     real_data("fate-vertical-and-horizontal")  # skips the test without it
     (x, y), (test, truth) = (boosting.read_tables(names) for names in (boosting.BANKS, ("test",)))

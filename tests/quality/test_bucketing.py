@@ -14,8 +14,9 @@ import torch
 from bench.quality import bucketing
 from bench.quality.bucketing_network import Network, add_gradients, add_gradients_batched, compile_kernels
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_bucketing_prevents_geometric_median_collapse(real_data: Callable[[str], Path]) -> None:
     real_data("mnist")  # skips the test without it
     images = bucketing.Images()
@@ -26,7 +27,6 @@ def test_bucketing_prevents_geometric_median_collapse(real_data: Callable[[str],
     assert without_bucketing < 0.2 < 0.6 < with_bucketing
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("rule", "attack"), [("cclip", "mimic"), ("rfa", "label_flip")])
 def test_training_resumes_from_checkpoint(
     rule: str, attack: str, real_data: Callable[[str], Path], tmp_path: Path
@@ -42,7 +42,6 @@ def test_training_resumes_from_checkpoint(
     assert resumed.iteration == 2 and torch.equal(original.sent, resumed.sent)
 
 
-@pytest.mark.slow
 def test_compiled_gradients_match_pytorch() -> None:
     if compile_kernels(8) is None:
         pytest.skip("no C compiler is installed")

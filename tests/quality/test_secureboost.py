@@ -12,8 +12,9 @@ import pytest
 from bench.quality import secureboost, split_learning
 from hansa.learners.metrics import roc_auc
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_trees_match_xgboost_on_joined_table(real_data: Callable[[str], Path]) -> None:
     real_data("fate-vertical-and-horizontal")  # skips the test without it
     data: dict[str, Any] = split_learning.read_tables()
@@ -24,7 +25,6 @@ def test_trees_match_xgboost_on_joined_table(real_data: Callable[[str], Path]) -
     assert auc > roc_auc(y, secureboost.TREES.train(guest, y).predict(guest)) + 0.04
 
 
-@pytest.mark.slow
 def test_host_features_help_and_leaves_leak_little(real_data: Callable[[str], Path]) -> None:
     real_data("fate-vertical-and-horizontal")  # skips the test without it
     data = split_learning.read_tables(max_rows=6000)

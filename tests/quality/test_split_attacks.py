@@ -6,8 +6,9 @@ import pytest
 
 from bench.quality.split_attacks import UNDEFENDED, train_and_attack
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_defences_mitigate_all_attacks_but_model_completion() -> None:
     undefended, baseline = train_and_attack(**UNDEFENDED)
     assert undefended.model > baseline.model + 0.02

@@ -9,8 +9,9 @@ import pytest
 
 from bench.quality import split_learning
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_host_features_help_and_labels_stay_hidden(real_data: Callable[[str], Path]) -> None:
     real_data("fate-vertical-and-horizontal")  # skips the test without it
     data = split_learning.read_tables(max_rows=8000)

@@ -25,6 +25,8 @@ from tests.simulation.cases import (
     get_model_bytes,
 )
 
+pytestmark = pytest.mark.slow
+
 forks = pytest.mark.skipif("fork" not in multiprocessing.get_all_start_methods(), reason="this platform cannot fork")
 
 
@@ -33,7 +35,6 @@ def run(case: Case, learner: Any = None, seed: int = 3, **changes: Any) -> hs.Ru
     return result.raise_if_failed()
 
 
-@pytest.mark.slow
 @forks
 @every_case
 def test_log_depends_on_seed_but_not_workers(case: Case) -> None:
@@ -49,7 +50,6 @@ def test_log_depends_on_seed_but_not_workers(case: Case) -> None:
     assert run(case, seed=4).log.digest() != serial.log.digest()
 
 
-@pytest.mark.slow
 @forks
 @pytest.mark.parametrize("name", ["fedavg", "fedbuff at once"])
 def test_multi_batch_cohort_is_identical_with_workers_or_resume(
@@ -77,7 +77,6 @@ def test_multi_batch_cohort_is_identical_with_workers_or_resume(
     )
 
 
-@pytest.mark.slow
 def test_faults_and_devices_change_the_log() -> None:
     case = next(c for c in CASES if c.name == "faults")
     digests = {
@@ -91,7 +90,6 @@ def test_faults_and_devices_change_the_log() -> None:
     assert case.changes == {"devices": FLEET, "faults": FAULTS}
 
 
-@pytest.mark.slow
 @forks
 @pytest.mark.parametrize(("name", "engine"), [("faults", "sequential"), ("fedavg", "auto")])
 def test_torch_log_is_independent_of_workers(name: str, engine: str) -> None:

@@ -12,6 +12,8 @@ from hansa.errors import ProgramFailed
 from hansa.simulation.initial_model import save_bundle_model, save_initial_model
 from hansa.simulation.settings import Simulation
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = """
 import os
 
@@ -43,7 +45,6 @@ def build_model(folder: Path, plan_text: str) -> Path:
     return file
 
 
-@pytest.mark.slow
 def test_script_that_lacks_data_at_the_submitter_fails_with_a_remedy_that_works(tmp_path: Path) -> None:
     with pytest.raises(ProgramFailed, match=r"KeyError: 'HANSA_DATA'.*started on this machine.*give it sample data"):
         build_model(tmp_path, PLAN)
@@ -53,7 +54,6 @@ def test_script_that_lacks_data_at_the_submitter_fails_with_a_remedy_that_works(
     assert model_file.load_initial_model(file).params.flat.tolist() == [1, 2, 3]
 
 
-@pytest.mark.slow
 def test_model_init_asks_the_script(tmp_path: Path) -> None:
     (tmp_path / "sample.txt").write_text("1 2 3")
     submitted = build_model(tmp_path, PLAN + SAMPLE)
@@ -61,7 +61,6 @@ def test_model_init_asks_the_script(tmp_path: Path) -> None:
     assert (tmp_path / "written.safetensors").read_bytes() == submitted.read_bytes()
 
 
-@pytest.mark.slow
 def test_script_that_fails_on_its_sample_is_not_asked_for_one(tmp_path: Path) -> None:
     (tmp_path / "sample.txt").write_text("no numbers")
     with pytest.raises(ProgramFailed, match=r"ValueError.*try the plan with hansa simulate"):

@@ -22,6 +22,8 @@ from tests.deployment.worker.owner import Owner
 from tests.vertical.psi.cases import BANK, PHONE, table
 from tests.vertical.secureboost.cases import SMALL_TREES, data
 
+pytestmark = pytest.mark.slow
+
 M = TypeVar("M", bound=Message)
 
 TABLES = {
@@ -63,7 +65,6 @@ def rows(owner: Owner) -> dict[str, list[int]]:
     return {name: result(owner, name, Alignment).rows.array.tolist() for name in owner.parties}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("method", "stride"), [("ecdh", 1), ("oblivious_transfer", 5)])
 def test_psi_survives_kill_at_any_event(method: Any, stride: int, tmp_path: Path) -> None:
     align = PSI(method=method)
@@ -80,7 +81,6 @@ def test_psi_survives_kill_at_any_event(method: Any, stride: int, tmp_path: Path
             assert sent[0] == sent[1], (party, event)
 
 
-@pytest.mark.slow
 def test_guest_killed_between_checkpoints_grows_same_trees(tmp_path: Path) -> None:
     """The kill loses what the guest had precomputed for the next tree."""
     both, boosting = data(), SecureBoost(trees=SMALL_TREES, level="toy", deadline=20.0)

@@ -9,6 +9,8 @@ import hansa as hs
 from hansa.cli.demo.hospital_data import shorten, simulate_baselines, write_tables
 from hansa.data.readers import sklearn_datasets
 
+pytestmark = pytest.mark.slow
+
 
 def score_scikit_learn_alone(folder):
     """Return the mean accuracy of hospitals that train on all their rows, with trees whose leaves may be tiny."""
@@ -17,7 +19,6 @@ def score_scikit_learn_alone(folder):
     return sum(model.score(test.iloc[:, :-1], test["diagnosis"]) for model in models) / len(models)
 
 
-@pytest.mark.slow
 def test_federating_gains_over_ten_seeds(tmp_path):
     scores = pd.DataFrame(columns=["federated", "alone", "alone with scikit-learn"], dtype=float)
     for seed in range(10):
@@ -36,7 +37,6 @@ def test_federating_gains_over_ten_seeds(tmp_path):
         assert ttest_rel(scores["federated"], scores[baseline]).confidence_interval().low > 0
 
 
-@pytest.mark.slow
 def test_tables_need_no_scikit_learn(tmp_path, monkeypatch):
     monkeypatch.setattr(sklearn_datasets, "find_spec", lambda _: None)
     assert write_tables(tmp_path).target == "digit"

@@ -15,6 +15,8 @@ from hansa.core.expressions.tree import Call, walk
 from tests.core.expressions import grammar
 from tests.core.expressions.tables import compute
 
+pytestmark = pytest.mark.slow
+
 duckdb = pytest.importorskip("duckdb")
 
 SEEDS = range(120)
@@ -44,7 +46,6 @@ def is_same(cell: Any, expected: Any) -> bool:
     return bool(cell == expected)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_every_form_with_random_operands(seed: int) -> None:
     random = Random(seed)
@@ -64,7 +65,6 @@ def test_every_form_with_random_operands(seed: int) -> None:
     assert not differences, "\n".join(differences)
 
 
-@pytest.mark.slow
 def test_forms_cover_the_allowlist() -> None:
     random = Random(0)
     texts = [grammar.fill(form, 0, random)[0] for _, form in grammar.ALL_FORMS]

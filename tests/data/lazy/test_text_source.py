@@ -9,6 +9,8 @@ import torch
 import hansa as hs
 from hansa.errors import DataError
 
+pytestmark = pytest.mark.slow
+
 WORDS = ["<pad>", "<eos>", "<unk>", "user", "assistant", ":", "hi", "there", "bye", "é"]
 
 
@@ -77,7 +79,6 @@ def test_labels_agree_across_parties(load):
     assert [collate(skewed.shard(party))["labels"] for party in (0, 1)] == [[0], [1]]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("content", "message"),
     [
@@ -113,7 +114,6 @@ def train(model, batches):
         optimizer.step()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["loop", "trainer"])
 def test_reported_loss_is_the_language_models_own(load, tmp_path, kind):
     from transformers import Trainer, TrainingArguments

@@ -20,6 +20,8 @@ from tests.deployment.faults import memory_cluster
 from tests.deployment.faults.homes import NAMES
 from tests.deployment.faults.process_cluster import Machine, ProcessCluster, Proxy, free_port, process_cluster
 
+pytestmark = pytest.mark.slow
+
 FAULTS = 54
 PLAN = testbed.plan(hs.FedAvg(rounds=FAULTS // 2 + 6, cohort=3, quorum=1.0, deadline=600.0))
 PAUSE = 0.3
@@ -116,7 +118,6 @@ class Chaos:
         asyncio.get_running_loop().call_later(PAUSE * share, action)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1])
 def test_chaos_run_matches_fault_free_model(tmp_path: Path, seed: int) -> None:
     port = free_port()

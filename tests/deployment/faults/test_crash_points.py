@@ -20,6 +20,8 @@ from tests.deployment.faults import memory_cluster
 from tests.deployment.faults.homes import NAMES, Homes
 from tests.deployment.faults.memory_cluster import Cut, Kill, KillWorker, Outcome
 
+pytestmark = pytest.mark.slow
+
 PLANS: dict[str, Protocol] = {
     "fedavg": hs.FedAvg(rounds=2, cohort=3),
     "scaffold": hs.Scaffold(rounds=2, cohort=3),
@@ -116,12 +118,10 @@ def check(homes: Homes, tmp_path: Path, name: str, kind: str, step: int, first: 
 
 
 @pytest.mark.parametrize("name", PLANS)
-@pytest.mark.slow
 def test_fault_free_run_leaves_no_garbage(homes: Homes, tmp_path: Path, name: str) -> None:
     run_baseline(homes, tmp_path, name)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("first", range(7))
 def test_recovers_from_every_crash_point(homes: Homes, tmp_path: Path, first: int) -> None:
     """Each case takes every seventh crash point. The step is odd, so that it has kills before and after commits."""
@@ -129,7 +129,6 @@ def test_recovers_from_every_crash_point(homes: Homes, tmp_path: Path, first: in
     assert check(homes, tmp_path, "scaffold", "kills", step=7, first=first) >= 14
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "kind"),
     [("scaffold", "cuts"), ("scaffold", "workers"), ("d_psgd", "kills"), ("d_psgd", "cuts"), ("d_psgd", "workers")],
@@ -138,7 +137,6 @@ def test_recovers_from_fault_at_every_third_step(homes: Homes, tmp_path: Path, n
     assert check(homes, tmp_path, name, kind, 3) > 30
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["scaffold"])
 def test_finished_work_is_resent_not_recomputed(homes: Homes, tmp_path: Path, name: str, fits: list[int]) -> None:
     baseline = run_baseline(homes, tmp_path, name)
@@ -159,7 +157,6 @@ def test_finished_work_is_resent_not_recomputed(homes: Homes, tmp_path: Path, na
     assert finished > 3
 
 
-@pytest.mark.slow
 def test_duplicate_packets_are_ignored(homes: Homes, tmp_path: Path) -> None:
     baseline = run_baseline(homes, tmp_path, "fedavg")
     for kind in (packets.Sending, packets.Batch):
@@ -173,7 +170,6 @@ def test_duplicate_packets_are_ignored(homes: Homes, tmp_path: Path) -> None:
         assert outcome.rounds == baseline.rounds
 
 
-@pytest.mark.slow
 def test_duplicate_piece_closes_stream_but_not_run(homes: Homes, tmp_path: Path) -> None:
     baseline = run_baseline(homes, tmp_path, "fedavg")
     remaining = [3]
@@ -192,7 +188,6 @@ def test_duplicate_piece_closes_stream_but_not_run(homes: Homes, tmp_path: Path)
     )
 
 
-@pytest.mark.slow
 def test_recovers_from_several_crashes_in_one_run(homes: Homes, tmp_path: Path) -> None:
     baseline = run_baseline(homes, tmp_path, "scaffold")
     kills = [Kill("hub", 7, True), Kill("ada", 6, False), Kill("cleo", 9, True), Kill("hub", 12, False)]

@@ -26,6 +26,8 @@ from tests.deployment.faults.process_cluster import (
     wait_for_exit,
 )
 
+pytestmark = pytest.mark.slow
+
 PLAN = testbed.plan(hs.FedAvg(rounds=2, cohort=3))
 
 
@@ -49,7 +51,6 @@ async def submit(cluster: ProcessCluster, plan: str = PLAN) -> str:
     return answer.run
 
 
-@pytest.mark.slow
 def test_killed_hub_and_node_recover_without_orphans(homes: Homes, tmp_path: Path) -> None:
     baseline = run_baseline(homes, tmp_path)
 
@@ -75,7 +76,6 @@ def test_killed_hub_and_node_recover_without_orphans(homes: Homes, tmp_path: Pat
     asyncio.run(scenario())
 
 
-@pytest.mark.slow
 def test_graceful_shutdown_leaves_no_orphans_and_run_resumes(homes: Homes, tmp_path: Path) -> None:
     plan = testbed.plan(hs.FedAvg(rounds=30, cohort=3))
     baseline = run_baseline(homes, tmp_path, plan)
@@ -106,7 +106,6 @@ def test_graceful_shutdown_leaves_no_orphans_and_run_resumes(homes: Homes, tmp_p
     asyncio.run(second(asyncio.run(first())))
 
 
-@pytest.mark.slow
 def test_node_keeps_work_while_hub_is_down(homes: Homes, tmp_path: Path) -> None:
     baseline = run_baseline(homes, tmp_path)
 
@@ -133,7 +132,6 @@ def test_node_keeps_work_while_hub_is_down(homes: Homes, tmp_path: Path) -> None
     asyncio.run(scenario())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("who", "what", "number"), [("hub", "before", 4), ("hub", "writes", 7), ("bela", "after", 7), ("bela", "reads", 4)]
 )
@@ -169,7 +167,6 @@ async def submit_and_lose_node(cluster: ProcessCluster, name: str, submission: a
     return answer.run
 
 
-@pytest.mark.slow
 def test_run_fails_if_server_is_lost_and_can_be_resumed(homes: Homes, tmp_path: Path) -> None:
     plan = testbed.plan(hs.FedAvg(rounds=30, cohort=3))
     baseline = run_baseline(homes, tmp_path, plan)
@@ -195,7 +192,6 @@ def test_run_fails_if_server_is_lost_and_can_be_resumed(homes: Homes, tmp_path: 
     asyncio.run(scenario())
 
 
-@pytest.mark.slow
 def test_decentralized_run_completes_without_lost_peer(homes: Homes) -> None:
     plan = testbed.plan(DecentralizedSGD(rounds=40, deadline=1.0))
 

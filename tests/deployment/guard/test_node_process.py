@@ -13,6 +13,8 @@ from hansa.deployment.worker.data.binding import Binding
 from tests.deployment.federation import DATA, drive
 from tests.deployment.table_sites import start_sites
 
+pytestmark = pytest.mark.slow
+
 RECORDING_HANSA = """
 import json, runpy, sys
 try:
@@ -36,7 +38,6 @@ async def start_hansa(folder, *arguments):
     return await asyncio.create_subprocess_exec(sys.executable, "-c", RECORDING_HANSA, *arguments, cwd=folder)
 
 
-@pytest.mark.slow
 def test_node_loads_no_hub_reader_learner_or_fleet(tmp_path):
     table = tmp_path / "rows.csv"
     table.write_text("x,y\n" + "".join(f"{x:.3f},{int(x > 0)}\n" for x in np.random.default_rng(0).normal(size=200)))

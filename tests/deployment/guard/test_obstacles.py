@@ -8,8 +8,9 @@ import hansa as hs
 from hansa.deployment.wire.waiting import separate_obstacles
 from tests.deployment.federation import ANYTHING, drive, federation, iris
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_only_an_allowed_submitter_learns_all_obstacles(tmp_path):
     strict = replace(ANYTHING, protocols=("fedprox",), learners=("mlp",))
     plan = hs.Plan(hs.FedAvg(rounds=2, cohort=3), hs.learners.Softmax())

@@ -12,6 +12,8 @@ from hansa.deployment.worker.data import binding, loading
 from hansa.deployment.worker.inline import InlineWorkers
 from tests.deployment.federation import DATA, drive, federation
 
+pytestmark = pytest.mark.slow
+
 PLAN = """
 [protocol]
 name = "fedavg"
@@ -23,7 +25,6 @@ private = { noise_multiplier = 1.0 }
 """
 
 
-@pytest.mark.slow
 def test_node_splits_per_row_and_refuses_fitted_steps(tmp_path):
     rows = [f"{number},{'ab'[number % 2]}" for number in range(300)]
     (tmp_path / "full.csv").write_text("\n".join(["dose,label", *rows]))

@@ -15,6 +15,8 @@ from bench.deployment.postgresql import Cluster
 from hansa.deployment.transport.hub_client import calling
 from tests.deployment.s3 import bucket
 
+pytestmark = pytest.mark.slow
+
 
 async def time_to_next_round(pair: HubPair, run: str, since: float) -> float:
     """Return the seconds from ``since`` to the run's next round."""
@@ -25,7 +27,6 @@ async def time_to_next_round(pair: HubPair, run: str, since: float) -> float:
     raise AssertionError("the run ended without another round")
 
 
-@pytest.mark.slow
 def test_run_survives_leader_kill_leader_pause_and_database_restart(postgresql: Cluster, tmp_path: Path) -> None:
     def step_downs() -> int:
         return (tmp_path / "hub.log").read_text().count('reason="PostgreSQL database')
@@ -63,7 +64,6 @@ def test_run_survives_leader_kill_leader_pause_and_database_restart(postgresql: 
     asyncio.run(scenario())
 
 
-@pytest.mark.slow
 def test_run_survives_loss_of_leader_spool_with_s3_replica(
     postgresql: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

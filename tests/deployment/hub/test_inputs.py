@@ -13,6 +13,8 @@ from hansa import plan as plans
 from hansa.errors import ConfigError
 from tests.deployment.federation import PLAN, TWO, Federation, drive, federation
 
+pytestmark = pytest.mark.slow
+
 FIRST = PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 2")
 SECOND = FIRST.replace("trial", "second").replace("seed = 7", "seed = 8") + '\n[inputs]\nmodel = "run:trial"\n'
 
@@ -24,7 +26,6 @@ async def run_to_completion(fed: Federation, text: str, **fields: Any) -> str:
     return run
 
 
-@pytest.mark.slow
 def test_second_run_continues_from_first(tmp_path: Path) -> None:
     plain = SECOND.replace('\n[inputs]\nmodel = "run:trial"\n', "")
     first = hansa.simulate(plans.parse(FIRST, {})[0], TWO)
@@ -43,7 +44,6 @@ def test_second_run_continues_from_first(tmp_path: Path) -> None:
     drive(scenario())
 
 
-@pytest.mark.slow
 def test_missing_or_foreign_input_run_is_rejected(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO) as fed:

@@ -26,6 +26,8 @@ from hansa.deployment.wire import api
 from hansa.errors import ConfigError, HansaError, LinkError, NotAuthorized
 from tests.deployment.federation import ANYTHING, DATA, PLAN, TWO, Federation, drive, federation
 
+pytestmark = pytest.mark.slow
+
 FEDAVG = PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 2")
 START: dict[str, Any] = {
     "weight": np.arange(1, 13, dtype=np.float32).reshape(3, 4) / 10,
@@ -64,7 +66,6 @@ def is_spool_empty(fed: Federation) -> bool:
     return not fed.hub.spool.files() and not any(fed.hub.mailbox.incoming.values())
 
 
-@pytest.mark.slow
 def test_uploaded_model_survives_hub_restart(tmp_path: Path) -> None:
     file, other = write_model(tmp_path), write_model(tmp_path, "other", weight=np.zeros((3, 5), np.float32))
     unknown = write_model(tmp_path, "unknown", bias=np.zeros(3, np.float32))
@@ -102,7 +103,6 @@ def test_uploaded_model_survives_hub_restart(tmp_path: Path) -> None:
     drive(scenario())
 
 
-@pytest.mark.slow
 def test_server_on_a_node_starts_from_the_uploaded_model_and_verifies_it(tmp_path: Path) -> None:
     file = write_model(tmp_path)
     other = write_model(tmp_path, "other", bias=np.zeros(3, np.float32))
@@ -144,7 +144,6 @@ def test_server_on_a_node_starts_from_the_uploaded_model_and_verifies_it(tmp_pat
     drive(scenario())
 
 
-@pytest.mark.slow
 def test_invalid_upload_is_rejected_and_leaves_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = write_model(tmp_path)
     content, request = file.read_bytes(), make_request(file)

@@ -11,6 +11,8 @@ from hansa.deployment.wire.events import PublishedSelected
 from hansa.privacy import PrivacyBudget
 from tests.deployment.federation import ANYTHING, DATA, drive, federation, iris
 
+pytestmark = pytest.mark.slow
+
 STRICT = replace(ANYTHING, published_constructions_only=True)
 
 
@@ -33,7 +35,6 @@ async def set_policy(fed, policy):
     await fed.until(lambda: requirements["node-0"].published_only == policy.requires_published)
 
 
-@pytest.mark.slow
 def test_default_dp_plan_runs_in_its_published_variant(tmp_path):
     budget = PrivacyBudget(3.0, population=3)
     default = make_plan(hs.clip(1.0) | hs.secure_sum(), privacy=budget)
@@ -68,7 +69,6 @@ def test_default_dp_plan_runs_in_its_published_variant(tmp_path):
     drive(scenario(), 600.0)
 
 
-@pytest.mark.slow
 def test_default_quorum_rises_only_if_the_run_could_not_start_with_it(tmp_path):
     default = hs.Plan(hs.FedAvg(rounds=1, cohort=2), hs.learners.Softmax())
     both = hs.Plan(hs.FedAvg(rounds=1, cohort=2, quorum=1.0), hs.learners.Softmax())

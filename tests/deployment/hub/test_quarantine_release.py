@@ -16,8 +16,9 @@ from hansa.errors import ConfigError, NotAuthorized
 from tests.deployment.federation import drive, federation
 from tests.deployment.hub.runs import QUARANTINE_PLAN, wait_for_verdict
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_operator_releases_party_from_quarantine(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -15,8 +15,9 @@ from hansa.deployment.operations.backup_record import mark_backup
 from hansa.deployment.operations.health_reporter import send_report
 from tests.deployment.federation import PLAN, TWO, drive, federation
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_status_shows_reports_and_blocked_runs(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, TWO, start=["node-0"]) as fed:

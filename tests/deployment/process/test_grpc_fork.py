@@ -8,6 +8,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("grpc")
 
 FORKS = """
@@ -48,7 +50,6 @@ print(sorted(set(ends)))
 """
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="forking with threads is supported only on Linux")
 def test_child_forked_during_calls_does_not_crash() -> None:
     environment = {name: value for name, value in os.environ.items() if name != "GRPC_ENABLE_FORK_SUPPORT"}

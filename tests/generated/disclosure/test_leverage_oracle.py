@@ -17,6 +17,8 @@ from hansa.analytics import Correlation, GroupComparison, Regression, Statistics
 from tests.generated.disclosure.hospitals import POLICY, SITES, make_plan, simulate_at_nodes
 from tests.generated.disclosure.patients import PATIENTS, divide_among_sites, make_patients
 
+pytestmark = pytest.mark.slow
+
 DIRECTIONS = 16
 """The other patients change together, in this many random ways. Too few could show a leak where there is none."""
 VARIABLES = {"copy": "CASE WHEN age = 97 THEN 0 ELSE cd4 END", "younger": "CASE WHEN age < 97 THEN cd4 END"}
@@ -104,19 +106,16 @@ def measure_query(first, second, aggregation, policy):
     return measure_leverage(release, step=1e-3, tolerance=1e-4)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("first", "second", "aggregation"), CASES)
 def test_one_approval_gives_no_exact_value(first, second, aggregation):
     assert measure_query(first, second, aggregation, POLICY) < 0.9
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("first", "second"), [("mean", "missing covariate"), ("alone", "similar covariates")])
 def test_oracle_finds_her_value_under_the_trusted_profile(first, second):
     assert measure_query(first, second, "secure", replace(POLICY, profile="trusted")) > 0.99
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("profile", ["checked", "trusted"])
 @pytest.mark.parametrize(
     "columns", [("transplant", "sex"), ("planned", "given"), ("sex", "recorded_sex")], ids="+".join

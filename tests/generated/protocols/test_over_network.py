@@ -29,6 +29,8 @@ from tests.generated.protocols.recipes import (
     write_tables,
 )
 
+pytestmark = pytest.mark.slow
+
 PART_PREDICTS = {"secureboost", "split_learning", "vertical_regression", "mpc_regression"}
 
 
@@ -314,7 +316,6 @@ def run_trial(shared, name):
     return trials[name]
 
 
-@pytest.mark.slow
 def test_joint_prediction_needs_a_vertical_model_of_ones_own(shared):
     cluster, horizontal, vertical = shared[0], run_trial(shared, "ditto"), run_trial(shared, "secureboost")
     with pytest.raises(CommandFailed, match="did not train a model that is split across parties"):
@@ -326,7 +327,6 @@ def test_joint_prediction_needs_a_vertical_model_of_ones_own(shared):
         cluster.hansa("", "predict", part, cluster.folder / "applicants.csv")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in NAMES if name not in DEPLOYED_ELSEWHERE])
 def test_protocol_delivers_its_result_despite_kills(name, shared):
     run_trial(shared, name)

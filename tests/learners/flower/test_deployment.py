@@ -19,6 +19,8 @@ from hansa.deployment.node import owner_socket
 from tests.deployment.faults.process_cluster import free_port
 from tests.learners.flower.projects import run_with_flower, write_project
 
+pytestmark = pytest.mark.slow
+
 NODES = ("north", "south", "west")
 POLICY = '[policy]\napproval = "automatic"\n' + "".join(
     f'{name} = ["*"]\n' for name in ("submitters", "data", "protocols", "learners", "code")
@@ -85,7 +87,6 @@ def deploy(machines, options, programs=""):
         machines.start(name)
 
 
-@pytest.mark.slow
 def test_secure_run_equals_flower_after_hub_and_node_are_killed_in_training(tmp_path, capsys):
     project, hub, trigger = write_project(tmp_path / "app"), tmp_path / "hub", tmp_path / "trigger"
     run_command("import", "flower", project)
@@ -111,7 +112,6 @@ def test_secure_run_equals_flower_after_hub_and_node_are_killed_in_training(tmp_
         np.testing.assert_allclose(model[name], expected, rtol=0, atol=1e-5)
 
 
-@pytest.mark.slow
 def test_app_in_a_bundle_equals_flower_without_being_installed(tmp_path, capsys):
     project, hub = write_project(tmp_path / "app"), tmp_path / "hub"
     run_command("import", "flower", project)

@@ -13,6 +13,8 @@ import hansa as hs
 from hansa import client
 from tests.learners.script.in_thread import simulate_script
 
+pytestmark = pytest.mark.slow
+
 BOTH = hs.FedAvg(rounds=2, cohort=2, quorum=1.0)
 
 
@@ -52,7 +54,6 @@ def check_styles(folder):
         train(folder / "unloaded", "receive", build)
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="scripts need POSIX")
 @pytest.mark.skipif(not all(map(importlib.util.find_spec, ("keras", "torch"))), reason="needs Keras and PyTorch")
 def test_torch_names_fit_a_keras_model(tmp_path):
