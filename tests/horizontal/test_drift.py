@@ -343,7 +343,7 @@ def test_docs_list_algorithms_that_need_client_scalars() -> None:
         Path("docs/train/plans.md").read_text(encoding="utf-8"),
         hs.learners.MLP(optimizer=hs.SGD(0.01)),
     )
-    (line,) = (part for part in text.split("\n\n") if "need averages of client scalars" in part)
+    (line,) = (part for part in text.split("\n\n") if "need averages of client scalars" in " ".join(part.split()))
     needing = set()
     for name in registry.names("protocols"):
         kind = registry.find("protocols", name)

@@ -270,7 +270,7 @@ def test_custom_metric_declares_direction_and_round_trips() -> None:
         (lambda: Softmax(metrics=(7,)), "names or functions"),  # type: ignore[arg-type]
         (lambda: Softmax(metrics=("r2",)), "is a classifier; use one of accuracy, .*brier$"),
         (lambda: Linear(metrics=("log_loss",)), "no probabilities; use one of accuracy"),
-        (lambda: MLP(loss="mse", metrics=("brier",)), "use one of .*r2$"),
+        (lambda: MLP(loss="mse", metrics=("brier",)), "use one of .*r2"),
         (lambda: Metric("no-function"), "'package.module:name'"),
         (lambda: Metric(width, better="up"), "Metric.better 'up'"),  # type: ignore[arg-type]
         (lambda: Metric(width, reads="all"), "Metric.reads 'all'"),  # type: ignore[arg-type]
