@@ -8,8 +8,8 @@ WORKERS ?= 2
 # forbid it to keep that bytecode, and each of a demo's dozen processes would then compile its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 PIP := $(BIN)/python -m pip install --quiet --quiet --disable-pip-version-check --no-compile --constraint constraints.txt
-# uv installs in a tenth of pip's time, and shows its progress. It does not read pip's settings, so it is given pip's folders
-# of wheels, which may hold a smaller build of PyTorch. Where uv fails, as behind a private index, pip takes over.
+# uv installs in a tenth of pip's time, and shows its progress. It does not read pip's settings, so it is given pip's
+# folders of wheels, which may hold a smaller build of PyTorch. Where uv fails, as behind a private index, pip takes over.
 UV := $(BIN)/uv pip install --python $(BIN)/python --constraint constraints.txt $(addprefix --find-links=,$(PIP_FIND_LINKS))
 install_packages = $(UV) $(1) || { echo "uv failed, so pip installs the packages; a few minutes, once"; $(PIP) $(1); }
 PYTEST := $(BIN)/python -m pytest -q $(PYTEST_OPTIONS)
@@ -53,7 +53,7 @@ slow: $(SLOW_NEEDS) ## run the slow tests in TESTS, or the share HANSA_TEST_RATE
 	@PYTHONPATH=$(abspath $(VENV)/flower) $(PYTEST) -n $(WORKERS) --dist worksteal -m slow --durations=20 $(TESTS)
 
 windows: $(VENV)/windows/.installed ## test a Windows Python under Wine against a Linux hub; needs Wine, MinGW and micromamba
-	@HANSA_TEST_WINDOWS=$(abspath $(VENV)/windows) $(PYTEST) tests/windows
+	@HANSA_TEST_RATE=1 HANSA_TEST_WINDOWS=$(abspath $(VENV)/windows) $(PYTEST) tests/windows
 
 check: types docs lint ## style, types, imports, public names and the documentation
 	@SITE=site $(BIN)/python -m pytest -q -m "not slow" tests/test_architecture.py tests/test_public_names.py tests/docs/test_site.py tests/docs/test_search.py

@@ -47,7 +47,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    if RATE < 1:
+    if RATE < 1 and terminalreporter.config.option.markexpr != "not slow":
         terminalreporter.line(f"The slow tests were sampled with HANSA_TEST_RATE={RATE:g} HANSA_TEST_SEED={SEED}")
 
     stats = terminalreporter.stats
