@@ -146,7 +146,11 @@ class FleetFederation(Cluster):
         gateways = {name for name in self.gateway_urls if self.machines[name].may_restart.is_set()}
 
         def have_closed():
-            return gateways <= {sent["party"] for sent in self.list_sent(run, MaskedSum) if sent["round"] == round}
+            closed = {sent["party"] for sent in self.list_sent(run, MaskedSum) if sent["round"] == round}
+
+            # The server does not wait for a gateway without reports, so the run may end before that one sends its sum.
+            logs = [(self.folder / f"{name}.log").read_text() for name in gateways - closed]
+            return all(f"run ended run={run}" in log for log in logs)
 
         until(have_closed, f"round {round} is closed")
         for gateway in gateways:
