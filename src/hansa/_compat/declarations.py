@@ -12,10 +12,9 @@ from typing import Any, Final
 
 from hansa.core.capabilities.data_options import OPTIONS
 from hansa.core.capabilities.features import BASIC_FEATURES, PARTIAL_TRAINING, Feature
-from hansa.core.capabilities.lookup import find_declaration
 from hansa.core.capabilities.optimizer import OptimizerInfo
 from hansa.core.capabilities.records import Capabilities, Requirements, TrainingSetting
-from hansa.core.introspection import get_signature
+from hansa.core.introspection import find_declaration, get_signature
 from hansa.core.learner import (
     SupportsGradients,
     SupportsPredict,

@@ -8,7 +8,11 @@ from __future__ import annotations
 
 import inspect
 import sys
+from collections.abc import Callable
 from functools import partial
+from typing import Any, TypeVar
+
+Record = TypeVar("Record")
 
 if sys.version_info >= (3, 14):
     from annotationlib import Format
@@ -18,3 +22,35 @@ if sys.version_info >= (3, 14):
 else:
     get_signature = inspect.signature
     get_annotations = inspect.get_annotations
+
+
+def is_built_in(component: object) -> bool:
+    """Return whether a component's class is Hansa's own. Any other may have been written for an earlier release."""
+    return type(component).__module__.startswith("hansa.")
+
+
+def find_declaration(component: Any, method: str, kind: type[Record]) -> Record | None:
+    """Return the record that a method of the component's class returns, or None if it has no such method.
+
+    A class that predates the contract may use the method's name for a field, or for a method with another purpose.
+    """
+    if not callable(getattr(type(component), method, None)):
+        return None
+
+    declare = getattr(component, method)
+    try:
+        record = declare() if callable(declare) else None
+    except TypeError:
+        if _needs_arguments(declare):
+            return None
+        raise
+
+    return record if isinstance(record, kind) else None
+
+
+def _needs_arguments(function: Callable[..., object]) -> bool:
+    try:
+        get_signature(function).bind()
+    except TypeError:
+        return True
+    return False

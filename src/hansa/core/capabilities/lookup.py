@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from hansa.core.capabilities.records import Capabilities, Requirements
 from hansa.core.capabilities.updates import UpdateHandling
 from hansa.core.capabilities.weights import WeightHandling
-from hansa.core.introspection import get_signature
+from hansa.core.introspection import find_declaration
 from hansa.core.privacy.events import is_mechanism
 from hansa.core.site import uses_site
-
-Record = TypeVar("Record")
 
 _WEIGHTS_UNDER_DP: Final = WeightHandling(
     "uniform", reason="differential privacy bounds every client's influence alike"
@@ -75,30 +73,3 @@ def _keeps_optimizer_state(learner: Any) -> bool:
 def _get_requirements(component: Any) -> Requirements:
     """Return what a protocol's or stage's method ``requirements`` declares, or an empty record."""
     return find_declaration(component, "requirements", Requirements) or Requirements()
-
-
-def find_declaration(component: Any, method: str, kind: type[Record]) -> Record | None:
-    """Return the record that a method of the component's class returns, or None if it has no such method.
-
-    A class that predates the contract may use the method's name for a field, or for a method with another purpose.
-    """
-    if not callable(getattr(type(component), method, None)):
-        return None
-
-    declare = getattr(component, method)
-    try:
-        record = declare() if callable(declare) else None
-    except TypeError:
-        if _needs_arguments(declare):
-            return None
-        raise
-
-    return record if isinstance(record, kind) else None
-
-
-def _needs_arguments(function: Callable[..., object]) -> bool:
-    try:
-        get_signature(function).bind()
-    except TypeError:
-        return True
-    return False

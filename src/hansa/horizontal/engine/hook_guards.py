@@ -18,7 +18,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.core.capabilities import Capabilities, check_work, list_features
-from hansa.core.capabilities.lookup import find_declaration
+from hansa.core.introspection import find_declaration
 from hansa.core.learner import Learner, LocalWork, uses_dp_sgd
 from hansa.core.params import Params
 from hansa.core.tensor import Array, Tensor
