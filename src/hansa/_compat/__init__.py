@@ -26,6 +26,7 @@ def install() -> None:
     for module in former_attributes.ATTRIBUTES:
         patches[module].append(former_attributes.attach_attributes)
     patches["hansa.core.learner"].append(former_attributes.attach_former_checks)
+    patches["hansa.core.party.interface"].append(_attach_party_flags)
 
     for module in v0_1.MODULES:
         patches[module].append(v0_1.patch)
@@ -35,3 +36,9 @@ def install() -> None:
 
     # First, or the path finder would load a module of an aliased package a second time under its former name.
     sys.meta_path.insert(0, Finder(dict(patches)))
+
+
+def _attach_party_flags(module: ModuleType) -> None:
+    from hansa._compat.wire.parties import attach_flags  # here, so that `import hansa` does not load hansa.core
+
+    attach_flags(module)

@@ -7,10 +7,12 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from functools import partial
 from typing import Any, Literal, Protocol, TypeAlias, TypeVar, final, overload
 
+from hansa._compat.wire.parties import adapt_peers
 from hansa.core.examples import Shard
 from hansa.core.message import Message
 from hansa.core.party.intake import DeviceIntake
 from hansa.core.rng import Key
+from hansa.core.wire_features import Peers
 
 M = TypeVar("M", bound=Message)
 N = TypeVar("N", bound=Message)
@@ -120,14 +122,9 @@ class Party(ABC):
         return ()
 
     @property
-    def may_have_older_peers(self) -> bool:
-        """Whether another machine of the run may run Hansa 0.3.0 or earlier. Only the hub can rule that out."""
-        return False
-
-    @property
-    def may_have_peers_before_0_5(self) -> bool:
-        """Whether another machine of the run may run Hansa 0.4.0 or earlier."""
-        return self.may_have_older_peers
+    def wire_peers(self) -> Peers:
+        """What all other machines of the run are known to support. Programs read it with :func:`get_peers`."""
+        return Peers()
 
     @property
     def device_intake(self) -> DeviceIntake | None:
@@ -258,6 +255,11 @@ class Party(ABC):
         Raises:
             IdentityError: the signature is invalid, or the public key of ``party`` is unknown.
         """
+
+
+def get_peers(me: Party) -> Peers:
+    """Return :attr:`Party.wire_peers`, also for a user's party or stand-in that was written for an earlier release."""
+    return adapt_peers(me)
 
 
 def get_secure_sum_emulation(me: Party) -> SecureSumEmulation | None:

@@ -9,9 +9,10 @@ from typing import Any, TypeVar, final
 from msgspec.structs import replace
 
 from hansa.core.message import Message
-from hansa.core.party import Party, SecureSumEmulation, Senders, get_secure_sum_emulation
+from hansa.core.party import Party, SecureSumEmulation, Senders, get_peers, get_secure_sum_emulation
 from hansa.core.protocol import GONE, OBSERVER, Withdraw
 from hansa.core.rng import Key
+from hansa.core.wire_features import Peers, WireFeature
 
 R = TypeVar("R")
 
@@ -71,8 +72,9 @@ class NestedParty(Party):
         return self._outer.max_message_bytes
 
     @property
-    def may_have_peers_before_0_5(self) -> bool:
-        return self._outer.may_have_peers_before_0_5
+    def wire_peers(self) -> Peers:
+        # Nested programs came with drivers, so every machine of such a run has at least their version.
+        return Peers(max(get_peers(self._outer).protocol, WireFeature.DRIVERS.protocol))
 
     @property
     def keeps_session_keys(self) -> bool:

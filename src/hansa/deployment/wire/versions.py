@@ -16,10 +16,10 @@ from typing import Final, final
 import msgspec
 
 from hansa._compat.sentences import rejects_tag
+from hansa._compat.wire.changed_rules import LEARNER_RUN_PROTOCOLS, REGRESSION_PROTOCOLS, REWEIGHTED_PROTOCOLS
 from hansa.core.message import Frame, Message, fields_of, tag_in
 from hansa.deployment.wire import api
 from hansa.deployment.wire.packets import OLDEST, PROTOCOL, SOFTWARE, LogHead, Refused
-from hansa.deployment.wire.plan_summary import LEARNER_RUN_PROTOCOLS, REGRESSION_PROTOCOLS, REWEIGHTED_PROTOCOLS
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import HansaError, VersionMismatch
 

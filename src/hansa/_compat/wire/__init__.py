@@ -1,0 +1,1 @@
+"""What machines of earlier releases send, expect and compute differently."""

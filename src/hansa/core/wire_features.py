@@ -1,0 +1,135 @@
+"""The table of wire features: everything that a machine of an earlier release may lack.
+
+Machines announce one protocol version in their handshake. Only this table relates a version to what it can do, so other
+code asks :meth:`Peers.support` for a feature, and never compares versions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from enum import Enum, unique
+from typing import Final, final
+
+OLDEST_PROTOCOL: Final = 1
+"""The oldest protocol version that this release speaks. It has none of the features."""
+FIRST_RELEASES: Final = {2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0"}
+"""By protocol version, the release that introduces it. A version is spoken once it has a feature."""
+
+
+@unique
+class WireFeature(Enum):
+    """A message, a layout or a rule of computation on which machines must agree.
+
+    If a plan needs several features of one version, an error names the first in this table. Plan summaries store the
+    entries' names, so do not rename one.
+
+    Attributes:
+        protocol: the first protocol version that has the feature.
+        label: its name for users. ``{algorithm}`` stands for the name of the plan's federated protocol.
+    """
+
+    # What a plan can need of every machine of its run.
+    CODE_BUNDLES = 2, "a code bundle"
+    ANALYTICS = 2, "federated analytics"
+    LABEL_PROTECTION = 2, "label protection"
+    SECURE_AGGREGATION = 2, "secure aggregation"
+    LORA = 2, "LoRA"
+    FEATURE_BINNING = 2, "feature binning"
+
+    FLEETS = 3, "a fleet of devices"
+    DRIVERS = 3, "a driver"
+    DEFINITIONS = 3, "a plan with a cohort, variables, a target or features"
+    CHECKED_QUERIES = 3, "a clustering, or an exact query with min_rows above 1"
+    COMPOUND_QUERIES = 3, "a query that consists of several others"
+    CATEGORICAL_BINNING = 3, "the binning of information_value"
+    EXACT_LOGISTIC_LOSS = 3, "vertical logistic regression"
+    CORRECTED_SETTINGS = 3, "{algorithm} with these settings"
+    EQUAL_CLIENT_WEIGHTS = 3, '{algorithm} without mean("uniform")'
+    ALGORITHM_AWARE_STAGES = 3, "{algorithm} with this plan's clipping, compression or weights"
+    HELD_OUT_DATA = 3, "a plan with held-out data"
+    CALIBRATION = 3, "a plan with calibration metrics"
+    PRIVATE_SCRIPTS = 3, "a script with a privacy budget"
+
+    TEXTBOOK_PAILLIER_TREES = 4, "SecureBoost with textbook Paillier encryption"
+    TRANSFER_LEARNING = 4, "transfer learning"
+    LINKED_TABLES = 4, "a plan with linked tables"
+    PAILLIER_SUM = 4, "encrypted_sum with Paillier encryption"
+    ESTIMATED_CLIP_NORM = 4, "an estimated clip norm, which a privacy budget adds to a plan without clip"
+    FLEET_OPTIONS = 4, "a fleet with verify_norms, prefix or server_noise"
+    COALITIONS = 4, "training on coalitions of parties"
+
+    # What a run uses if all of its machines have it, and otherwise does without.
+    LAYER_GROUPS = 2, "layer groups"
+    EXTENDED_QUERY_SUMS = 3, "row accounting and output checks in the sums of a query"
+
+    SESSION_KEYS = 4, "reusing the keys of secure sums"
+    ENCODED_BUFFERS = 4, "a model's encoded buffers"
+    SUMMED_METRICS = 4, "secure sums of metrics"
+    CHECKER_EXCHANGES = 4, "the further exchanges of the output checker"
+    ROLL_CALL = 4, "the roll call of a study"
+
+    # What a hub and one node or client need of each other.
+    PACKET_BATCHES = 2, "batches of packets"
+    CATALOGUE = 2, "the data catalogue"
+    CONSOLE_REQUESTS = 2, "the console's requests"
+    COLUMN_SPELLING = 2, "the spelling of a table's columns"
+    ABSENCES = 2, "notices of absent parties"
+    LINEAGE = 2, "the lineage of a model"
+    STANDBY = 2, "nodes on standby"
+
+    REASON_CODES = 3, "codes for reasons"
+    LEDGER_HISTORY = 3, "the list of a node's earlier runs"
+    HELD_RESULTS = 3, "holding a result for its release"
+    CATALOGUE_SHARING = 3, "the sharing of catalogue entries"
+    CHANGED_PARTIES = 3, "resuming with other parties"
+    MODEL_FILES_ON_NODES = 3, "a model file for a server on a node"
+    RUN_SCHEMAS = 3, "a run's common schema"
+    PLAN_REQUIREMENTS = 3, "a policy's requirements of every plan"
+    HEALTH_REPORTS = 3, "the nodes' health"
+
+    CONFIRMED_PEERS = 4, "telling a node what its peers support"
+    QUERY_SLOTS = 4, "separate run slots for queries"
+    STILL_COMPUTING = 4, "notices that a party is still computing"
+    QUORUM_REQUIREMENTS = 4, "a policy's minimum quorum"
+    RELEASED_LOGS = 4, "passing on a log"
+    FLEET_RELEASES = 4, "releasing a model to a fleet"
+
+    def __init__(self, protocol: int, label: str) -> None:
+        self.protocol = protocol
+        self.label = label
+
+    @property
+    def release(self) -> str:
+        """The first release of Hansa that has the feature."""
+        return FIRST_RELEASES[self.protocol]
+
+
+def find_min_protocol(features: Iterable[WireFeature]) -> int:
+    """Return the oldest protocol version that has all of these features."""
+    return max((feature.protocol for feature in features), default=OLDEST_PROTOCOL)
+
+
+NEWEST_PROTOCOL: Final = find_min_protocol(WireFeature)
+"""The protocol version that this release announces."""
+
+
+@final
+@dataclass(frozen=True)
+class Peers:
+    """What some other machines are all known to support. By default they run this release.
+
+    >>> Peers(protocol=3).support(WireFeature.DRIVERS), Peers(protocol=3).support(WireFeature.ROLL_CALL)
+    (True, False)
+
+    Args:
+        protocol: the newest protocol version that all of them are known to speak.
+        unconfirmed: the features of that version on which this machine must nevertheless not rely.
+    """
+
+    protocol: int = NEWEST_PROTOCOL
+    unconfirmed: frozenset[WireFeature] = frozenset()
+
+    def support(self, feature: WireFeature) -> bool:
+        """Return whether every one of the machines has a feature."""
+        return feature.protocol <= self.protocol and feature not in self.unconfirmed

@@ -1,0 +1,35 @@
+"""The wire features that a plan needs of every machine of its run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from hansa._compat.wire.changed_rules import list_changed_rules
+from hansa.core.wire_features import WireFeature, find_min_protocol
+from hansa.plan import Plan
+
+
+def find_wire_needs(plan: Plan) -> tuple[int, tuple[str, ...]]:
+    """Return the oldest wire protocol whose machines run a plan correctly, and the names of the features that it needs."""
+    features = {*_list_used_features(plan), *list_changed_rules(plan)}
+
+    min_protocol = find_min_protocol(features)
+    if "aggregation" in plan.protocol.uses:  # a plugin has no entry in the table, so it may state a version
+        min_protocol = max(min_protocol, plan.aggregation.min_protocol)
+
+    return min_protocol, tuple(sorted(feature.name for feature in features))
+
+
+def _list_used_features(plan: Plan) -> Iterator[WireFeature]:
+    """Yield the features that the plan's own tables and its components ask for."""
+    protocol = plan.protocol
+    is_used = {
+        WireFeature.CODE_BUNDLES: bool(plan.code),
+        WireFeature.DRIVERS: bool(protocol.driver),
+        WireFeature.DEFINITIONS: bool(plan.study),
+        WireFeature.HELD_OUT_DATA: plan.held_out is not None,
+        WireFeature.CALIBRATION: plan.sends_calibration,
+        WireFeature.LINKED_TABLES: any(variable.link for variable in plan.study.variables),
+        WireFeature.COALITIONS: protocol.coalitions is not None,
+    }
+    yield from (feature for feature in is_used if is_used[feature])
