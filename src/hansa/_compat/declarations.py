@@ -48,8 +48,8 @@ def adapt_capabilities(learner: Any, record: Capabilities | None) -> Capabilitie
     if record is None:
         return _derive_capabilities(learner)
 
-    has_own_training = _defines(learner, "fit") or _defines(learner, "fit_many")
-    if _defines(learner, "capabilities") or not has_own_training:
+    has_own_training = defines(learner, "fit") or defines(learner, "fit_many")
+    if defines(learner, "capabilities") or not has_own_training:
         return record
 
     # A subclass of a built-in learner inherits its record, but its own training may predate step rules and offsets.
@@ -86,7 +86,7 @@ def _derive_capabilities(learner: Any) -> Capabilities:
         features.add(Feature.RETURNS_MODEL)
 
     data_options = {"weight"} if isinstance(learner, SupportsSampleWeights) else set()
-    if _defines(learner, "supported_options"):
+    if defines(learner, "supported_options"):
         data_options |= set(learner.supported_options) - {"weight"}
     else:
         assumed |= OPTIONS.keys() - {"weight"}
@@ -157,27 +157,27 @@ def _read_settings(learner: Any) -> dict[str, TrainingSetting]:
 def adapt_requirements(protocol: Any, records: list[Requirements]) -> list[Requirements]:
     """Return the records of another package's protocol, amended by the attributes that its own classes define."""
     declared = find_declaration(protocol, "requirements", Requirements)
-    if declared is not None and _defines(protocol, "requirements"):
+    if declared is not None and defines(protocol, "requirements"):
         return records
 
     assumed: set[Feature | str] = set()
-    if _defines(protocol, "supported_options"):
+    if defines(protocol, "supported_options"):
         records = [replace(record, data_options=protocol.supported_options) for record in records]
     else:
         assumed |= OPTIONS.keys()
 
     own, *shared = records
-    if _defines(protocol, "reads_rows"):
+    if defines(protocol, "reads_rows"):
         own = replace(own, needs_arrays=protocol.reads_rows)
-    elif _defines(protocol, "roles") or _defines(protocol, "algorithm"):
+    elif defines(protocol, "roles") or defines(protocol, "algorithm"):
         assumed.add("lazy")  # its code may read the rows
 
-    if _defines(protocol, "algorithm"):  # it may replace the hooks whose needs it inherits from a built-in protocol
+    if defines(protocol, "algorithm"):  # it may replace the hooks whose needs it inherits from a built-in protocol
         assumed.update(own.features)
         if own.optimizer is not None:
             own = replace(own, optimizer=replace(own.optimizer, is_advisory=True))
 
-    allows_local_tensors = own.allows_local_tensors or _defines(protocol, "list_personal_layers")
+    allows_local_tensors = own.allows_local_tensors or defines(protocol, "list_personal_layers")
     return [replace(own, assumed=assumed, allows_local_tensors=allows_local_tensors), *shared]
 
 
@@ -202,7 +202,7 @@ def derive_attribute(name: str, component: Any) -> Any:
     return values[name]
 
 
-def _defines(component: object, name: str) -> bool:
+def defines(component: object, name: str) -> bool:
     """Return whether one of the component's classes outside Hansa defines the attribute."""
     external_classes = [kind for kind in type(component).__mro__ if not kind.__module__.startswith(_BASE_PACKAGES)]
     return any(name in vars(kind) for kind in external_classes)

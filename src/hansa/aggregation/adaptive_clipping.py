@@ -28,7 +28,7 @@ against faulty devices and honest errors, and also works under secure aggregatio
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import ClassVar, Final, final
 
 import numpy as np
@@ -36,7 +36,7 @@ import numpy as np
 from hansa.aggregation import norm_histogram
 from hansa.aggregation.clipping import MIN_CLIP_NORM, clip_update
 from hansa.config.settings import coerce_fields
-from hansa.core.capabilities import Requirements, UpdateHandling
+from hansa.core.capabilities import Requirements, StageFacts, UpdateHandling
 from hansa.core.pipeline import Adaptive, StageContext
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import StageState
@@ -116,6 +116,15 @@ class AdaptiveClip(Adaptive[Update, Bounded]):
             return super().requirements()
         reason = "lets the server scale an update, unless estimation_rounds is a whole number"
         return Requirements(update_handling=UpdateHandling("unknown", reason=reason))
+
+    def facts(self) -> StageFacts:
+        return replace(
+            super().facts(),
+            min_protocol=self.min_protocol,
+            estimation_rounds=self.estimation_rounds,
+            describe_estimation=self.describe_estimation,
+            note_estimate=self.note_estimate,
+        )
 
     def describe_estimation(self) -> str:
         """Return the end of :attr:`effect`."""

@@ -23,7 +23,7 @@ from hansa.aggregation.contributions import (
     send_contribution,
 )
 from hansa.config.settings import coerce_fields
-from hansa.core.capabilities import Requirements, WeightHandling
+from hansa.core.capabilities import Requirements, StageFacts, WeightHandling
 from hansa.core.extra_tensors import SizedExtra
 from hansa.core.message import Message
 from hansa.core.party import Party
@@ -102,6 +102,9 @@ class WeightedMean(Stage, Aggregation[U, Mean[U]]):
 
         applies: Literal["uniform", "listed"] = "uniform" if self.uniform else "listed"
         return Requirements(weight_handling=WeightHandling(applies, is_chosen=True, remedy="remove weights from mean"))
+
+    def facts(self) -> StageFacts:
+        return replace(super().facts(), has_listed_weights=isinstance(self.weights, Mapping))
 
     def admit(self, parties: Sequence[str]) -> None:
         if isinstance(self.weights, str):

@@ -17,6 +17,7 @@ from msgspec import structs
 
 from hansa.config import registry, schema
 from hansa.config.built_in_entries import COMPONENTS
+from hansa.core.capabilities import get_stage_facts
 from hansa.core.learner import Learner, uses_dp_sgd
 from hansa.core.pipeline import stages
 from hansa.core.privacy import construction as c
@@ -148,15 +149,16 @@ def _list_undeclared(component: object) -> tuple[Construction, ...]:
 def _list_for_stage(stage: Any) -> Iterator[Construction]:
     """Yield the constructions of an aggregation stage. A stage that protects nothing, such as a codec, has none."""
     name = _find_builtin_name(stage, "stages")
-    if hasattr(stage, "constructions"):
-        yield from stage.constructions
+    declared = get_stage_facts(stage).constructions
+    if declared is not None:
+        yield from declared
     elif name == "skellam" and stage.rdp_only:
         yield from (c.DISCRETE_NOISE, c.SKELLAM_RDP)
     elif name == "encrypted_sum" and stage.scheme == "paillier":
         yield from (c.PAILLIER_SUM, c.PAILLIER_COMMITMENTS, c.RANDOM_CARRIES)
     elif registered := _list_registered("stages", name):
         yield from registered
-    elif isinstance(stage, Mechanism) or getattr(stage, "is_secure", False):
+    elif isinstance(stage, Mechanism) or (isinstance(stage, Aggregation) and stage.is_secure):
         yield from _list_undeclared(stage)
 
     if name == "secure_sum" and not stage.complete_graph:

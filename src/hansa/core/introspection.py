@@ -9,10 +9,11 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable
-from functools import partial
-from typing import Any, TypeVar
+from functools import cache, partial
+from typing import Any, TypeGuard, TypeVar
 
 Record = TypeVar("Record")
+Interface = TypeVar("Interface")
 
 if sys.version_info >= (3, 14):
     from annotationlib import Format
@@ -27,6 +28,25 @@ else:
 def is_built_in(component: object) -> bool:
     """Return whether a component's class is Hansa's own. Any other may have been written for an earlier release."""
     return type(component).__module__.startswith("hansa.")
+
+
+def implements(component: object, interface: Callable[..., Interface]) -> TypeGuard[Interface]:
+    """Return whether a component has every method and property that a ``typing.Protocol`` defines, and none is None.
+
+    ``isinstance`` on such a class is too slow to call for every client. From Python 3.12 on, it also misses the members that
+    a wrapper delegates through ``__getattr__``.
+    """
+    for name in _list_members(interface):  # a generator is slower
+        if getattr(component, name, None) is None:
+            return False
+    return True
+
+
+@cache
+def _list_members(interface: object) -> tuple[str, ...]:
+    members = tuple(name for name in vars(interface) if not name.startswith("_"))
+    assert members, "an interface declares its attributes as properties"
+    return members
 
 
 def find_declaration(component: Any, method: str, kind: type[Record]) -> Record | None:

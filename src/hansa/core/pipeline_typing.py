@@ -18,6 +18,7 @@ from operator import or_
 from types import UnionType
 from typing import Any, Final, Protocol, TypeVar, Union, get_args, get_origin, runtime_checkable
 
+from hansa.core.capabilities import get_stage_facts
 from hansa.core.pipeline import Adaptive, ClientStage, Codec, Projection, ServerStage, stages
 from hansa.core.privacy.events import Mechanism
 from hansa.core.protocol import Aggregation
@@ -62,12 +63,13 @@ def check_size(aggregation: Aggregation[Any, Any], size: int, parties: int, seco
 
 
 def list_accuracy_warnings(aggregation: Aggregation[Any, Any]) -> list[str]:
-    """Return the warnings of each stage whose optional ``warn_after(before)`` expects poor accuracy after those stages."""
+    """Return the warnings of each stage that expects poor accuracy after the stages before it."""
     parts = stages(aggregation)
-    warnings = []
+    warnings: list[str] = []
     for index, part in enumerate(parts):
-        if hasattr(part, "warn_after"):
-            warnings += part.warn_after(parts[:index])
+        warn_after = get_stage_facts(part).warn_after
+        if warn_after is not None:
+            warnings += warn_after(parts[:index])
     return warnings
 
 
@@ -112,7 +114,7 @@ def compose(parts: Sequence[Any], names: Sequence[str] = ()) -> Aggregation[Any,
 
 
 def _check_accepts_noise(parts: Sequence[Any], names: Sequence[str], misfit: Any, input_type: Any) -> None:
-    """If the stage ``misfit`` rejects its input because the aggregation has a ``noise_hint``, raise that as the cause.
+    """If the stage ``misfit`` rejects its input because the aggregation rejects noise, raise that as the cause.
 
     Raises:
         ConfigError: the aggregation takes neither distributed nor central noise.
@@ -122,9 +124,10 @@ def _check_accepts_noise(parts: Sequence[Any], names: Sequence[str], misfit: Any
         return
 
     for part, name in zip(parts, names, strict=True):
-        if hasattr(part, "noise_hint"):
+        reason = get_stage_facts(part).rejects_noise
+        if reason:
             raise ConfigError(
-                f"'{name}' does not support client-level DP: {part.noise_hint}; use 'secure_sum' in its place, or keep it"
+                f"'{name}' does not support client-level DP: {reason}; use 'secure_sum' in its place, or keep it"
                 " and protect each example by DP-SGD, with unit = 'example' in the budget"
             )
 

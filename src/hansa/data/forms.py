@@ -31,7 +31,7 @@ import numpy.typing as npt
 from msgspec import structs
 
 from hansa.config.source_strings import TABLE_SCHEMES, add_scheme
-from hansa.core.capabilities import OPTIONS, DataDescription, check_components, list_requirements
+from hansa.core.capabilities import OPTIONS, DataDescription, check_components, get_stage_facts, list_requirements
 from hansa.core.examples import Examples, Shard
 from hansa.core.learner import Learner, SupportsGradients, SupportsPredict
 from hansa.core.pipeline import stages
@@ -103,8 +103,9 @@ def check_options(plan: Plan, options: Collection[str] = ()) -> list[str]:
     data = DataDescription(options={*options, *(inputs & OPTIONS.keys())})
     warnings = check_components(plan.protocol, plan.learner, stages=stages(plan.aggregation), data=data)
     for stage in stages(plan.aggregation):
-        if getattr(stage, "two_parties", False):  # the user may not have written this setting
-            query_warnings += stage.privacy_warnings
+        facts = get_stage_facts(stage)
+        if facts.allows_two_parties:  # the user may not have written this setting
+            query_warnings += facts.privacy_warnings
     return [*warnings, *dict.fromkeys(query_warnings), *_describe_unknown_inputs(plan)]
 
 

@@ -13,6 +13,7 @@ from typing import Any
 
 from hansa.config.schema import list_setting_fields
 from hansa.config.spellings import renames_of
+from hansa.core.capabilities import get_stage_facts
 from hansa.core.pipeline import stages
 from hansa.core.protocol import Aggregation, Protocol
 from hansa.core.terms import PartyShare
@@ -75,6 +76,9 @@ def allow_two_parties(aggregation: Aggregation[Any, Any]) -> Aggregation[Any, An
     """Return the aggregation for a cohort of two, which a secure sum must state; the same object if nothing changes."""
     parts = list(stages(aggregation))
     allowed = [
-        part if getattr(part, "two_parties", True) else dataclasses.replace(part, two_parties=True) for part in parts
+        part
+        if get_stage_facts(part).allows_two_parties in (None, True)
+        else dataclasses.replace(part, two_parties=True)
+        for part in parts
     ]
     return aggregation if allowed == parts else reduce(or_, allowed)

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from hansa.config import registry
-from hansa.core.capabilities import list_requirements
+from hansa.core.capabilities import get_stage_facts, list_requirements
 from hansa.core.params import Params
 from hansa.core.pipeline import Pipeline, Projection
 from hansa.core.pipeline_typing import compose
@@ -95,9 +95,10 @@ def _make_estimating_stage(parts: Sequence[Any], protocol: Protocol, cohort: int
 
 def _compute_noise_on_mean(noise: Any, pipeline: Pipeline, cohort: int, quorum: float) -> float:
     """Return the standard deviation of one round's noise on an element of a full cohort's mean, for the clip norm 1."""
-    if not hasattr(noise, "compute_noise_variance"):
+    compute_variance = get_stage_facts(noise).compute_noise_variance
+    if compute_variance is None:
         return float(noise.noise_multiplier / cohort)
 
     context = RoundContext(1, b"", Params.of({}), 0.0, share_of(cohort, quorum), cohort=cohort)
-    variance = noise.compute_noise_variance(1, cohort, max(1, pipeline.count_honest(context)))
+    variance = compute_variance(1, cohort, max(1, pipeline.count_honest(context)))
     return math.sqrt(variance) / cohort

@@ -6,6 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import Any, Final
 
+from hansa.core.capabilities import get_stage_facts
 from hansa.core.privacy.events import DiscreteGaussianEvent, Event, GaussianEvent, LocalDPEvent, Mechanism, SkellamEvent
 
 MAX_HARMLESS_RATIO: Final = 0.03
@@ -48,7 +49,7 @@ def describe_excess_noise(stages: Sequence[Any], parties: int | None, *, has_dev
 
     # The noise grows with the clip norm, so a norm that is too high costs accuracy and buys no privacy.
     remedy = "lower the clip norm if the updates are shorter, or increase the number of clients per round (cohort)"
-    estimation_rounds = max(getattr(stage, "estimation_rounds", 0) for stage in stages)
+    estimation_rounds = max(get_stage_facts(stage).estimation_rounds for stage in stages)
     if estimation_rounds:
         remedy = "increase the number of clients per round (cohort), or use fewer rounds"
     if 0 < math.sqrt(estimation_rounds) < _MIN_RELIABLE_PEAK * max(ratios):

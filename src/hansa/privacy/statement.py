@@ -15,6 +15,7 @@ import inspect
 import re
 import typing
 from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
+from dataclasses import is_dataclass
 from functools import lru_cache
 from typing import Any, Final, final
 
@@ -24,6 +25,7 @@ from hansa._compat import statements as former_statements
 from hansa.config import catalog, registry, schema
 from hansa.config.maturity import find_key_level
 from hansa.config.spellings import renames_of
+from hansa.core.capabilities import get_stage_facts
 from hansa.core.extra_tensors import Payload
 from hansa.core.message import Message
 from hansa.core.params import Params
@@ -435,10 +437,11 @@ def _list_protections(
 
         name = schema.type_name(type(stage)) or type(stage).__name__
         settings = _format_settings(stage)
-        if hasattr(stage, "describe_collusion"):
-            settings["collusion"] = stage.describe_collusion(_count_cohort(plan, population))
-        if hasattr(stage, "describe_estimation"):
-            settings["estimation"] = stage.describe_estimation()
+        facts = get_stage_facts(stage)
+        if facts.describe_collusion is not None:
+            settings["collusion"] = facts.describe_collusion(_count_cohort(plan, population))
+        if facts.describe_estimation is not None:
+            settings["estimation"] = facts.describe_estimation()
         effect = template.format(**settings)
         sends_model = payload is None or payload.has_model  # a payload lists what is sent besides or instead of it
         is_secure_sum = isinstance(stage, Aggregation) and stage.is_secure
@@ -461,8 +464,10 @@ def _list_warnings(plan: Plan, pipeline: Sequence[Any], terms: Terms) -> tuple[s
         warnings.append(_BUNDLED_CODE.format(plan.code))
     if plan.protocol.coalitions is not None:
         warnings.append(describe_coalitions(plan))
-    for component in (plan.protocol, *_list_query_components(plan), *pipeline):
+    for component in (plan.protocol, *_list_query_components(plan)):
         warnings.extend(getattr(component, "privacy_warnings", ()))
+    for stage in pipeline:
+        warnings.extend(get_stage_facts(stage).privacy_warnings)
     warnings.extend(list_accuracy_warnings(plan.aggregation))
     if plan.sends_histograms:
         warnings.append(_HISTOGRAMS)
@@ -594,21 +599,22 @@ def _count_cohort(plan: Plan, population: int | None) -> int | None:
 
 def _describe_fidelity(plan: Plan, stage: Any, population: int | None) -> str:
     """Return sentences on how a secure sum differs from ``mean()``; empty for other stages and for exact sums."""
-    if plan.protocol.sums or not hasattr(stage, "describe_rounding"):
+    facts = get_stage_facts(stage)
+    if plan.protocol.sums or facts.describe_rounding is None:
         return ""
 
     all_stages = stages(plan.aggregation)
     cohort = _count_cohort(plan, population)
     _, means_per_region = getattr(plan.protocol, "leaf_means", (None, 0))
     preceding_stages = all_stages[: all_stages.index(stage)]
-    rounding = stage.describe_rounding(cohort, preceding_stages)
+    rounding = facts.describe_rounding(cohort, preceding_stages)
     if rounding and means_per_region:
         rounding += (
             f". That covers every region's mean; a server round adds up {means_per_region} of them per region, and the weighted"
             " means of the higher levels do not enlarge the error"
         )
 
-    sentences = rounding, getattr(stage, "weighting", "")
+    sentences = rounding, facts.weighting
     return "".join(f". {text[0].upper()}{text[1:]}" for text in sentences if text)
 
 
@@ -659,7 +665,9 @@ def _has_tensors(kind: type[Message]) -> bool:
 
 def _format_settings(stage: Any) -> dict[str, Any]:
     """Return a stage's settings for its ``effect`` template, with tables, nested stages and None as text."""
-    names = [*getattr(stage, "__dataclass_fields__", {}), *renames_of(type(stage)).settings]
+    # A template may also name a class variable, which `dataclasses.fields` would omit.
+    declared = stage.__dataclass_fields__ if is_dataclass(stage) else {}
+    names = [*declared, *renames_of(type(stage)).settings]
     return {name: _format_value(getattr(stage, name)) for name in names}
 
 

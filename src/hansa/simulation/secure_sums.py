@@ -18,6 +18,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final
 
+from hansa.core.capabilities import get_stage_facts
 from hansa.core.message import Message
 from hansa.core.party import SecureSumEmulation
 from hansa.core.pipeline import stages
@@ -72,7 +73,7 @@ def choose_emulation(plan: Plan, settings: Simulation) -> SecureSumEmulation | N
 
 def suggest_emulation(plan: Plan, parties: int) -> str:
     """Return the advice for a run of ``parties`` that does not emulate its secure sums; empty if it would gain little."""
-    if not any(hasattr(stage, "make_plaintext_input") for stage in stages(plan.aggregation)):
+    if all(get_stage_facts(stage).make_plaintext_input is None for stage in stages(plan.aggregation)):
         return ""
 
     cohort = min(plan.protocol.terms().cohort or parties, parties)

@@ -9,7 +9,7 @@ from typing import Final
 
 import numpy as np
 
-from hansa.core.capabilities import get_capabilities
+from hansa.core.capabilities import get_capabilities, get_stage_facts
 from hansa.core.editions import LATEST_EDITION
 from hansa.core.examples import LocalData
 from hansa.core.model.scaling import UNSCALED
@@ -88,15 +88,16 @@ def _list_refusal_warnings(protocol: Protocol) -> list[str]:
 
 
 def list_size_warnings(plan: Plan, size: int) -> list[str]:
-    """Return the warnings of each stage whose optional ``warn_of_size`` finds a model of ``size`` parameters too small."""
+    """Return the warnings of each stage that finds a model of ``size`` parameters too small."""
     sends_model_updates = plan.protocol.contributes == Protocol.contributes
     if not size or not sends_model_updates:
         return []
 
     texts: list[str] = []
     for stage in stages(plan.aggregation):
-        if hasattr(stage, "warn_of_size"):
-            texts += stage.warn_of_size(size)
+        warn_of_size = get_stage_facts(stage).warn_of_size
+        if warn_of_size is not None:
+            texts += warn_of_size(size)
     return texts
 
 

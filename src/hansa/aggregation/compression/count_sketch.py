@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Final, TypeVar, final
 
 import numpy as np
@@ -28,6 +28,7 @@ from hansa.aggregation.clipping import clip_update
 from hansa.aggregation.compression.error_feedback import split_update, unwrap_update
 from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
+from hansa.core.capabilities import StageFacts
 from hansa.core.pipeline import Projection, StageContext
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import NOTHING, StageState
@@ -91,6 +92,9 @@ class CountSketch(Projection[V]):
             raise ConfigError(
                 f"count_sketch: rows must be an odd number, so that the median is one row's estimate, not {self.rows}"
             )
+
+    def facts(self) -> StageFacts:
+        return replace(super().facts(), warn_of_size=self.warn_of_size)
 
     def bound_after(self, before: float | None) -> float | None:
         """Return the L2 bound on the output, given that on the input."""

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar, Final, NamedTuple, final
 
 import numpy as np
@@ -30,7 +30,7 @@ from hansa.aggregation.compression.error_feedback import (
     split_update,
 )
 from hansa.config.settings import coerce_fields
-from hansa.core.capabilities import Requirements, UpdateHandling
+from hansa.core.capabilities import Requirements, StageFacts, UpdateHandling
 from hansa.core.params import Layout
 from hansa.core.pipeline import Codec, Expected, StageContext
 from hansa.core.privacy.threat_model import ThreatModel
@@ -73,6 +73,9 @@ class PowerSGD(Codec[V, Encoded[V]]):
 
     def requirements(self) -> Requirements:
         return Requirements(update_handling=UpdateHandling("delayed"))
+
+    def facts(self) -> StageFacts:
+        return replace(super().facts(), is_biased=self.biased)
 
     def bound_after(self, before: float | None) -> float | None:
         """Return the L2 bound on the output, given that on the input."""

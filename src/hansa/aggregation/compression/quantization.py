@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar, Final, final
 
 import numpy as np
@@ -33,6 +33,7 @@ from hansa.aggregation.compression.error_feedback import (
     split_update,
 )
 from hansa.config.settings import coerce_fields
+from hansa.core.capabilities import StageFacts
 from hansa.core.pipeline import Codec, Expected, StageContext
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import NOTHING, StageState
@@ -73,6 +74,9 @@ class Quantize(Codec[V, Encoded[V]]):
         coerce_fields(self)
         if not 1 <= self.bits <= 16:
             raise ConfigError(f"quantize: bits must be from 1 to 16, not {self.bits}")
+
+    def facts(self) -> StageFacts:
+        return replace(super().facts(), sparsifies=self.sparsifies)
 
     @property
     def steps(self) -> int:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar, Final, final
 
 import numpy as np
@@ -32,7 +32,7 @@ from hansa.aggregation.compression.error_feedback import (
     read_scales,
     split_update,
 )
-from hansa.core.capabilities import Requirements, UpdateHandling
+from hansa.core.capabilities import Requirements, StageFacts, UpdateHandling
 from hansa.core.pipeline import Codec, Expected, StageContext
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import StageState
@@ -58,6 +58,9 @@ class SignSGD(Codec[V, Encoded[V]]):
 
     def requirements(self) -> Requirements:
         return Requirements(update_handling=UpdateHandling("delayed"))
+
+    def facts(self) -> StageFacts:
+        return replace(super().facts(), is_biased=self.biased)
 
     def bound_after(self, before: float | None) -> float | None:
         """Return the L2 bound on the output, given that on the input."""

@@ -16,7 +16,7 @@ Representation Perspective", CVPR 2021.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar, Final, final
 
 import numpy as np
@@ -24,6 +24,7 @@ import numpy as np
 from hansa.aggregation.compression.error_feedback import split_update
 from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
+from hansa.core.capabilities import StageFacts
 from hansa.core.model.layers import LayerGroup
 from hansa.core.params import Layout
 from hansa.core.pipeline import ClientStage, StageContext
@@ -62,6 +63,9 @@ class Soteria(ClientStage[Update, Update]):
         coerce_fields(self)
         if not 0 < self.fraction < 1:
             raise ConfigError(f"soteria: fraction must lie between 0 and 1, not {self.fraction}")
+
+    def facts(self) -> StageFacts:
+        return replace(super().facts(), sparsifies=self.sparsifies, layer_groups=self.layer_groups)
 
     @property
     def layer_groups(self) -> tuple[LayerGroup, ...]:

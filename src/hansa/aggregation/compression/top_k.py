@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar, Final, final
 
 import numpy as np
@@ -26,7 +26,7 @@ from hansa.aggregation.compression.error_feedback import (
 )
 from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
-from hansa.core.capabilities import Requirements, UpdateHandling
+from hansa.core.capabilities import Requirements, StageFacts, UpdateHandling
 from hansa.core.pipeline import Codec, Expected, StageContext
 from hansa.core.pipeline.tracking import RESIDUAL_KEY
 from hansa.core.privacy.threat_model import ThreatModel
@@ -74,6 +74,9 @@ class TopK(Codec[V, Encoded[V]]):
 
     def requirements(self) -> Requirements:
         return Requirements(update_handling=UpdateHandling("delayed"))
+
+    def facts(self) -> StageFacts:
+        return replace(super().facts(), sparsifies=self.sparsifies)
 
     def bound_after(self, before: float | None) -> float | None:
         """Return the L2 bound on the output, given that on the input."""

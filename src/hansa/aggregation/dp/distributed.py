@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 from abc import abstractmethod
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import count
 from typing import ClassVar, Final, final
 
@@ -26,6 +26,7 @@ import numpy.typing as npt
 
 from hansa.aggregation.dp.gaussian import check_multiplier, require_bounded
 from hansa.aggregation.secure.fixed_point import bound_rounded_norm
+from hansa.core.capabilities import StageFacts
 from hansa.core.pipeline import Codec, Expected, StageContext
 from hansa.core.privacy import events
 from hansa.core.privacy.threat_model import ThreatModel
@@ -69,6 +70,9 @@ class DistributedNoise(Codec[Bounded, Discretized]):
 
     def __post_init__(self) -> None:
         check_multiplier(self.called, self.noise_multiplier)
+
+    def facts(self) -> StageFacts:
+        return replace(super().facts(), compute_noise_variance=self.compute_noise_variance)
 
     @abstractmethod
     def share(self, key: bytes, size: int, variance: float) -> npt.NDArray[np.int64]:

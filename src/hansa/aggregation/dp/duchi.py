@@ -10,12 +10,13 @@ Source: Duchi, Jordan and Wainwright, "Minimax Optimal Procedures for Locally Pr
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar, Final, final
 
 import numpy as np
 
 from hansa.aggregation.dp.local import LocalMechanism, check_epsilon
+from hansa.core.capabilities import StageFacts
 from hansa.core.pipeline import ClientStage
 from hansa.core.privacy import events
 from hansa.core.privacy.threat_model import ThreatModel
@@ -44,6 +45,9 @@ class Duchi(LocalMechanism):
 
     def __post_init__(self) -> None:
         check_epsilon(self.called, self.epsilon)
+
+    def facts(self) -> StageFacts:
+        return replace(super().facts(), compute_noise_variance=self.compute_noise_variance)
 
     def guarantee(self) -> events.LocalDPEvent:
         """Return the privacy event of one client's contribution."""

@@ -13,6 +13,7 @@ import math
 from dataclasses import dataclass, replace
 from typing import ClassVar, Final, final
 
+from hansa.core.capabilities import StageFacts
 from hansa.core.pipeline import ServerStage, StageContext
 from hansa.core.privacy import events
 from hansa.core.privacy.threat_model import ThreatModel
@@ -48,6 +49,9 @@ class Gaussian(ServerStage[Mean[Bounded] | Mean[Encoded[Bounded]], Noised]):
 
     def __post_init__(self) -> None:
         check_multiplier("gaussian", self.noise_multiplier)
+
+    def facts(self) -> StageFacts:
+        return replace(super().facts(), compute_noise_variance=self.compute_noise_variance)
 
     def guarantee(self) -> events.GaussianEvent:
         """Return the privacy event of one release, before amplification by sampling."""

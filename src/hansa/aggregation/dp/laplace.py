@@ -9,10 +9,11 @@ Source: Dwork, McSherry, Nissim and Smith, "Calibrating Noise to Sensitivity in 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar, Final, final
 
 from hansa.aggregation.dp.local import LocalMechanism, check_epsilon
+from hansa.core.capabilities import StageFacts
 from hansa.core.pipeline import ClientStage
 from hansa.core.privacy import events
 from hansa.core.privacy.threat_model import ThreatModel
@@ -35,6 +36,9 @@ class LocalLaplace(LocalMechanism):
 
     def __post_init__(self) -> None:
         check_epsilon(self.called, self.epsilon)
+
+    def facts(self) -> StageFacts:
+        return replace(super().facts(), compute_noise_variance=self.compute_noise_variance)
 
     def guarantee(self) -> events.LocalDPEvent:
         """Return the privacy event of one client's contribution."""

@@ -9,12 +9,13 @@ Source: Duchi, Jordan and Wainwright, "Local Privacy and Statistical Minimax Rat
 from __future__ import annotations
 
 from abc import abstractmethod
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar, Final, final
 
 import numpy as np
 
 from hansa.aggregation.dp.gaussian import check_multiplier, require_bounded
+from hansa.core.capabilities import StageFacts
 from hansa.core.pipeline import ClientStage, StageContext
 from hansa.core.privacy import events
 from hansa.core.privacy.threat_model import ThreatModel
@@ -88,6 +89,9 @@ class LocalGaussian(LocalMechanism):
 
     def __post_init__(self) -> None:
         check_multiplier(self.called, self.noise_multiplier)
+
+    def facts(self) -> StageFacts:
+        return replace(super().facts(), compute_noise_variance=self.compute_noise_variance)
 
     def guarantee(self) -> events.LocalDPEvent:
         """Return the privacy event of one client's contribution."""

@@ -10,7 +10,7 @@ Local Differential Privacy", ICML 2022 (the optimal cap).
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import ClassVar, Final, final
 
@@ -18,6 +18,7 @@ import numpy as np
 
 from hansa.aggregation.dp.duchi import compute_report_variance, randomize_direction
 from hansa.aggregation.dp.local import LocalMechanism, check_epsilon
+from hansa.core.capabilities import StageFacts
 from hansa.core.pipeline import ClientStage
 from hansa.core.privacy import events
 from hansa.core.privacy.threat_model import ThreatModel
@@ -43,6 +44,9 @@ class PrivUnit(LocalMechanism):
 
     def __post_init__(self) -> None:
         check_epsilon(self.called, self.epsilon)
+
+    def facts(self) -> StageFacts:
+        return replace(super().facts(), compute_noise_variance=self.compute_noise_variance)
 
     def guarantee(self) -> events.LocalDPEvent:
         """Return the privacy event of one client's contribution."""

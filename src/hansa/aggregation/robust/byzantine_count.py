@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal, Protocol, TypeAlias
 
 from hansa.core.terms import share_of
 from hansa.errors import ConfigError
@@ -14,6 +14,15 @@ Byzantine: TypeAlias = int | float | Literal["auto"]
 AUTO: Final = "auto"
 AUTO_FRACTION: Final = 0.2
 """The Byzantine fraction that ``"auto"`` stands for. It is an assumption: the aggregator cannot measure it."""
+
+
+class AssumesByzantine(Protocol):
+    """A stage with the setting ``byzantine``."""
+
+    @property
+    def byzantine(self) -> Byzantine:
+        """The number or the fraction of the contributors that may be Byzantine."""
+        ...
 
 
 def resolve_byzantine(byzantine: Byzantine, contributions: int) -> int:

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from hansa.config.schema import display_name
+from hansa.core.capabilities import get_stage_facts
 
 _REMEDY: Final = "Use geometric_median or multi_krum, or compress with random_k or an 8-bit quantize."
 
@@ -23,16 +24,16 @@ def warn_of_sparsity(rule: object, before: Sequence[Any]) -> tuple[str, ...]:
         f"{display_name(type(stage))} before {name} can lose much accuracy: each client sets different coordinates to 0,"
         f" and {name} discards the few non-zero values of a coordinate as outliers. {_REMEDY}"
         for stage in before
-        if getattr(stage, "sparsifies", False)
+        if get_stage_facts(stage).sparsifies
     )
 
 
 def warn_of_single_update(rule: object, before: Sequence[Any]) -> tuple[str, ...]:
-    """Return a warning for each stage before a rule that selects one update, if it ``sparsifies`` or is ``biased``."""
+    """Return a warning for each stage before a rule that selects one update, if it ``sparsifies`` or ``is_biased``."""
     name = display_name(type(rule))
     return tuple(
         f"{display_name(type(stage))} before {name} can lose much accuracy: {name} keeps one update per round, so the"
         f" compression error does not average out. {_REMEDY}"
         for stage in before
-        if getattr(stage, "sparsifies", False) or getattr(stage, "biased", False)
+        if get_stage_facts(stage).sparsifies or get_stage_facts(stage).is_biased
     )

@@ -32,14 +32,21 @@ import numpy.typing as npt
 
 from hansa.aggregation.contributions import Coded, Contribution, collect_contributions, send_contribution
 from hansa.aggregation.robust import unequal_work
-from hansa.aggregation.robust.byzantine_count import AUTO, Byzantine, check_byzantine, resolve_byzantine
+from hansa.aggregation.robust.byzantine_count import (
+    AUTO,
+    AssumesByzantine,
+    Byzantine,
+    check_byzantine,
+    resolve_byzantine,
+)
 from hansa.aggregation.robust.filters import Filter
 from hansa.aggregation.robust.mixing import Mixing
 from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.vectors import Floats, Vectors
 from hansa.config.settings import coerce_fields
-from hansa.core.capabilities import Requirements, UpdateHandling, WeightHandling
+from hansa.core.capabilities import Requirements, StageFacts, UpdateHandling, WeightHandling
 from hansa.core.codes import Code
+from hansa.core.introspection import implements
 from hansa.core.message import Message
 from hansa.core.party import Party
 from hansa.core.pipeline import Adaptive, Projection, Stage, get_stage_state, prefix_stage_state
@@ -141,7 +148,7 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
 
         A setting below 1 is a fraction of the updates. :class:`Tolerant` also validates the setting and the quorum.
         """
-        byzantine = getattr(self, "byzantine", 0)
+        byzantine: object = self.byzantine if implements(self, AssumesByzantine) else 0
         if isinstance(byzantine, Real):
             value = float(byzantine)
             return share_of(contributions, value) if 0 < value < 1 else int(value)
@@ -183,6 +190,9 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
             weight_handling=WeightHandling("uniform", reason="an attacker could report any number of examples"),
             update_handling=UpdateHandling("unknown", reason="discards or reweights updates"),
         )
+
+    def facts(self) -> StageFacts:
+        return replace(super().facts(), rejects_noise=self.noise_hint)
 
     def check(self, terms: Terms, *, before: Sequence[Any] = ()) -> None:
         """Check that the rule can follow the stages ``before``, and that the plan's rounds are large enough for it."""
@@ -301,7 +311,7 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
         self, state: StageState, before: Sequence[Any], contributions: int
     ) -> tuple[dict[str, str], StageState]:
         """Return a note on the f that ``"auto"`` assumes, if it has changed, and the state that records it."""
-        if not any(getattr(stage, "byzantine", None) == AUTO for stage in (*before, self)):
+        if not any(implements(stage, AssumesByzantine) and stage.byzantine == AUTO for stage in (*before, self)):
             return {}, NOTHING
 
         assumed = Tensor(np.array([resolve_byzantine(AUTO, contributions)], np.int64))
@@ -430,7 +440,7 @@ class Tolerant(Rule[U]):
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
-        if not hasattr(cls, "called"):
+        if not cls.called:
             cls.called = cls.__name__
 
     def __post_init__(self) -> None:

@@ -20,11 +20,11 @@ minimum batch size). With a fleet's ``verify_norms``, reports also prove their n
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, Final, final
 
 from hansa.config.settings import coerce_fields
-from hansa.core.capabilities import Requirements, WeightHandling
+from hansa.core.capabilities import Requirements, StageFacts, WeightHandling
 from hansa.core.message import Message
 from hansa.core.party import Party
 from hansa.core.privacy.threat_model import ThreatModel
@@ -111,6 +111,9 @@ class HelperSum(Aggregation[Bounded, Mean[Bounded]]):
     def requirements(self) -> Requirements:
         """Return how the stage weights the devices."""
         return Requirements(weight_handling=WeightHandling("uniform", reason="a device's weight would reveal its data"))
+
+    def facts(self) -> StageFacts:
+        return replace(super().facts(), name=self.called, privacy_warnings=self.privacy_warnings)
 
     def check(self, terms: Terms, *, before: Sequence[Any] = ()) -> None:
         if not terms.has_devices:

@@ -32,7 +32,7 @@ from hansa.aggregation.secure.secure_sum_base import (
 )
 from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
-from hansa.core.capabilities import Requirements
+from hansa.core.capabilities import Requirements, StageFacts
 from hansa.core.message import Message
 from hansa.core.party import Party
 from hansa.core.pipeline import Adaptive, Stage
@@ -143,6 +143,15 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
 
     def requirements(self) -> Requirements:
         return self.rule.requirements()
+
+    def facts(self) -> StageFacts:
+        return replace(
+            super().facts(),
+            min_parties=self.min_parties,
+            rejects_noise=self.noise_hint,
+            make_plaintext_input=self.make_plaintext_input,
+            describe_rounding=self.describe_rounding,
+        )
 
     def honest(self, contributions: int) -> int:
         """Return the minimum number of honest clients in a sum. The server sees each group's, so the smallest counts."""

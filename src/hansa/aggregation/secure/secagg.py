@@ -88,7 +88,7 @@ from hansa.aggregation.secure.session import (
 from hansa.aggregation.secure.side_values import get_summed_layout
 from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.schema import ASIDE
-from hansa.core.capabilities import ClientWeights, Requirements, WeightHandling
+from hansa.core.capabilities import ClientWeights, Requirements, StageFacts, WeightHandling
 from hansa.core.message import Message, encode
 from hansa.core.params import Layout
 from hansa.core.party import Party, broadcast, get_secure_sum_emulation
@@ -250,6 +250,14 @@ class SecureSum(SecureSumBase[S]):
         if self.follows_algorithm:
             return Requirements(weight_handling=WeightHandling("reported"))
         return SecureSumBase.requirements(self)
+
+    def facts(self) -> StageFacts:
+        return replace(
+            super().facts(),
+            allows_two_parties=self.two_parties,
+            follows_algorithm=self.follows_algorithm,
+            privacy_warnings=self.privacy_warnings,
+        )
 
     @property
     def weight_cap(self) -> float | None:

@@ -44,7 +44,7 @@ from hansa.aggregation.secure.side_values import (
 )
 from hansa.aggregation.secure.update_encoding import decode_sums, encode_update
 from hansa.config.aliases import accepts_former_spellings
-from hansa.core.capabilities import Requirements, WeightHandling
+from hansa.core.capabilities import Requirements, StageFacts, WeightHandling
 from hansa.core.extra_tensors import WithExtras
 from hansa.core.message import Message
 from hansa.core.params import Layout
@@ -210,6 +210,17 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
 
         remedy = f"give {self.called} weights = 'examples', and the size of the largest site as max_weight"
         return Requirements(weight_handling=WeightHandling("uniform", remedy=remedy))
+
+    def facts(self) -> StageFacts:
+        return replace(
+            super().facts(),
+            min_parties=self.min_parties,
+            max_weight=self.max_weight,
+            weighting=self.weighting,
+            make_plaintext_input=self.make_plaintext_input,
+            describe_collusion=self.describe_collusion,
+            describe_rounding=self.describe_rounding,
+        )
 
     @property
     def needs_synchronous_rounds(self) -> bool:

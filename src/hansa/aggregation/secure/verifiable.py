@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from typing import Any, ClassVar, Final, Literal, NoReturn, final
 
@@ -43,7 +43,7 @@ from hansa.aggregation.secure.secure_sum_base import (
 )
 from hansa.config.aliases import accepts_former_spellings, accepts_spellings_of
 from hansa.config.settings import coerce_fields
-from hansa.core.capabilities import Requirements, WeightHandling
+from hansa.core.capabilities import Requirements, StageFacts, WeightHandling
 from hansa.core.message import Message, encode
 from hansa.core.party import Party, broadcast
 from hansa.core.pipeline import Adaptive, Pipeline, Projection
@@ -315,6 +315,9 @@ class VerifiableSum(SecureSumBase[Bounded], Verified):
 
     def requirements(self) -> Requirements:
         return Requirements(weight_handling=WeightHandling("uniform", reason="no proof covers a reported weight"))
+
+    def facts(self) -> StageFacts:
+        return replace(super().facts(), rejects_noise=self.noise_hint)
 
     @property
     def messages(self) -> tuple[type[Message], ...]:

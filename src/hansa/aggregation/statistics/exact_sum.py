@@ -24,6 +24,7 @@ from hansa.aggregation.clipping import Clip
 from hansa.aggregation.robust.rule import Rule
 from hansa.aggregation.statistics.limb_encoding import PRECISION_BITS, LimbEncoding, check_magnitudes
 from hansa.aggregation.weighted_mean import WeightedMean
+from hansa.core.capabilities import get_stage_facts
 from hansa.core.params import Layout, Params
 from hansa.core.party import Party
 from hansa.core.pipeline import ClientStage, Pipeline, stages
@@ -66,7 +67,7 @@ def make_summation(aggregation: Aggregation[Any, Any], terms: Terms) -> Aggregat
     from hansa.aggregation.secure.secagg import SecureSum  # it imports cryptography
 
     # The other secure sums are bound to the cohort of the training, so SecAgg replaces them here, with their threshold.
-    secure_sum: Any = next(stage for stage in stages(aggregation) if getattr(stage, "is_secure", False))
+    secure_sum: Any = next(stage for stage in stages(aggregation) if isinstance(stage, Aggregation))
     if not isinstance(secure_sum, SecureSum):
         fraction = secure_sum.max_colluding_fraction
         secure_sum = SecureSum(max_colluding_fraction=fraction, complete_graph=True, two_parties=terms.cohort == 2)
@@ -189,7 +190,7 @@ class ExactSum:
         """Return the variance of the plan's DP noise on an element of the sum; None if a stage does not declare its own."""
         variance = 0.0
         for stage in filter(is_mechanism, stages(self.aggregation)):
-            compute_variance = getattr(stage, "compute_noise_variance", None)
+            compute_variance = get_stage_facts(stage).compute_noise_variance
             if compute_variance is None:
                 return None
 
@@ -237,7 +238,7 @@ class ExactSum:
     @cached_property
     def _weight(self) -> float:
         """Every party's weight. A secure sum divides it by ``max_weight``, and a quotient below 1 would lose bits."""
-        return max(getattr(stage, "max_weight", None) or 1.0 for stage in stages(self.aggregation))
+        return max(get_stage_facts(stage).max_weight or 1.0 for stage in stages(self.aggregation))
 
     @cached_property
     def _clip_norm(self) -> float:

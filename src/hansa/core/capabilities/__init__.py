@@ -20,11 +20,18 @@ from hansa.core.capabilities.conflicts import find_conflicts
 from hansa.core.capabilities.data_options import ALIGNMENT_OPTIONS, OPTIONS, TRAINING_OPTIONS, DataDescription
 from hansa.core.capabilities.features import BASIC_FEATURES, PARTIAL_TRAINING, Feature, list_features
 from hansa.core.capabilities.finding import Conflict
-from hansa.core.capabilities.lookup import get_capabilities, get_stage_requirements, list_requirements, needs_sites
+from hansa.core.capabilities.lookup import (
+    get_capabilities,
+    get_stage_facts,
+    get_stage_requirements,
+    list_requirements,
+    needs_sites,
+)
 from hansa.core.capabilities.optimizer import OptimizerConstraint, OptimizerInfo
 from hansa.core.capabilities.records import FULL_BATCH, Capabilities, Requirements, TrainingSetting
 from hansa.core.capabilities.setting_conflicts import list_overridden_settings
 from hansa.core.capabilities.stage_conflicts import describe_effective_weights, get_client_weights, get_update_tracking
+from hansa.core.capabilities.stage_facts import StageFacts
 from hansa.core.capabilities.updates import UpdateHandling, UpdateTracking
 from hansa.core.capabilities.weights import ClientWeights, WeightHandling
 
@@ -43,6 +50,7 @@ __all__ = [
     "OptimizerConstraint",
     "OptimizerInfo",
     "Requirements",
+    "StageFacts",
     "TrainingSetting",
     "UpdateHandling",
     "UpdateTracking",
@@ -54,6 +62,7 @@ __all__ = [
     "find_conflicts",
     "get_capabilities",
     "get_client_weights",
+    "get_stage_facts",
     "get_stage_requirements",
     "get_update_tracking",
     "list_features",

@@ -7,9 +7,10 @@ from dataclasses import replace
 from typing import Any, Final
 
 from hansa.core.capabilities.records import Capabilities, Requirements
+from hansa.core.capabilities.stage_facts import StageFacts
 from hansa.core.capabilities.updates import UpdateHandling
 from hansa.core.capabilities.weights import WeightHandling
-from hansa.core.introspection import find_declaration
+from hansa.core.introspection import find_declaration, is_built_in
 from hansa.core.privacy.events import is_mechanism
 from hansa.core.site import uses_site
 
@@ -44,12 +45,22 @@ def list_requirements(protocol: Any, stages: Iterable[Any] = ()) -> list[Require
 
 
 def get_stage_requirements(stage: Any) -> Requirements:
-    """Return the record of one of an aggregation's stages. Its attribute ``called``, if any, names it in messages."""
+    """Return the record of one of an aggregation's stages."""
     record = _get_requirements(stage)
     if is_mechanism(stage):  # a pipeline treats all DP mechanisms alike, whatever they declare
         record = replace(record, weight_handling=_WEIGHTS_UNDER_DP, update_handling=_UPDATES_UNDER_DP)
 
-    return replace(record, name=record.name or getattr(stage, "called", type(stage).__name__))
+    return replace(record, name=record.name or get_stage_facts(stage).name or type(stage).__name__)
+
+
+def get_stage_facts(stage: object) -> StageFacts:
+    """Return what one of an aggregation's stages declares about itself."""
+    if is_built_in(stage):
+        return find_declaration(stage, "facts", StageFacts) or StageFacts()
+
+    from hansa._compat.facts.stages import adapt_stage_facts  # only plugins need it
+
+    return adapt_stage_facts(stage)
 
 
 def needs_sites(protocol: Any, learner: Any) -> bool:

@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple, final
 import numpy as np
 from msgspec import structs
 
-from hansa.core.capabilities import ClientWeights
+from hansa.core.capabilities import ClientWeights, get_stage_facts
 from hansa.core.extra_tensors import WithExtras
 from hansa.core.message import Message
 from hansa.core.party import Party
@@ -127,7 +127,7 @@ class Pipeline(Aggregation[Any, Any]):
     @cached_property
     def _injected_before(self) -> tuple[int, ...]:
         """For each stage, the number of stages before it that the simulator inserted."""
-        is_injected = [getattr(part, "is_injected", False) for part in self.parts]
+        is_injected = [isinstance(part, Stage) and part.is_injected for part in self.parts]
         return tuple(sum(is_injected[:index]) for index in range(len(self.parts)))
 
     @cached_property
@@ -216,7 +216,7 @@ class Pipeline(Aggregation[Any, Any]):
 
     @property
     def min_protocol(self) -> int:
-        return max(getattr(part, "min_protocol", 1) for part in self.parts)
+        return max(self.core.min_protocol, *(get_stage_facts(part).min_protocol for part in self.parts))
 
     def honest(self, contributions: int) -> int:
         return self.core.honest(contributions)

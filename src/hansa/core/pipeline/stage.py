@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, overload
 
-from hansa.core.capabilities import Requirements, UpdateHandling
+from hansa.core.capabilities import Requirements, StageFacts, UpdateHandling
 from hansa.core.message import Message
 from hansa.core.pipeline.context import (
     Expected,
@@ -40,6 +40,7 @@ class Stage(ABC):
     """The base class of all stages.
 
     Attributes:
+        called: the stage's name in messages; by default that of its class.
         ordering_hint: why the stage requires its input type; it ends the error for an ill-typed pipeline.
         effect: the description for ``hansa explain``, with settings as ``{placeholders}``.
         effect_on_sums: replaces ``effect``, if set, for exact sums under secure aggregation.
@@ -48,6 +49,7 @@ class Stage(ABC):
             random values as without it.
     """
 
+    called: ClassVar[str] = ""
     ordering_hint: ClassVar[str]
     effect: ClassVar[str] = ""
     effect_on_sums: ClassVar[str] = ""
@@ -61,6 +63,10 @@ class Stage(ABC):
     def requirements(self) -> Requirements:
         """Return what the stage needs of the learner, and what it does with the clients' weights and updates."""
         return Requirements(update_handling=UpdateHandling("unknown", reason="may alter the mean of the updates"))
+
+    def facts(self) -> StageFacts:
+        """Return what others need to know about the stage. A subclass amends ``super().facts()``."""
+        return StageFacts(name=self.called)
 
 
 class ClientStage(Stage, Generic[A, B]):

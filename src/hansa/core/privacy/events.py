@@ -19,6 +19,8 @@ from typing import Protocol, TypeAlias, TypeGuard, final, runtime_checkable
 import numpy as np
 import numpy.typing as npt
 
+from hansa.core.introspection import implements
+
 Floats: TypeAlias = npt.NDArray[np.float64]
 
 
@@ -231,9 +233,8 @@ Event: TypeAlias = (
 class Mechanism(Protocol):
     """A stage that adds noise.
 
-    So that a query can report its uncertainty, a mechanism may also have the method ``compute_noise_variance(size, parties,
-    honest)``. It returns the variance that the stage adds to an element of the sum of ``parties`` vectors of length ``size``,
-    for the clip norm 1. At least ``honest`` of the parties do not collude.
+    So that a query can report its uncertainty, a mechanism may also declare ``compute_noise_variance`` in its
+    :class:`~hansa.core.capabilities.StageFacts`.
     """
 
     def guarantee(self) -> Event:
@@ -243,4 +244,4 @@ class Mechanism(Protocol):
 
 def is_mechanism(stage: object) -> TypeGuard[Mechanism]:
     """Return ``isinstance(stage, Mechanism)``, which on a runtime protocol is too slow to call for every client."""
-    return getattr(stage, "guarantee", None) is not None
+    return implements(stage, Mechanism)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from hansa.core.capabilities import ClientWeights, Requirements, UpdateHandling
+from hansa.core.capabilities import ClientWeights, Requirements, StageFacts, UpdateHandling
 from hansa.core.codes import Code
 from hansa.core.extra_tensors import SizedExtra
 from hansa.core.message import Message
@@ -187,6 +187,10 @@ class Aggregation(ABC, Generic[X_in, Y_out]):
     def requirements(self) -> Requirements:
         """Return what the aggregation needs of the learner, and what it does with the clients' weights and updates."""
         return Requirements(update_handling=UpdateHandling("unknown", reason="may not compute the mean of the updates"))
+
+    def facts(self) -> StageFacts:
+        """Return what others need to know about the aggregation. In a pipeline, each stage has its own record."""
+        return StageFacts()
 
     def adapt_to_weights(self, weights: ClientWeights | None) -> Aggregation[X_in, Y_out]:
         """Return the aggregation as it runs for an algorithm with these weights. A plan calls this, and its digest is unaffected."""

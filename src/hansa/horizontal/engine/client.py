@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache, partial
 from itertools import takewhile
@@ -24,6 +24,7 @@ from hansa.aggregation.robust.unequal_work import read_agreed_steps
 from hansa.aggregation.statistics.agreed_scaling import MomentsTask, ScalingAgreement
 from hansa.aggregation.statistics.exact_sum import is_noisy
 from hansa.aggregation.weighted_mean import WeightedMean
+from hansa.core.capabilities import get_stage_facts
 from hansa.core.examples import Examples
 from hansa.core.extra_tensors import Payload, SentExtra, WithExtras
 from hansa.core.learner import Learner, LocalWork, has_local_statistics, uses_dp_sgd
@@ -34,7 +35,7 @@ from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.patterns.cohort import Cohort, CohortProgram, CohortStep, CohortTraining
 from hansa.core.patterns.reduced_round import get_whole_model
-from hansa.core.pipeline import Codec, stages
+from hansa.core.pipeline import Codec, Pipeline, stages
 from hansa.core.privacy.allowance import Allowance
 from hansa.core.protocol import (
     Aggregation,
@@ -368,19 +369,19 @@ class _Client(CohortProgram):
         return list(takewhile(lambda stage: type(stage) is Clip, stages(self.aggregation)))
 
     @cached_property
-    def _plaintext_sum(self) -> Any:
-        """The secure sum that directly follows the clipping, if it can be emulated; otherwise None."""
+    def _make_plaintext_input(self) -> Callable[..., Message] | None:
+        """The emulation of the secure sum that directly follows the clipping; None if there is none."""
         stage = stages(self.aggregation)[len(self._clips)]
-        return stage if self._clips and hasattr(stage, "make_plaintext_input") else None
+        return get_stage_facts(stage).make_plaintext_input if self._clips else None
 
     @cached_property
     def _is_plain(self) -> bool:
         """Whether the plan allows the vectorized form."""
         first_other_stage = stages(self.aggregation)[len(self._clips)]
-        contribute = getattr(type(first_other_stage), "contribute", None)
+        contribute = type(first_other_stage).contribute if isinstance(first_other_stage, Aggregation) else None
         sends_update_as_is = contribute in (WeightedMean.contribute, Rule.contribute)
         if self.aggregation.is_secure:
-            sends_update_as_is = self._plaintext_sum is not None
+            sends_update_as_is = self._make_plaintext_input is not None
 
         return sends_update_as_is and len(self._clips) <= 1 and not self.confirmed and self.origin is None
 
@@ -442,7 +443,7 @@ class _Client(CohortProgram):
         """Return whether the secure sum is emulated directly, with a quorum that the clients accept."""
         if cohort.secure_sum_emulation != "direct":
             return False
-        terms = getattr(self.aggregation, "terms", None)
+        terms = self.aggregation.terms if isinstance(self.aggregation, Pipeline) else None
         return terms is None or task.quorum >= terms.min_contributions(cohort.population)
 
     def _make_replies(
@@ -467,11 +468,11 @@ class _Client(CohortProgram):
             (clip,) = self._clips
             statistics = layout.size - layout.trained
             clipped = [clip_update(update, clip.clip_norm, statistics) for update in updates]
-            if self._plaintext_sum is None:
+            if self._make_plaintext_input is None:
                 return [make_contribution(round, layout, value) for value in clipped]
 
             context = RoundContext(round, cohort.agreement, task.params, task.seconds, task.quorum, scalars)
-            make_input = self._plaintext_sum.make_plaintext_input
+            make_input = self._make_plaintext_input
             return [
                 make_input(context, reclip_half(value, statistics), partial(cohort.derive_secret, position))
                 for position, value in enumerate(clipped, start)

@@ -13,7 +13,7 @@ from dataclasses import replace
 from fnmatch import fnmatchcase
 from typing import Any
 
-from hansa.core.capabilities import get_capabilities
+from hansa.core.capabilities import get_capabilities, get_stage_facts
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner
 from hansa.core.model.layers import LayerGroup, SupportsLayers
@@ -65,7 +65,7 @@ def require_group_support(me: Party, layout: Layout) -> None:
 
 def list_stage_groups(aggregation: Aggregation[Any, Any]) -> list[LayerGroup]:
     """Return the layer groups that the stages of ``aggregation`` read from the layout."""
-    return [group for stage in stages(aggregation) for group in getattr(stage, "layer_groups", ())]
+    return [group for stage in stages(aggregation) for group in get_stage_facts(stage).layer_groups]
 
 
 def _report_unknown_head(learner: Learner, layout: Layout, example: Examples) -> None:

@@ -22,6 +22,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.aggregation.statistics.exact_sum import ExactSum, make_summation
+from hansa.core.capabilities import get_stage_facts
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast
 from hansa.core.pipeline import stages
@@ -167,7 +168,7 @@ async def sum_scores(
         await dismiss(me, sites, round)
         return {}, reports
 
-    min_sites = max(getattr(stage, "min_parties", 0) for stage in stages(aggregation))
+    min_sites = max(get_stage_facts(stage).min_parties for stage in stages(aggregation))
     if len(sites) < min_sites:
         await dismiss(me, sites, round)
         raise QuorumNotReached(f"their secure sum needs {min_sites} parties, and {len(sites)} evaluated")

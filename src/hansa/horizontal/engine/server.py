@@ -26,6 +26,7 @@ from hansa.core.capabilities import (
     Feature,
     Requirements,
     check_components,
+    get_stage_facts,
     list_run_notes,
     require_features,
 )
@@ -527,8 +528,9 @@ async def serve(
 def _note_clip_norm(aggregation: Aggregation[Any, Any], told: StageState, memory: StageState) -> dict[str, str]:
     """Return a note on the clip norm if a round with the settings ``told`` has completed its estimate."""
     for index, stage in enumerate(stages(aggregation)):
-        if hasattr(stage, "note_estimate"):  # adaptive_clip, which other plans need not load
-            return dict(stage.note_estimate(get_stage_state(told, index), get_stage_state(memory, index)))
+        note_estimate = get_stage_facts(stage).note_estimate
+        if note_estimate is not None:
+            return dict(note_estimate(get_stage_state(told, index), get_stage_state(memory, index)))
     return {}
 
 

@@ -13,6 +13,7 @@ from typing import Any, ClassVar, Final, TypeVar, final
 
 from msgspec import structs
 
+from hansa.core.capabilities import get_stage_facts
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.patterns.nested_party import NestedParty
@@ -103,7 +104,7 @@ def choose_coalitions(protocol: Any, aggregation: Aggregation[Any, Any]) -> Attr
         return replace(attribution, min_coalition=1)
 
     if attribution.min_coalition is None:
-        stage_minimum = max(getattr(stage, "min_parties", 1) for stage in stages(aggregation))
+        stage_minimum = max(get_stage_facts(stage).min_parties or 1 for stage in stages(aggregation))
         sizes = range(min(stage_minimum, n_parties - 1), n_parties)
     else:
         sizes = range(attribution.min_coalition, min(attribution.min_coalition + 1, n_parties))

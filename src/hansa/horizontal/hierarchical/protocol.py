@@ -25,7 +25,7 @@ from hansa.aggregation.statistics.exact_sum import is_noisy
 from hansa.config import validation
 from hansa.config.schema import ONCE_REQUIRED
 from hansa.config.settings import coerce_fields
-from hansa.core.capabilities import TRAINING_OPTIONS, ClientWeights, Requirements, list_run_notes
+from hansa.core.capabilities import TRAINING_OPTIONS, ClientWeights, Requirements, get_stage_facts, list_run_notes
 from hansa.core.frozen_tensors import FrozenTensors
 from hansa.core.learner import Learner
 from hansa.core.message import Message
@@ -496,7 +496,7 @@ def _weighs_by_cohort(aggregation: Aggregation[Any, Any]) -> bool:
     DP noise does not cover the number of contributors, which would also rescale the other regions. Explicit weights
     are kept: they occur only under local DP, whose replace-one adjacency does not hide who contributes.
     """
-    explicit = any(isinstance(getattr(stage, "weights", None), Mapping) for stage in stages(aggregation))
+    explicit = any(get_stage_facts(stage).has_listed_weights for stage in stages(aggregation))
     return is_noisy(aggregation) and not explicit
 
 

@@ -8,7 +8,7 @@ Source: El Mhamdi, Guerraoui and Rouault, "The Hidden Vulnerability of Distribut
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar, final
 
 import numpy as np
@@ -20,6 +20,7 @@ from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.rule import PLAINTEXT_NOTE, Combined, Tolerant, U
 from hansa.aggregation.robust.rules.krum import krum_scores
 from hansa.aggregation.robust.vectors import Floats, Vectors
+from hansa.core.capabilities import StageFacts
 from hansa.core.protocol import Aggregation
 from hansa.core.update import Mean, Update
 
@@ -62,6 +63,9 @@ class Bulyan(Tolerant[U]):
         beta = len(chosen) - 2 * context.n_byzantine
         delta = compute_mean_around_median(vectors.select(sorted(chosen)), beta)
         return Combined(delta, weights, exact=False)
+
+    def facts(self) -> StageFacts:
+        return replace(super().facts(), warn_after=self.warn_after)
 
 
 def bulyan(byzantine: Byzantine) -> Aggregation[U, Mean[Update]]:

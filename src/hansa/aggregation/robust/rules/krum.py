@@ -13,7 +13,7 @@ Descent", NIPS 2017.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar, final
 
 import numpy as np
@@ -23,6 +23,7 @@ from hansa.aggregation.robust.compressed_updates import warn_of_single_update
 from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.rule import PLAINTEXT_NOTE, Combined, Tolerant, U
 from hansa.aggregation.robust.vectors import Floats, Vectors
+from hansa.core.capabilities import StageFacts
 from hansa.core.protocol import Aggregation
 from hansa.core.update import Mean, Update
 
@@ -64,6 +65,9 @@ class Krum(Tolerant[U]):
 
     def combine(self, vectors: Vectors, context: RuleContext) -> Combined:
         return average_lowest_scoring(vectors, context.n_byzantine, 1)
+
+    def facts(self) -> StageFacts:
+        return replace(super().facts(), warn_after=self.warn_after)
 
 
 def krum(byzantine: Byzantine) -> Aggregation[U, Mean[Update]]:

@@ -5,7 +5,7 @@ Source: Xie, Koyejo and Gupta, "Generalized Byzantine-Tolerant SGD", 2018, arXiv
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar, final
 
 from hansa.aggregation.robust.byzantine_count import Byzantine
@@ -14,6 +14,7 @@ from hansa.aggregation.robust.order_statistics import compute_mean_around_median
 from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.rule import PLAINTEXT_NOTE, Combined, Tolerant, U
 from hansa.aggregation.robust.vectors import Vectors
+from hansa.core.capabilities import StageFacts
 from hansa.core.protocol import Aggregation
 from hansa.core.update import Mean, Update
 
@@ -32,6 +33,9 @@ class Meamed(Tolerant[U]):
 
     def combine(self, vectors: Vectors, context: RuleContext) -> Combined:
         return Combined(compute_mean_around_median(vectors, vectors.count - context.n_byzantine))
+
+    def facts(self) -> StageFacts:
+        return replace(super().facts(), warn_after=self.warn_after)
 
 
 def meamed(byzantine: Byzantine) -> Aggregation[U, Mean[Update]]:

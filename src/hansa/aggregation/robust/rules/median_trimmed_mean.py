@@ -12,7 +12,7 @@ Rates", ICML 2018.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar, final
 
 from hansa.aggregation.robust.byzantine_count import Byzantine
@@ -21,6 +21,7 @@ from hansa.aggregation.robust.order_statistics import compute_trimmed_mean
 from hansa.aggregation.robust.round_context import RuleContext
 from hansa.aggregation.robust.rule import PLAINTEXT_NOTE, Combined, Rule, Tolerant, U
 from hansa.aggregation.robust.vectors import Vectors
+from hansa.core.capabilities import StageFacts
 from hansa.core.protocol import Aggregation
 from hansa.core.update import Mean, Update
 
@@ -40,6 +41,9 @@ class Median(Rule[U]):
 
     def combine(self, vectors: Vectors, context: RuleContext) -> Combined:
         return Combined(compute_trimmed_mean(vectors, (vectors.count - 1) // 2))
+
+    def facts(self) -> StageFacts:
+        return replace(super().facts(), warn_after=self.warn_after)
 
 
 def median() -> Aggregation[U, Mean[Update]]:
@@ -69,6 +73,9 @@ class TrimmedMean(Tolerant[U]):
 
     def combine(self, vectors: Vectors, context: RuleContext) -> Combined:
         return Combined(compute_trimmed_mean(vectors, context.n_byzantine))
+
+    def facts(self) -> StageFacts:
+        return replace(super().facts(), warn_after=self.warn_after)
 
 
 def trimmed_mean(byzantine: Byzantine) -> Aggregation[U, Mean[Update]]:
