@@ -7,10 +7,10 @@ import pytest
 
 import hansa as hs
 from hansa.analytics import Analysis, Cox, MixedModel, Regression, Study
-from hansa.analytics.disclosure.declarations import list_named_columns
 from hansa.analytics.factors.query import Design
 from hansa.analytics.formulas.parser import parse_formula
 from hansa.config import schema
+from hansa.core.query_facts.lookup import get_query_facts
 from hansa.deployment.wire.plan_summary import _columns, summary_of
 from hansa.errors import ConfigError, RunError
 from tests.analytics.pooled import SECURE, ask, assert_equals_fit, fit_glm, load, make_cohort, open_table
@@ -109,7 +109,7 @@ def test_a_formula_may_be_pasted_from_a_document():
 def test_a_formula_names_its_columns_for_the_policy():
     query = Regression(formula="died ~ `blood type` * log(ph.ecog + `a:b`) + C(ward) + offset(sqrt(years))")
     expected = ["a:b", "blood type", "died", "ph.ecog", "ward", "years"]
-    assert sorted(list_named_columns(query)) == expected
+    assert sorted(get_query_facts(query).analysed_columns) == expected
     assert list(_columns(query)) == expected
 
 

@@ -33,6 +33,7 @@ from hansa.analytics.studies.study import Study as Study
 from hansa.analytics.studies.validation import Validation as Validation
 from hansa.analytics.table import Table as Table
 from hansa.analytics.table_one.query import TableOne as TableOne
+from hansa.core.query_facts.record import QueryFacts as QueryFacts
 from hansa.presentation.accounting import Accounting as Accounting
 
 # Names of 0.3.0

@@ -12,6 +12,7 @@ from hansa.analytics.compound.groups import ByGroup
 from hansa.analytics.compound.weighted import Weighted
 from hansa.analytics.query import Query
 from hansa.config.schema import SHARED
+from hansa.core.query_facts.record import QueryFacts, drop_unset
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -23,6 +24,9 @@ class Groupable(Query):
     """
 
     by: str | None = field(default=None, metadata={SHARED: True})
+
+    def facts(self) -> QueryFacts:
+        return replace(super().facts(), analysed_columns=drop_unset(self.by), group_column=self.by)
 
     def resolve(self) -> Query:
         if self.by is None:
@@ -41,6 +45,9 @@ class Weightable(Query):
     """
 
     weights: str | None = field(default=None, metadata={SHARED: True})
+
+    def facts(self) -> QueryFacts:
+        return replace(super().facts(), weight_column=self.weights)
 
     def resolve(self) -> Query:
         if self.weights is None:

@@ -30,8 +30,9 @@ import numpy as np
 
 from hansa.analytics.answer import Answer as Answer  # noqa: PLC0414 - queries import it from here
 from hansa.analytics.row_selection import RowSelection, has_suppressed_value
-from hansa.analytics.table import Label, Table
+from hansa.analytics.table import SITE, SITE_ALIAS, Label, Table
 from hansa.core.disclosure import Counts, Subset, Support
+from hansa.core.query_facts.record import QueryFacts
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError, RunError
 
@@ -158,6 +159,14 @@ class Query(ABC):
     def fewest(self) -> int:
         """The minimum rows of a party whose local sums are visible. With fewer, its sums could be solved for the rows."""
         return 1
+
+    def facts(self) -> QueryFacts:
+        """Return what a node's policy and the output checker need to know about the query's settings.
+
+        An override must at least declare ``analysed_columns``. For a plugin without one, Hansa derives the record from settings
+        that have the names of the built-in queries' settings, such as ``columns`` and ``by``.
+        """
+        return QueryFacts()
 
     def get_min_local_rows(self, cell: str, state: State) -> int:
         """Return the minimum rows behind a party's visible count in one of ``cells``."""
@@ -289,6 +298,11 @@ def _remove_column(query: Any, label: str) -> Query | None:
     except ConfigError:  # too few columns remain
         return None
     return narrowed
+
+
+def drop_site(strata: Sequence[str]) -> tuple[str, ...]:
+    """Return the strata that a node must offer as columns. The site is the party itself, and so is not among them."""
+    return tuple(name for name in strata if name not in (SITE, SITE_ALIAS))
 
 
 def declare_table(*, levels: int = 0, bins: int = 0) -> Subset[Table]:

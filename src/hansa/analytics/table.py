@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from hansa.analytics import row_cache
 from hansa.analytics.spelling_rules import SpellingRule, choose_rule, find_other_spellings, holds_flags, make_key
 from hansa.core.disclosure import OutputChecker
+from hansa.core.disclosure.supports import CohortRows
 from hansa.core.disclosure.tallies import count_people
 from hansa.core.examples import Examples, Shard, weights_of
 from hansa.core.table import Attrition, Column, ColumnError, Reading, StudyOutline
@@ -86,7 +87,7 @@ def _parse_numbers(strings: Sequence[str]) -> Array | None:
 
 
 @final
-class Table:
+class Table(CohortRows):
     """All rows of one party, both training and test.
 
     A tabular source is read as its file has it, before imputation, encoding and scaling. Other data is read as features.

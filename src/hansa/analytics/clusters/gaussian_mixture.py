@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import combinations, combinations_with_replacement
 from typing import ClassVar, Final, NamedTuple, final
 
@@ -44,6 +44,7 @@ from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Cells, Support
 from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.query_facts.record import QueryFacts, drop_unset
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 
@@ -117,6 +118,11 @@ class GaussianMixture(Groupable, Weightable):
         validation.count("GaussianMixture.rounds", self.rounds)
         validation.positive("GaussianMixture.tol", self.tol)
         require_ranges(self, self.columns, self.low, self.high)
+
+    def facts(self) -> QueryFacts:
+        return replace(
+            super().facts(), analysed_columns=drop_unset(*self.columns, self.by), listed_columns=self.columns
+        )
 
     def first(self) -> State:
         """Return the initial public state: the parameters, the last mean log-likelihood and the number of rounds done.

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar, Final, final
 
 import numpy as np
@@ -47,6 +47,7 @@ from hansa.config import validation
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Cells, Support
 from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.query_facts.record import QueryFacts, drop_unset
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 
@@ -98,6 +99,11 @@ class KMeans(Groupable, Weightable):
         validation.count("KMeans.clusters", self.clusters, least=2)
         validation.count("KMeans.rounds", self.rounds)
         require_ranges(self, self.columns, self.low, self.high)
+
+    def facts(self) -> QueryFacts:
+        return replace(
+            super().facts(), analysed_columns=drop_unset(*self.columns, self.by), listed_columns=self.columns
+        )
 
     def reach(self, state: State) -> float | None:
         """Return the L2 sensitivity of a round's sums to one row."""

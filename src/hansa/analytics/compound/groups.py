@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -19,6 +20,7 @@ from hansa.analytics.table import SITE, SITE_ALIAS, Table
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Support
 from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.query_facts.record import QueryFacts, drop_unset
 from hansa.core.tensor import Array
 
 THREAT_MODEL: Final = ThreatModel(
@@ -89,6 +91,9 @@ class Levels(FactorQuery):
     reveals: ClassVar[Reveals] = "group sizes"
     cells: ClassVar[frozenset[str]] = frozenset({"rows", "level rows"})
 
+    def facts(self) -> QueryFacts:
+        return dataclasses.replace(super().facts(), analysed_columns=drop_unset(self.column))
+
     @property
     def rounds(self) -> int:
         return PREPARATION_ROUNDS + 1
@@ -126,6 +131,9 @@ class ByGroup(CompoundQuery):
 
     query: Query
     column: str
+
+    def facts(self) -> QueryFacts:
+        return dataclasses.replace(super().facts(), analysed_columns=drop_unset(self.column))
 
     def list_stages(self) -> Sequence[Sequence[Query]]:
         return [[Levels(self.column)], [self.query]]

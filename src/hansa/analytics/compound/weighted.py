@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, final
 
 import numpy as np
@@ -11,6 +11,7 @@ import numpy as np
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
 from hansa.analytics.query import Answer, Query, get_weights
 from hansa.analytics.table import Table
+from hansa.core.query_facts.record import QueryFacts, drop_unset
 from hansa.core.tensor import Array
 
 _PART: Final = "weighted"
@@ -40,6 +41,9 @@ class Weighted(CompoundQuery):
 
     query: Query
     column: str
+
+    def facts(self) -> QueryFacts:
+        return replace(super().facts(), analysed_columns=drop_unset(self.column))
 
     def list_stages(self) -> Sequence[Sequence[Query]]:
         return [[self.query]]

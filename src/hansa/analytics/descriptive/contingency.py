@@ -37,6 +37,7 @@ from hansa.analytics.table import Table
 from hansa.analytics.wide_sums import FLOAT_LIMBS, join_floats, split_floats
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Cells, Support
+from hansa.core.query_facts.record import QueryFacts, drop_unset
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 
@@ -83,6 +84,9 @@ class Contingency(Groupable, Weightable, FactorQuery):
         for name in ("row_values", "column_values"):
             labels = normalize_labels(f"Contingency: {name}", getattr(self, name), minimum=2)
             object.__setattr__(self, name, labels)
+
+    def facts(self) -> QueryFacts:
+        return replace(super().facts(), analysed_columns=drop_unset(self.columns, self.rows, self.by))
 
     @property
     def rounds(self) -> int:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from itertools import pairwise
 from typing import Any, ClassVar, cast, final
@@ -30,6 +30,7 @@ from hansa.analytics.row_selection import RowSelection, require_all_columns
 from hansa.analytics.table import Table
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Cells, Support
+from hansa.core.query_facts.record import QueryFacts, drop_unset
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 
@@ -55,6 +56,9 @@ class Histogram(Groupable, Weightable):
     def __post_init__(self) -> None:
         coerce_fields(self)
         object.__setattr__(self, "edges", normalize_edges("Histogram", self.edges))
+
+    def facts(self) -> QueryFacts:
+        return replace(super().facts(), analysed_columns=drop_unset(self.column, self.by))
 
     def reach(self, state: State) -> float:
         """Return the L2 sensitivity of a round's sums to one row."""

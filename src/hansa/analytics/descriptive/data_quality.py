@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import ClassVar, Final, final
 
@@ -40,6 +40,7 @@ from hansa.analytics.vectors import snap_to_integers
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Cells, Support
+from hansa.core.query_facts.record import QueryFacts, drop_unset
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, RunError
 
@@ -80,6 +81,14 @@ class DataQuality(Groupable, Weightable):
             has_all_ranges = len(self.columns) == len(self.low) == len(self.high)
             if not has_all_ranges or (np.array(self.low) > self.high).any():
                 raise ConfigError("DataQuality: low and high need one value per column, with low <= high")
+
+    def facts(self) -> QueryFacts:
+        return replace(
+            super().facts(),
+            analysed_columns=drop_unset(*self.columns, self.by),
+            listed_columns=self.columns,
+            counts_only_missing=self.counts_only_missing,
+        )
 
     @property
     def counts_only_missing(self) -> bool:
@@ -202,6 +211,9 @@ class Drift(Groupable, Weightable):
     def __post_init__(self) -> None:
         coerce_fields(self)
         object.__setattr__(self, "edges", normalize_edges("Drift", self.edges))
+
+    def facts(self) -> QueryFacts:
+        return replace(super().facts(), analysed_columns=drop_unset(self.column, self.by))
 
     @property
     def rounds(self) -> int:

@@ -16,7 +16,7 @@ from __future__ import annotations
 import math
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import compress
 from typing import ClassVar, Final, final
@@ -66,6 +66,7 @@ from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Cells, Combinations, Counts, Subset, Support, Variation
 from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.query_facts.record import QueryFacts, drop_unset
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, RunError
 
@@ -132,6 +133,11 @@ class Statistics(Groupable, Weightable):
         validation.count("Statistics.bins", self.bins, least=0)
         if self.bins and not self.low:
             raise ConfigError("Statistics: bins needs the columns' ranges; set low and high")
+
+    def facts(self) -> QueryFacts:
+        return replace(
+            super().facts(), analysed_columns=drop_unset(*self.columns, self.by), listed_columns=self.columns
+        )
 
     @property
     def rounds(self) -> int:
@@ -383,6 +389,11 @@ class CrossProducts(Groupable, Weightable):
         coerce_fields(self)
         require_columns(self, self.columns, 2)
 
+    def facts(self) -> QueryFacts:
+        return replace(
+            super().facts(), analysed_columns=drop_unset(*self.columns, self.by), listed_columns=self.columns
+        )
+
     @property
     def rounds(self) -> int:
         return 2
@@ -462,6 +473,9 @@ class Correlation(CrossProducts):
 
     is_pairwise: ClassVar[bool] = True
     """Tells the roll call that each pair of columns has its own rows."""
+
+    def facts(self) -> QueryFacts:
+        return replace(super().facts(), is_pairwise=self.is_pairwise)
 
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         size = len(self.columns)

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar, Final, NamedTuple, final
 
 import numpy as np
@@ -24,6 +24,7 @@ from hansa.analytics.noise import Estimates, Noise, Z, add_uncertainty
 from hansa.analytics.query import Answer, Query, State, Sums, select_weighted_rows
 from hansa.analytics.row_selection import RowSelection, select_available_cases
 from hansa.analytics.table import Table
+from hansa.core.query_facts.record import QueryFacts, drop_unset
 from hansa.core.tensor import Array
 
 _BINS: Final = 1000
@@ -127,6 +128,9 @@ class RangeQuantiles(Query):
     high: tuple[float, ...]
 
     searches: ClassVar[bool] = True
+
+    def facts(self) -> QueryFacts:
+        return replace(super().facts(), analysed_columns=drop_unset(*self.columns), listed_columns=self.columns)
 
     def reach(self, state: State) -> float:
         """Return the L2 sensitivity of a round's sums to one row."""

@@ -24,7 +24,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import ClassVar, Final, Literal, final
 
@@ -60,6 +60,7 @@ from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Support
 from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.query_facts.record import QueryFacts, drop_unset
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 
@@ -123,6 +124,11 @@ class Quantiles(Groupable, Weightable):
         require_finite(self, "low", "high")
         if self.low or self.high:
             require_ranges(self, self.columns, self.low, self.high)
+
+    def facts(self) -> QueryFacts:
+        return replace(
+            super().facts(), analysed_columns=drop_unset(*self.columns, self.by), listed_columns=self.columns
+        )
 
     @property
     def rounds(self) -> int:

@@ -13,25 +13,9 @@ from hansa.analytics.disclosure.leverage_checks import Leverage
 from hansa.analytics.query import Query, Sums, get_suppressed
 from hansa.analytics.table import Table
 from hansa.core.disclosure import Cells, Combinations, Steps, Subset, Support, Variation
+from hansa.core.query_facts.lookup import get_query_facts
 from hansa.core.tensor import Array
 
-_COLUMN_SETTINGS: Final = (
-    "column",
-    "columns",
-    "rows",
-    "by",
-    "time",
-    "event",
-    "target",
-    "exposure",
-    "offset",
-    "prediction",
-    "entry",
-    "strata",
-    "treatment",
-    "outcome",
-)
-"""The settings with which queries name columns."""
 _MAX_COMPARED_MEANS: Final = 200
 """The Gram matrix grows with the square of the columns, so wider tables of means go without it."""
 
@@ -141,22 +125,9 @@ def declare_clustered_rows(
     return [replace(support, guards_inference=True) for support in supports]
 
 
-def list_named_columns(query: Query) -> list[str]:
-    """Return the names of the columns that a query's settings refer to."""
-    names: list[str] = []
-    for setting in _COLUMN_SETTINGS:
-        value = getattr(query, setting, ())
-        candidates = value if isinstance(value, tuple | list) else (value,)
-        names += [name for name in candidates if isinstance(name, str) and name]
-
-    names += [name for name in getattr(query, "formula_columns", ()) if name not in names]
-    left_out = getattr(query, "left_out", ())
-    return [name for name in names if name not in left_out]
-
-
 def list_indicators(query: Query) -> list[str]:
     """Return the column names of a query that have the form ``COLUMN=CATEGORY``."""
-    return [name for name in list_named_columns(query) if "=" in name]
+    return [name for name in get_query_facts(query).analysed_columns if "=" in name]
 
 
 def declare_indicators(names: Sequence[str]) -> list[Support[Table]]:

@@ -20,7 +20,6 @@ from typing import Final, NamedTuple, final
 import msgspec
 import numpy as np
 
-from hansa.analytics.disclosure.declarations import list_named_columns
 from hansa.analytics.factors.labels import encode_levels, factorize
 from hansa.analytics.factors.query import FactorQuery
 from hansa.analytics.query import Answer, Query, State, Sums, get_weights
@@ -29,6 +28,8 @@ from hansa.analytics.vectors import Shapes
 from hansa.core.disclosure.tallies import count_people
 from hansa.core.party import Party
 from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.query_facts.lookup import get_query_facts
+from hansa.core.query_facts.record import QueryFacts
 from hansa.core.rng import mix_bits
 from hansa.core.tensor import Array
 
@@ -103,10 +104,14 @@ class FootprintLayout:
     def _levels(self) -> Mapping[str, Sequence[Label]]:
         return self.query.get_levels(self.state) if isinstance(self.query, FactorQuery) else {}
 
+    @cached_property
+    def _facts(self) -> QueryFacts:
+        return get_query_facts(self.query)
+
     @property
     def _grouping(self) -> str | None:
         """The column whose groups the query itself compares."""
-        return getattr(self.query, "by", None) or getattr(self.query, "treatment", None)
+        return self._facts.group_column or self._facts.treatment_column
 
     @cached_property
     def _sums(self) -> list[_Sum]:
@@ -114,15 +119,15 @@ class FootprintLayout:
         if query.reveals == "no sums":
             return []
 
-        named = [name for name in dict.fromkeys(list_named_columns(query)) if name != SITE]
+        named = [name for name in dict.fromkeys(self._facts.analysed_columns) if name != SITE]
         columns = [name for name in named if name != self._grouping]
         sums = [_Sum(name) for name in (named if query.reveals == "lines" else columns)]
 
         others = [self._grouping] if self._grouping else list(self._levels)
-        if hasattr(query, "list_covariates"):
+        if self._facts.list_covariates is not None:
             # Only a linear or a saturated model can be solved for the products of its outcome with its covariates.
-            covariates = query.list_covariates()
-            is_solvable = getattr(query, "family", "") == "linear" or len(covariates) == 1
+            covariates = list(self._facts.list_covariates())
+            is_solvable = self._facts.is_linear_model or len(covariates) == 1
             columns = [name for name in columns if name not in covariates]
             others = covariates if is_solvable else []
 

@@ -1,90 +1,160 @@
-"""The roll call, which counts the sites that add something to a sum. A sum hides less if some of its terms are zero.
+"""Counts of the sites that contribute to a sum, because a secure sum hides less if some of its terms are zero.
 
-A site with fewer than ``min_site_rows`` people adds zeros to every sum, so that the others can still answer. Each exchange
-therefore tells the server how many sites do so, and whether the rest are enough for the ``min_parties`` of each. A site that
-lacks a column, or has no value in it, adds zeros to some sums only, so :class:`Coverage` repeats the count for each of those.
+Each site's policy has a ``min_parties``: the number of sites among which its contribution must be hidden. A site can take part
+in a run and still add only zeros, so the sites send two counts along with their sums:
 
-As with pooled tallies, the sites trust the server to withhold what too few of them add to. A machine of 0.4.0 knows no roll
-call, so in a run with one, a small site refuses.
+- :class:`RollCall` counts the *small* sites, which have fewer people than their ``min_site_rows``. They add zeros to every sum,
+  so that the others can still answer.
+- :class:`Coverage` repeats the count for each column, since a site that has no value in one adds zeros to some sums only.
+
+The server sees the totals. As with pooled tallies, the sites trust it to withhold a result to which too few of them contribute.
+If a machine of the run does not support the roll call, a small site refuses instead.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import combinations
-from typing import Final, final
+from typing import Final, TypeAlias, final
 
 import numpy as np
 
-from hansa.analytics.disclosure.declarations import list_named_columns
 from hansa.analytics.query import Query, State, Sums, get_weights
 from hansa.analytics.table import Table
 from hansa.core.disclosure import DisclosureError, OutputChecker
 from hansa.core.disclosure.supports import SingledOut
 from hansa.core.disclosure.tallies import count_people
+from hansa.core.query_facts.lookup import get_query_facts
 from hansa.core.tensor import Array
 
 ROLL_CALL: Final = "@roll call"
-"""The sum whose entry 0 counts the small sites, and whose entry k counts the other sites that have ``min_parties = k``."""
-ROLL_CALL_SIZE: Final = 17
-"""The last entry also stands for every larger ``min_parties``, so a site in it tolerates no small site."""
+"""The name of the sum that holds a :class:`RollCall`."""
 COVERAGE: Final = "@coverage"
-"""The sum with a row for each of :attr:`Coverage.lines`: a roll call of the sites that add to it, and two more entries."""
-_PEOPLE: Final = ROLL_CALL_SIZE
-"""The entry with the line's people, of whom each site counts at most ``min_rows``."""
-_STATED_SITES: Final = ROLL_CALL_SIZE + 1
-"""The entry with the number of sites that the answer states. As in the accounting, it may omit a site with few people."""
+"""The name of the sum that holds a :class:`ColumnCounts` for each of :attr:`Coverage.column_sets`."""
+
+_MIN_PARTIES_CAP: Final = 16
+"""A larger ``min_parties`` is sent as this one. The server cannot tell them apart, so it takes none of them as met."""
+ROLL_CALL_SIZE: Final = 1 + _MIN_PARTIES_CAP
 _MAX_PAIRED_COLUMNS: Final = 20
 """The pairs grow with the square of the columns, so wider matrices have theirs counted only if columns are optional."""
 
+ColumnSet: TypeAlias = tuple[str, ...]
+"""The columns in which a row needs values to enter one result: one for a mean, and two for a correlation."""
+_WHOLE_QUERY: Final[ColumnSet] = ()
+
+
+@final
+@dataclass(frozen=True, kw_only=True)
+class RollCall:
+    """A count of sites: one site's reply, or the total of all replies.
+
+    Args:
+        small_sites: the number of sites that are too small to contribute.
+        sites_by_min_parties: for each ``min_parties`` that a contributing site requires, the number of such sites.
+    """
+
+    small_sites: int = 0
+    sites_by_min_parties: Mapping[int, int] = field(default_factory=dict)
+
+    @property
+    def contributing_sites(self) -> int:
+        """The number of sites that add their rows."""
+        return sum(self.sites_by_min_parties.values())
+
+    @property
+    def all_sites(self) -> int:
+        """The number of sites that replied."""
+        return self.small_sites + self.contributing_sites
+
+    @property
+    def meets_min_parties(self) -> bool:
+        """Whether the contributing sites are known to be as many as the strictest of them requires."""
+        strictest = max(self.sites_by_min_parties, default=1)
+        return strictest <= self.contributing_sites and strictest < _MIN_PARTIES_CAP
+
+    def to_vector(self) -> Array:
+        """Return the form that is summed: entry 0 counts the small sites, and entry k those with ``min_parties = k``."""
+        vector = np.zeros(ROLL_CALL_SIZE)
+        vector[0] = self.small_sites
+        for min_parties, sites in self.sites_by_min_parties.items():
+            vector[min(min_parties, _MIN_PARTIES_CAP)] += sites
+        return vector
+
+    @staticmethod
+    def from_vector(vector: Array) -> RollCall:
+        """Read a sum of the results of :meth:`to_vector`."""
+        small_sites, *counts = (round(count) for count in vector.tolist())
+        by_min_parties = {min_parties: sites for min_parties, sites in enumerate(counts, start=1) if sites}
+        return RollCall(small_sites=small_sites, sites_by_min_parties=by_min_parties)
+
 
 def answer_roll_call(min_parties: int, *, is_small: bool) -> Array:
-    """Return a site's term of the roll call."""
-    term = np.zeros(ROLL_CALL_SIZE)
-    term[0 if is_small else min(min_parties, ROLL_CALL_SIZE - 1)] = 1
-    return term
+    """Return the vector that one site adds to :data:`ROLL_CALL`."""
+    reply = RollCall(small_sites=1) if is_small else RollCall(sites_by_min_parties={min_parties: 1})
+    return reply.to_vector()
 
 
 def require_enough_sites(total: Sums) -> None:
     """Raise ``DisclosureError`` if the sites that are not small are fewer than one of them requires."""
-    small_sites, adding_sites = _count_sites(total)
-    if small_sites and not _are_enough(total[ROLL_CALL]):
+    roll_call = _read_roll_call(total)
+    if roll_call.small_sites and not roll_call.meets_min_parties:
         raise DisclosureError(
-            f"at {small_sites} of {small_sites + adding_sites} sites, the rows are fewer than min_site_rows, and a policy's"
-            f" min_parties does not allow a sum over the other {adding_sites}",
+            f"at {roll_call.small_sites} of {roll_call.all_sites} sites, the rows are fewer than min_site_rows, and a policy's"
+            f" min_parties does not allow a sum over the other {roll_call.contributing_sites}",
             remedy="invite larger sites in their place",
         )
 
 
 def describe_small_sites(total: Sums) -> list[str]:
     """Return the remark on the sites that added nothing, if there are any."""
-    small_sites, adding_sites = _count_sites(total)
-    if not small_sites:
+    roll_call = _read_roll_call(total)
+    if not roll_call.small_sites:
         return []
 
-    sites = f"{adding_sites} of {small_sites + adding_sites} sites"
+    sites = f"{roll_call.contributing_sites} of {roll_call.all_sites} sites"
     return [f"The answer covers {sites}, because a site with fewer rows than its min_site_rows adds nothing."]
 
 
-def _count_sites(total: Sums) -> tuple[int, int]:
-    """Return the numbers of the small sites and of the others; zeros if the exchange had no roll call."""
-    if ROLL_CALL not in total:
-        return 0, 0
-    return round(total[ROLL_CALL][0]), round(total[ROLL_CALL][1:].sum())
+def _read_roll_call(total: Sums) -> RollCall:
+    """Return the roll call among an exchange's totals; an empty one if the exchange had none."""
+    return RollCall.from_vector(total[ROLL_CALL]) if ROLL_CALL in total else RollCall()
 
 
-def _are_enough(roll_call: Array) -> bool:
-    """Return whether the sites that add to a sum are enough for the ``min_parties`` of each of them."""
-    min_parties = int(np.flatnonzero(roll_call > 0.5).max(initial=1))
-    adding_sites: int = round(roll_call[1:].sum())
-    return min_parties <= adding_sites and min_parties < ROLL_CALL_SIZE - 1
+@final
+@dataclass(frozen=True, kw_only=True)
+class ColumnCounts:
+    """The sites and people with values in one set of columns: one site's reply, or the total of all replies.
+
+    Args:
+        roll_call: the sites that contribute such values.
+        capped_people: their people. The server needs to know only whether they reach ``min_rows``, so no site counts more.
+        reported_sites: the number of sites that the answer reports. It omits a site that hides whether it has few people or none.
+    """
+
+    roll_call: RollCall
+    capped_people: int
+    reported_sites: int
+
+    def to_vector(self) -> Array:
+        """Return the form that is summed, which has the fields in their order."""
+        return np.append(self.roll_call.to_vector(), [self.capped_people, self.reported_sites])
+
+    @staticmethod
+    def from_vector(vector: Array) -> ColumnCounts:
+        """Read a sum of the results of :meth:`to_vector`."""
+        roll_call = RollCall.from_vector(vector[:ROLL_CALL_SIZE])
+        capped_people, reported_sites = vector[ROLL_CALL_SIZE:]
+        return ColumnCounts(
+            roll_call=roll_call, capped_people=round(capped_people), reported_sites=round(reported_sites)
+        )
 
 
 @final
 @dataclass(frozen=True)
 class Coverage:
-    """The count of the sites that add to a query, and to each line of its answer.
+    """Counts the sites that contribute to a query as a whole, and to its results for each column or pair of columns.
 
     Args:
         query, state: the query and its public state.
@@ -96,27 +166,32 @@ class Coverage:
     has_optional_columns: bool
 
     @cached_property
-    def lines(self) -> list[tuple[str, ...]]:
-        """For each line, the columns in which a used row needs a value. The first has none, and stands for the whole query."""
-        query = self.query
-        names: list[str] = []
-        if query.can_omit_columns:
-            names = list(getattr(query, "columns", ()))
+    def column_sets(self) -> list[ColumnSet]:
+        """The sets of columns whose sites are counted. The first is empty, and stands for the whole query."""
+        facts = get_query_facts(self.query)
+        names: tuple[str, ...] = ()
+        if self.query.can_omit_columns:
+            names = facts.listed_columns
         elif self.has_optional_columns:
-            names = list(dict.fromkeys(list_named_columns(query)))
+            names = tuple(dict.fromkeys(facts.analysed_columns))
 
-        lines: list[tuple[str, ...]] = [(), *((name,) for name in names)]
-        if getattr(query, "is_pairwise", False) and (self.has_optional_columns or len(names) <= _MAX_PAIRED_COLUMNS):
-            lines += combinations(names, 2)
-        return lines
+        column_sets = [_WHOLE_QUERY, *((name,) for name in names)]
+        if facts.is_pairwise and (self.has_optional_columns or len(names) <= _MAX_PAIRED_COLUMNS):
+            column_sets += combinations(names, 2)
+        return column_sets
 
     @property
     def shape(self) -> tuple[int, int]:
         """The shape of :data:`COVERAGE`."""
-        return len(self.lines), ROLL_CALL_SIZE + 2
+        return len(self.column_sets), ROLL_CALL_SIZE + 2
 
     def compute_term(self, table: Table, checker: OutputChecker, *, judges_locally: bool) -> Array:
-        """Return a site's term. If it ``judges_locally``, it withholds a sum over few of its people, and so adds nothing."""
+        """Return what one site adds to :data:`COVERAGE`.
+
+        Args:
+            table, checker: the site's rows, and its disclosure rules.
+            judges_locally: whether the site withholds a sum over few of its own people, and so does not contribute to it.
+        """
         is_used = get_weights(table) > 0
         selection = self.query.select_rows(self.state)
         if selection is not None:
@@ -124,62 +199,81 @@ class Coverage:
 
         # An owner who allows output per site has agreed to sums to which no other site adds.
         is_protected = (checker.check_inference or self.has_optional_columns) and not checker.allows_per_site_output
-        roll_call = answer_roll_call(checker.min_parties if is_protected else 1, is_small=False)
+        min_parties = checker.min_parties if is_protected else 1
 
         term = np.zeros(self.shape)
-        for index, names in enumerate(self.lines):
+        for index, columns in enumerate(self.column_sets):
             # Reading the site's name would need a permission that a mere stratum does not.
-            has_values = [table.read_column(name).valid for name in names if not table.is_site(name)]
+            has_values = [table.read_column(name).valid for name in columns if not table.is_site(name)]
             people = count_people(table.persons, np.logical_and.reduce([is_used, *has_values]))
             are_few = people < checker.min_rows
-            if people and not (are_few and judges_locally):
-                term[index, :ROLL_CALL_SIZE] = roll_call
-                term[index, _PEOPLE] = min(people, checker.min_rows)
-                term[index, _STATED_SITES] = not (are_few and checker.rules.hide_empty_cells)
+            if not people or (are_few and judges_locally):
+                continue
+
+            reply = ColumnCounts(
+                roll_call=RollCall(sites_by_min_parties={min_parties: 1}),
+                capped_people=min(people, checker.min_rows),
+                reported_sites=0 if are_few and checker.rules.hide_empty_cells else 1,
+            )
+            term[index] = reply.to_vector()
         return term
 
     def require_enough_sites(self, total: Sums, min_rows: int) -> None:
-        """Check that no line is the sum of too few sites.
+        """Check that no result is the sum of too few sites.
 
         Raises:
-            SingledOut: one is. Its choices are the columns without which the query could go on.
+            SingledOut: one is. Its choices are the columns without which the query could continue.
         """
-        sites = sum(_count_sites(total))
-        failed: list[tuple[str, ...]] = []
-        columns: list[str] = []
-        for names, counts in self._read_lines(total, min_rows):
-            roll_call = counts[:ROLL_CALL_SIZE]
-            is_public = names and getattr(self.query, "counts_only_missing", False)
-            if roll_call.sum() < sites and not _are_enough(roll_call) and not is_public:
-                failed.append(names)
-                if names and set(names).isdisjoint(columns):
-                    columns.append(names[-1])
+        all_sites = _read_roll_call(total).all_sites
+        counts_only_missing = get_query_facts(self.query).counts_only_missing
+
+        failed: list[ColumnSet] = []
+        for columns, counts in self._read_counts(total, min_rows).items():
+            lacks_sites = counts.roll_call.all_sites < all_sites
+            is_exempt = counts_only_missing and columns != _WHOLE_QUERY
+            if lacks_sites and not counts.roll_call.meets_min_parties and not is_exempt:
+                failed.append(columns)
         if not failed:
             return
 
-        subject = f"values of {' and '.join(map(repr, failed[0]))}" if failed[0] else "rows that the query can use"
+        if _WHOLE_QUERY in failed:
+            subject = "rows that the query can use"
+            choices = []
+        else:
+            subject = f"values of {' and '.join(map(repr, failed[0]))}"
+            choices = [_choose_columns_to_omit(failed)] if self.query.can_omit_columns else []
+
         raise SingledOut(
-            f"too few of the {sites} sites have {subject}: a policy's min_parties does not allow a sum over so few",
+            f"too few of the {all_sites} sites have {subject}: a policy's min_parties does not allow a sum over so few",
             remedy="invite more sites that have them, or ask their owners for per_site_output = true",
-            choices=[columns] if failed[0] and self.query.can_omit_columns else [],
+            choices=choices,
         )
 
     def describe(self, total: Sums, min_rows: int) -> tuple[str, ...]:
-        """Return the remarks on the lines that cover fewer sites than the query as a whole."""
-        stated = {names: int(counts[_STATED_SITES]) for names, counts in self._read_lines(total, min_rows)}
-        labels_by_count: dict[int, list[str]] = {}
-        for names, count in stated.items():
-            wider_lines = [(name,) for name in names] if len(names) > 1 else [()]
-            if count < min(stated[line] for line in wider_lines):
-                labels_by_count.setdefault(count, []).append(" together with ".join(names))
+        """Return remarks on the columns that cover fewer sites than the query, and the pairs that cover fewer than their columns."""
+        reported = {columns: counts.reported_sites for columns, counts in self._read_counts(total, min_rows).items()}
+        labels_by_sites: dict[int, list[str]] = {}
+        for columns, sites in reported.items():
+            subsets = [(name,) for name in columns] if len(columns) > 1 else [_WHOLE_QUERY]
+            if sites < min(reported[subset] for subset in subsets):
+                labels_by_sites.setdefault(sites, []).append(" together with ".join(columns))
 
-        sites = sum(_count_sites(total))
+        all_sites = _read_roll_call(total).all_sites
         return tuple(
-            f"The values of {', '.join(labels)} come from {count} of {sites} sites."
-            for count, labels in labels_by_count.items()
+            f"The values of {', '.join(labels)} come from {sites} of {all_sites} sites."
+            for sites, labels in labels_by_sites.items()
         )
 
-    def _read_lines(self, total: Sums, min_rows: int) -> list[tuple[tuple[str, ...], Array]]:
-        """Return the lines with their totals. One with few people is a small cell, which must look like an empty one."""
-        rows = zip(self.lines, np.rint(total[COVERAGE]), strict=True)
-        return [(names, counts) for names, counts in rows if counts[_PEOPLE] >= min_rows]
+    def _read_counts(self, total: Sums, min_rows: int) -> dict[ColumnSet, ColumnCounts]:
+        """Return the totals by set of columns. A set with few people is omitted, because it must look like one with none."""
+        pairs = zip(self.column_sets, map(ColumnCounts.from_vector, total[COVERAGE]), strict=True)
+        return {columns: counts for columns, counts in pairs if counts.capped_people >= min_rows}
+
+
+def _choose_columns_to_omit(failed: list[ColumnSet]) -> list[str]:
+    """Return columns without which none of the failed sets is complete. Of a pair, the later column is omitted."""
+    omitted: list[str] = []
+    for columns in failed:
+        if set(columns).isdisjoint(omitted):
+            omitted.append(columns[-1])
+    return omitted

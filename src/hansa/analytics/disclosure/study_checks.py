@@ -11,19 +11,20 @@ from functools import partial
 
 import numpy as np
 
-from hansa.analytics.disclosure.declarations import list_named_columns, read_variables
+from hansa.analytics.disclosure.declarations import read_variables
 from hansa.analytics.query import Query
 from hansa.analytics.table import Table
 from hansa.core.disclosure import Subset, Support
 from hansa.core.disclosure.study_supports import Cohort, Extremes, Sites
 from hansa.core.disclosure.tallies import count_people, tally_variation
+from hansa.core.query_facts.lookup import get_query_facts
 from hansa.core.table import ColumnError, StudyOutline
 from hansa.core.tensor import Array
 
 
 def declare_study(query: Query, study: StudyOutline, declared: Sequence[Support[Table]]) -> list[Support[Table]]:
     """Return the supports of the cohort, and of the variables that a query names, given the query's own supports."""
-    names = list_named_columns(query)
+    names = get_query_facts(query).analysed_columns
     labels = ["rows of the cohort"]
     labels += [f"values of '{name}'" for name in names]
     labels += [f"different values of '{name}'" for name in names]

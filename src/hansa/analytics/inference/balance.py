@@ -18,7 +18,7 @@ Statistics in Medicine 34, 2015; Kish, "Survey Sampling", Wiley 1965 (the effect
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import partial
 from typing import ClassVar, Final, final
 
@@ -50,6 +50,7 @@ from hansa.analytics.wide_sums import (
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Cells, Subset, Support, Variation
 from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.query_facts.record import QueryFacts, drop_unset
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, RunError, nearest
 
@@ -116,6 +117,14 @@ class Balance(Groupable, Weightable, FactorQuery):
         object.__setattr__(self, "levels", levels)
         object.__setattr__(self, "arms", normalize_labels("Balance: arms", self.arms))
         object.__setattr__(self, "event_value", events.normalize_event("Balance", self.event_value))
+
+    def facts(self) -> QueryFacts:
+        return replace(
+            super().facts(),
+            analysed_columns=drop_unset(*self.columns, self.by, self.treatment, self.outcome),
+            listed_columns=self.columns,
+            treatment_column=self.treatment,
+        )
 
     @property
     def rounds(self) -> int:

@@ -44,9 +44,9 @@ class CheckedModel(RegressionQuery):
 
     def _describe_outcome(self, is_flag: bool) -> Outcome:
         """Return how the model treats its outcome."""
-        family = getattr(self, "family", "cox")
-        is_penalized = getattr(self, "ridge", 0) or getattr(self, "firth", False)
-        return Outcome(family, is_flag, may_diverge=family != "linear" and not is_penalized)
+        model = self.model_settings
+        is_penalized = model.ridge or model.firth
+        return Outcome(model.family, is_flag, may_diverge=model.family != "linear" and not is_penalized)
 
     def _find_events(self, table: Table, design: Design, lowest: float) -> Array:
         """Return the mask of the covered rows that have an event, which is a response above ``lowest``."""
@@ -62,8 +62,8 @@ class CheckedModel(RegressionQuery):
         sites = self._list_site_variables()
         has_levels = any(self._declare_levels().get(name) for name in (SITE, SITE_ALIAS))
         others = [name for arithmetic in self._formula.arguments for name in arithmetic.columns]
-        others += [*self._name_numbers(), *getattr(self, "strata", ()), self.by or "", self.weights or ""]
-        others.append(getattr(self, "cluster", None) or "")
+        others += [*self._name_numbers(), *self.model_settings.strata, self.by or "", self.weights or ""]
+        others.append(self.model_settings.cluster or "")
 
         reads_site_elsewhere = SITE in others or SITE_ALIAS in others
         return bool(sites) and not has_levels and not reads_site_elsewhere

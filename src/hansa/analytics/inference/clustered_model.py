@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Mapping, Sequence
 from typing import Final
 
@@ -18,6 +19,7 @@ from hansa.analytics.inference.model_output import protect_clusters
 from hansa.analytics.query import REPEATED_PEOPLE, Answer, State, Sums
 from hansa.analytics.table import Table
 from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.query_facts.record import QueryFacts
 from hansa.core.tensor import Array
 from hansa.errors import RunError
 
@@ -37,6 +39,9 @@ class ClusteredModel(CheckedModel):
     """
 
     cluster: str | None = None
+
+    def facts(self) -> QueryFacts:
+        return dataclasses.replace(super().facts(), may_cluster=True)
 
     @property
     def _cluster_column(self) -> str | None:
@@ -68,7 +73,7 @@ class ClusteredModel(CheckedModel):
     def _number_strata(self, table: Table, mask: Array) -> Array:
         """Return the stratum of each row in ``mask``; all are 0 in a model without strata."""
         strata: Array = np.zeros(np.count_nonzero(mask), np.int64)
-        for name in getattr(self, "strata", ()):
+        for name in self.model_settings.strata:
             if not table.is_site(name):
                 strata = renumber(strata * len(strata) + renumber(table.read_column(name).values[mask]))
         return strata

@@ -60,7 +60,7 @@ from hansa.analytics.inference import (
 from hansa.analytics.inference.clustered_model import ClusteredModel
 from hansa.analytics.inference.coefficients import Estimates, describe_ridge
 from hansa.analytics.inference.cox_people import DEPENDENT
-from hansa.analytics.inference.design_matrix import RegressionQuery, describe_errors, flag_weights
+from hansa.analytics.inference.design_matrix import ModelSettings, RegressionQuery, describe_errors, flag_weights
 from hansa.analytics.inference.events import EventValue
 from hansa.analytics.inference.follow_up import FollowUp, FollowUpColumns, normalize_strata
 from hansa.analytics.inference.follow_up_checks import CoveredRows, declare_events, declare_follow_up
@@ -218,6 +218,18 @@ class Cox(ClusteredModel):
         for name in self._follow_up.pooled_strata:
             if name in self._list_covariates():
                 raise ConfigError(f"Cox: '{name}' is constant within its own strata; make it a covariate or a stratum")
+
+    @property
+    def model_settings(self) -> ModelSettings:
+        return ModelSettings(
+            family="cox",
+            outcome_columns=(self.time, self.event, self.entry),
+            has_event_value=self.event_value is not None,
+            ridge=self.ridge,
+            robust=self.robust,
+            cluster=self.cluster,
+            strata=tuple(self.strata),
+        )
 
     @property
     def rounds(self) -> int:

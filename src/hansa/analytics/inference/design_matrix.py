@@ -10,6 +10,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import re
+from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import ClassVar, NamedTuple, Self
@@ -41,9 +42,10 @@ from hansa.analytics.inference.nested_models import NestedModels
 from hansa.analytics.inference.newton import INTERCEPT
 from hansa.analytics.inference.refitting import Refittable
 from hansa.analytics.options import Groupable, Weightable
-from hansa.analytics.query import Answer, Query, State
+from hansa.analytics.query import Answer, Query, State, drop_site
 from hansa.analytics.table import TARGET, Table
 from hansa.core.disclosure import Support
+from hansa.core.query_facts.record import QueryFacts, drop_unset
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, RunError, nearest
 
@@ -60,6 +62,31 @@ class _Variant(NamedTuple):
     knots: Mapping[str, list[float]] | None = None
     omitted: frozenset[Term] | None = None
     left_out: tuple[str, ...] = ()
+
+
+class ModelSettings(NamedTuple):
+    """The settings that only some regressions have, as the code that they share reads them.
+
+    Args:
+        family: ``"linear"``, ``"logistic"``, ``"poisson"`` or ``"cox"``.
+        outcome_columns: the settings that name the outcome and its exposure, with None for one that is unset.
+        target: the response; None if the model has no such setting.
+        has_event_value: whether the plan says which value of the outcome is the event.
+        ridge, firth: the strength of the ridge penalty, and whether Firth's penalty applies.
+        robust: whether the plan asks for sandwich standard errors; None if the model has no such setting.
+        cluster: the column with the clusters; None if the plan names none.
+        strata: the columns with the strata.
+    """
+
+    family: str
+    outcome_columns: tuple[str | None, ...]
+    target: str | None = None
+    has_event_value: bool = False
+    ridge: float = 0.0
+    firth: bool = False
+    robust: bool | None = None
+    cluster: str | None = None
+    strata: tuple[str, ...] = ()
 
 
 class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
@@ -103,6 +130,28 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
 
     # Settings.
 
+    @property
+    @abstractmethod
+    def model_settings(self) -> ModelSettings:
+        """The settings that only some regressions have."""
+
+    def facts(self) -> QueryFacts:
+        model = self.model_settings
+        in_settings = drop_unset(*self.columns, self.by, *model.outcome_columns, *model.strata)
+        only_in_formula = [name for name in self.formula_columns if name not in in_settings]
+
+        return dataclasses.replace(
+            super().facts(),
+            analysed_columns=tuple(name for name in (*in_settings, *only_in_formula) if name not in self.left_out),
+            listed_columns=self.columns,
+            non_column_settings=self.formula_settings,
+            further_columns=(*self.formula_columns, *drop_site(model.strata)),
+            expressions=self.formula_expressions,
+            list_covariates=self.list_covariates,
+            is_linear_model=model.family == "linear",
+            has_robust_setting=model.robust is not None,
+        )
+
     def _normalize_factors(self) -> None:
         """Check the formula, take ``target`` from it, and normalize the labels of ``levels`` and ``reference``.
 
@@ -116,7 +165,7 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
             except ConfigError as error:
                 raise ConfigError(f"{owner}: the formula {self.formula[:200]!r}: {error}") from None
 
-        if self.computed_response is not None and getattr(self, "event_value", None) is not None:
+        if self.computed_response is not None and self.model_settings.has_event_value:
             raise ConfigError(f"{owner}: event_value needs a column as the left side of the formula; remove one")
 
         covariates = self._list_covariates()
@@ -146,7 +195,7 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
         if formula.response is None:
             return
 
-        target = getattr(self, "target", None)
+        target = self.model_settings.target
         if target is None:
             raise ConfigError("the left side must be Surv(TIME, EVENT), or absent if other settings name the outcome")
         if not formula.response.is_column and not self._supports_computed_response:
@@ -184,9 +233,15 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
                     f"{owner}: the contrast {contrast!r} names no coefficient; {nearest(contrast, names)}"
                 )
 
-        has_wald_tests = getattr(self, "cluster", None) is not None
-        for setting in ("ridge",) if has_wald_tests else ("robust", "ridge", "firth"):
-            if self.likelihood_ratio_tests and getattr(self, setting, False):
+        model = self.model_settings
+        has_wald_tests = model.cluster is not None
+        conflicts = {
+            "robust": model.robust and not has_wald_tests,
+            "ridge": model.ridge != 0,
+            "firth": model.firth and not has_wald_tests,
+        }
+        for setting, is_conflict in conflicts.items():
+            if self.likelihood_ratio_tests and is_conflict:
                 raise ConfigError(
                     f"{owner}: likelihood_ratio_tests are not valid with {setting}; use contrasts, which are Wald tests"
                 )

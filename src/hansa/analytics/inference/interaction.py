@@ -41,7 +41,7 @@ def add_interaction_tests(answer: Answer, query: RegressionQuery, levels: Answer
     models = [table for table in answer.tables.values() if get_exact(table).fit]
     if len(models) < 2:
         return answer
-    if getattr(query, "ridge", 0):
+    if query.model_settings.ridge:
         return answer.with_remarks(
             "There is no test of interaction, because the ridge penalty shrinks the groups unequally."
         )
@@ -56,7 +56,7 @@ def add_interaction_tests(answer: Answer, query: RegressionQuery, levels: Answer
     notes, remarks = _test_coefficients(query, models)
     if notes:
         remarks.append(_METHOD)
-        has_clusters = getattr(query, "cluster", None) or models[0].kind == "mixed_model"
+        has_clusters = query.model_settings.cluster or models[0].kind == "mixed_model"
         if shares_people is None or (has_clusters and levels is not None):
             remarks.append(ASSUMES_INDEPENDENT_GROUPS)
 

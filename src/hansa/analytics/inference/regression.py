@@ -40,7 +40,7 @@ from hansa.analytics.formulas.special_terms import move_special_terms
 from hansa.analytics.inference import events, families, firth, newton
 from hansa.analytics.inference.clustered_model import ClusteredModel
 from hansa.analytics.inference.coefficients import Estimates, describe_ridge, estimate_residual_rounding
-from hansa.analytics.inference.design_matrix import describe_errors, flag_weights
+from hansa.analytics.inference.design_matrix import ModelSettings, describe_errors, flag_weights
 from hansa.analytics.inference.events import EventValue
 from hansa.analytics.inference.model_cells import list_penalties
 from hansa.analytics.query import Answer, State, Sums, require_rows
@@ -158,6 +158,19 @@ class Regression(ClusteredModel):
 
         object.__setattr__(self, "event_value", events.normalize_event("Regression", self.event_value))
         self._normalize_factors()
+
+    @property
+    def model_settings(self) -> ModelSettings:
+        return ModelSettings(
+            family=self.family,
+            outcome_columns=(self.target, self.exposure, self.offset),
+            target=self.target,
+            has_event_value=self.event_value is not None,
+            ridge=self.ridge,
+            firth=self.firth,
+            robust=self.robust,
+            cluster=self.cluster,
+        )
 
     @property
     def fewest(self) -> int:

@@ -55,6 +55,7 @@ from hansa.analytics.query import (
     Reveals,
     State,
     Sums,
+    drop_site,
     get_min_rows,
     require_finite,
 )
@@ -64,6 +65,7 @@ from hansa.config.sequences import Times
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Support
 from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.query_facts.record import QueryFacts, drop_unset
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, RunError
 
@@ -175,6 +177,16 @@ class Survival(Weightable, FactorQuery):
             raise ConfigError("Survival: by and groups belong together; set by to the grouping column")
         if self.strata and (self.by is None or self.by in self.strata):
             raise ConfigError("Survival: strata are for comparing groups; set by to a column that is not among them")
+
+    def facts(self) -> QueryFacts:
+        return replace(
+            super().facts(),
+            analysed_columns=drop_unset(self.by, self.time, self.event, self.entry, *self.strata),
+            further_columns=drop_site(self.strata),
+            group_column=self.by,
+            may_cluster=True,
+            has_robust_setting=True,
+        )
 
     @property
     def rounds(self) -> int:

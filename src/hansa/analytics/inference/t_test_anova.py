@@ -10,7 +10,7 @@ Biometrika 34, 1947; Fisher, "Statistical Methods for Research Workers", 1925 (t
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar, Final, final
 
 import numpy as np
@@ -36,6 +36,7 @@ from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Cells, Support, Variation
 from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.query_facts.record import QueryFacts, drop_unset
 from hansa.core.tensor import Array
 from hansa.errors import RunError
 
@@ -70,6 +71,9 @@ class GroupComparison(Weightable, FactorQuery):
     def __post_init__(self) -> None:
         coerce_fields(self)
         object.__setattr__(self, "groups", normalize_labels("GroupComparison: groups", self.groups, minimum=2))
+
+    def facts(self) -> QueryFacts:
+        return replace(super().facts(), analysed_columns=drop_unset(self.column, self.by), group_column=self.by)
 
     @property
     def rounds(self) -> int:

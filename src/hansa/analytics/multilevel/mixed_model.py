@@ -30,7 +30,7 @@ from hansa.analytics.formulas.variables import RANDOM_EFFECT
 from hansa.analytics.inference import events, families, newton
 from hansa.analytics.inference.cluster_counts import ALIGNED_CLUSTERS, read_cluster_counts
 from hansa.analytics.inference.coefficients import Estimates, estimate_residual_rounding
-from hansa.analytics.inference.design_matrix import flag_weights
+from hansa.analytics.inference.design_matrix import ModelSettings, flag_weights
 from hansa.analytics.inference.events import EventValue
 from hansa.analytics.multilevel import linear, logistic
 from hansa.analytics.multilevel.estimates import VARIANCE_COMPONENTS, MixedFit, Sample
@@ -162,6 +162,16 @@ class MixedModel(RandomInterceptModel):
             raise ConfigError(
                 f"MixedModel: '{self.cluster}' is already the random intercept; remove it from the factors"
             )
+
+    @property
+    def model_settings(self) -> ModelSettings:
+        return ModelSettings(
+            family=self.family,
+            outcome_columns=(self.target,),
+            target=self.target,
+            has_event_value=self.event_value is not None,
+            cluster=self.cluster,
+        )
 
     @property
     def _is_by_site(self) -> bool:

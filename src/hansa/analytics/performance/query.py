@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, replace
 from typing import Annotated, ClassVar, Final, Literal, NamedTuple, final
 
 import numpy as np
@@ -42,6 +42,7 @@ from hansa.config.families import R_SPELLINGS, normalize_family
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Subset, Support
 from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.query_facts.record import QueryFacts, drop_unset
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, RunError
 
@@ -123,6 +124,9 @@ class Performance(Groupable, Weightable):
 
         object.__setattr__(self, "event_value", events.normalize_event("Performance", self.event_value))
         self._require_valid_bands()
+
+    def facts(self) -> QueryFacts:
+        return replace(super().facts(), analysed_columns=drop_unset(self.by, self.target, self.prediction))
 
     def _require_valid_bands(self) -> None:
         count = self.bands if isinstance(self.bands, int) else len(self.bands) + 1

@@ -56,9 +56,7 @@ def mark_left_out(setup: QuerySetup, state: PublicState, answer: Answer) -> Answ
             reason = "a result with it would cover fewer sites than a policy's min_parties allows"
         answer = answer.with_remarks(f"{name} is left out, with all that is computed from it, because {reason}.")
 
-        has_line_per_variable = "coefficient" in answer.names or set(getattr(setup.query, "columns", ())) & set(
-            answer.rows
-        )
+        has_line_per_variable = "coefficient" in answer.names or set(setup.facts.listed_columns) & set(answer.rows)
         if has_line_per_variable:
             answer = replace(answer, notes={**answer.notes, _EMPTY_LINE + name: 0.0})
     return answer

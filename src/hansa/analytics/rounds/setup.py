@@ -16,7 +16,7 @@ from hansa.analytics.accounting.census import Census
 from hansa.analytics.accounting.row_counts import RowFlow
 from hansa.analytics.attrition import Attrition
 from hansa.analytics.disclosure import output_checks
-from hansa.analytics.disclosure.declarations import list_indicators, list_named_columns
+from hansa.analytics.disclosure.declarations import list_indicators
 from hansa.analytics.disclosure.footprints import FootprintLayout
 from hansa.analytics.disclosure.leverage_checks import select_unflagged
 from hansa.analytics.disclosure.output_checks import CHECKER_SHAPES, PublicState
@@ -28,6 +28,8 @@ from hansa.analytics.table import Table
 from hansa.analytics.vectors import Shapes
 from hansa.core.disclosure import Outline, Support
 from hansa.core.disclosure.outline import outline_round
+from hansa.core.query_facts.lookup import get_query_facts
+from hansa.core.query_facts.record import QueryFacts
 from hansa.core.table import StudyOutline
 from hansa.errors import MessageRefused
 
@@ -115,6 +117,11 @@ class QuerySetup:
         return latest
 
     @cached_property
+    def facts(self) -> QueryFacts:
+        """What the query declares about its settings."""
+        return get_query_facts(self.query)
+
+    @cached_property
     def checks_outputs(self) -> bool:
         """Whether the parties' sums pass the output checker. Noise replaces it, and a node's policy bounds that."""
         return self.min_rows > 1 and not self.has_noise
@@ -132,13 +139,13 @@ class QuerySetup:
     @property
     def spare_rounds(self) -> int:
         """The rounds beyond the plan's terms, for the output checker and for variances that are clustered by default."""
-        may_cluster = hasattr(self.query, "cluster") and not self.has_noise
+        may_cluster = self.facts.may_cluster and not self.has_noise
         return CHECKER_ROUNDS if self.may_leave_out or may_cluster else 0
 
     @property
     def compares_sums(self) -> bool:
         """Whether the query's sums may nearly equal those of another query, or those of another of its own columns."""
-        has_several_lines = self.query.reveals == "lines" and len(list_named_columns(self.query)) > 1
+        has_several_lines = self.query.reveals == "lines" and len(self.facts.analysed_columns) > 1
         has_variants = has_several_lines and self.study.has_expressions
         return self.checks_outputs and (self.has_siblings or has_variants)
 

@@ -13,10 +13,10 @@ from dataclasses import replace
 from typing import Final
 
 from hansa.analytics.compound.query import CompoundQuery
-from hansa.analytics.disclosure.declarations import list_named_columns
 from hansa.analytics.query import Query
 from hansa.analytics.table import Table
 from hansa.core.disclosure import Subset, Support
+from hansa.core.query_facts.lookup import get_query_facts
 from hansa.core.study.definitions import fold_name
 from hansa.core.table import StudyOutline
 
@@ -36,7 +36,7 @@ def add_derived_terms(
     supports: Sequence[Support[Table]], query: Query, study: StudyOutline, counts: Mapping[str, int]
 ) -> list[Support[Table]]:
     """Return a query's supports, in which the first set of rows bears the result of :func:`count_derived_terms`."""
-    columns = _find_sources(list_named_columns(query), dict(study.sources))
+    columns = _find_sources(get_query_facts(query).analysed_columns, dict(study.sources))
     terms = max((counts.get(column, 0) for column in columns), default=0)
 
     extended = list(supports)
@@ -51,12 +51,11 @@ def _list_terms(
     query: Query, sources: Mapping[str, Sequence[str]], factors: tuple[str, ...]
 ) -> Iterator[tuple[frozenset[str], set[str]]]:
     """Yield each derived term with its stored columns. ``factors`` are the weights and groups of the enclosing queries."""
-    weights = getattr(query, "weights", None)
-    if isinstance(weights, str):
-        factors += (weights,)
-    groups = getattr(query, "by", None)
-    if isinstance(groups, str) and fold_name(groups) in sources:
-        factors += (groups,)
+    facts = get_query_facts(query)
+    if facts.weight_column is not None:
+        factors += (facts.weight_column,)
+    if facts.group_column is not None and fold_name(facts.group_column) in sources:
+        factors += (facts.group_column,)
 
     if isinstance(query, CompoundQuery):
         for stage in query.list_stages():
@@ -64,8 +63,8 @@ def _list_terms(
                 yield from _list_terms(part, sources, factors)
         return
 
-    named = {name: [name] for name in list_named_columns(query) if factors or fold_name(name) in sources}
-    for text, columns in {**named, **getattr(query, "formula_expressions", {})}.items():
+    named = {name: [name] for name in facts.analysed_columns if factors or fold_name(name) in sources}
+    for text, columns in {**named, **facts.expressions}.items():
         yield frozenset((*factors, text)), _find_sources(columns, sources)
 
 

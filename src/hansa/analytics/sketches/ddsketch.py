@@ -51,6 +51,7 @@ from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Support
 from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.query_facts.record import QueryFacts, drop_unset
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 
@@ -101,6 +102,11 @@ class QuantileSketch(Groupable, Weightable):
             raise ConfigError(f"QuantileSketch: q must be above 0 and at most 1, not {self.q}")
         if not 0 < self.min_value < self.max_value < math.inf:
             raise ConfigError("QuantileSketch: min_value and max_value must be finite, with 0 < min_value < max_value")
+
+    def facts(self) -> QueryFacts:
+        return replace(
+            super().facts(), analysed_columns=drop_unset(*self.columns, self.by), listed_columns=self.columns
+        )
 
     @property
     def rounds(self) -> int:

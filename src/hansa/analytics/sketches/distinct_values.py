@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar, Final, final
 
 import numpy as np
@@ -26,6 +26,7 @@ from hansa.config import validation
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Subset, Support
 from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.query_facts.record import QueryFacts, drop_unset
 from hansa.core.rng import mix_bits
 from hansa.core.tensor import Array
 from hansa.errors import RunError
@@ -62,6 +63,11 @@ class DistinctValues(Groupable, Weightable):
         coerce_fields(self)
         require_columns(self, self.columns)
         validation.count("DistinctValues.size", self.size, least=16)
+
+    def facts(self) -> QueryFacts:
+        return replace(
+            super().facts(), analysed_columns=drop_unset(*self.columns, self.by), listed_columns=self.columns
+        )
 
     def first(self) -> State:
         """Return the initial public state."""

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar, Final, final
 
 import numpy as np
@@ -48,6 +48,7 @@ from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Support
 from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.query_facts.record import QueryFacts, drop_unset
 from hansa.core.rng import Key, mix_bits
 from hansa.core.tensor import Array
 from hansa.errors import RunError
@@ -100,6 +101,9 @@ class FrequencySketch(Groupable, Weightable):
         coerce_fields(self)
         for setting in ("min_count", "max_values", "width"):
             validation.count(f"FrequencySketch.{setting}", getattr(self, setting))
+
+    def facts(self) -> QueryFacts:
+        return replace(super().facts(), analysed_columns=drop_unset(self.column, self.by))
 
     @property
     def rounds(self) -> int:

@@ -24,7 +24,7 @@ Reference: Zhu, Kairouz, McMahan, Sun and Li, "Federated Heavy Hitters Discovery
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import ClassVar, Final, NamedTuple, final
 
 import numpy as np
@@ -56,6 +56,7 @@ from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Cells, Counts, Subset, Support
 from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.query_facts.record import QueryFacts, drop_unset
 from hansa.core.table import ColumnError
 from hansa.core.tensor import Array
 from hansa.errors import RunError
@@ -159,6 +160,9 @@ class HeavyHitters(Groupable, Weightable):
         validation.count("HeavyHitters.min_count", self.min_count)
         validation.count("HeavyHitters.max_values", self.max_values)
         object.__setattr__(self, "values", normalize_labels("HeavyHitters: values", self.values))
+
+    def facts(self) -> QueryFacts:
+        return replace(super().facts(), analysed_columns=drop_unset(self.column, self.by))
 
     @property
     def searches(self) -> bool:  # type: ignore[override]

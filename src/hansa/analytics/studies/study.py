@@ -25,6 +25,7 @@ from hansa.analytics.table import Table
 from hansa.config import schema
 from hansa.config.settings import coerce_fields
 from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.query_facts.lookup import get_query_facts
 from hansa.errors import ConfigError, DataError, RunError, nearest
 
 THREAT_MODEL: Final = ThreatModel(
@@ -182,19 +183,19 @@ class Study(CompoundQuery):
         return models
 
     def _has_propensity_weights(self, query: Query) -> bool:
-        variable = self.variables.get(getattr(query, "weights", None) or "")
+        variable = self.variables.get(get_query_facts(query).weight_column or "")
         return variable is not None and variable.is_weight
 
-    def _has_invalid_errors(self, query: Any) -> bool:
+    def _has_invalid_errors(self, query: Query) -> bool:
         """Return whether a query, or one within it, bases tests on propensity weights without having sandwich errors."""
         has_tests = query.tests and not isinstance(query, Balance)
-        if has_tests and self._has_propensity_weights(query) and not hasattr(query, "robust"):
+        if has_tests and self._has_propensity_weights(query) and not get_query_facts(query).has_robust_setting:
             return True
         return any(map(self._has_invalid_errors, _find_inner_queries(query).values()))
 
     def _make_robust(self, query: Any) -> Query:
         """Return a query with sandwich errors if it has propensity weights, since those are no frequencies."""
-        if self._has_propensity_weights(query) and hasattr(query, "robust"):
+        if self._has_propensity_weights(query) and get_query_facts(query).has_robust_setting:
             query = dataclasses.replace(query, robust=True)
 
         inner_queries = {name: self._make_robust(inner) for name, inner in _find_inner_queries(query).items()}
@@ -210,7 +211,7 @@ def _find_inner_queries(query: Any) -> dict[str, Query]:
 
 def _only_weights_by(query: Any, variable: str) -> bool:
     """Return whether a query takes a variable as its weights, and reads it nowhere else."""
-    is_weight = getattr(query, "weights", None) == variable
+    is_weight = get_query_facts(query).weight_column == variable
     return is_weight and not _may_read(dataclasses.replace(query, weights=None), variable)
 
 

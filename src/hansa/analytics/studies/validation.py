@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, replace
 from functools import partial
 from typing import Final, final
 
@@ -30,6 +30,7 @@ from hansa.analytics.table import Table
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import DisclosureError
 from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.query_facts.record import QueryFacts, drop_unset
 from hansa.core.rng import Key
 from hansa.core.table import IN_COHORT
 from hansa.core.tensor import Array
@@ -105,6 +106,9 @@ class Validation(CompoundQuery):
                 " out; remove it from the model"
             )
         self._make_scoring()
+
+    def facts(self) -> QueryFacts:
+        return replace(super().facts(), analysed_columns=drop_unset(self.by), group_column=self.by)
 
     @property
     def _regression(self) -> Regression:

@@ -12,6 +12,7 @@ The :class:`_Progress` in the public state holds the stage, and the numbers of t
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
@@ -67,6 +68,7 @@ from hansa.analytics.wide_sums import (
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Cells, Combinations, Support
 from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.query_facts.record import QueryFacts, drop_unset
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, RunError
 
@@ -176,6 +178,14 @@ class TableOne(Weightable, FactorQuery):
         levels = {name: normalize_labels(f"TableOne: levels of {name}", labels) for name, labels in self.levels.items()}
         object.__setattr__(self, "levels", levels)
         object.__setattr__(self, "groups", normalize_labels("TableOne: groups", self.groups))
+
+    def facts(self) -> QueryFacts:
+        return dataclasses.replace(
+            super().facts(),
+            analysed_columns=drop_unset(*self.columns, self.by),
+            listed_columns=self.columns,
+            group_column=self.by,
+        )
 
     @property
     def rounds(self) -> int:

@@ -32,7 +32,7 @@ from hansa.core.disclosure.outline import (
 )
 from hansa.core.disclosure.rules import MIN_ROWS_ONLY, NEW_NODE_RULES, Criteria, DisclosureRules
 from hansa.core.disclosure.study_supports import Sites
-from hansa.core.disclosure.supports import DisclosureError, RowSource, Source, Subset, Sums, Support
+from hansa.core.disclosure.supports import CohortRows, DisclosureError, RowSource, Source, Subset, Sums, Support
 from hansa.core.disclosure.tallies import count_people
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import CRITERIA
@@ -274,7 +274,7 @@ class OutputChecker:
             return False
 
         # If a small cohort counted, the submitter could find out which site has the rare rows.
-        site = source.before_criteria() if hasattr(source, "before_criteria") else source
+        site = source.before_criteria() if isinstance(source, CohortRows) else source
         return 0 < count_people(site.persons, np.ones(len(site), bool)) < self.rules.min_site_rows
 
     def _require_site_size(self, source: RowSource) -> None:
@@ -325,12 +325,10 @@ NEW_NODE_CHECKER: Final = OutputChecker(5, NEW_NODE_RULES, min_parties=2, allows
 
 def _tally_once(support: Support[Source], source: Source) -> Array:
     """Return a site's own tally, which it needs in every round. A source that can remember it is spared the work."""
-    remember = getattr(source, "remember", None)
-    if remember is None or support.tally_key is None:
+    if support.tally_key is None or not isinstance(source, CohortRows):
         return support.tally(source)
 
-    tally: Array = remember(f"tally/{support.name}", support.tally_key, lambda: support.tally(source))
-    return tally
+    return source.remember(f"tally/{support.name}", support.tally_key, lambda: support.tally(source))
 
 
 def _is_unchanged(released: Array, original: Array) -> bool:

@@ -12,6 +12,7 @@ same declaration. It is used in three steps:
 from __future__ import annotations
 
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import Generic, Protocol, TypeAlias, TypeVar, final
@@ -51,6 +52,19 @@ class RowSource(Protocol):
 
 
 Source = TypeVar("Source", bound=RowSource)
+_Value = TypeVar("_Value")
+
+
+class CohortRows(ABC):
+    """The base of a :class:`RowSource` whose rows a plan's criteria have selected, and which serves several rounds."""
+
+    @abstractmethod
+    def before_criteria(self) -> RowSource:
+        """Return all of the site's rows, including those that the criteria exclude."""
+
+    @abstractmethod
+    def remember(self, kind: str, key: object, compute: Callable[[], _Value]) -> _Value:
+        """Return the result of ``compute``, or what it gave in an earlier call with the same ``kind`` and ``key``."""
 
 
 class DisclosureError(RunError):

@@ -1,4 +1,16 @@
-"""What a query needs to know of its plan's cohort, variables and codebook. It is public, so the server has it too."""
+"""The names and labels in a plan's cohort, variables and codebook, as a query needs them.
+
+The outline follows from the plan alone and holds no data, so the server and all parties have the same. Its terms are these:
+
+- A *stored column* is a column of a party's own table, such as ``sex``.
+- A *variable* is a column that the plan computes, such as ``is_female``, defined as ``sex = 'F'``.
+- A *criterion* is a named condition on rows, such as ``age >= 18``. The *cohort* is the rows that meet all criteria.
+- A *label* is a literal value of a column, such as ``'F'``. A site may spell it differently, so an answer reports how many
+  sites lack it.
+- The *codebook* is the plan's description of the stored columns, which may list their categories.
+- A *selection* is a criterion that a query adds to run on a part of the cohort, such as one group of ``by="sex"``.
+- A *folded name* is case-folded and has single spaces, because names that differ only in those respects mean the same column.
+"""
 
 from __future__ import annotations
 
@@ -7,12 +19,12 @@ from typing import NamedTuple, final
 
 
 class ComparedLabel(NamedTuple):
-    """A value with which a criterion or a variable compares a column.
+    """A label with which a criterion or a variable compares a column.
 
     Args:
         column, label: as the expression spells them.
-        is_variable: whether the name refers to a variable. If not, it refers to the party's own column, even if a variable
-            replaces that later.
+        is_variable: whether the name refers to a variable. If not, it refers to a stored column, even if a later variable
+            has the same name.
     """
 
     column: str
@@ -26,14 +38,17 @@ class StudyOutline:
     """The names and labels that a plan gives outside its query.
 
     Args:
-        criteria: the names of the cohort's criteria, in the order in which they apply.
-        compared_labels: the labels in the criteria and variables.
-        label_readers: each of them on which the cohort does not depend, with the folded names of the variables that do.
-        categories: each (column, label) that the codebook lists as a category or a class.
-        has_expressions: whether the plan has any criterion or variable.
-        selections: how many of the last ``criteria`` are not the plan's, but select the rows of a part of a compound query.
-        strings: the text literals of the variables, among which are the categories that they assign.
-        sources: each variable with the stored columns from which it is computed, all by their folded names.
+        criteria: the names of the plan's criteria and then of the selections, in the order in which they apply.
+        compared_labels: the labels with which the criteria and variables compare a column.
+        label_readers: pairs of a compared label and the folded names of the variables that depend on it. Such a label matters
+            only to a query that reads one of them, or its column. A label on which the cohort depends has no pair, because it
+            matters to every query.
+        categories: a pair (column, label) for each category that the codebook lists.
+        has_expressions: whether there is any criterion, selection or variable.
+        selections: the number of selections at the end of ``criteria``.
+        strings: the string literals in the variables' definitions. They include the categories that a variable can take.
+        sources: pairs of a variable and the stored columns that it reads, directly or through other variables. All names
+            are folded.
         has_optional_columns: whether the plan lets some sites lack a column.
     """
 
@@ -48,5 +63,5 @@ class StudyOutline:
     has_optional_columns: bool = False
 
     def add_selection(self, label: str) -> StudyOutline:
-        """Return the outline for a part that sees only some of the cohort's rows."""
+        """Return the outline with one more selection, which messages call ``label``."""
         return replace(self, criteria=(*self.criteria, label), has_expressions=True, selections=self.selections + 1)
