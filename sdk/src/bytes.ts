@@ -1,6 +1,4 @@
-/** Conversions of byte strings, and their digests. */
-
-import { cryptography } from "./cryptography.js";
+/** Conversions of byte strings. */
 
 export type Bytes = Uint8Array<ArrayBuffer>;
 
@@ -39,12 +37,4 @@ export function concatenate(parts: readonly Uint8Array[]): Bytes {
     offset += part.length;
   }
   return joined;
-}
-
-export function randomBytes(length: number): Bytes {
-  return cryptography.randomBytes(length);
-}
-
-export function sha256(bytes: Bytes): Promise<Bytes> {
-  return cryptography.sha256(bytes);
 }

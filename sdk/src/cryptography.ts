@@ -30,3 +30,11 @@ export let cryptography: Cryptography;
 export function useCryptography(primitives: Cryptography): void {
   cryptography = primitives;
 }
+
+export function randomBytes(length: number): Bytes {
+  return cryptography.randomBytes(length);
+}
+
+export function sha256(bytes: Bytes): Promise<Bytes> {
+  return cryptography.sha256(bytes);
+}

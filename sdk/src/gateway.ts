@@ -3,7 +3,8 @@
 import type { GenericSchema } from "valibot";
 
 import { computeBackoff, type RetrySettings, sleep } from "./backoff.js";
-import { type Bytes, concatenate, sha256, toHex } from "./bytes.js";
+import { type Bytes, concatenate, toHex } from "./bytes.js";
+import { sha256 } from "./cryptography.js";
 import { describeError, GatewayError, HansaError } from "./errors.js";
 import { type AppInterface, summarizeInterface } from "./interface.js";
 import {

@@ -2,7 +2,8 @@
 
 import * as v from "valibot";
 
-import { fromText, sha256, toHex } from "./bytes.js";
+import { fromText, toHex } from "./bytes.js";
+import { sha256 } from "./cryptography.js";
 import { HansaError, Refusal } from "./errors.js";
 import type { GraphInterface } from "./protocol/documents.js";
 

@@ -5,7 +5,8 @@
 
 import * as v from "valibot";
 
-import { type Bytes, concatenate, sha256, toHex } from "./bytes.js";
+import { type Bytes, concatenate, toHex } from "./bytes.js";
+import { sha256 } from "./cryptography.js";
 import { compose } from "./composition.js";
 import { HansaError, Refusal } from "./errors.js";
 import type { Policy } from "./policy.js";

@@ -7,8 +7,8 @@ import { test } from "node:test";
 import { Aes128Gcm, CipherSuite, DhkemX25519HkdfSha256, HkdfSha256 } from "@hpke/core";
 import * as v from "valibot";
 
-import { fromHex, sha256, toHex } from "../src/bytes.js";
-import { useCryptography } from "../src/cryptography.js";
+import { fromHex, toHex } from "../src/bytes.js";
+import { useCryptography, sha256 } from "../src/cryptography.js";
 import { Refusal } from "../src/errors.js";
 import { findNextRound, Ledger } from "../src/ledger.js";
 import { FolderStorage } from "../src/node/folder.js";

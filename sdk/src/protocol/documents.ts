@@ -148,3 +148,8 @@ export function parseDocument<Output>(schema: v.GenericSchema<unknown, Output>, 
     throw new Refusal("malformed", `${what} is malformed${place}: ${describeError(error)}`);
   }
 }
+
+/** Return the number of elements of the model update; 0 if the device does not train. */
+export function getUpdateSize(work: Work): number {
+  return work.model === null || work.clip_norm === null ? 0 : work.model.parameters.size / 4;
+}

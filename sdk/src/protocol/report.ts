@@ -12,10 +12,10 @@
  * The seed is sealed with HPKE in base mode (RFC 9180). `hansa.device.report` is the reference implementation.
  */
 
-import { type Bytes, concatenate, fromText, randomBytes } from "../bytes.js";
-import { cryptography } from "../cryptography.js";
+import { type Bytes, concatenate, fromText } from "../bytes.js";
+import { cryptography, randomBytes } from "../cryptography.js";
 import { computeNorm, isFiniteVector, scaleInPlace, type Vector } from "../vectors.js";
-import type { Task, Work } from "./documents.js";
+import { getUpdateSize, type Task, type Work } from "./documents.js";
 import { HELPER_SHARE_BYTES, RANDOM_BYTES, shard, type Shares } from "./pine.js";
 import type { VerifiedTask } from "./signatures.js";
 import { encodeStatistic, isModelMetric, listValues, type Measurements } from "./statistics.js";
@@ -35,11 +35,6 @@ export interface ReportSecrets {
   roundingSeed: Bytes;
   /** The random bytes of a proof that the helper must not know. */
   proofRandom: Bytes;
-}
-
-/** Return the number of elements of the model update; 0 if the device does not train. */
-export function getUpdateSize(work: Work): number {
-  return work.model === null || work.clip_norm === null ? 0 : work.model.parameters.size / 4;
 }
 
 /**

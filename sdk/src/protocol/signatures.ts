@@ -1,11 +1,12 @@
 /** The verification of tasks and models. Nothing in a payload is parsed before its signatures hold. */
 
-import { type Bytes, concatenate, fromText, sha256 } from "../bytes.js";
-import { cryptography } from "../cryptography.js";
+import { type Bytes, concatenate, fromText } from "../bytes.js";
+import { cryptography, sha256 } from "../cryptography.js";
 import { Refusal } from "../errors.js";
 import { type AppInterface, checkFit } from "../interface.js";
 import {
   type Envelope,
+  getUpdateSize,
   type ModelDocument,
   modelSchema,
   parseDocument,
@@ -14,7 +15,6 @@ import {
   taskSchema,
   versionSchema,
 } from "./documents.js";
-import { getUpdateSize } from "./report.js";
 
 const TASK_LABEL = "fleet/task/1";
 const MODEL_LABEL = "fleet/model/1";

@@ -1,4 +1,5 @@
-import { randomBytes, toFloats } from "../bytes.js";
+import { toFloats } from "../bytes.js";
+import { randomBytes } from "../cryptography.js";
 import type { ModelFiles } from "../downloads.js";
 import { HansaError } from "../errors.js";
 import type { PackedExamples } from "../examples.js";

@@ -15,7 +15,7 @@ from typing import Any, Final, Literal, final
 from msgspec.structs import replace
 
 from hansa.client.driver.flower import server as server_process
-from hansa.client.flower import is_script
+from hansa.client.flower_app import is_script
 from hansa.config import validation
 from hansa.core.learner import Learner
 from hansa.core.model.roles import TensorRole

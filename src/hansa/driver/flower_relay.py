@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from hansa.client.flower import CLIENT_APP_RAISED
+from hansa.client.flower_app import CLIENT_APP_RAISED
 from hansa.core.examples import Examples
 from hansa.core.params import Params
 from hansa.core.party import Party

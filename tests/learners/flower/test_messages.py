@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from hansa.client.flower import derive_node_id, derive_run_id
+from hansa.client.flower_app import derive_node_id, derive_run_id
 from hansa.client.flower_records import decode_records, encode_records
 from hansa.core.examples import LocalData
 from hansa.core.learner import LocalWork

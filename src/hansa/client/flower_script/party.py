@@ -18,8 +18,8 @@ from unittest.mock import patch
 import numpy as np
 from flwr.server.history import History
 
-from hansa.client.flower import CONTENT, STATE_FILE, Request, answer_task, derive_node_id
 from hansa.client.flower_api import legacy
+from hansa.client.flower_app import CONTENT, STATE_FILE, Request, answer_task, derive_node_id
 from hansa.client.flower_script import calls
 from hansa.client.flower_script.variables import apply_changes
 from hansa.client.session import get_session

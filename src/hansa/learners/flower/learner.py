@@ -22,7 +22,7 @@ from typing import Any, Literal, final
 import numpy as np
 from msgspec.structs import replace
 
-from hansa.client.flower import (
+from hansa.client.flower_app import (
     CONTENT,
     ClientAppError,
     Reply,

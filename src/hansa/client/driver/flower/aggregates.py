@@ -22,8 +22,8 @@ from hansa.client.driver.flower.averaging import find_strategy, require_averagin
 from hansa.client.driver.flower.metrics import choose_totals, make_reports, restore_metrics
 from hansa.client.driver.flower.results import read_numeric_arrays
 from hansa.client.driver.flower.trial import ASSERT_AVERAGING, NeedsSingleReplies, Report, Trial
-from hansa.client.flower import pack_array
 from hansa.client.flower_api import ArrayRecord, MetricRecord, RecordDict, legacy, make_reply
+from hansa.client.flower_app import pack_array
 from hansa.client.flower_records import encode_records
 
 _LEGACY_KEYS: Final = ("fitins.parameters", "evaluateins.parameters")

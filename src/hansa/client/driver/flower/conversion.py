@@ -32,8 +32,8 @@ from hansa.client.driver.flower.grid import Exchange, HansaGrid
 from hansa.client.driver.flower.remaining_code import list_remaining_code
 from hansa.client.driver.flower.server import make_context
 from hansa.client.driver.flower.starts import StartReader, intercept_starts
-from hansa.client.flower import derive_node_id
 from hansa.client.flower_api import legacy
+from hansa.client.flower_app import derive_node_id
 from hansa.client.flower_models import declare_roles, read_arrays, record_modules
 
 _RUN_ID: Final = 1

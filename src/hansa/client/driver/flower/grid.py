@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol
 import flwr.server
 
 from hansa.client import flower_api as api
-from hansa.client.flower import SERVER_NODE_ID
+from hansa.client.flower_app import SERVER_NODE_ID
 
 _REPLY_UNAVAILABLE: Final = 4
 """A value of Flower's ``ErrorCode``."""

@@ -16,7 +16,7 @@ from typing import Any, Final
 import numpy as np
 
 from hansa.client.driver.flower.trial import NeedsSingleReplies, Outcome, Report, Trial
-from hansa.client.flower import unescape_metric
+from hansa.client.flower_app import unescape_metric
 
 _LIST_ITEM: Final = re.compile(r"(?P<name>.+)\[(?P<index>\d+)\]")
 _MIN_EXAMPLES: Final = 20

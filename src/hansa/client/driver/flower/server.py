@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from hansa.client.driver.channel import Channel, serve_in_process
-from hansa.client.flower import SERVER_NODE_ID, derive_node_id, derive_run_id, is_script
+from hansa.client.flower_app import SERVER_NODE_ID, derive_node_id, derive_run_id, is_script
 from hansa.client.flower_versions import require_version
 from hansa.client.seeding import seed_generators
 
