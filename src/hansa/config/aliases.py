@@ -19,7 +19,8 @@ import reprlib
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar, cast, final
 
-from hansa.config.signatures import with_both_spellings
+from hansa._compat.signatures import add_former_parameters
+from hansa.config.signatures import with_standard_spelling
 from hansa.config.spellings import COMPONENTS, Renames, given_twice, renames_in, renames_of
 from hansa.core.introspection import get_annotations, get_signature
 from hansa.core.renames.classes import list_former_fields
@@ -227,7 +228,8 @@ def _accept_keywords(
         return ConfigError(f"{title}: {given_twice(standard, former)}")
 
     call = accept_former_keywords(function, renames.settings, fields=fields, make_error=make_error)
-    vars(call)["__signature__"] = with_both_spellings(_with_plain_defaults(get_signature(function)), renames)
+    signature = with_standard_spelling(_with_plain_defaults(get_signature(function)), renames)
+    vars(call)["__signature__"] = add_former_parameters(signature, renames)
     return call
 
 

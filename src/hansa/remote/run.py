@@ -14,8 +14,10 @@ import msgspec
 
 from hansa.analytics.query import Answer
 from hansa.artifacts import metric_series, model_file, personal_models, result_table
+from hansa.artifacts.manifest import Manifest
 from hansa.artifacts.model_artifact import ModelArtifact
 from hansa.artifacts.prediction import Prediction
+from hansa.artifacts.records import RoundRecord, Status
 from hansa.artifacts.saved_run import SavedRun
 from hansa.config.toml import tables_of
 from hansa.core.escaping import printable, printable_lines
@@ -23,7 +25,6 @@ from hansa.core.examples import Examples
 from hansa.core.message import Message, decode
 from hansa.core.params import Params
 from hansa.core.plurals import format_count
-from hansa.core.protocol import View
 from hansa.data.signature.signature import Signature
 from hansa.deployment.wire.api import RunView
 from hansa.errors import ConfigError, RunError
@@ -35,21 +36,17 @@ from hansa.presentation.html_blocks import preformatted
 from hansa.privacy.data_versions import list_data_versions
 from hansa.privacy.statement import Statement
 from hansa.remote.download import Download
+from hansa.remote.simulation_only import RunWithoutPartyRecords
 from hansa.reporting import quality
 from hansa.reporting.answer_files import write_answer_files
 from hansa.simulation.engine.message_log import Traffic, total
 from hansa.simulation.provenance import Provenance
-from hansa.simulation.run import Run
 
 if TYPE_CHECKING:
     from hansa.fleet.protocols.analytics import FleetAnswer
 
 _MAX_CAUSE_LENGTH = 4000
 """The number of characters that are shown of a cause or remedy that the hub sent."""
-
-# Where to find what a networked run lacks.
-_STATES = "each party's state stays on its machine; to build on it there, submit a plan with inputs={'model': run}"
-_MESSAGES = "messages are recorded by their senders; see hansa audit on a node, or simulate the plan"
 
 
 def build_error(view: RunView) -> RunError:
@@ -82,19 +79,6 @@ def decode_answer(saved: SavedRun) -> Message | None:
     return msgspec.msgpack.decode(b64decode(exact), type=Answer) if exact else decode(b64decode(frame), Answer)
 
 
-class SimulationOnly(RunError, AttributeError):
-    """An attribute that only a simulated run has. Debuggers and tab completion skip an ``AttributeError``."""
-
-
-def _simulation_only(name: str, location: str) -> Any:
-    """Return a property that raises :class:`SimulationOnly`."""
-
-    def reject(_: object) -> NoReturn:
-        raise SimulationOnly(f"a networked run has no {name}", remedy=location)
-
-    return property(reject, doc=f"A networked run has no {name}; reading this raises ``RunError``.")
-
-
 @final
 class _Results(dict[str, Any]):
     """The fetched results by party. Asking for another party's raises an error that says where it is."""
@@ -108,7 +92,7 @@ class _Results(dict[str, Any]):
 
 
 @final
-class RemoteRun(Run):
+class RemoteRun(RunWithoutPartyRecords):
     """A networked run, as :meth:`hansa.remote.Job.result` returns it.
 
     It has the attributes and methods of a simulated :class:`~hansa.simulation.Run`. Those that need what stays with the
@@ -121,10 +105,6 @@ class RemoteRun(Run):
 
     id: str
     saved: SavedRun
-    _view: RunView
-    _tables: Mapping[str, Message]
-    _local_node: str
-    _elsewhere: Sequence[str]
 
     def __init__(
         self,
@@ -146,39 +126,80 @@ class RemoteRun(Run):
             is_kept: whether the folder is the user's, rather than a temporary one.
             plan: the plan as submitted, if it is at hand. Otherwise it is parsed from the folder when first read.
         """
-        seconds = saved.number("seconds") or 0.0
+        # A simulation passes its results to the base class. Here, properties read them from the fetched files instead.
+        self.id = view.run
+        self.saved = saved
+        self._view = view
+        self._tables = fetched.tables
+        self._local_node = fetched.here
+        self._elsewhere = elsewhere
+        self._is_kept = is_kept
+        self._plan = plan
+        self._manifest = saved.manifest
+        self._provenance = _read_provenance(saved)
 
-        # The base class is frozen.
-        vars(self).update(
-            id=view.run,
-            saved=saved,
-            status=saved.status.get("status", view.status),
-            cause=view.cause,
-            history=saved.records,
-            seconds=seconds,
-            time=seconds,
-            baselines={},
-            recorded=saved.manifest,
-            provenance=_read_provenance(saved),
-            error=build_error(view) if view.status == "failed" else None,
-            folder=saved.folder if is_kept else None,
-            _view=view,
-            _tables=fetched.tables,
-            _local_node=fetched.here,
-            _elsewhere=elsewhere,
-        )
-        if plan is not None:
-            vars(self)["plan"] = plan  # This fills the cached property.
+    @property
+    def status(self) -> Status:
+        """The run's status when it was fetched."""
+        status: Status = self.saved.status.get("status", self._view.status)
+        return status
+
+    @property
+    def cause(self) -> str:
+        """Why the run ended, as the hub recorded it."""
+        return self._view.cause
+
+    @cached_property
+    def error(self) -> Exception | None:
+        """The error of a failed run; None otherwise."""
+        return build_error(self._view) if self._view.status == "failed" else None
+
+    @property
+    def history(self) -> Sequence[RoundRecord]:
+        """One record per round."""
+        return self.saved.records
+
+    @property
+    def seconds(self) -> float:
+        """The total wall-clock time."""
+        return self.saved.number("seconds") or 0.0
+
+    @property
+    def time(self) -> float:
+        """The same as :attr:`seconds`, because a networked run has no virtual clock."""
+        return self.seconds
+
+    @property
+    def baselines(self) -> Mapping[str, Mapping[str, float]]:
+        """Empty, because only a simulation trains baselines for a central test set."""
+        return {}
+
+    @property
+    def folder(self) -> Path | None:
+        """The folder into which the run was fetched; None if that is temporary."""
+        return self.saved.folder if self._is_kept else None
+
+    @property
+    def recorded(self) -> Manifest:
+        """The manifest that the hub recorded."""
+        return self._manifest
+
+    @property
+    def provenance(self) -> Provenance:
+        """The run's ancestors and data."""
+        return self._provenance
 
     @property
     def data_versions(self) -> dict[str, list[str]]:
         """The versions of each machine's data that the run used, in order. A node before release 0.4.0 reports none."""
         return list_data_versions(self.provenance.fingerprints)
 
-    @cached_property
+    @property
     def plan(self) -> Plan:
         """The plan that ran. Reading it imports the code that it names."""
-        return self.saved.parse_plan()
+        if self._plan is None:
+            self._plan = self.saved.parse_plan()
+        return self._plan
 
     @cached_property
     def params(self) -> Params | None:
@@ -261,7 +282,7 @@ class RemoteRun(Run):
             self._get_params(best)  # This raises if the global model is not here.
 
         # The submitter has the code bundle itself, and need not trust the hub's copy. A fleet's model may have no name.
-        is_plan_loaded = "plan" in vars(self)
+        is_plan_loaded = self._plan is not None
         has_own_code = is_plan_loaded and (self.plan.bundle is not None or self.plan.protocol.terms().has_devices)
         learner = self.plan.learner if has_own_code else None
         return self.saved.artifact(learner, party=party, best=best)
@@ -313,18 +334,6 @@ class RemoteRun(Run):
             raise ConfigError(f"{target} cannot be written: {error.strerror or error}") from None
 
         return target
-
-    states = _simulation_only("states", _STATES)
-    journals = _simulation_only("journals", _STATES)
-    log = _simulation_only("message log", _MESSAGES)
-    stale = _simulation_only("count of stale messages", _MESSAGES)
-    refused = _simulation_only("count of refused messages", _MESSAGES)
-    answers = _simulation_only("answers to owners", "ask on the guest's node: hansa predict --id")
-    failures = _simulation_only("tracebacks", "they are in each node's log; see Job.events()")
-
-    def view(self, party: str) -> View:
-        """Raise ``RunError``: only a simulation records a party's view."""
-        raise SimulationOnly("a networked run has no party views", remedy=_MESSAGES)
 
     def summary(self) -> str:
         """Return a short summary of the run's status, metrics, answer and guarantee. It imports none of the plan's code."""

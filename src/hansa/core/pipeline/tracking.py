@@ -1,7 +1,17 @@
 """Follows a client's update through the client stages, to find what the server will take from it.
 
 An algorithm whose client state mirrors the server's, such as SCAFFOLD, derives that state from the result. Each stage declares how
-it is followed, in :class:`~hansa.core.capabilities.UpdateHandling`. Tracking ends at the first stage whose effect is unknown.
+it is followed, in :class:`~hansa.core.capabilities.UpdateHandling`.
+
+=======  ==========================================================================================
+effect   what counts as sent
+=======  ==========================================================================================
+known    The stage's output.
+delayed  The stage's input, because error feedback sends the rest later. If the algorithm's state
+         replaces error feedback, the stage keeps no residual, and its output counts.
+forged   The stage's input. Tracking ends if the stage has replaced it.
+unknown  The stage's input. Tracking ends.
+=======  ==========================================================================================
 """
 
 from __future__ import annotations
@@ -34,14 +44,14 @@ class _Step(NamedTuple):
         stage, context: the stage and its context.
         before: the vector that it received.
         after: the vector that it returned; decoded, if it is a codec.
-        is_followed: whether the client's state follows the change. If not, the stage counts as having sent all of ``before``.
+        keeps_residual: whether it sends the difference between the two in later rounds.
     """
 
     stage: ClientStage[Any, Any]
     context: StageContext
     before: Array
     after: Array
-    is_followed: bool
+    keeps_residual: bool = False
 
     def restore(self, vector: Array) -> Array:
         """Map a vector from the coordinates of ``after`` to those of ``before``, as the aggregator does."""
@@ -80,34 +90,55 @@ class UpdateTracker:
         effect = get_stage_requirements(stage).update_handling.effect
         if self._original is None:
             self._original = _get_vector(value)
-        if effect == "unknown" or not isinstance(value, Update | Bounded):
+
+        if self._has_ended or effect == "unknown" or not isinstance(value, Update | Bounded):
             self._has_ended = True
-        if self._has_ended:
             return stage.on_client(value, context, state)
 
-        drops_residual = effect == "delayed" and self._tracking.replaces_error_feedback
-        if drops_residual:
-            state = _remove_residual(state)  # a run of an earlier release may have stored one
-
-        result, new_state = stage.on_client(value, context, state)
-        if not isinstance(result, Update | Bounded | Encoded):  # the update is only marked for a robust rule
-            return result, new_state
+        if effect == "known":
+            return self._run_known(stage, value, context, state)
         if effect == "forged":
-            # An attacker keeps the state of its honest update, so tracking ends if the stage replaced that.
-            self._has_ended = result is not value
+            return self._run_forged(stage, value, context, state)
+        return self._run_delayed(stage, value, context, state)
+
+    def _run_known(
+        self, stage: ClientStage[Any, Any], value: Update | Bounded, context: StageContext, state: StageState
+    ) -> tuple[Any, StageState]:
+        """Run a stage whose output counts as sent, and run it again on a smaller update if that output overshoots."""
+        result, new_state = stage.on_client(value, context, state)
+        if not _has_vector(result):
             return result, new_state
 
-        is_followed = effect == "known" or drops_residual
-        step = _make_step(stage, context, value, result, is_followed)
-
+        step = _make_step(stage, context, value, result)
         factor = _find_damping(step)
         if factor < _MIN_UNDAMPED_FACTOR:
             result, new_state = stage.on_client(self._damp(value, factor, context), context, state)
-            step = _make_step(stage, context, value, result, is_followed)
+            step = _make_step(stage, context, value, result)
 
         self._steps.append(step)
-        if drops_residual:
-            new_state = _remove_residual(new_state)
+        return result, new_state
+
+    def _run_delayed(
+        self, stage: ClientStage[Any, Any], value: Update | Bounded, context: StageContext, state: StageState
+    ) -> tuple[Any, StageState]:
+        """Run a stage with error feedback."""
+        if self._tracking.replaces_error_feedback:
+            state = _remove_residual(state)  # a run of an earlier release may have stored one
+            result, new_state = self._run_known(stage, value, context, state)
+            return result, _remove_residual(new_state)
+
+        result, new_state = stage.on_client(value, context, state)
+        if _has_vector(result):
+            step = _make_step(stage, context, value, result)
+            self._steps.append(step._replace(keeps_residual=True))
+        return result, new_state
+
+    def _run_forged(
+        self, stage: ClientStage[Any, Any], value: Update | Bounded, context: StageContext, state: StageState
+    ) -> tuple[Any, StageState]:
+        """Run an attack's stage. An attacker keeps the state of its honest update, so a replacement is not tracked."""
+        result, new_state = stage.on_client(value, context, state)
+        self._has_ended = result is not value
         return result, new_state
 
     def _damp(self, value: Update | Bounded, factor: float, context: StageContext) -> Update | Bounded:
@@ -135,25 +166,28 @@ class UpdateTracker:
 
         sent = self._steps[-1].after
         for step in reversed(self._steps):
-            if step.is_followed:
-                sent = step.restore(sent)
-            else:  # only what the later stages changed is missing
+            if step.keeps_residual:  # only what the later stages changed is missing
                 sent = step.before + step.restore(sent - step.after)
+            else:
+                sent = step.restore(sent)
 
         return sent
 
 
-def _make_step(
-    stage: ClientStage[Any, Any], context: StageContext, value: Any, result: Any, is_followed: bool
-) -> _Step:
+def _has_vector(result: object) -> bool:
+    """Return whether a stage's result has a vector to record. A robust rule's stage only marks the update."""
+    return isinstance(result, Update | Bounded | Encoded)
+
+
+def _make_step(stage: ClientStage[Any, Any], context: StageContext, value: Any, result: Any) -> _Step:
     """Return the record of a stage that turned ``value`` into ``result``."""
     before = _get_vector(value)
     if not isinstance(stage, Codec):
-        return _Step(stage, context, before, _get_vector(result), is_followed)
+        return _Step(stage, context, before, _get_vector(result))
 
     layout = context.occasion.params.layout
     expected = Expected(before.size, layout.dtype, _count_statistics(context), context.occasion.round, layout)
-    return _Step(stage, context, before, stage.decode(result.parts, expected).array, is_followed)
+    return _Step(stage, context, before, stage.decode(result.parts, expected).array)
 
 
 def _find_damping(step: _Step) -> float:
@@ -164,7 +198,7 @@ def _find_damping(step: _Step) -> float:
     factor the error is never larger than the update. It plays the role of the step size on the shifts in DIANA (Mishchenko et al.,
     "Distributed Learning with Compressed Gradient Differences", 2019), but is measured, so a compressor need not declare it.
     """
-    if not (step.is_followed and isinstance(step.stage, Codec | Projection)):
+    if not isinstance(step.stage, Codec | Projection):
         return 1.0
 
     n_trainable = step.before.size - _count_statistics(step.context)

@@ -534,7 +534,7 @@ async def _descend(
             break
         if response is not None:
             await me.send(OBSERVER, Progress(epoch, {}))
-        if not session.pending:  # a restarted party could not recover unused triples
+        if not session.unused_randomness:  # a restarted party could not recover unused triples
             part = await save_checkpoint(me, part, last_checkpoint)
             last_checkpoint = part
 
