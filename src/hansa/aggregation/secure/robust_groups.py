@@ -6,6 +6,7 @@ instance, and the server applies the rule to the group means. A Byzantine client
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -145,7 +146,7 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
         return self.rule.requirements()
 
     def facts(self) -> StageFacts:
-        return replace(
+        return dataclasses.replace(
             super().facts(),
             min_parties=self.min_parties,
             rejects_noise=self.noise_hint,
