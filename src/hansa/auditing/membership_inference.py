@@ -19,7 +19,9 @@ from hansa.attacks import gradient_cosine, likelihood_ratio, log_odds
 from hansa.auditing.canaries import count_correct_guesses
 from hansa.auditing.server_view import observe_first_round, require_synchronous
 from hansa.core.examples import Examples
+from hansa.core.introspection import implements
 from hansa.core.learner import BatchLearner, Learner, SupportsGradients, example_release
+from hansa.core.learner.optional import HasDPSettings
 from hansa.core.params import Params
 from hansa.core.pipeline import stages
 from hansa.core.privacy.events import Mechanism
@@ -245,7 +247,7 @@ def compute_example_losses(learner: Learner, params: Params, parts: Sequence[Exa
 def _score_by_cosine(plan: Plan, half: RandomHalf, limit: int) -> tuple[Array, Mask]:
     """Return gradient cosine scores from the first round and the membership mask, stopping after ``limit`` examples."""
     learner = plan.learner
-    if getattr(learner, "private", None) is not None:
+    if implements(plan.learner, HasDPSettings):
         learner = replace(learner, private=None)  # type: ignore[type-var]  # the attacker's gradients have no DP noise
 
     if not isinstance(learner, SupportsGradients):

@@ -28,6 +28,7 @@ from hansa.attacks.reconstruction.lattice_labels import lattice_attack
 from hansa.attacks.reconstruction.secureboost_bins import bin_reconstruction_attack, observed_histograms
 from hansa.attacks.split_learning import label_inference
 from hansa.attacks.split_learning.cut_layer import observed_gradients
+from hansa.core.capabilities import get_learner_facts
 from hansa.core.examples import Examples
 from hansa.core.protocol import View
 from hansa.core.tensor import Array
@@ -460,7 +461,7 @@ def _has_exact_metrics(training: _Training) -> bool | None:
 
     # A network's run reports its own loss as `test_loss`. That can be recomputed only if it is the log loss.
     is_network = isinstance(part, NetworkPart)
-    if is_network and "test_log_loss" in exact and getattr(part.network.top, "loss", None) == "cross_entropy":
+    if is_network and "test_log_loss" in exact and get_learner_facts(part.network.top).loss == "cross_entropy":
         exact["test_loss"] = exact["test_log_loss"]
 
     # Flipped labels can give the same accuracy by coincidence, so the comparison needs at least one other metric.

@@ -19,6 +19,7 @@ from typing import Any, Final, Protocol, final, runtime_checkable
 from urllib.parse import quote
 
 from hansa.core import folder_digests
+from hansa.core.introspection import implements
 from hansa.core.platforms import fsync
 from hansa.errors import ResumeError
 
@@ -259,6 +260,15 @@ def uses_site(learner: object) -> bool:
     return isinstance(learner, SupportsSite) and learner.uses_site
 
 
+class LaunchesPrograms(Protocol):
+    """A learner that launches programs, which each data owner must define."""
+
+    @property
+    def programs(self) -> Sequence[str]:
+        """The names of those programs."""
+        ...
+
+
 def list_programs(learner: object) -> tuple[str, ...]:
     """Return the names of the programs that a learner launches at each party, which it declares as ``programs``."""
-    return tuple(getattr(learner, "programs", ()))
+    return tuple(learner.programs) if implements(learner, LaunchesPrograms) else ()

@@ -22,6 +22,7 @@ import numpy as np
 
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
+from hansa.core.capabilities import get_learner_facts
 from hansa.core.learner import Learner, LocalWork, example_release, uses_dp_sgd
 from hansa.core.params import Params
 from hansa.core.renames.interfaces import with_standard_names
@@ -105,7 +106,7 @@ def compute_logits(learner: Learner, params: Params, x: Array) -> Array:
         DataError: the model is not a classifier.
     """
     logits: Array = _without_dp(learner).predict(params, x)
-    is_regression = logits.ndim != 2 or logits.shape[1] < 2 or getattr(learner, "loss", "cross_entropy") == "mse"
+    is_regression = logits.ndim != 2 or logits.shape[1] < 2 or get_learner_facts(learner).loss == "mse"
     if is_regression:
         raise DataError(f"{type(learner).__name__} is a regression model here, but distillation needs class logits")
     return logits.astype(np.float32)

@@ -232,7 +232,11 @@ class FlowerServer(DriverProtocol):
             "visibility": self.visibility,
             "assume_averaging": self.assume_averaging,
             "is_weighted": not limits.aggregation.uniform and self.weights == "examples",
-            "keys": {name: getattr(learner, name) for name in ("arrays_key", "config_key", "weight_key")},
+            "keys": {
+                "arrays_key": learner.arrays_key,
+                "config_key": learner.config_key,
+                "weight_key": learner.weight_key,
+            },
         }
         spec = coordinator.DriverSpec(
             launch=partial(ProcessRunner, site, server_process.__name__, self.app),

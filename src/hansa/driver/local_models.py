@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from hansa.core.learner import Learner
+from hansa.core.learner.optional import keeps_statistics
 from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.protocol import Role, RoundContext
@@ -21,7 +22,7 @@ from hansa.horizontal.engine.local_training import assemble_model
 def add_personal_model(client: Role, learner: Learner) -> Role:
     """Return the client role with a personalized model, if the learner keeps some tensors with each party."""
     algorithm = make_algorithm(learner)
-    if not (algorithm.may_personalize or getattr(learner, "keeps_statistics", False)):
+    if not (algorithm.may_personalize or keeps_statistics(learner)):
         return client
 
     def assemble(server: Any, state: ClientState) -> Params | None:

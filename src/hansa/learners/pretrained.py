@@ -15,7 +15,7 @@ import numpy.typing as npt
 
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
-from hansa.core.capabilities import Capabilities, Feature, get_capabilities
+from hansa.core.capabilities import Capabilities, Feature, LearnerFacts, get_capabilities, get_learner_facts
 from hansa.core.examples import Examples
 from hansa.core.learner import (
     BatchLearner,
@@ -146,6 +146,19 @@ class Pretrained:
             name="",
         )
 
+    def facts(self) -> LearnerFacts:
+        """Return the settings that others need to know."""
+        head = get_learner_facts(self.head)
+        return LearnerFacts(
+            loss=head.loss,
+            metrics=head.metrics,
+            optimizer=head.optimizer,
+            batch_size=head.batch_size,
+            epochs=head.epochs,
+            has_dp_sgd=self.dp_sgd is not None,
+            list_devices=lambda: [self.device, *head.list_devices()],
+        )
+
     def init(self, rng: Key, example: Examples) -> Params:
         """Return fresh parameters of the head, marked with the base's digest."""
         head = self.trained.init(rng, self._with_features(example))
@@ -219,30 +232,27 @@ class Pretrained:
     @property
     def optimizer(self) -> Any:
         """The head's optimizer."""
-        return self._setting("optimizer")
+        return get_learner_facts(self.head).optimizer
 
     @property
     def metrics(self) -> Any:
         """The head's metrics."""
-        return self._setting("metrics")
+        return get_learner_facts(self.head).metrics
 
     @property
     def loss(self) -> Any:
         """The head's loss."""
-        return self._setting("loss")
+        return get_learner_facts(self.head).loss
 
     @property
     def epochs(self) -> Any:
         """The head's number of local epochs."""
-        return self._setting("epochs")
+        return get_learner_facts(self.head).epochs
 
     @property
     def batch_size(self) -> Any:
         """The head's batch size."""
-        return self._setting("batch_size")
-
-    def _setting(self, name: str) -> Any:
-        return getattr(self.head, name, None)
+        return get_learner_facts(self.head).batch_size
 
     def _head(self, params: Params, shape: tuple[int, ...]) -> Params:
         """Verify and strip the base's digest, and return the head's parameters.

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from hansa.config import registry, schema
 from hansa.config.spellings import renames_of
+from hansa.core.capabilities import get_learner_facts
 from hansa.core.editions import LATEST_EDITION
 from hansa.core.pipeline import stages
 from hansa.core.pipeline_typing import compose
@@ -87,7 +88,7 @@ def _trains_once(fields: Mapping[str, Any]) -> bool:
     """Return whether a party's one local training is all that it gets, and no number of steps sets its length."""
     protocol = fields.get("protocol")
     has_one_training = schema.display_name(type(protocol)) == "one_shot" or getattr(protocol, "local_models", False)
-    return has_one_training and getattr(fields["learner"], "steps", None) is None
+    return has_one_training and get_learner_facts(fields["learner"]).steps is None
 
 
 def _has_few_parties(fields: Mapping[str, Any]) -> bool:

@@ -13,6 +13,7 @@ from typing import Any, Final, TypeAlias
 from urllib.parse import parse_qsl
 
 from hansa.config.source_strings import TABLE_SCHEMES, add_scheme, split_source
+from hansa.core.capabilities import get_learner_facts
 from hansa.core.learner import Learner, TreeLearner
 from hansa.core.protocol import Protocol
 from hansa.errors import nearest
@@ -141,7 +142,7 @@ def resolve_options(plan: PlanParts) -> dict[str, Any]:
 def adapt_to_outcome(plan: PlanParts) -> Learner:
     """Return the plan's learner. Trees that have the default loss get the one for the outcome that the plan states."""
     learner: Learner = plan.learner
-    if not isinstance(plan.learner, TreeLearner) or not getattr(learner, "infers_loss", False):
+    if not isinstance(plan.learner, TreeLearner) or not get_learner_facts(learner).infers_loss:
         return learner
 
     options = get_stated_options(plan)

@@ -8,7 +8,9 @@ from contextlib import suppress
 from typing import Any, Final
 
 from hansa.config import schema
+from hansa.core.introspection import implements
 from hansa.core.learner import TreeLearner
+from hansa.core.learner.optional import SupportsScaling, SupportsTargetScaling
 from hansa.core.model.scaling import UNSCALED, ScalingRequest
 from hansa.core.pipeline import stages
 from hansa.errors import PlanError
@@ -29,7 +31,7 @@ def adapt_to_scaling(plan: PlanParts) -> dict[str, Any]:
 
     options = get_stated_options(plan)
     standardize = options.get("standardize")
-    can_carry = plan.protocol.agrees_on_scaling and hasattr(plan.learner, "applies_scaling")
+    can_carry = plan.protocol.agrees_on_scaling and implements(plan.learner, SupportsScaling)
 
     # A secure sum of moments has no noise, and it would bypass the defence of a secure sum against Byzantine parties.
     names = {schema.display_name(type(stage)) for stage in stages(plan.aggregation)}
@@ -41,7 +43,7 @@ def adapt_to_scaling(plan: PlanParts) -> dict[str, Any]:
     elif standardize == AUTO:
         codebook = {column: _complete_entry(entry) for column, entry in codebook.items()}
 
-    if can_carry and standardize == AUTO and hasattr(plan.learner, "rescale_outputs"):
+    if can_carry and standardize == AUTO and implements(plan.learner, SupportsTargetScaling):
         target = plan.target or options.get("target", "")
         entry = codebook.get(target, {})
         request = request._replace(target=(entry.get("mean", UNSCALED[0]), entry.get("deviation", UNSCALED[1])))

@@ -12,6 +12,8 @@ import numpy as np
 from hansa.core.capabilities import get_capabilities, get_stage_facts
 from hansa.core.editions import LATEST_EDITION
 from hansa.core.examples import LocalData
+from hansa.core.introspection import implements
+from hansa.core.learner.optional import SupportsTargetScaling
 from hansa.core.model.scaling import UNSCALED
 from hansa.core.pipeline import stages
 from hansa.core.pipeline_typing import list_accuracy_warnings
@@ -115,7 +117,7 @@ def _list_scale_warnings(plan: Plan, data: FederatedData) -> list[str]:
     if not is_agreed:
         columns = {f"the column '{name}'": x for name, x in zip(data.features, data.x[sample].T, strict=False)}
 
-    has_scaled_target = request.target != UNSCALED or (is_agreed and hasattr(plan.learner, "rescale_outputs"))
+    has_scaled_target = request.target != UNSCALED or (is_agreed and implements(plan.learner, SupportsTargetScaling))
     if plan.preparation and is_table and not data.classes and not has_scaled_target:
         columns["the target"] = data.y[sample]
 

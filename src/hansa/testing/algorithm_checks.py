@@ -19,6 +19,7 @@ from hansa.core.capabilities import (
     Feature,
     compare_components,
     get_capabilities,
+    get_learner_facts,
     list_features,
     list_overridden_settings,
     list_requirements,
@@ -342,7 +343,7 @@ class _AlgorithmTrial:
 
     def check_small_weight_decay(self) -> None:
         """Check that weight decay acts on the model alone, and not on values that the algorithm has hidden in it."""
-        optimizer = getattr(self.learner, "optimizer", None)
+        optimizer = get_learner_facts(self.learner).optimizer
         if not isinstance(optimizer, SGD) or not dataclasses.is_dataclass(self.learner):
             return
 

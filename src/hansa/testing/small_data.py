@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hansa.config.settings import read_settings
-from hansa.core.capabilities import BASIC_FEATURES, PARTIAL_TRAINING, Capabilities, Feature
+from hansa.core.capabilities import BASIC_FEATURES, PARTIAL_TRAINING, Capabilities, Feature, LearnerFacts
 from hansa.core.examples import Examples, Shard
 from hansa.core.learner import LocalWork, Metrics, apply_start_values, get_initial_values, make_frozen_mask
 from hansa.core.params import Params
@@ -137,6 +137,10 @@ class LeastSquares:
             optimizer=self.optimizer.describe(),
             settings=read_settings(self, "optimizer", "batch_size", "epochs"),
         )
+
+    def facts(self) -> LearnerFacts:
+        """Return the settings that others need to know."""
+        return LearnerFacts(optimizer=self.optimizer, batch_size=self.batch_size, epochs=self.epochs)
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Draw standard normal weights, one per feature of ``example``."""

@@ -25,7 +25,9 @@ import numpy as np
 from hansa.aggregation.statistics.exact_sum import ExactSum, has_robust_rule, make_summation
 from hansa.aggregation.statistics.moments import WIDTH, compute_moments, compute_scaling, describe_hidden
 from hansa.core.examples import Examples, LocalData
+from hansa.core.introspection import implements
 from hansa.core.learner import Learner
+from hansa.core.learner.optional import SupportsTargetScaling
 from hansa.core.message import Message
 from hansa.core.model.scaling import UNSCALED, fill_gaps
 from hansa.core.params import Params
@@ -138,7 +140,9 @@ class ScalingAgreement:
     def measure(self, me: Party) -> Array:
         """Return this site's moments."""
         request = self.protocol.scaling_request
-        with_target = request.standardizes and request.target == UNSCALED and hasattr(self.learner, "rescale_outputs")
+        with_target = (
+            request.standardizes and request.target == UNSCALED and implements(self.learner, SupportsTargetScaling)
+        )
         return compute_moments(me.data, with_target)
 
     async def contribute(self, me: Party, server: str) -> None:

@@ -140,11 +140,10 @@ class RoundCallback:
                 if saved["owners"].get(key):
                     owner.load_state_dict({**owner.state_dict(), **saved["owners"][key]})
 
-        monitors = [*trainer.callbacks, *trainer.lr_scheduler_configs]
-        monitored = any(
-            getattr(part, "monitor", None) or getattr(part, "reduce_on_plateau", False) for part in monitors
-        )
-        if not (self._own_validation or monitored):
+        # Lightning has no base class for callbacks that monitor a metric, only a convention for the attribute.
+        callback_monitors = any(getattr(callback, "monitor", None) for callback in trainer.callbacks)
+        scheduler_monitors = any(config.monitor or config.reduce_on_plateau for config in trainer.lr_scheduler_configs)
+        if not (self._own_validation or callback_monitors or scheduler_monitors):
             trainer.limit_val_batches = 0
 
     def on_train_start(self, trainer: Any, module: Any) -> None:

@@ -6,6 +6,7 @@ Neither record is part of a plan, so neither enters its digest.
 
 ``records`` defines the two records, from the parts in ``features``, ``optimizer``, ``data_options``, ``weights`` and ``updates``.
 ``lookup`` obtains a component's record, ``conflicts`` compares records, and ``checks`` combines both steps for a whole plan.
+``learner_facts`` and ``stage_facts`` define what else a learner or a stage declares about itself.
 """
 
 from hansa.core.capabilities.checks import (
@@ -20,8 +21,10 @@ from hansa.core.capabilities.conflicts import find_conflicts
 from hansa.core.capabilities.data_options import ALIGNMENT_OPTIONS, OPTIONS, TRAINING_OPTIONS, DataDescription
 from hansa.core.capabilities.features import BASIC_FEATURES, PARTIAL_TRAINING, Feature, list_features
 from hansa.core.capabilities.finding import Conflict
+from hansa.core.capabilities.learner_facts import LearnerFacts
 from hansa.core.capabilities.lookup import (
     get_capabilities,
+    get_learner_facts,
     get_stage_facts,
     get_stage_requirements,
     list_requirements,
@@ -47,6 +50,7 @@ __all__ = [
     "Conflict",
     "DataDescription",
     "Feature",
+    "LearnerFacts",
     "OptimizerConstraint",
     "OptimizerInfo",
     "Requirements",
@@ -62,6 +66,7 @@ __all__ = [
     "find_conflicts",
     "get_capabilities",
     "get_client_weights",
+    "get_learner_facts",
     "get_stage_facts",
     "get_stage_requirements",
     "get_update_tracking",

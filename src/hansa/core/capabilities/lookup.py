@@ -6,11 +6,13 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any, Final
 
+from hansa.core.capabilities.learner_facts import LearnerFacts
 from hansa.core.capabilities.records import Capabilities, Requirements
 from hansa.core.capabilities.stage_facts import StageFacts
 from hansa.core.capabilities.updates import UpdateHandling
 from hansa.core.capabilities.weights import WeightHandling
-from hansa.core.introspection import find_declaration, is_built_in
+from hansa.core.introspection import find_declaration, implements, is_built_in
+from hansa.core.learner import SupportsPredict
 from hansa.core.privacy.events import is_mechanism
 from hansa.core.site import uses_site
 
@@ -24,12 +26,22 @@ _UPDATES_UNDER_DP: Final = UpdateHandling("unknown", reason="adds noise")
 def get_capabilities(learner: Any) -> Capabilities:
     """Return what a learner supports with its current settings."""
     record = find_declaration(learner, "capabilities", Capabilities)
-    if record is None or not type(learner).__module__.startswith("hansa."):
-        from hansa._compat.declarations import adapt_capabilities  # it builds on this package's records
+    if record is None or not is_built_in(learner):
+        from hansa._compat.facts.learners import adapt_capabilities  # it builds on this package's records
 
         record = adapt_capabilities(learner, record)
 
-    return replace(record, name=record.name or type(learner).__name__, predicts=hasattr(learner, "predict"))
+    return replace(record, name=record.name or type(learner).__name__, predicts=implements(learner, SupportsPredict))
+
+
+def get_learner_facts(learner: object) -> LearnerFacts:
+    """Return what a learner declares about its settings."""
+    if is_built_in(learner):
+        return find_declaration(learner, "facts", LearnerFacts) or LearnerFacts()
+
+    from hansa._compat.facts.learners import adapt_learner_facts  # only plugins need it
+
+    return adapt_learner_facts(learner)
 
 
 def list_requirements(protocol: Any, stages: Iterable[Any] = ()) -> list[Requirements]:

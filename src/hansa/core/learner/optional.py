@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Literal, Protocol, TypeAlias, runtime_checkable
 
 from hansa.core.examples import Examples
+from hansa.core.introspection import implements
 from hansa.core.learner.interface import Learner
 from hansa.core.params import Params
 from hansa.core.privacy.events import DPSGDEvent
@@ -50,15 +51,57 @@ def check_weights(learner: Learner, example: Examples) -> None:
     learner.check_weights()
 
 
+class SupportsDeviceCheck(Protocol):
+    """A learner that computes on a device that a machine may lack."""
+
+    def check_device(self) -> None:
+        """Raise ``ConfigError`` unless this machine has the device."""
+        ...
+
+
 def check_device(learner: Learner) -> None:
     """Call the learner's optional ``check_device``, before a run, on each machine where a party trains.
 
     Raises:
         ConfigError: this machine does not have the learner's device.
     """
-    check = getattr(learner, "check_device", None)
-    if check is not None:
-        check()
+    if implements(learner, SupportsDeviceCheck):
+        learner.check_device()
+
+
+class SupportsScaling(Protocol):
+    """A learner that applies the scaling that a model carries to its features."""
+
+    @property
+    def applies_scaling(self) -> bool:
+        """True; the decorator :func:`hansa.core.model.scaling.applies_scaling` sets it."""
+        ...
+
+
+class SupportsTargetScaling(Protocol):
+    """A learner whose regression targets may be standardized too."""
+
+    def rescale_outputs(self, params: Params, mean: float, std: float) -> Params:
+        """Return the model whose outputs are ``mean + std * outputs``."""
+        ...
+
+
+class HasMinibatches(Protocol):
+    """A learner without the setting ``batch_size``, whose library chooses the batches."""
+
+    @property
+    def minibatch_size(self) -> int | None:
+        """The number of examples in a step; None for full batches."""
+        ...
+
+
+class HasModelSetting(Protocol):
+    """A learner whose user chooses the model."""
+
+    @property
+    def model(self) -> object:
+        """The model as the user gave it, such as a factory or an import path."""
+        ...
 
 
 @runtime_checkable
@@ -116,10 +159,19 @@ class SupportsDP(Protocol, metaclass=RenamedInterface):
         ...
 
 
+class HasDPSettings(Protocol):
+    """The part of :class:`SupportsDP` that has had the same name in every release."""
+
+    @property
+    def private(self) -> object | None:
+        """The settings of DP-SGD; None if it is off."""
+        ...
+
+
 def uses_dp_sgd(learner: Learner) -> bool:
     """Return whether the learner trains with DP-SGD."""
     # Called for every contribution, and isinstance on a Protocol costs as much as a small training.
-    return getattr(learner, "private", None) is not None and isinstance(learner, SupportsDP)
+    return implements(learner, HasDPSettings) and isinstance(learner, SupportsDP)
 
 
 def example_release(learner: Learner, examples: int) -> DPSGDEvent | None:
@@ -250,6 +302,11 @@ class SupportsConstantBuffers(Protocol):
     def list_running_statistics(self, params: Params, example: Examples) -> frozenset[str]:
         """Return the buffers that training changes. The answer must not depend on the values in ``example``."""
         ...
+
+
+def keeps_statistics(learner: object) -> bool:
+    """Return whether the learner keeps running statistics local, should its model have any."""
+    return implements(learner, SupportsLocalStatistics) and learner.keeps_statistics
 
 
 def has_local_statistics(learner: Learner, params: Params) -> bool:

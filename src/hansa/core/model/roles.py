@@ -21,6 +21,8 @@ from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from typing import Final, Literal, Protocol, TypeAlias, final, get_args, runtime_checkable
 
+from hansa.core.introspection import implements
+from hansa.core.learner.optional import keeps_statistics
 from hansa.core.params import Layout, Params
 from hansa.errors import ConfigError, nearest
 
@@ -180,10 +182,20 @@ def make_layout(specs: Iterable[TensorSpec], frozen: bytes = b"") -> Layout:
     return Layout(names, shapes, dtype, frozenset(spec.name for spec in statistics), frozen)
 
 
+class HasRolePatterns(Protocol):
+    """A learner with the setting ``roles``."""
+
+    @property
+    def roles(self) -> Mapping[str, TensorRole]:
+        """The role of the tensors that match each pattern."""
+        ...
+
+
 def has_local_tensors(learner: object) -> bool:
     """Return whether the learner's ``roles`` setting makes any tensor local."""
-    patterns = getattr(learner, "roles", None)
-    return patterns is not None and isinstance(patterns, Mapping) and "local" in patterns.values()
+    if not implements(learner, HasRolePatterns):
+        return False
+    return isinstance(learner.roles, Mapping) and "local" in learner.roles.values()
 
 
 def list_local(learner: object, layout: Layout) -> frozenset[str]:
@@ -191,9 +203,9 @@ def list_local(learner: object, layout: Layout) -> frozenset[str]:
 
     Each party derives them from the plan, so a server cannot make a client send one.
     """
-    if not has_local_tensors(learner):
+    if not (implements(learner, HasRolePatterns) and has_local_tensors(learner)):
         return frozenset()
-    patterns = getattr(learner, "roles", {})
+    patterns = learner.roles
     return frozenset(name for name in layout.names if match_role(name, patterns) == "local")
 
 
@@ -201,7 +213,7 @@ def list_tensors(learner: object, params: Params) -> list[TensorSpec]:
     """Return a model's tensors with their roles; only those of the layout if the learner declares no others."""
     layout = params.layout
     local = list_local(learner, layout)
-    if getattr(learner, "keeps_statistics", False):
+    if keeps_statistics(learner):
         local |= layout.buffers
 
     if isinstance(learner, SupportsRoles):

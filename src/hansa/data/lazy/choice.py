@@ -8,6 +8,7 @@ from hansa.core.capabilities import DataDescription, check_components, get_capab
 from hansa.core.capabilities.data_conflicts import explain_array_need
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import uses_dp_sgd
+from hansa.core.site import list_programs
 from hansa.errors import ConfigError
 
 
@@ -19,7 +20,7 @@ def _find_array_need(plan: Any) -> str:
         return "a driver's query"
 
     # Example-level DP constrains how Hansa splits and encodes rows. A script reads its own, so Hansa does neither.
-    is_private_script = uses_dp_sgd(plan.learner) and bool(getattr(plan.learner, "programs", ()))
+    is_private_script = uses_dp_sgd(plan.learner) and bool(list_programs(plan.learner))
     if plan.hides_rows and not is_private_script:
         return "example-level differential privacy"
     return ""

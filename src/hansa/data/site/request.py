@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, final
 
+from hansa.core.capabilities import get_learner_facts
 from hansa.core.held_out import HeldOut
 from hansa.core.learner import Learner, TreeLearner
 from hansa.core.study import Study
@@ -84,7 +85,11 @@ class DataRequest:
 
 def _find_task(learner: Learner) -> str:
     """Return the task that a learner's loss implies; ``"auto"`` if it adapts to the target, or is the user's own."""
-    loss = getattr(learner, "loss", "cross_entropy" if hasattr(learner, "classes") else "")
+    facts = get_learner_facts(learner)
+    if facts.expects_classes:
+        return "classification"
+
+    loss = facts.loss
     if isinstance(loss, Mapping):
         loss = loss.get("name")
 

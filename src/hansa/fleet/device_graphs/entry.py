@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 
 from hansa.config.extras import Need, require
+from hansa.core.capabilities import get_learner_facts
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import Learner
 from hansa.core.model.scaling import UNSCALED, Scaling
@@ -60,7 +61,7 @@ def export_graphs(
     _check_example(example)
 
     name = type(learner).__name__
-    if getattr(learner, "dp_sgd", None) is not None:
+    if get_learner_facts(learner).has_dp_sgd:
         raise ConfigError(
             f"devices do not run DP-SGD, since a fleet protects each device as a whole; remove {name}.dp_sgd"
         )

@@ -16,7 +16,7 @@ import numpy as np
 from hansa.aggregation.buffers import require_constant_buffers
 from hansa.config import validation
 from hansa.config.schema import ASIDE
-from hansa.core.capabilities import Capabilities
+from hansa.core.capabilities import Capabilities, LearnerFacts
 from hansa.core.examples import Examples
 from hansa.core.initial_model import GRAPHS, UNTRAINED
 from hansa.core.learner import Learner, LocalWork, Metrics, Scale
@@ -84,6 +84,19 @@ class Exported:
             optimizer=self.optimizer.describe(),
             data_options=("missing",),
             frozen_tensors=declare_frozen_tensors(self.layer_lr_scales, self.unfreeze_at_round),
+        )
+
+    def facts(self) -> LearnerFacts:
+        """Return the settings that others need to know."""
+        return LearnerFacts(
+            optimizer=self.optimizer,
+            batch_size=self.batch_size,
+            epochs=self.epochs,
+            steps=self.steps,
+            drop_last=self.drop_last,
+            max_grad_norm=self.max_grad_norm,
+            layer_lr_scales=self.layer_lr_scales,
+            unfreeze_at_round=self.unfreeze_at_round,
         )
 
     def with_files(self, models: Mapping[str, Params], unshared: Mapping[str, Array]) -> Exported:

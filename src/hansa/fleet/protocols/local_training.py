@@ -2,21 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any
 
+from hansa.core.capabilities import LearnerFacts, get_learner_facts
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.params import Layout
 from hansa.device.task import LocalTraining, RateScale
 from hansa.errors import ConfigError
 from hansa.learners.optimizers import SGD, Adam, AdamW, Optimizer, learning_rate
 from hansa.learners.training.layer_rates import list_frozen_tensors, resolve_per_tensor
-
-_UNSUPPORTED_SETTINGS: Final = {
-    "dp_sgd": "a fleet protects each device as a whole",
-    "keep_optimizer": "a device trains too seldom to keep its optimizer's state",
-    "precision": "devices compute in float32",
-}
-"""The settings that must have their defaults, each with the reason."""
 
 
 def check_learner(learner: Learner) -> None:
@@ -26,40 +20,48 @@ def check_learner(learner: Learner) -> None:
         ConfigError: they cannot.
     """
     name = type(learner).__name__
-    optimizer = getattr(learner, "optimizer", None)
+    facts = get_learner_facts(learner)
+    optimizer = facts.optimizer
     if not isinstance(optimizer, SGD | Adam | AdamW):
         raise ConfigError(f"Fleet: devices cannot run the learner {name}; use torch, linear, softmax or mlp")
 
-    for setting, reason in _UNSUPPORTED_SETTINGS.items():
-        if getattr(learner, setting, None) not in (None, False, "float32"):
-            raise ConfigError(f"Fleet: {reason}; remove {name}.{setting}")
+    if facts.has_dp_sgd:
+        raise ConfigError(f"Fleet: a fleet protects each device as a whole; remove {name}.dp_sgd")
+    if facts.keep_optimizer:
+        raise ConfigError(
+            f"Fleet: a device trains too seldom to keep its optimizer's state; remove {name}.keep_optimizer"
+        )
+    if facts.precision != "float32":
+        raise ConfigError(f"Fleet: devices compute in float32; remove {name}.precision")
 
-    if getattr(learner, "class_weights", None) == "balanced":
+    if facts.balances_classes:
         raise ConfigError(
             f"Fleet: a device's graph sees one batch, so it cannot balance the classes; give {name}.class_weights as numbers"
         )
 
     has_step_schedule = optimizer.describe().schedule_unit == "steps"
-    if has_step_schedule and getattr(learner, "steps", None) is None:
+    if has_step_schedule and facts.steps is None:
         raise ConfigError(f"Fleet: a schedule over steps needs their number; set {name}.steps, or schedule over rounds")
 
 
 def describe_training(learner: Learner, layout: Layout, round: int) -> LocalTraining:
     """Return how a device trains in a round, for a learner that has passed :func:`check_learner`."""
-    settings: Any = learner
-    optimizer: Optimizer = settings.optimizer
-    steps: int | None = getattr(learner, "steps", None)
+    facts = get_learner_facts(learner)
+    optimizer = facts.optimizer
+    assert isinstance(optimizer, SGD | Adam | AdamW)
+    epochs = 1 if facts.epochs is None else facts.epochs
+    steps = facts.steps
 
     is_per_step = optimizer.describe().schedule_unit == "steps"
     return LocalTraining(
-        learning_rates=_list_learning_rates(optimizer, round, settings.epochs, steps),
+        learning_rates=_list_learning_rates(optimizer, round, epochs, steps),
         rates_per="step" if is_per_step else "epoch",
-        epochs=settings.epochs,
+        epochs=epochs,
         steps=steps,
-        drop_last=getattr(learner, "drop_last", False),
-        max_grad_norm=getattr(learner, "max_grad_norm", None),
+        drop_last=facts.drop_last,
+        max_grad_norm=facts.max_grad_norm,
         weight_decay=optimizer.weight_decay,
-        rate_scales=_list_rate_scales(learner, layout, round),
+        rate_scales=_list_rate_scales(facts, layout, round),
         **_describe_optimizer(optimizer),
     )
 
@@ -85,10 +87,10 @@ def _list_learning_rates(optimizer: Optimizer, round: int, epochs: int, steps: i
     return tuple(learning_rate(optimizer, work, epoch=index, step=index) for index in range(count))
 
 
-def _list_rate_scales(learner: Learner, layout: Layout, round: int) -> tuple[RateScale, ...]:
+def _list_rate_scales(facts: LearnerFacts, layout: Layout, round: int) -> tuple[RateScale, ...]:
     """Return the parts of the parameter vector that are frozen in a round, or learn at another rate."""
-    layer_scales = getattr(learner, "layer_lr_scales", {})
-    unfreezes = getattr(learner, "unfreeze_at_round", {})
+    layer_scales = facts.layer_lr_scales
+    unfreezes = facts.unfreeze_at_round
     names = [name for name in layout.names if name not in layout.buffers]
     scales = resolve_per_tensor(names, layer_scales, 1.0)
     frozen = list_frozen_tensors(layout, round, rates=layer_scales, unfreezes=unfreezes)

@@ -21,6 +21,7 @@ from typing import Any, Final, final
 
 import numpy as np
 
+from hansa.core.capabilities import get_learner_facts
 from hansa.core.disclosure.microaggregation import merge_small_cells, microaggregate, select_first_rows
 from hansa.core.disclosure.tallies import count_people
 from hansa.core.examples import Examples
@@ -136,7 +137,7 @@ class SiteChecks:
     def prune(self, tree: Tree, learner: GrowsTrees, codes: Array, persons: Array | None) -> Tree:
         """Return a tree that a client grew on its own rows without leaves of too few people; the same object if it has none."""
         # A library does not tell which rows it sampled, so a leaf needs enough people for min_rows in an average sample.
-        params = getattr(learner, "params", {})
+        params = get_learner_facts(learner).tree_params
         fractions = [float(params[name]) for name in _ROW_SAMPLING_PARAMS if name in params]
         min_people = math.ceil(self.min_rows / min([learner.form.subsample, *fractions]))
 

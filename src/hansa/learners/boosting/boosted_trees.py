@@ -12,7 +12,7 @@ import numpy as np
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
-from hansa.core.capabilities import Capabilities
+from hansa.core.capabilities import Capabilities, LearnerFacts
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork, Metrics, Scale
 from hansa.core.params import Params
@@ -169,6 +169,12 @@ class BoostedTrees:
         """Return what the learner supports with its current settings."""
         data_options = ("weight", "missing", "event") if self.loss == "cox" else ("weight", "missing")
         return Capabilities(data_options=data_options)
+
+    def facts(self) -> LearnerFacts:
+        """Return the settings that others need to know."""
+        return LearnerFacts(
+            loss=self.loss, metrics=self.metrics, infers_classes=not self.classes, infers_loss=self.infers_loss
+        )
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return a model without trees, whose scores are 0."""

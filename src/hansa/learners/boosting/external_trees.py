@@ -19,7 +19,7 @@ import numpy as np
 
 from hansa.config import validation
 from hansa.config.settings import coerce_fields, plain_value
-from hansa.core.capabilities import Capabilities
+from hansa.core.capabilities import Capabilities, LearnerFacts
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork, Metrics, Scale
 from hansa.core.params import Params
@@ -141,6 +141,10 @@ class LibraryTrees(GrowsTrees):
     def capabilities(self) -> Capabilities:
         """Return what the learner supports with its current settings."""
         return self.form.capabilities()
+
+    def facts(self) -> LearnerFacts:
+        """Return the settings that others need to know."""
+        return LearnerFacts(metrics=self.metrics, tree_params=self.params)
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return a model without trees."""

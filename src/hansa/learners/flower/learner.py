@@ -38,7 +38,7 @@ from hansa.config import registry
 from hansa.config.bundles.format import Bundle, Code
 from hansa.config.programs import read_program
 from hansa.config.settings import coerce_fields
-from hansa.core.capabilities import Capabilities, Feature, check_work
+from hansa.core.capabilities import Capabilities, Feature, LearnerFacts, check_work
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import LocalWork, Metrics, fit_sequentially
 from hansa.core.model.roles import TensorRole, TensorSpec, check_roles, has_local_tensors
@@ -343,6 +343,10 @@ class Flower:
             lazy_data="preferred",
             has_local_tensors=has_local_tensors(self),
         )
+
+    def facts(self) -> LearnerFacts:
+        """Return the settings that others need to know."""
+        return LearnerFacts(entry_point=self.entry, skips_own_masking=self.skip_secagg_mod)
 
     def describe_warnings(self, params: Params, example: Examples) -> str:
         """Return a warning if the run config has changed in entries from which the plan's other settings were derived."""

@@ -13,7 +13,7 @@ import numpy as np
 
 from hansa.config import validation
 from hansa.config.settings import coerce_fields, read_settings
-from hansa.core.capabilities import BASIC_FEATURES, PARTIAL_TRAINING, Capabilities, Feature
+from hansa.core.capabilities import BASIC_FEATURES, PARTIAL_TRAINING, Capabilities, Feature, LearnerFacts
 from hansa.core.encoded_tensors import decode_tensors
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork, Metrics, Scale, apply_start_values, get_initial_values
@@ -153,6 +153,17 @@ class Jax:
             optimizer=replace(self.optimizer.describe(), keeps_state=self.keep_optimizer),
             settings=read_settings(self, "optimizer", "batch_size", "epochs", "keep_optimizer"),
             data_options=data_options,
+        )
+
+    def facts(self) -> LearnerFacts:
+        """Return the settings that others need to know."""
+        return LearnerFacts(
+            loss=self.loss,
+            metrics=self.metrics,
+            optimizer=self.optimizer,
+            batch_size=self.batch_size,
+            epochs=self.epochs,
+            keep_optimizer=self.keep_optimizer,
         )
 
     def init(self, rng: Key, example: Examples) -> Params:

@@ -18,7 +18,7 @@ import numpy as np
 
 from hansa.config import registry, validation
 from hansa.config.settings import coerce_fields, read_settings
-from hansa.core.capabilities import BASIC_FEATURES, PARTIAL_TRAINING, Capabilities, Feature
+from hansa.core.capabilities import BASIC_FEATURES, PARTIAL_TRAINING, Capabilities, Feature, LearnerFacts
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import LocalWork, Metrics, Scale
 from hansa.core.model.layers import LayerGroup
@@ -111,6 +111,10 @@ class Keras:
             lazy_data="preferred",
             has_local_tensors=has_local_tensors(self),
         )
+
+    def facts(self) -> LearnerFacts:
+        """Return the settings that others need to know."""
+        return LearnerFacts(batch_size=self.batch_size, epochs=self.epochs, keep_optimizer=self.keep_optimizer)
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return the factory's values, with random ones from ``rng``."""

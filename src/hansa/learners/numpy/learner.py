@@ -12,7 +12,14 @@ import numpy as np
 
 from hansa.config import validation
 from hansa.config.settings import coerce_fields, read_settings
-from hansa.core.capabilities import BASIC_FEATURES, PARTIAL_TRAINING, Capabilities, Feature
+from hansa.core.capabilities import (
+    BASIC_FEATURES,
+    PARTIAL_TRAINING,
+    Capabilities,
+    Feature,
+    LearnerFacts,
+    get_learner_facts,
+)
 from hansa.core.examples import Examples
 from hansa.core.learner import (
     LocalWork,
@@ -91,6 +98,17 @@ class NetworkLearner(ABC):
             data_options=("weight",),
             uses_dp_sgd=is_private,
             limited_by="dp_sgd" if is_private else "",
+        )
+
+    def facts(self) -> LearnerFacts:
+        """Return the settings that others need to know."""
+        return LearnerFacts(
+            metrics=self.metrics,
+            optimizer=self.optimizer,
+            batch_size=self.batch_size,
+            epochs=self.epochs,
+            keep_optimizer=self.keep_optimizer,
+            has_dp_sgd=self.dp_sgd is not None,
         )
 
     def _list_features(self) -> frozenset[Feature]:
@@ -264,7 +282,7 @@ class NetworkLearner(ABC):
             return None
         specs = (self.metrics,) if isinstance(self.metrics, str) else self.metrics
         network = self.shaped(1, 1) if params is None else self.network(params)
-        is_task_open = params is None and getattr(self, "loss", "") == "auto"
+        is_task_open = params is None and get_learner_facts(self).loss == "auto"
         return resolved(f"{self._name}.metrics", specs, numbers=None if is_task_open else network.loss == "mse")
 
     def _init_params(self, rng: Key, example: Examples, num_outputs: int) -> Params:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Literal, final
 
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
-from hansa.core.capabilities import Feature
+from hansa.core.capabilities import Feature, LearnerFacts
 from hansa.core.examples import Examples
 from hansa.core.model.scaling import applies_scaling
 from hansa.core.params import Params
@@ -78,6 +78,10 @@ class Linear(NetworkLearner):
         validation.choice("Linear.loss", self.loss, ("mse", "auto"))
         self._metrics()  # resolving the metrics validates them
 
+    def facts(self) -> LearnerFacts:
+        """Return the settings that others need to know."""
+        return replace(NetworkLearner.facts(self), loss=self.loss)
+
     def init(self, rng: Key, example: Examples) -> Params:
         """Return zeros, for the features and outputs of ``example``."""
         return self._init_params(rng, example, _count_last_layer("Linear", self.loss, None, example))
@@ -143,6 +147,15 @@ class Softmax(NetworkLearner):
         _check_class_weights("Softmax", self.class_weights, self.dp_sgd)
         if self.classes is not None:
             validation.count("Softmax.classes", self.classes, least=2)
+
+    def facts(self) -> LearnerFacts:
+        """Return the settings that others need to know."""
+        return replace(
+            NetworkLearner.facts(self),
+            expects_classes=True,
+            infers_classes=not self.classes,
+            balances_classes=self.class_weights == "balanced",
+        )
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return zeros, for the features of ``example`` and the classes."""
@@ -232,6 +245,15 @@ class MLP(NetworkLearner):
         if self.loss == "mse" and (self.classes is not None or self.class_weights is not None):
             setting = "classes" if self.classes is not None else "class_weights"
             raise ConfigError(f"MLP.{setting} does not apply with loss 'mse'; remove it or use loss 'cross_entropy'")
+
+    def facts(self) -> LearnerFacts:
+        """Return the settings that others need to know."""
+        return replace(
+            NetworkLearner.facts(self),
+            loss=self.loss,
+            infers_classes=not self.classes,
+            balances_classes=self.class_weights == "balanced",
+        )
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return random weights from ``rng``, for the features of ``example`` and its outputs or classes."""

@@ -20,7 +20,7 @@ from hansa.client.frozen import is_same_sketch
 from hansa.config.bundles.format import Code
 from hansa.config.programs import Program, read_program
 from hansa.config.settings import coerce_fields
-from hansa.core.capabilities import Capabilities, check_work
+from hansa.core.capabilities import Capabilities, LearnerFacts, check_work
 from hansa.core.encoded_tensors import decode_tensors
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import LocalWork, Metrics
@@ -220,6 +220,10 @@ class Script(TrainsWithOpacus):
             has_local_tensors=has_local_tensors(self),
         )
         return self.restrict_to_dp_sgd(capabilities)
+
+    def facts(self) -> LearnerFacts:
+        """Return the settings that others need to know."""
+        return LearnerFacts(entry_point=self.entry, has_dp_sgd=self.dp_sgd is not None)
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return the model of ``initial``; without it an empty one, which :meth:`adopt` replaces."""

@@ -30,7 +30,7 @@ from sklearn.linear_model import (
 from hansa.config import validation
 from hansa.config.schema import ASIDE
 from hansa.config.settings import coerce_fields, plain_value, read_settings
-from hansa.core.capabilities import Capabilities, Feature, check_work
+from hansa.core.capabilities import Capabilities, Feature, LearnerFacts, check_work
 from hansa.core.examples import Examples
 from hansa.core.introspection import get_signature
 from hansa.core.learner import LocalWork, Metrics, Scale, fit_sequentially
@@ -143,6 +143,12 @@ class Sklearn:
         if self.minibatch_size is not None:  # the other solvers train in a single call
             features.add(Feature.EPOCHS)
         return Capabilities(features=features, settings=read_settings(self, "epochs"), data_options=("weight",))
+
+    def facts(self) -> LearnerFacts:
+        """Return the settings that others need to know."""
+        return LearnerFacts(
+            metrics=self.metrics, expects_classes=True, infers_classes=not self.classes, epochs=self.epochs
+        )
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return zeros; for the networks, scikit-learn's own random weights from ``rng``."""

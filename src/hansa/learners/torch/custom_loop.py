@@ -18,7 +18,7 @@ from hansa.client.torch.private_round import PrivateRound
 from hansa.client.torch_internals import get_version
 from hansa.config import validation
 from hansa.config.settings import coerce_fields, read_settings
-from hansa.core.capabilities import Capabilities, Feature, check_work
+from hansa.core.capabilities import Capabilities, Feature, LearnerFacts, check_work
 from hansa.core.encoded_tensors import decode_tensors
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import LocalWork, Metrics, Scale
@@ -175,6 +175,16 @@ class TorchLoop(FreshModuleLearner, TrainsWithOpacus):
             has_local_tensors=has_local_tensors(self),
         )
         return self.restrict_to_dp_sgd(capabilities)
+
+    def facts(self) -> LearnerFacts:
+        """Return the settings that others need to know."""
+        return LearnerFacts(
+            loss=self.loss,
+            metrics=self.metrics,
+            list_devices=lambda: [self.device],
+            batch_size=self.batch_size,
+            has_dp_sgd=self.dp_sgd is not None,
+        )
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return fresh parameters from ``rng``, or an instance's own values."""

@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 from hansa.config.settings import coerce_fields
-from hansa.core.capabilities import Capabilities, check_work
+from hansa.core.capabilities import Capabilities, LearnerFacts, check_work
 from hansa.core.encoded_tensors import decode_tensors
 from hansa.core.examples import Examples, LocalData
 from hansa.core.initial_model import ADDED_LAYERS, require_finite
@@ -145,6 +145,10 @@ class HuggingFace:
             lazy_data="preferred",
             has_local_tensors=has_local_tensors(self),
         )
+
+    def facts(self) -> LearnerFacts:
+        """Return the settings that others need to know."""
+        return LearnerFacts(list_devices=lambda: [self.device], needs_initial_model=not self.server_builds)
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return the trainable tensors of the model that the factory builds from ``rng``."""

@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, Dataset
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields, read_settings
-from hansa.core.capabilities import BASIC_FEATURES, PARTIAL_TRAINING, Capabilities, Feature
+from hansa.core.capabilities import BASIC_FEATURES, PARTIAL_TRAINING, Capabilities, Feature, LearnerFacts
 from hansa.core.encoded_tensors import decode_tensors
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import (
@@ -336,6 +336,25 @@ class Torch:
             has_local_tensors=has_local_tensors(self),
             frozen_tensors=declare_frozen_tensors(self.layer_lr_scales, self.unfreeze_at_round),
             limited_by=self._limiting_setting,
+        )
+
+    def facts(self) -> LearnerFacts:
+        """Return the settings that others need to know."""
+        return LearnerFacts(
+            loss=self.loss,
+            metrics=self.metrics,
+            list_devices=lambda: [self.device],
+            optimizer=self.optimizer,
+            batch_size=self.batch_size,
+            epochs=self.epochs,
+            steps=self.steps,
+            drop_last=self.drop_last,
+            max_grad_norm=self.max_grad_norm,
+            layer_lr_scales=self.layer_lr_scales,
+            unfreeze_at_round=self.unfreeze_at_round,
+            keep_optimizer=self.keep_optimizer,
+            precision=self.precision,
+            has_dp_sgd=self.dp_sgd is not None,
         )
 
     def init(self, rng: Key, example: Examples) -> Params:

@@ -15,7 +15,7 @@ from torch import nn
 from hansa.client.torch.lightning_round import EvaluationCallback, RoundCallback, make_callback
 from hansa.config import validation
 from hansa.config.settings import coerce_fields, read_settings
-from hansa.core.capabilities import Capabilities, Feature, check_work
+from hansa.core.capabilities import Capabilities, Feature, LearnerFacts, check_work
 from hansa.core.examples import Examples, LocalData
 from hansa.core.introspection import get_signature
 from hansa.core.learner import LocalWork, Metrics, Scale
@@ -157,6 +157,12 @@ class Lightning(FreshModuleLearner):
             data_options=("missing", "event"),
             lazy_data="preferred",
             has_local_tensors=has_local_tensors(self),
+        )
+
+    def facts(self) -> LearnerFacts:
+        """Return the settings that others need to know."""
+        return LearnerFacts(
+            list_devices=lambda: [self.device], batch_size=self.batch_size, epochs=self.epochs, steps=self.steps
         )
 
     def init(self, rng: Key, example: Examples) -> Params:

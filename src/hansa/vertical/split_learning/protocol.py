@@ -31,7 +31,7 @@ import numpy as np
 from hansa.config import schema, validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
-from hansa.core.capabilities import ALIGNMENT_OPTIONS, Feature, Requirements, get_capabilities
+from hansa.core.capabilities import ALIGNMENT_OPTIONS, Feature, Requirements, get_capabilities, get_learner_facts
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner, LocalWork, SupportsPredict
 from hansa.core.params import Params
@@ -627,7 +627,7 @@ def predict_top(part: NetworkPart, joined: Array) -> Array:
     top = part.network.top
     assert isinstance(top, SupportsPredict) and part.top is not None
     output = restore_outputs(top.predict(part.top, joined), None if part.target is None else part.target.array)
-    if getattr(top, "loss", "") == "cross_entropy":
+    if get_learner_facts(top).loss == "cross_entropy":
         return probabilities(output)
 
     return output

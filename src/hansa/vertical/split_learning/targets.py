@@ -9,7 +9,9 @@ from __future__ import annotations
 import numpy as np
 
 from hansa.config import registry
-from hansa.core.learner import Learner, SupportsSplit
+from hansa.core.capabilities import get_learner_facts
+from hansa.core.introspection import implements
+from hansa.core.learner import Learner, SupportsSampleWeights, SupportsSplit
 from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
@@ -27,11 +29,11 @@ def fit_target_scale(top: Learner, y: Array, weights: Array | None) -> Array | N
     Raises:
         ConfigError: one of its metrics cannot take row weights.
     """
-    metric_names = getattr(top, "metrics", None) or ()
+    metric_names = get_learner_facts(top).metrics or ()
     has_only_built_in_metrics = all(
         isinstance(name, str) and name in registry.BUILT_IN["metrics"] for name in metric_names
     )
-    has_homogeneous_loss = getattr(top, "loss", None) in _HOMOGENEOUS_LOSSES
+    has_homogeneous_loss = get_learner_facts(top).loss in _HOMOGENEOUS_LOSSES
     if not has_homogeneous_loss or y.ndim > 2 or not has_only_built_in_metrics:
         return None
 
@@ -52,10 +54,9 @@ def require_weight_support(top: Learner) -> None:
     Raises:
         ConfigError: they do not.
     """
-    check = getattr(top, "check_weights", None)
-    if check is None:
+    if not implements(top, SupportsSampleWeights):
         raise ConfigError(f"SplitLearning.top: {type(top).__name__} does not support sample weights; remove weight=")
-    check()
+    top.check_weights()
 
 
 def restore_outputs(output: Array, scale: Array | None) -> Array:
@@ -84,7 +85,7 @@ def compute_loss_and_grad(
     if scale is not None:
         _, std = scale
         errors = np.abs(output - targets) * std
-        if getattr(top, "loss", None) == "mse":
+        if get_learner_facts(top).loss == "mse":
             errors = errors**2
         losses = errors.mean(axis=1)
         loss = float(np.mean(losses if weights is None else losses * weights))
@@ -109,7 +110,7 @@ def _compute_weighted_loss(top: SupportsSplit, output: Array, y: Array, weights:
 def evaluate_regression(top: Learner, y: Array, predicted: Array, weights: Array | None) -> dict[str, float]:
     """Return the top model's loss and metrics for predictions in the targets' units."""
     predicted = predicted.reshape(y.shape)
-    metric_names = getattr(top, "metrics", None)
+    metric_names = get_learner_facts(top).metrics
     if metric_names is None:
         metric_names = ("mse", "mae")
 
@@ -117,7 +118,7 @@ def evaluate_regression(top: Learner, y: Array, predicted: Array, weights: Array
     other_metrics = {name: registry.find("metrics", name) for name in metric_names if name not in standard}
     measured = standard | values(measure(other_metrics, y, predicted, numbers=True))
 
-    loss_name = "mse" if getattr(top, "loss", None) == "mse" else "mae"
+    loss_name = "mse" if get_learner_facts(top).loss == "mse" else "mae"
     return {"loss": standard[loss_name]} | {name: measured[name] for name in metric_names}
 
 

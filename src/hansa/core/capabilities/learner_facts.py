@@ -1,0 +1,61 @@
+"""The record in which a learner declares the settings that plans, data readers and runtimes need to know."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, final
+
+
+@final
+@dataclass(frozen=True, kw_only=True)
+class LearnerFacts:
+    """How a learner is configured. Every default means that it has no such setting.
+
+    A learner returns this record from its optional method ``facts``, and others read it through :func:`get_learner_facts`.
+    Whereas finding its :class:`Capabilities` may build an estimator, this record only repeats settings.
+
+    Args:
+        loss: its loss, as a name, a table with a ``name``, or a function.
+        metrics: the metrics that the user chose, as names or objects; None for its default ones.
+        expects_classes: whether it has no setting for the loss, and takes a table's target as classes.
+        infers_classes: whether it takes the number of classes from the labels, which DP does not cover.
+        infers_loss: whether a plan may replace the loss of its trees by the one for the plan's outcome.
+        tree_params: the parameters that it passes to a library of boosted trees.
+        needs_initial_model: whether the submitter must build the initial model, because the server may not.
+        skips_own_masking: whether it turns off the secure aggregation in the user's code, so that the plan must provide one.
+        entry_point: the file or import path that it runs from a code bundle.
+        bundled_table: the ``[learner]`` table for which it stands in, if only a code bundle can build the real learner.
+        list_devices: returns the PyTorch devices on which it computes, such as ``"cuda:0"`` or ``"auto"``.
+        optimizer: its local optimizer. A fleet's devices can repeat its training if this is Hansa's SGD, Adam or AdamW.
+        batch_size, epochs, steps, drop_last, max_grad_norm, layer_lr_scales, unfreeze_at_round, keep_optimizer, precision: its
+            training settings, with the meanings that they have for :class:`~hansa.learners.Torch`.
+        has_dp_sgd: whether its setting ``dp_sgd`` is given.
+        balances_classes: whether it weights the classes by their frequencies at each party.
+    """
+
+    loss: str | Mapping[str, Any] | Callable[..., Any] | None = None
+    metrics: Sequence[Any] | None = None
+    expects_classes: bool = False
+    infers_classes: bool = False
+    infers_loss: bool = False
+    tree_params: Mapping[str, Any] = field(default_factory=dict)
+
+    needs_initial_model: bool = False
+    skips_own_masking: bool = False
+    entry_point: str = ""
+    bundled_table: Mapping[str, Any] | None = None
+    list_devices: Callable[[], Sequence[str]] = field(default=tuple, compare=False, repr=False)
+
+    optimizer: object | None = None
+    batch_size: int | None = None
+    epochs: int | None = None
+    steps: int | None = None
+    drop_last: bool = False
+    max_grad_norm: float | None = None
+    layer_lr_scales: Mapping[str, float] = field(default_factory=dict)
+    unfreeze_at_round: Mapping[str, int] = field(default_factory=dict)
+    keep_optimizer: bool = False
+    precision: str = "float32"
+    has_dp_sgd: bool = False
+    balances_classes: bool = False
