@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import fields, is_dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, Literal, TypeAlias
 
@@ -18,6 +18,8 @@ from hansa import plan as plans
 from hansa.analytics.answer import Answer
 from hansa.artifacts.records import RoundRecord
 from hansa.config import validation
+from hansa.core.introspection import get_field_values
+from hansa.core.protocol import get_protocol_facts
 from hansa.core.terms import PartyShare
 from hansa.errors import ConfigError, RunError
 from hansa.learners.evaluation.calibration import tabulate_calibration
@@ -97,7 +99,7 @@ def run_folds(
     if folds != "sites":
         validation.count("folds", folds, least=2)
 
-    settings = _list_settings(plan)
+    settings = set(get_field_values(plan.protocol))
     if {"align", "test"} <= settings:
         return _validate_vertically(plan, folds, selection, run)
     if "evaluation" not in settings:
@@ -117,12 +119,6 @@ def run_folds(
     return _tabulate_horizontal(plan, {label: run(fold_plan, {}) for label, fold_plan in fold_plans.items()})
 
 
-def _list_settings(plan: Plan) -> set[str]:
-    """Return the names of the protocol's settings."""
-    protocol: object = plan.protocol
-    return {field.name for field in fields(protocol)} if is_dataclass(protocol) else set()
-
-
 def _hold_out_fold(plan: Plan, folds: int, fold: int) -> Plan:
     """Return the plan in which all parties evaluate one fold."""
     protocol: Any = plan.protocol
@@ -137,7 +133,7 @@ def _hold_out_site(plan: Plan, site: str, n_sites: int) -> Plan:
 
     protocol: Any = plan.protocol
     changes: dict[str, Any] = {"evaluation": replace(protocol.evaluation, folds=None, fold=0, held_out_site=site)}
-    for setting in _list_settings(plan) & {"cohort", "concurrency", "buffer_size"}:
+    for setting in set(get_field_values(plan.protocol)) & {"cohort", "concurrency", "buffer_size"}:
         if getattr(protocol, setting) == n_sites:
             changes[setting] = n_sites - 1
     return replace(plan, protocol=replace(protocol, **changes))
@@ -163,8 +159,8 @@ def _tabulate_horizontal(plan: Plan, runs: Mapping[str, Run]) -> Answer:
         tables["calibration"] = Answer.of(bins, {name: column.tolist() for name, column in columns.items()})
 
     remarks = _group_notes({label: record.note for label, record in evaluations.items()})
-    stop = getattr(plan.protocol, "stop", None)
-    if stop is not None and stop.ends and not stop.metric.startswith("train_"):
+    stopping_metric = get_protocol_facts(plan.protocol).stopping_metric
+    if stopping_metric and not stopping_metric.startswith("train_"):
         remarks.append("Early stopping has watched the held-out rows, which makes these metrics too good.")
 
     return _build_table(reports, names, {_POOLED_ROW: pooled_row}, remarks, tables)

@@ -77,7 +77,18 @@ from hansa.core.learner import Learner
 from hansa.core.party import Party
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.protocol import OBSERVER, Aggregation, Progress, Protocol, Role, Withdraw, sent_by
+from hansa.core.protocol import (
+    OBSERVER,
+    Aggregation,
+    AnalysisFacts,
+    NoiseFacts,
+    Progress,
+    Protocol,
+    ProtocolFacts,
+    Role,
+    Withdraw,
+    sent_by,
+)
 from hansa.core.table import Reading
 from hansa.core.table import Table as TypedTable
 from hansa.core.tensor import Array, Tensor
@@ -180,6 +191,20 @@ class Analysis(Protocol):
     def terms(self) -> Terms:
         # Doubled, because a dropout restarts the query.
         return Terms(rounds=2 * self._rounds, timeout=self.deadline, cohort=None, quorum=self.quorum)
+
+    def facts(self) -> ProtocolFacts:
+        return ProtocolFacts(
+            lowest_quorum=self.quorum,
+            noise=NoiseFacts(budget=self.record_level_dp, count_answers=self.count_noisy_answers, bounds_persons=True),
+            analysis=AnalysisFacts(
+                list_subqueries=lambda: self.subqueries,
+                count_analyses=lambda: self.analysis_count,
+                check_shard=self.check_shard,
+                outline_outputs=self.outline_outputs,
+                list_row_sets=self.list_row_sets,
+                list_refusal_warnings=self.list_refusal_warnings,
+            ),
+        )
 
     @cached_property
     def _rounds(self) -> int:

@@ -25,6 +25,7 @@ from hansa.core.encoded_tensors import decode_tensors
 from hansa.core.learner import Learner, SupportsNativeModel, has_local_statistics
 from hansa.core.model.scaling import Scaling, remove_scaling
 from hansa.core.params import Params
+from hansa.core.protocol import get_protocol_facts
 from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.tensor import Array
 from hansa.data import FederatedData
@@ -199,15 +200,14 @@ def decode_trees(learner: Learner, params: Params) -> Trees | None:
 
 def get_party_learner(plan: Plan, party: str) -> Learner:
     """Return the learner of a party's own model. A protocol such as FedMD can override the plan's in ``learners``."""
-    party_learners: Mapping[str, Learner] = getattr(plan.protocol, "learners", {})
-    return party_learners.get(party, plan.learner)
+    return get_protocol_facts(plan.protocol).party_learners.get(party, plan.learner)
 
 
 def is_self_contained(plan: Plan, params: Params) -> bool:
     """Return whether a global model predicts by itself, with no layers or running statistics left at the parties."""
     learner = plan.learner
     is_partial = plan.protocol.list_personal_layers(learner, params.layout) or has_local_statistics(learner, params)
-    takes_other_inputs = hasattr(plan.protocol, "model_inputs")  # see `require_example_inputs`
+    takes_other_inputs = bool(get_protocol_facts(plan.protocol).model_inputs)
     return not (is_partial or takes_other_inputs)
 
 
@@ -220,7 +220,7 @@ def require_example_inputs(plan: Plan | None) -> None:
     if plan is None:
         return
 
-    inputs = getattr(plan.protocol, "model_inputs", "")
+    inputs = get_protocol_facts(plan.protocol).model_inputs
     if inputs:
         raise ConfigError(
             f"the model of {type(plan.protocol).__name__} takes {inputs}, so it cannot predict from a table; use"

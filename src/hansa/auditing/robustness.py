@@ -23,6 +23,7 @@ from hansa.attacks.poisoning import Attack, Backdoor, BackdoorAttack, DynamicLab
 from hansa.attacks.poisoning.harm import is_backdoored, is_degraded
 from hansa.auditing.server_view import require_synchronous
 from hansa.config.registry import find, names
+from hansa.core.introspection import get_field_values
 from hansa.core.learner import SupportsPredict
 from hansa.core.protocol import Aggregation
 from hansa.core.renames.classes import keep_former_names
@@ -274,7 +275,7 @@ def _apply_defence(plan: Plan, defence: Aggregation[Any, Any]) -> Plan:
     try:
         return replace(plan, aggregation=defence)
     except ConfigError:
-        if "quorum" not in getattr(protocol, "__dataclass_fields__", {}):
+        if "quorum" not in get_field_values(protocol):
             raise
     return replace(plan, protocol=replace(protocol, quorum=1.0), aggregation=defence)
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 from hansa.benchmarks.setting import Benchmark, Method
 from hansa.config import registry, schema
 from hansa.config.toml import inline, put, to_toml
-from hansa.core.introspection import get_signature
+from hansa.core.introspection import get_field_values, get_signature
 from hansa.core.pipeline import stages
 from hansa.core.protocol import Aggregation, Protocol
 from hansa.errors import ConfigError, PlanError
@@ -173,7 +173,7 @@ def _build_plan_of_choice(
     # A finished protocol keeps its own budget, unless the reduced form was asked for.
     if not reduced:
         del budget["rounds"], budget["cohort"]
-    if getattr(protocol, "evaluation", None) != Evaluation():
+    if get_field_values(protocol).get("evaluation") != Evaluation():
         del budget["evaluation"]
 
     settings = _select_accepted(type(protocol), budget)

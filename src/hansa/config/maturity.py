@@ -1,8 +1,8 @@
-"""Which constructions and keys a plan's components use, and the settings that select published constructions.
+"""Which constructions a plan's components use, and the settings that select published constructions.
 
 A *construction* is a cryptographic or DP building block, with its maturity; see :mod:`hansa.core.privacy.construction`.
-A plugin lists its own in the attribute ``constructions``. Those of the built-in components are in their
-registry tables, and here as far as they depend on a setting.
+A plugin lists its own in its facts, as ``constructions``. Those of the built-in components are in their
+registry tables, or, as far as they depend on a setting, in their facts or here.
 
 The lists are upper bounds: where the parties choose a construction at run time, all candidates are listed.
 """
@@ -18,12 +18,13 @@ from msgspec import structs
 from hansa.config import registry, schema
 from hansa.config.built_in_entries import COMPONENTS
 from hansa.core.capabilities import get_stage_facts
+from hansa.core.introspection import get_field_values
 from hansa.core.learner import Learner, uses_dp_sgd
 from hansa.core.pipeline import stages
 from hansa.core.privacy import construction as c
-from hansa.core.privacy.construction import KEY_LEVELS, Construction, KeyLevel
+from hansa.core.privacy.construction import Construction
 from hansa.core.privacy.events import Mechanism
-from hansa.core.protocol import Aggregation, Protocol
+from hansa.core.protocol import Aggregation, Protocol, get_protocol_facts
 
 _SCHEMES: Final[dict[str | None, tuple[Construction, ...]]] = {
     "paillier": (c.SHORT_EXPONENT_PAILLIER,),
@@ -63,21 +64,6 @@ def list_component_constructions(component: Any) -> list[Construction]:
     return list(_list_for_protocol(component, ()) if isinstance(component, Protocol) else _list_for_stage(component))
 
 
-def find_key_level(protocol: Protocol) -> tuple[str, KeyLevel] | None:
-    """Return the name and value of the setting for the protocol's HE key size, or None if it generates no such keys."""
-    if getattr(protocol, "scheme", None) == "oblivious_transfer":
-        return None
-
-    # Another package's protocol may follow the former spelling, "level".
-    for setting in ("security_level", "level", "encryption"):
-        value = getattr(protocol, setting, None)
-        for level in KEY_LEVELS:
-            if isinstance(value, str) and value == level:  # a plugin's attribute may have any type
-                return setting, level
-
-    return None
-
-
 def describe_unpublished(constructions: Iterable[Construction], parties: int) -> str:
     """Name each unpublished construction that a run with this many data owners can use, and how to avoid it.
 
@@ -111,8 +97,8 @@ def select_published(component: Any) -> Any:
         changes["scheme"] = "paillier"
     if protocol_name == "psi" and component.method is None:
         changes["method"] = "ecdh"
-    if protocol_name and hasattr(component, "align"):
-        changes["align"] = select_published(component.align)
+    if protocol_name and (alignment := get_protocol_facts(component).vertical.alignment) is not None:
+        changes["align"] = select_published(alignment)
     if protocol_name and _has_default_or_paillier_scheme(component):
         changes["scheme"] = "textbook-paillier"
 
@@ -174,60 +160,34 @@ def _list_for_stage(stage: Any) -> Iterator[Construction]:
         )
 
 
-def _list_for_protocol(protocol: Any, inputs: Collection[str]) -> Iterator[Construction]:
+def _list_for_protocol(protocol: Protocol, inputs: Collection[str]) -> Iterator[Construction]:
     """Yield the constructions of a protocol itself, without those of its learner and its aggregation."""
     name = _find_builtin_name(protocol, "protocols")
-    if hasattr(protocol, "constructions"):
-        yield from protocol.constructions
-    elif not name and "aggregation" not in protocol.uses:  # a plugin that exchanges data in its own way
+    declared = get_protocol_facts(protocol).constructions
+
+    if name:
+        yield from _list_for_builtin_protocol(protocol, name, inputs)
+    elif declared is None and "aggregation" not in protocol.uses:  # a plugin that exchanges data in its own way
         yield from _list_undeclared(protocol)
+    yield from declared or ()
 
-    if not name:  # The rest concerns built-in protocols and their subclasses.
-        return
 
-    if name == "psi":
-        yield from _list_for_psi(protocol, inputs)
-    elif hasattr(protocol, "align"):
-        yield from _list_for_psi(protocol.align, inputs)
+def _list_for_builtin_protocol(protocol: Protocol, name: str, inputs: Collection[str]) -> Iterator[Construction]:
+    """Yield the constructions of a built-in protocol's registry entry, and of the settings that several protocols share."""
+    facts = get_protocol_facts(protocol)
+    psi = protocol if name == "psi" else facts.vertical.alignment
+    if psi is not None:
+        yield from _list_for_psi(psi, inputs)
 
     yield from _list_registered("protocols", name)
-    if hasattr(protocol, "scheme"):
-        yield from _SCHEMES[protocol.scheme]
-    if getattr(protocol, "label_epsilon", None) is not None:
+
+    settings = get_field_values(protocol)
+    if "scheme" in settings:
+        yield from _SCHEMES[settings["scheme"]]
+    if facts.vertical.label_epsilon is not None:
         yield c.RANDOMIZED_RESPONSE
-    if getattr(protocol, "record_level_dp", None) is not None:
+    if facts.adds_noise:
         yield c.ADDITIVE_NOISE
-
-    if name in ("vertical_regression", "mpc_regression") and protocol.family == "logistic":
-        yield c.SECURE_SIGMOID
-    if name == "vertical_regression" and protocol.family in ("exponential", "poisson"):
-        yield c.HE_REGRESSION_FAMILIES
-    elif name == "mpc_regression":
-        yield from _list_for_mpc_regression(protocol)
-    elif name == "split_learning":
-        yield from _list_for_split_learning(protocol)
-
-
-def _list_for_mpc_regression(protocol: Any) -> Iterator[Construction]:
-    """Yield the constructions that the settings of ``mpc_regression`` add."""
-    if protocol.encryption is not None:
-        yield structs.replace(c.OKAMOTO_UCHIYAMA, alternative="remove encryption, so that a dealer makes the triples")
-        if protocol.family == "logistic":
-            yield c.OT_EXTENSION
-    if protocol.l1:
-        yield c.SECURE_COMPARISON
-    if protocol.family == "poisson":
-        yield c.SECURE_EXPONENTIAL
-
-
-def _list_for_split_learning(protocol: Any) -> Iterator[Construction]:
-    """Yield the constructions that the settings of ``split_learning`` add."""
-    if protocol.label_defense != "none":
-        yield c.GRADIENT_PERTURBATION
-    if protocol.noise_multiplier:
-        yield c.ADDITIVE_NOISE
-    if protocol.secure_sum:
-        yield c.PAIRWISE_MASKS
 
 
 def _list_for_psi(psi: Any, inputs: Collection[str]) -> Iterator[Construction]:

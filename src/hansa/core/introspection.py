@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable
+from dataclasses import fields, is_dataclass
 from functools import cache, partial
 from typing import Any, TypeGuard, TypeVar
 
@@ -23,6 +24,13 @@ if sys.version_info >= (3, 14):
 else:
     get_signature = inspect.signature
     get_annotations = inspect.get_annotations
+
+
+def get_field_values(component: object) -> dict[str, Any]:
+    """Return the settings that a component's class declares, by name; none unless it is a dataclass."""
+    if not is_dataclass(component):
+        return {}
+    return {field.name: getattr(component, field.name) for field in fields(component)}
 
 
 def is_built_in(component: object) -> bool:

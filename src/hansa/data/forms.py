@@ -35,6 +35,7 @@ from hansa.core.capabilities import OPTIONS, DataDescription, check_components, 
 from hansa.core.examples import Examples, Shard
 from hansa.core.learner import Learner, SupportsGradients, SupportsPredict
 from hansa.core.pipeline import stages
+from hansa.core.protocol import get_protocol_facts
 from hansa.core.rng import Key
 from hansa.core.study import CohortSelector, Study, restrict_study
 from hansa.core.table import Reading, Table
@@ -58,17 +59,16 @@ def choose_form(plan: Plan) -> Form:
     """Return the form that a plan's protocol and learner read."""
     if only_queries(plan):
         return "table"
-    if getattr(plan.protocol, "reads_source", False):
+
+    facts = get_protocol_facts(plan.protocol)
+    if facts.reads_source:
         return "source"
 
     names_table = plan.data is not None or plan.target
     if names_table and plan.protocol.scaling_request.standardizes:  # float32 would round a column with a large offset
         return "float64"
 
-    readers: list[object] = [plan.protocol]
-    if "learner" in plan.protocol.uses:
-        readers.append(plan.learner)
-    if any(getattr(reader, "reads_float64", False) for reader in readers):
+    if facts.reads_float64 or ("learner" in plan.protocol.uses and getattr(plan.learner, "reads_float64", False)):
         return "float64"
     return "features"
 
@@ -181,7 +181,7 @@ def check_each_query(plan: Plan, shard: Shard, declared_only: bool = False) -> l
 
     readings = []
     for protocol, aggregation in analyses:
-        check = getattr(protocol, "check_shard", None)
+        check = get_protocol_facts(protocol).analysis.check_shard
         readings.append(Reading() if check is None else check(shard, aggregation, declared_only))
     return readings
 

@@ -26,7 +26,7 @@ from hansa.core.learner import Learner, get_full_model
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.protocol import Aggregation, Numbered, Role, Withdraw
+from hansa.core.protocol import Aggregation, Numbered, ProtocolFacts, Role, Withdraw
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import share_of
 from hansa.decentralized.push_sum import MassState, RunningSum, SumTaken, accept_mass, push_mass, receive_acks
@@ -125,6 +125,9 @@ class GoSGD(Gossip):
         return make_peer_role(
             self, lambda me: _run_peer(self, learner, me), FreeState, RunningSum, SumTaken, RoundsMade
         )
+
+    def facts(self) -> ProtocolFacts:
+        return ProtocolFacts(lowest_quorum=self.quorum)
 
 
 async def _run_peer(protocol: GoSGD, learner: Learner, me: Party) -> Params:

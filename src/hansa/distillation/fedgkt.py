@@ -36,7 +36,17 @@ from hansa.core.params import Params
 from hansa.core.party import Party, get_initial_model
 from hansa.core.patterns.phase import at_least, gather
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.protocol import OBSERVER, Aggregation, Numbered, Progress, Protocol, Role, Withdraw, sent_by
+from hansa.core.protocol import (
+    OBSERVER,
+    Aggregation,
+    Numbered,
+    Progress,
+    Protocol,
+    ProtocolFacts,
+    Role,
+    Withdraw,
+    sent_by,
+)
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
@@ -178,6 +188,9 @@ class FedGKT(Protocol):
 
     def terms(self) -> Terms:
         return Terms(self.rounds, self.deadline, cohort=1, quorum=self.quorum)
+
+    def facts(self) -> ProtocolFacts:
+        return ProtocolFacts(lowest_quorum=self.quorum, model_inputs=self.model_inputs)
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         check_components(self, learner)  # a protocol that wraps this one may not pass its requirements on

@@ -6,7 +6,7 @@ Reference: Li and Wang, "FedMD: Heterogenous Federated Learning via Model Distil
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final, final
 
 from hansa.config import validation
@@ -15,6 +15,7 @@ from hansa.config.schema import ONCE_REQUIRED
 from hansa.core.capabilities import Feature, Requirements
 from hansa.core.learner import Learner
 from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.protocol import ProtocolFacts
 from hansa.distillation.client import Method
 from hansa.distillation.server import Distilling
 
@@ -76,6 +77,9 @@ class FedMD(Distilling):
         if self.pretrain_epochs is None:
             return Requirements()
         return Requirements(features={Feature.EPOCHS}, remedy="remove pretrain_epochs")
+
+    def facts(self) -> ProtocolFacts:
+        return replace(super().facts(), party_learners=self.learners)
 
     @property
     def method(self) -> Method:

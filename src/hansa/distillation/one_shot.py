@@ -12,6 +12,7 @@ from typing import Final, final
 from hansa.core.capabilities import Requirements
 from hansa.core.learner import Learner
 from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.protocol import ProtocolFacts
 from hansa.distillation.client import Method
 from hansa.distillation.server import Distilling
 from hansa.distillation.training import Distillation
@@ -54,6 +55,9 @@ class OneShot(Distilling):
 
     def requirements(self) -> Requirements:
         return Requirements(trains_once=True)
+
+    def facts(self) -> ProtocolFacts:
+        return replace(super().facts(), party_learners=self.learners, trains_once=True)
 
     @property
     def method(self) -> Method:

@@ -42,6 +42,7 @@ from hansa.core.protocol import (
     CollectRequest,
     Progress,
     Protocol,
+    ProtocolFacts,
     Role,
     Withdraw,
     sent_by,
@@ -158,6 +159,9 @@ class Distilling(Protocol):
 
     def terms(self) -> Terms:
         return Terms(self.method.rounds, self.deadline, cohort=None, quorum=self.quorum)
+
+    def facts(self) -> ProtocolFacts:
+        return ProtocolFacts(lowest_quorum=self.quorum)
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         method = self.method

@@ -21,7 +21,7 @@ from hansa.core.pipeline import ServerStage, stages
 from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.events import Mechanism
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.protocol import Aggregation, Protocol, Role, Withdraw, sent_by
+from hansa.core.protocol import Aggregation, Protocol, ProtocolFacts, Role, Withdraw, sent_by
 from hansa.core.terms import Drawing, Terms
 from hansa.driver.client import make_client_role
 from hansa.driver.limits import DEFAULT_CLIP_NORM, Limits, Visibility
@@ -124,6 +124,9 @@ class DriverProtocol(Protocol):
             min_parties=min_parties,
             setting="cohort" if min_parties == self.cohort else "",
         )
+
+    def facts(self) -> ProtocolFacts:
+        return ProtocolFacts(lowest_quorum=self.quorum, cohort=self.cohort, driver_rounds=self.rounds)
 
     def requirements(self) -> Requirements:
         # A secure sum gives all parties equal weight unless the algorithm insists, and it should not change the model.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, Literal, final
 
@@ -17,7 +17,7 @@ from hansa.core.params import Layout, Params
 from hansa.core.party import Party
 from hansa.core.pipeline import stages
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.protocol import Aggregation, LocalStep, Protocol, Role
+from hansa.core.protocol import Aggregation, LocalStep, Protocol, ProtocolFacts, Role
 from hansa.core.site import Site
 from hansa.driver import api, coordinator
 from hansa.driver.base import DriverProtocol, check_reference, make_roles
@@ -148,3 +148,6 @@ class Driven(DriverProtocol):
         if site.run.is_simulated and (callable(self.main) or find_bundled_code(site, self.driver) is None):
             return ThreadRunner(partial(api.run_function, self.main))
         return ProcessRunner(site, api.__name__, self.driver)
+
+    def facts(self) -> ProtocolFacts:
+        return replace(super().facts(), driver_evaluations=self.evaluations or 0)

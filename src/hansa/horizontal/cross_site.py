@@ -27,7 +27,17 @@ from hansa.core.params import Params
 from hansa.core.party import Party, apply_inputs, broadcast, fit_key
 from hansa.core.patterns.phase import at_least, gather
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.protocol import OBSERVER, Aggregation, Numbered, Progress, Protocol, Role, Withdraw, sent_by
+from hansa.core.protocol import (
+    OBSERVER,
+    Aggregation,
+    Numbered,
+    Progress,
+    Protocol,
+    ProtocolFacts,
+    Role,
+    Withdraw,
+    sent_by,
+)
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
 from hansa.errors import QuorumNotReached, RunError
@@ -171,6 +181,9 @@ class CrossSiteEvaluation(Protocol):
 
     def terms(self) -> Terms:
         return Terms(1, self.deadline, cohort=1)
+
+    def facts(self) -> ProtocolFacts:
+        return ProtocolFacts(lowest_quorum=self.quorum, trains_once=self.local_models)
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         agreement = ScalingAgreement(self, learner, aggregation)

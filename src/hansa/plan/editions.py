@@ -8,16 +8,19 @@ into the plan as it is read, so its text and digest show them, and no other code
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import is_dataclass, replace
 from typing import Any, Final, NamedTuple
 
 from hansa.config import registry, schema
 from hansa.config.spellings import renames_of
 from hansa.core.capabilities import get_learner_facts
 from hansa.core.editions import LATEST_EDITION
+from hansa.core.introspection import get_field_values
 from hansa.core.pipeline import stages
 from hansa.core.pipeline_typing import compose
 from hansa.core.privacy.events import is_mechanism
+from hansa.core.protocol import Protocol, get_protocol_facts
+from hansa.core.terms import PartyShare
 from hansa.errors import PlanError
 from hansa.plan.preparation import AUTO, may_read_table
 
@@ -59,7 +62,7 @@ def _reads_table(fields: Mapping[str, Any]) -> bool:
 
 def _is_evaluated(fields: Mapping[str, Any]) -> bool:
     """Return whether the sites report the learner's metrics. Fleets and vertical protocols have their own."""
-    return "evaluation" in getattr(fields.get("protocol"), "__dataclass_fields__", ())
+    return "evaluation" in get_field_values(fields.get("protocol"))
 
 
 def _evaluates_tables(fields: Mapping[str, Any]) -> bool:
@@ -87,7 +90,7 @@ def _regresses_privately(fields: Mapping[str, Any]) -> bool:
 def _trains_once(fields: Mapping[str, Any]) -> bool:
     """Return whether a party's one local training is all that it gets, and no number of steps sets its length."""
     protocol = fields.get("protocol")
-    has_one_training = schema.display_name(type(protocol)) == "one_shot" or getattr(protocol, "local_models", False)
+    has_one_training = isinstance(protocol, Protocol) and get_protocol_facts(protocol).trains_once
     return has_one_training and get_learner_facts(fields["learner"]).steps is None
 
 
@@ -106,7 +109,8 @@ def _samples_clients(fields: Mapping[str, Any]) -> bool:
     """Return whether a client-level budget covers cohorts that may be a sample of the roster."""
     protocol = fields["protocol"]
     terms = protocol.terms()
-    is_everyone = getattr(getattr(protocol, "cohort", None), "fraction", None) == 1
+    cohort = get_protocol_facts(protocol).cohort
+    is_everyone = isinstance(cohort, PartyShare) and cohort.fraction == 1
     is_sampled = terms.sampling in ("uniform", "turns", "poisson") and not is_everyone
     return fields["privacy"].unit == "client" and is_sampled and not (terms.has_devices or protocol.driver)
 
@@ -225,7 +229,7 @@ def apply_edition(name: str, fields: Mapping[str, Any], document: Mapping[str, A
 
     protocol = fields.get("protocol")
     budget = edition.budgets.get(schema.display_name(type(protocol)))
-    if budget is not None and not is_private and getattr(protocol, "differential_privacy", False):
+    if budget is not None and not is_private and get_protocol_facts(fields["protocol"]).fleet.uses_dp:
         aggregation = fields.get("aggregation")
         if aggregation is None or not any(map(is_mechanism, stages(aggregation))):
             changes["privacy"] = schema.read(registry.find("budgets", "privacy"), budget, "privacy", _raise_mistake)
@@ -280,7 +284,7 @@ def _fill(component: Any, path: str, value: Any, given: Any) -> Any:
         return {key: _fill(entry, inner_path, value, (given or {}).get(key)) for key, entry in component.items()}
 
     name = renames_of(type(component)).former(setting)
-    field = getattr(component, "__dataclass_fields__", {}).get(name)
+    field = component.__dataclass_fields__.get(name) if is_dataclass(component) else None
     if field is None:
         return component
 

@@ -20,7 +20,7 @@ from hansa.config.spellings import given_twice, renames_in
 from hansa.config.toml import Lines, tables_of
 from hansa.core.learner import Learner
 from hansa.core.pipeline_typing import compose
-from hansa.core.protocol import Protocol
+from hansa.core.protocol import Protocol, get_protocol_facts
 from hansa.core.study import STUDY_KEYS, parse_study
 from hansa.errors import ConfigError, PlanError
 from hansa.plan.bundled_code import names_user_code, wrap_learner
@@ -113,7 +113,8 @@ def _parse_fields(document: Mapping[str, Any], folder: Path | None, note: schema
     else:
         note("protocol", "a plan needs a [protocol] table")
 
-    has_driver = bool(getattr(values.get("protocol"), "driver", ""))
+    protocol = values.get("protocol")
+    has_driver = isinstance(protocol, Protocol) and bool(protocol.driver)
     values |= _parse_learner(document, folder, note, has_driver=has_driver)
     if "inputs" in document:
         values |= _parse_inputs(document["inputs"], folder, note)
@@ -178,8 +179,10 @@ def _parse_inputs(table: Any, folder: Path | None, note: schema.Note) -> dict[st
 
 def _parse_aggregation(document: Mapping[str, Any], protocol: object, note: schema.Note) -> Any:
     """Return the pipeline of the ``[[aggregation]]`` tables, after checking the order of its stages."""
-    # A budget chooses stages of its own.
-    needs_secure_sum = getattr(protocol, "needs_secure_sum", False) and "privacy" not in document
+    has_budget = "privacy" in document  # a budget chooses stages of its own
+    needs_secure_sum = (
+        not has_budget and isinstance(protocol, Protocol) and get_protocol_facts(protocol).needs_secure_sum
+    )
     tables = document.get("aggregation", [{"name": "secure_sum" if needs_secure_sum else "mean"}])
     if not isinstance(tables, list) or not tables:
         note("aggregation", "expected a list of stages: [[aggregation]] tables with a name each")

@@ -31,7 +31,7 @@ from hansa.core.pipeline import Pipeline, stages
 from hansa.core.pipeline_typing import compose
 from hansa.core.privacy.construction import Construction
 from hansa.core.privacy.events import Mechanism
-from hansa.core.protocol import Aggregation, Protocol
+from hansa.core.protocol import Aggregation, Protocol, get_protocol_facts
 from hansa.core.study import STUDY_KEYS, Study, parse_study
 from hansa.core.update import Update
 from hansa.errors import ConfigError, PlanError
@@ -446,13 +446,15 @@ class Plan:
     @property
     def held_out(self) -> HeldOut | None:
         """The fold or the party that replaces the parties' own test rows; None unless the plan's evaluation names one."""
-        return getattr(getattr(self.protocol, "evaluation", None), "held_out", None)
+        evaluation = get_protocol_facts(self.protocol).evaluation
+        return None if evaluation is None else evaluation.held_out
 
     @property
     def shows_site_metrics(self) -> bool:
         """Whether single sites' metrics are the plan's purpose. Its approval screen says so, and so approving is consent."""
         holds_out_site = self.held_out is not None and bool(self.held_out.site)
-        has_baselines = getattr(getattr(self.protocol, "evaluation", None), "compare", None) is not None
+        evaluation = get_protocol_facts(self.protocol).evaluation
+        has_baselines = evaluation is not None and evaluation.compares_local_models
         return self.protocol.compares_sites or holds_out_site or has_baselines
 
     def list_tensors(self, params: Params) -> list[TensorSpec]:

@@ -15,7 +15,7 @@ from urllib.parse import parse_qsl
 from hansa.config.source_strings import TABLE_SCHEMES, add_scheme, split_source
 from hansa.core.capabilities import get_learner_facts
 from hansa.core.learner import Learner, TreeLearner
-from hansa.core.protocol import Protocol
+from hansa.core.protocol import Protocol, get_protocol_facts
 from hansa.errors import nearest
 from hansa.plan.data_spec import DataSpec
 
@@ -42,7 +42,7 @@ PlanParts: TypeAlias = Any
 def is_vertical(protocol: Protocol) -> bool:
     """Return whether a protocol's parties hold different columns of the same rows."""
     terms = protocol.terms()
-    return terms.common is not None or terms.rows_a_day is not None or getattr(protocol, "reads_source", False)
+    return terms.common is not None or terms.rows_a_day is not None or get_protocol_facts(protocol).reads_source
 
 
 def prepares_examples(protocol: Protocol) -> bool:

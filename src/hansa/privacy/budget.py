@@ -26,7 +26,7 @@ from hansa.core.pipeline import Adaptive, Pipeline, stages
 from hansa.core.pipeline_typing import compose
 from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.events import Correlated, Event, Mechanism
-from hansa.core.protocol import Aggregation, Protocol
+from hansa.core.protocol import Aggregation, Protocol, get_protocol_facts
 from hansa.core.terms import PartyCount, PartyShare, Terms
 from hansa.errors import ConfigError
 from hansa.plan import Budget, Plan
@@ -144,12 +144,14 @@ class PrivacyBudget(Budget):
             raise ConfigError(
                 f"privacy: {type(protocol).__name__} does not support a privacy budget; use FedAvg or another round-based protocol"
             )
-        if hasattr(protocol, "with_example_budget"):  # it adds noise of its own, as boosting does
+
+        own_noise = get_protocol_facts(protocol).noise
+        if own_noise is not None and own_noise.with_budget is not None:
             if self.unit != "example":
                 raise ConfigError("privacy: trees protect each person's rows, not a whole party; set unit = 'example'")
             target = plan.target or get_stated_options(plan).get("target", "")
-            return {"protocol": protocol.with_example_budget(self.epsilon, self.delta, plan.codebook, target)}
-        if self.unit == "example" and hasattr(protocol, "record_level_dp"):  # a query, which has no learner
+            return {"protocol": own_noise.with_budget(self.epsilon, self.delta, plan.codebook, target)}
+        if self.unit == "example" and own_noise is not None:  # a query, which has no learner
             raise ConfigError(
                 "privacy: a query states its own budget; remove [privacy], and set"
                 f" record_level_dp = {{ epsilon = {self.epsilon:g} }} in [protocol]"

@@ -19,6 +19,7 @@ from hansa.core.learner import Learner, SupportsDP, example_release, uses_dp_sgd
 from hansa.core.pipeline import Pipeline, stages
 from hansa.core.privacy import events
 from hansa.core.privacy.claim import DPClaim
+from hansa.core.protocol import get_protocol_facts
 from hansa.core.terms import Terms
 from hansa.errors import MissingExtra
 from hansa.plan import Plan
@@ -117,12 +118,10 @@ def needs_client_metrics(plan: Plan) -> bool:
     if plan.protocol.driver:  # under DP, the parties refuse a driver's evaluations
         return False
 
-    evaluation = getattr(plan.protocol, "evaluation", None)
+    evaluation = get_protocol_facts(plan.protocol).evaluation
     if evaluation is None:
         return plan.protocol.allowance is None
-
-    asks_for_more = evaluation.parties and (evaluation.parties_every or evaluation.compare)
-    return bool(evaluation.held_out_clients or asks_for_more)
+    return evaluation.needs_party_metrics
 
 
 def _list_metric_exclusions(plan: Plan) -> tuple[str, ...]:
@@ -132,7 +131,7 @@ def _list_metric_exclusions(plan: Plan) -> tuple[str, ...]:
     if not needs_client_metrics(plan):
         return (_EXPERIMENTER_METRICS,)
 
-    has_settings = hasattr(plan.protocol, "evaluation")
+    has_settings = get_protocol_facts(plan.protocol).evaluation is not None
     if has_settings:
         remedy = "remove evaluation.parties_every, held_out_clients and compare"
     else:

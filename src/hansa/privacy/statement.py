@@ -23,7 +23,6 @@ import msgspec
 
 from hansa._compat import statements as former_statements
 from hansa.config import catalog, registry, schema
-from hansa.config.maturity import find_key_level
 from hansa.config.spellings import renames_of
 from hansa.core.capabilities import get_stage_facts
 from hansa.core.extra_tensors import Payload
@@ -36,7 +35,7 @@ from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.construction import MATURITY_LABELS, Construction
 from hansa.core.privacy.events import Mechanism
 from hansa.core.privacy.threat_model import Situation
-from hansa.core.protocol import OBSERVER, Aggregation, Progress, Role
+from hansa.core.protocol import OBSERVER, Aggregation, Progress, Role, get_protocol_facts
 from hansa.core.tensor import Tensor
 from hansa.core.terms import Terms
 from hansa.plan import Plan, plain
@@ -402,9 +401,9 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
 
 def _list_query_components(plan: Plan) -> list[object]:
     """Return each analysis that the plan's driver may run, and every query that runs as part of an analysis."""
-    components: list[object] = list(getattr(plan.protocol, "subqueries", ()))
+    components: list[object] = list(get_protocol_facts(plan.protocol).analysis.list_subqueries())
     for analysis, _ in plan.protocol.list_analyses(plan.aggregation):
-        components += [analysis, analysis.question, *getattr(analysis, "subqueries", ())]
+        components += [analysis, analysis.question, *get_protocol_facts(analysis).analysis.list_subqueries()]
     return components
 
 
@@ -491,7 +490,7 @@ def _list_warnings(plan: Plan, pipeline: Sequence[Any], terms: Terms) -> tuple[s
 
 def _flag_toy_keys(result: Statement, plan: Plan) -> Statement:
     """Withdraw the claims that rest on encryption, if the plan has toy keys."""
-    key_level = find_key_level(plan.protocol)
+    key_level = get_protocol_facts(plan.protocol).key_level
     if key_level is None:
         return result
     setting, level = key_level
@@ -593,7 +592,7 @@ def _count_cohort(plan: Plan, population: int | None) -> int | None:
     cohort = len(terms.named) if terms.named is not None else terms.cohort or trainers
 
     # In a hierarchy the secure sums are those of the regions, several of which make up one server round.
-    cohort, _ = getattr(plan.protocol, "leaf_means", (cohort, 0))
+    cohort, _ = get_protocol_facts(plan.protocol).leaf_means or (cohort, 0)
     return cohort
 
 
@@ -605,7 +604,7 @@ def _describe_fidelity(plan: Plan, stage: Any, population: int | None) -> str:
 
     all_stages = stages(plan.aggregation)
     cohort = _count_cohort(plan, population)
-    _, means_per_region = getattr(plan.protocol, "leaf_means", (None, 0))
+    _, means_per_region = get_protocol_facts(plan.protocol).leaf_means or (None, 0)
     preceding_stages = all_stages[: all_stages.index(stage)]
     rounding = facts.describe_rounding(cohort, preceding_stages)
     if rounding and means_per_region:

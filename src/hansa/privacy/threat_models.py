@@ -8,6 +8,7 @@ import re
 from typing import Final
 
 from hansa.core.privacy.threat_model import Situation, ThreatModel
+from hansa.core.protocol import Protocol, get_protocol_facts
 
 THREAT_MODEL: Final = re.compile(r"\*?Threat model\*?:\s*(.*?)(?:\n\n|\Z)", re.DOTALL)
 """Matches the threat-model paragraph of a docstring."""
@@ -40,7 +41,7 @@ def threat_model(module: str, *, has_noise: bool = False, situation: Situation |
 
 def find_threat_model(component: object, *, situation: Situation | None = None) -> list[str]:
     """Return, as plain text, the threat model of the first class in the component's MRO whose module states one."""
-    has_noise = getattr(component, "record_level_dp", None) is not None
+    has_noise = isinstance(component, Protocol) and get_protocol_facts(component).adds_noise
 
     for kind in type(component).__mro__:
         try:

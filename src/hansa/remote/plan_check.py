@@ -16,6 +16,7 @@ import numpy as np
 from hansa.core.editions import LATEST_EDITION
 from hansa.core.escaping import printable
 from hansa.core.examples import Examples, Shard
+from hansa.core.protocol import get_protocol_facts
 from hansa.core.table import Column, ColumnError, Table
 from hansa.core.table.table import OPTIONAL_HINT
 from hansa.data.forms import check_shard
@@ -298,7 +299,7 @@ def _check_vertical(plan: Plan, role: str, dataset: DatasetEntry) -> Iterator[st
     if not dataset.ids:
         yield f"{dataset.name!r} has no ID column, on which vertical FL aligns rows; its owner must set the option ids"
 
-    needs_no_labels = getattr(plan.protocol, "reads_source", False) or isinstance(plan.protocol, JointCorrelation)
+    needs_no_labels = get_protocol_facts(plan.protocol).reads_source or isinstance(plan.protocol, JointCorrelation)
     if needs_no_labels:
         return
 

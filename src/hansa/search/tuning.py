@@ -38,6 +38,7 @@ from hansa.config import schema
 from hansa.config.respell import to_standard
 from hansa.config.toml import read_toml_text, tables_of
 from hansa.core.file_format import FileFormat
+from hansa.core.introspection import get_field_values
 from hansa.core.platforms import write_atomically
 from hansa.core.privacy.claim import format_epsilon
 from hansa.core.privacy.relation import Relation
@@ -129,7 +130,7 @@ def tune(
 
     folder.mkdir(parents=True, exist_ok=True)
     trials = _load_trials(folder, _build_key(plan, plan_tables, search))
-    if hasattr(plan.protocol, "label_epsilon"):
+    if "label_epsilon" in get_field_values(plan.protocol):
         trials = [_charge_labels(trial, runner) for trial in trials]
 
     _run_trials(trials, runner, watch)

@@ -10,6 +10,7 @@ from typing import Any, get_args
 from hansa.config import schema
 from hansa.config.maturity import describe_unpublished, list_component_constructions, select_published
 from hansa.core.durations import EstimatesDuration, Workload
+from hansa.core.introspection import get_field_values
 from hansa.core.pipeline import stages
 from hansa.data import FederatedData
 from hansa.errors import ConfigError, join_names
@@ -52,7 +53,7 @@ def _compare_schemes(component: Any, workload: Workload, sites: int, published_o
     if published_only:
         component = select_published(component)
 
-    scheme = getattr(component, "scheme", None)
+    scheme = get_field_values(component).get("scheme")
     setting = f' with scheme = "{scheme}"' if scheme else ""
     yield (
         f"estimate: {schema.display_name(type(component))}{setting} takes about"

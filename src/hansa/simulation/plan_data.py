@@ -16,6 +16,7 @@ from hansa.config.source_strings import TABLE_SCHEMES, split_source
 from hansa.core import fitted_steps
 from hansa.core.disclosure.checker import NEW_NODE_CHECKER
 from hansa.core.examples import Examples, Shard, require_independent_rows
+from hansa.core.protocol import get_protocol_facts
 from hansa.core.study import Study
 from hansa.core.study.definitions import fold_name
 from hansa.core.table import Reading
@@ -100,7 +101,7 @@ def load_data(plan: Plan, scratch: Path | None = None) -> FederatedData:
         ConfigError: the plan has no ``[data]`` table, the data is invalid, or it is specified per role.
     """
     with ExitStack() as stack:
-        if getattr(plan.protocol, "prefix", False):  # devices get the sample's moments with their model
+        if get_protocol_facts(plan.protocol).fleet.ships_preprocessing:  # with the sample's moments
             stack.enter_context(warnings.catch_warnings(action="ignore", category=PooledMomentsWarning))
         data = _read_data(plan, scratch)
 

@@ -22,9 +22,11 @@ from hansa.artifacts import manifest_file
 from hansa.artifacts.manifest import Manifest
 from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.saved_run import SavedRun, read_run
+from hansa.config import schema
 from hansa.config.toml import tables_of
 from hansa.core.learner import Learner
 from hansa.core.plurals import format_count
+from hansa.core.protocol import get_protocol_facts
 from hansa.data import FederatedData
 from hansa.errors import ConfigError, ResumeError
 from hansa.monitoring.run_folder import RunFolder
@@ -218,7 +220,7 @@ class Resumption:
             self.manifest.checkpoint_key,
             self._describe_rejection(difference),
             accepts=self._matches_former_fingerprint,
-            is_obsolete=getattr(self.plan.protocol, "is_obsolete", None),
+            is_obsolete=get_protocol_facts(self.plan.protocol).is_obsolete,
         )
         if not is_restored:
             history = []
@@ -238,9 +240,9 @@ class Resumption:
     def _check_driver_rounds(self, scheduler: Scheduler, saved: SavedRun, start_again: str) -> None:
         """Check that a driver's limit of rounds is unchanged, or was raised before the driver finished."""
         # The folder's status has no number of rounds, because a driver need not use them all.
-        rounds = getattr(self.plan.protocol, "rounds", 0)
-        default = getattr(type(self.plan.protocol), "rounds", 0)
-        former_rounds = tomllib.loads(saved.plan)["protocol"].get("rounds", default)
+        rounds = get_protocol_facts(self.plan.protocol).driver_rounds
+        defaults = {field.name: field.default for field in schema.list_setting_fields(self.plan.protocol)}
+        former_rounds = tomllib.loads(saved.plan)["protocol"].get("rounds", defaults.get("rounds", 0))
         if rounds == former_rounds:
             return
 

@@ -23,7 +23,7 @@ from hansa.core.message import Message
 from hansa.core.party import SecureSumEmulation
 from hansa.core.pipeline import stages
 from hansa.core.privacy.construction import PAILLIER_SUM
-from hansa.core.protocol import Role
+from hansa.core.protocol import Role, get_protocol_facts
 from hansa.errors import ConfigError
 from hansa.plan import Plan
 from hansa.simulation.engine.network import Devices, FaultPlan
@@ -107,7 +107,7 @@ def _find_obstacle_to_direct(plan: Plan, settings: Simulation, aggregators: list
 
     # The parties' secrets, and with them their rounding and noise, depend on the order in which their programs start.
     # The length of a sum can change that order if other programs run meanwhile.
-    if getattr(plan.protocol, "over_selection", 1) > 1:
+    if get_protocol_facts(plan.protocol).over_selection > 1:
         return "over_selection"
     if plan.protocol.driver:
         return "a driver"

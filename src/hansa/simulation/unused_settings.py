@@ -17,7 +17,7 @@ from hansa.core.learner.optional import SupportsTargetScaling
 from hansa.core.model.scaling import UNSCALED
 from hansa.core.pipeline import stages
 from hansa.core.pipeline_typing import list_accuracy_warnings
-from hansa.core.protocol import Protocol
+from hansa.core.protocol import Protocol, get_protocol_facts
 from hansa.core.study import explain_unapplied, find_study_problems, list_unapplied, restrict_study
 from hansa.data import Columns, FederatedData
 from hansa.data.federated import Packed
@@ -64,7 +64,7 @@ def check_settings(plan: Plan, role_data: Mapping[str, FederatedData], settings:
     for data in role_data.values():
         texts += _list_scale_warnings(plan, data)
     if not (plan.preparation or settings.node):  # otherwise the run ends with the verdict of a node
-        texts += _list_refusal_warnings(plan.protocol)
+        texts += get_protocol_facts(plan.protocol).analysis.list_refusal_warnings()
     texts += _check_role_settings(plan)
     texts += _check_vertical_study(plan, role_data)
     texts += _list_codebook_warnings(plan, role_data)
@@ -81,12 +81,6 @@ def check_loaders(plan: Plan, data: object) -> None:
     for part in data.values() if isinstance(data, Mapping) else [data]:
         for text in list_loader_warnings(plan, part):
             warnings.warn(text, stacklevel=3)
-
-
-def _list_refusal_warnings(protocol: Protocol) -> list[str]:
-    """Return the warnings of a protocol whose optional ``list_refusal_warnings`` foresees that nodes will refuse it."""
-    list_warnings = getattr(protocol, "list_refusal_warnings", None)
-    return [] if list_warnings is None else list(list_warnings())
 
 
 def list_size_warnings(plan: Plan, size: int) -> list[str]:
@@ -144,8 +138,8 @@ def _check_role_settings(plan: Plan) -> list[str]:
         return []
 
     # The test fraction has no effect here, which is harmless if it is the default or agrees with the protocol's.
-    protocol_test = getattr(plan.protocol, "test", spec.test)
-    if spec.test not in (DataSpec.test, protocol_test):
+    protocol_test = get_protocol_facts(plan.protocol).vertical.test_fraction
+    if protocol_test is not None and spec.test not in (DataSpec.test, protocol_test):
         raise ConfigError(
             f"the protocol {type(plan.protocol).__name__} does not support [data] test, because it splits the"
             f" intersection itself; move test = {spec.test} to [protocol]"

@@ -15,7 +15,7 @@ from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.party import Party, SecureSumEmulation, Senders, get_secure_sum_emulation
 from hansa.core.privacy.allowance import Allowance
-from hansa.core.protocol import Aggregation, Protocol, Role
+from hansa.core.protocol import Aggregation, Protocol, ProtocolFacts, Role, get_protocol_facts
 from hansa.core.rng import Key
 from hansa.core.terms import Terms
 
@@ -69,17 +69,17 @@ class Intercepted(Protocol):
     @property
     def reads_source(self) -> bool:
         """As in :mod:`hansa.data.forms`."""
-        return getattr(self.protocol, "reads_source", False)
+        return get_protocol_facts(self.protocol).reads_source
 
     @property
     def reads_float64(self) -> bool:
         """As in :mod:`hansa.data.forms`."""
-        return getattr(self.protocol, "reads_float64", False)
+        return get_protocol_facts(self.protocol).reads_float64
 
     @property
     def handles_gaps(self) -> bool:
         """As in :class:`hansa.data.site.request.DataRequest`."""
-        return getattr(self.protocol, "handles_gaps", False)
+        return get_protocol_facts(self.protocol).handles_gaps
 
     @property
     def question(self) -> object | None:
@@ -116,6 +116,11 @@ class Intercepted(Protocol):
 
     def terms(self) -> Terms:
         return self.protocol.terms()
+
+    def facts(self) -> ProtocolFacts:
+        return ProtocolFacts(
+            reads_source=self.reads_source, reads_float64=self.reads_float64, handles_gaps=self.handles_gaps
+        )
 
     def forecast(self, parties: int) -> str:
         """Describe the expected convergence or traffic with this many parties."""

@@ -33,7 +33,7 @@ from hansa.core.model.scaling import UNSCALED, fill_gaps
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast, get_initial_model
 from hansa.core.patterns.phase import at_least, gather
-from hansa.core.protocol import NOTHING, Aggregation, Numbered, Protocol, Role, Withdraw
+from hansa.core.protocol import NOTHING, Aggregation, Numbered, Protocol, Role, Withdraw, get_protocol_facts
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
@@ -194,8 +194,8 @@ class ScalingAgreement:
         if terms.named:
             return len(terms.named)
 
-        evaluation = getattr(self.protocol, "evaluation", None)
-        trainers = len(me.roster["client"]) - getattr(evaluation, "n_held_out", 0)
+        evaluation = get_protocol_facts(self.protocol).evaluation
+        trainers = len(me.roster["client"]) - (evaluation.n_held_out if evaluation else 0)
         return min(trainers, max(terms.cohort or 0, _SAMPLE_SIZE))
 
     def _make_sum(self, me: Party, features: int) -> ExactSum:

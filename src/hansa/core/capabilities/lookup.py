@@ -77,7 +77,7 @@ def get_stage_facts(stage: object) -> StageFacts:
 
 def needs_sites(protocol: Any, learner: Any) -> bool:
     """Return whether the parties need a :class:`~hansa.core.site.Site`, for the user's own code or an optimizer's state."""
-    if getattr(protocol, "driver", ""):
+    if protocol.driver:
         return True
 
     learners = [learner]

@@ -9,6 +9,14 @@ from hansa.core.protocol.aggregation import Aggregation as Aggregation
 from hansa.core.protocol.aggregation import Collected as Collected
 from hansa.core.protocol.aggregation import CollectRequest as CollectRequest
 from hansa.core.protocol.base import Protocol as Protocol
+from hansa.core.protocol.facts import AnalysisFacts as AnalysisFacts
+from hansa.core.protocol.facts import BatchFacts as BatchFacts
+from hansa.core.protocol.facts import EvaluationFacts as EvaluationFacts
+from hansa.core.protocol.facts import FleetFacts as FleetFacts
+from hansa.core.protocol.facts import NoiseFacts as NoiseFacts
+from hansa.core.protocol.facts import ProtocolFacts as ProtocolFacts
+from hansa.core.protocol.facts import VerticalFacts as VerticalFacts
+from hansa.core.protocol.lookup import get_protocol_facts as get_protocol_facts
 from hansa.core.protocol.messages import GONE as GONE
 from hansa.core.protocol.messages import MAX_LISTED_PARTIES as MAX_LISTED_PARTIES
 from hansa.core.protocol.messages import OBSERVER as OBSERVER
@@ -36,31 +44,39 @@ from hansa.core.protocol.round_context import StageState as StageState
 
 __all__ = [
     "Aggregation",
+    "AnalysisFacts",
+    "BatchFacts",
     "CollectRequest",
     "Collected",
+    "EvaluationFacts",
     "Excused",
+    "FleetFacts",
     "GONE",
     "LocalStep",
     "MAX_LISTED_PARTIES",
     "NOTHING",
+    "NoiseFacts",
     "Numbered",
     "OBSERVER",
     "OWNER",
     "PredictionAnswer",
-    "RowAnswer",
-    "RowRequest",
-    "ScorecardAnswer",
     "PredictionRequest",
     "Progress",
     "Protocol",
+    "ProtocolFacts",
     "Quarantined",
     "Release",
     "Role",
     "RoundContext",
+    "RowAnswer",
+    "RowRequest",
+    "ScorecardAnswer",
     "StageState",
     "VERDICT_CODES",
     "Verdict",
+    "VerticalFacts",
     "View",
     "Withdraw",
+    "get_protocol_facts",
     "sent_by",
 ]

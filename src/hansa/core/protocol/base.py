@@ -19,6 +19,7 @@ from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.protocol.aggregation import Aggregation
 from hansa.core.protocol.coalitions import Coalitions
+from hansa.core.protocol.facts import ProtocolFacts
 from hansa.core.protocol.role import Role
 from hansa.core.protocol.round_context import (
     LocalStep,
@@ -30,6 +31,9 @@ from hansa.errors import ConfigError
 
 class Protocol(ABC):
     """A federated protocol: a frozen dataclass of settings that assigns a program to each role."""
+
+    _study_outline = StudyOutline()
+    _scaling_request = ScalingRequest()
 
     @property
     def allowance(self) -> Allowance | None:
@@ -93,7 +97,7 @@ class Protocol(ABC):
     @property
     def study_outline(self) -> StudyOutline:
         """The criteria and labels of the protocol's plan, which the answers to its queries account for."""
-        return getattr(self, "_study_outline", StudyOutline())
+        return self._study_outline
 
     @property
     def agrees_on_scaling(self) -> bool:
@@ -112,7 +116,7 @@ class Protocol(ABC):
     @property
     def scaling_request(self) -> ScalingRequest:
         """The scales and fill values that the plan's ``[preparation]`` leaves to the protocol."""
-        return getattr(self, "_scaling_request", ScalingRequest())
+        return self._scaling_request
 
     @property
     def rests_on(self) -> int | None:
@@ -172,6 +176,14 @@ class Protocol(ABC):
     @abstractmethod
     def terms(self) -> Terms:
         """Return the protocol's requirements: rounds, cohort size, quorum and sampling."""
+
+    def facts(self) -> ProtocolFacts:
+        """Return what plans, runtimes and a node's guard need to know about the protocol, with its current settings.
+
+        A subclass of another protocol changes the inherited record, as in ``replace(super().facts(), ...)``. To read
+        the record of any protocol, call :func:`~hansa.core.protocol.get_protocol_facts`.
+        """
+        return ProtocolFacts()
 
     def requirements(self) -> Requirements:
         """Return what the protocol needs of the learner and supports of the data, with its current settings."""

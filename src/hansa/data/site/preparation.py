@@ -21,6 +21,7 @@ import numpy as np
 from hansa.config.source_strings import TABLE_SCHEMES, redact, split_source
 from hansa.core.editions import LATEST_EDITION
 from hansa.core.examples import Examples, Shard
+from hansa.core.protocol import get_protocol_facts
 from hansa.core.study import list_unapplied, restrict_study
 from hansa.core.table import Table
 from hansa.core.table.spelling import fold
@@ -201,10 +202,10 @@ def review_vertical_data(plan: Plan, data: FederatedData) -> list[str]:
     if not isinstance(data, Columns):
         return []
 
-    review_ids = getattr(getattr(plan.protocol, "align", plan.protocol), "review_ids", None)
+    review_ids = get_protocol_facts(plan.protocol).vertical.review_ids
     findings = []
     for dataset in map(data.table, range(len(data))):
-        if any(claim.unit == "label" for claim in getattr(plan.protocol, "dp_claims", ())):
+        if any(claim.unit == "label" for claim in plan.protocol.dp_claims):
             _require_cohort_without_labels(dataset)
         if review_ids is not None:
             findings += review_ids(dataset, may_drop=plan.preparation.get("missing") == AUTO)

@@ -9,6 +9,7 @@ from typing import Any, Literal, final
 from hansa.core.capabilities import get_learner_facts
 from hansa.core.held_out import HeldOut
 from hansa.core.learner import Learner, TreeLearner
+from hansa.core.protocol import get_protocol_facts
 from hansa.core.study import Study
 from hansa.data.forms import Form, choose_form
 from hansa.data.lazy.choice import reads_lazily
@@ -56,7 +57,7 @@ class DataRequest:
     @staticmethod
     def of(plan: Plan) -> DataRequest:
         """Return a plan's request."""
-        protocol_keeps_gaps = getattr(plan.protocol, "handles_gaps", False) and plan.preparation.get("missing") == AUTO
+        protocol_keeps_gaps = get_protocol_facts(plan.protocol).handles_gaps and plan.preparation.get("missing") == AUTO
         request = DataRequest(
             study=plan.study,
             form=choose_form(plan),

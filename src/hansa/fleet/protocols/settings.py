@@ -25,7 +25,7 @@ from hansa.core.pipeline import stages
 from hansa.core.pipeline_typing import compose
 from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.events import is_mechanism
-from hansa.core.protocol import Aggregation, Protocol
+from hansa.core.protocol import Aggregation, FleetFacts, Protocol, ProtocolFacts
 from hansa.core.terms import Terms, share_of
 from hansa.crypto.zk.field32 import MODULUS
 from hansa.crypto.zk.pine import MAX_NORM_BOUND, choose_chunk_lengths
@@ -155,6 +155,14 @@ class FleetProtocol(Protocol):
             skips=self.skips_rounds,
             min_parties=0,
             device_separation=self.separation,
+        )
+
+    def facts(self) -> ProtocolFacts:
+        return ProtocolFacts(
+            lowest_quorum=self.quorum,
+            cohort=self.cohort,
+            over_selection=self.over_selection,
+            fleet=FleetFacts(population=self.population, uses_dp=self.differential_privacy),
         )
 
     def within(self, allowance: Allowance | None) -> FleetProtocol:

@@ -13,6 +13,7 @@ minimum separation that each device keeps).
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -28,7 +29,7 @@ from hansa.core.learner import Learner, get_full_model
 from hansa.core.params import Params
 from hansa.core.party import Party, get_initial_model
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.protocol import Aggregation, Collected, Role
+from hansa.core.protocol import Aggregation, Collected, ProtocolFacts, Role
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Mean
 from hansa.device import statistics
@@ -177,6 +178,11 @@ class Fleet(FleetProtocol):
             data_options=("split_by", "test", "inputs.model", "inputs.layers"),
             weights=ClientWeights("uniform"),
         )
+
+    def facts(self) -> ProtocolFacts:
+        inherited = super().facts()
+        fleet = dataclasses.replace(inherited.fleet, ships_preprocessing=self.prefix)
+        return dataclasses.replace(inherited, evaluation=self.evaluation.facts(), fleet=fleet)
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         check_learner(learner)

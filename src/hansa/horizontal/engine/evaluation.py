@@ -24,7 +24,7 @@ from hansa.core.model.scaling import Scaling
 from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.patterns.progress import SPREAD_SUFFIXES, attach_codes, drop_hidden_spread, pack_sums
-from hansa.core.protocol import MAX_LISTED_PARTIES, OBSERVER, Aggregation, Progress, Verdict
+from hansa.core.protocol import MAX_LISTED_PARTIES, OBSERVER, Aggregation, EvaluationFacts, Progress, Verdict
 from hansa.core.tensor import Tensor
 from hansa.core.terms import PartyCount
 from hansa.core.update import Credit
@@ -112,6 +112,17 @@ class Evaluation:
     def requirements(self) -> Requirements:
         """Return what the clients' baselines need, if there are any."""
         return Requirements() if self.compare is None else self.compare.requirements()
+
+    def facts(self) -> EvaluationFacts:
+        """Return the record that a protocol with these settings declares."""
+        asks_for_more = self.parties and (self.parties_every or self.compare)
+        return EvaluationFacts(
+            held_out=self.held_out,
+            n_held_out=self.n_held_out,
+            needs_party_metrics=bool(self.held_out_clients or asks_for_more),
+            compares_local_models=self.compare is not None,
+            finetuning=None if self.compare is None else self.compare.finetuning,
+        )
 
     def divided(self, me: Party, clients: Sequence[str]) -> tuple[Sequence[str], Sequence[str]]:
         """Split the clients into training and held-out ones, identically in every round.

@@ -73,7 +73,7 @@ def select_changed(protocol: Any) -> dict[str, Any]:
 
 def select_restated(protocol: Any) -> dict[str, Any]:
     """Return the fields of :func:`defers_to_learner` whose default the user wrote out, by the learner's names."""
-    written = getattr(protocol, "_written_fields", ())
+    written = protocol._written_fields
     if not written:
         return {}
 

@@ -45,6 +45,7 @@ from hansa.core.protocol import (
     Aggregation,
     LocalStep,
     Protocol,
+    ProtocolFacts,
     Role,
     StageState,
     Withdraw,
@@ -133,6 +134,9 @@ class Synchronous(ValuesClients):
     attribution: Attribution | None = None
     allowance: Allowance | None = field(default=None, repr=False, metadata={ASIDE: True})
 
+    _written_fields = frozenset[str]()
+    """The settings that the user wrote out, if the class has the decorator ``defers_to_learner``."""
+
     def shared_requirements(self) -> Sequence[Requirements]:
         data_options = [*TRAINING_OPTIONS, "test", "inputs.history"]
         if self.retrain:
@@ -208,6 +212,15 @@ class Synchronous(ValuesClients):
 
     def terms(self) -> Terms:
         return add_trainings(self._make_training_terms(), self.attribution)
+
+    def facts(self) -> ProtocolFacts:
+        return ProtocolFacts(
+            lowest_quorum=self.quorum,
+            cohort=self.cohort,
+            over_selection=self.over_selection,
+            evaluation=self.evaluation.facts(),
+            stopping_metric=self.stop.metric if self.stop.ends else "",
+        )
 
     def _make_training_terms(self) -> Terms:
         """Return the terms of one training."""

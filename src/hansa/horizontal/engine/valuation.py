@@ -19,7 +19,7 @@ from hansa.core.message import Message
 from hansa.core.patterns.nested_party import NestedParty
 from hansa.core.pipeline import Pipeline, stages
 from hansa.core.privacy.events import Correlated, Mechanism
-from hansa.core.protocol import Aggregation, Protocol, Role
+from hansa.core.protocol import Aggregation, Protocol, Role, get_protocol_facts
 from hansa.core.protocol.coalitions import Coalitions
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError
@@ -134,13 +134,13 @@ def _restrict(
     protocol: Any, aggregation: Aggregation[Any, Any], size: int, min_size: int
 ) -> tuple[Any, Aggregation[Any, Any]]:
     """Return the protocol and the aggregation with which a coalition trains. Dropouts never leave less than ``min_size``."""
-    cohort = min(getattr(protocol, "cohort", size), size)
+    planned_cohort = get_protocol_facts(protocol).cohort
+    cohort = size if planned_cohort is None else min(planned_cohort, size)
     changes = {"quorum": max(protocol.quorum, min(min_size / cohort, 1.0))}
     if not protocol.stop.ends:
         changes["evaluation"] = Evaluation(every=0, parties=0, keep_best=False)
-    if hasattr(
-        protocol, "cohort"
-    ):  # a compressed broadcast has no round number by which a client could tell its training
+    if planned_cohort is not None:
+        # A compressed broadcast has no round number by which a client could tell its training.
         changes |= {"cohort": cohort, "broadcast": None}
     if protocol.allowance is not None:
         changes["allowance"] = replace(protocol.allowance, population=1)

@@ -38,7 +38,7 @@ from hansa.core.params import Params
 from hansa.core.party import Party, get_initial_model
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.protocol import Aggregation, Protocol, Role, Withdraw, sent_by
+from hansa.core.protocol import Aggregation, NoiseFacts, Protocol, ProtocolFacts, Role, Withdraw, sent_by
 from hansa.core.tensor import Tensor
 from hansa.core.terms import Terms, share_of
 from hansa.errors import ConfigError, QuorumNotReached, join_names
@@ -257,6 +257,22 @@ class FederatedGBDT(ValuesClients):
             held_out=n_held_out or UNSET,
         )
         return add_trainings(terms, self.attribution)
+
+    def facts(self) -> ProtocolFacts:
+        return ProtocolFacts(
+            lowest_quorum=self.quorum,
+            reads_float64=self.reads_float64,
+            evaluation=self.evaluation.facts(),
+            stopping_metric=self.stop.metric if self.stop.ends else "",
+            needs_secure_sum=self.needs_secure_sum,
+            count_leaf_rows=self.count_leaf_rows,
+            noise=NoiseFacts(
+                budget=self.record_level_dp,
+                count_answers=self.count_noisy_answers,
+                bounds_persons=True,
+                with_budget=self.with_example_budget,
+            ),
+        )
 
     @property
     def apart(self) -> bool:

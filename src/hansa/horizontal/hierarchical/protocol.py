@@ -33,7 +33,7 @@ from hansa.core.params import Params
 from hansa.core.party import Party, Roster
 from hansa.core.pipeline import Pipeline, stages
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.protocol import NOTHING, Aggregation, Protocol, Role, Withdraw, sent_by
+from hansa.core.protocol import NOTHING, Aggregation, Protocol, ProtocolFacts, Role, Withdraw, sent_by
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import PartyShare, Terms
 from hansa.core.update import Update
@@ -336,6 +336,15 @@ class Hierarchical(Protocol):
             min_parties=self._min_cohort * len(leaf_terms),
             setting="",
             reports=self.rounds,
+        )
+
+    def facts(self) -> ProtocolFacts:
+        return ProtocolFacts(
+            lowest_quorum=min(self.quorum, self.edge_quorum),
+            cohort=self.cohort,
+            leaf_means=self.leaf_means,
+            evaluation=self.evaluation.facts(),
+            stopping_metric=self.stop.metric if self.stop.ends else "",
         )
 
     def forecast(self, parties: int) -> str:

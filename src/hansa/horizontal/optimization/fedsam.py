@@ -5,7 +5,7 @@ Source: Qu, Li, Duan, Liu, Tang and Lu, "Generalized Federated Learning via Shar
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, final
 
@@ -28,6 +28,7 @@ from hansa.algorithms import (
     select_changed,
 )
 from hansa.config import validation
+from hansa.core.protocol import BatchFacts, ProtocolFacts
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
 
@@ -72,6 +73,9 @@ class FedSAM(Synchronous):
             features={Feature.STEP_RULE, Feature.EPOCHS, Feature.BATCH_SIZE},
             overrides=select_changed(self),
         )
+
+    def facts(self) -> ProtocolFacts:
+        return replace(super().facts(), batches=BatchFacts(size=self.batch_size, yields_to_learner=True))
 
     def algorithm(self, learner: Learner) -> Algorithm:
         rule = partial(compute_sam_gradient, rho=self.rho)

@@ -6,7 +6,7 @@ Decentralized Data", AISTATS 2017 (FederatedSGD, the baseline).
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, final
 
 from hansa.algorithms import (
@@ -26,6 +26,7 @@ from hansa.algorithms import (
     ThreatModel,
     apply_mean_update,
 )
+from hansa.core.protocol import BatchFacts, ProtocolFacts
 
 THREAT_MODEL: Final = ThreatModel(
     "A single full-batch step reveals a client's exact gradient, from which examples are easier to reconstruct than"
@@ -66,6 +67,9 @@ class FedSGD(Synchronous):
             optimizer=OptimizerConstraint(reason=reason, allows_momentum=True, allows_kept_momentum=True),
             overrides={"steps": 1, "batch_size": FULL_BATCH},
         )
+
+    def facts(self) -> ProtocolFacts:
+        return replace(super().facts(), batches=BatchFacts(sampling="full"))
 
     def algorithm(self, learner: Learner) -> Algorithm:
         return Algorithm(_step, work=_work)

@@ -8,7 +8,7 @@ Source: Li, He and Song, "Model-Contrastive Federated Learning", CVPR 2021.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, final
 
@@ -33,6 +33,7 @@ from hansa.algorithms import (
     select_changed,
 )
 from hansa.config import validation
+from hansa.core.protocol import BatchFacts, ProtocolFacts
 
 THREAT_MODEL: Final = ThreatModel(
     "The previous local model never leaves its client.",
@@ -92,6 +93,9 @@ class MOON(Synchronous):
             overrides=select_changed(self),
             remedy="use FedAvg, or the learner MLP or Torch",
         )
+
+    def facts(self) -> ProtocolFacts:
+        return replace(super().facts(), batches=BatchFacts(size=self.batch_size, yields_to_learner=True))
 
     def algorithm(self, learner: Learner) -> Algorithm:
         overrides = get_overrides(self.requirements(), learner)

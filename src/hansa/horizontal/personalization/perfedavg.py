@@ -8,7 +8,7 @@ Meta-Learning Approach", NeurIPS 2020.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, Literal, final
 
@@ -35,6 +35,7 @@ from hansa.algorithms import (
     select_changed,
 )
 from hansa.config import validation
+from hansa.core.protocol import BatchFacts, ProtocolFacts
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
 
@@ -95,6 +96,12 @@ class PerFedAvg(Synchronous):
             weights=ClientWeights(self.weights, "default" if self.weights == "uniform" else "chosen"),
             prefers_arrays=True,
         )
+
+    def facts(self) -> ProtocolFacts:
+        # A step takes one batch for each of its two gradients, and a third for the Hessian-vector product.
+        per_step = 3 if self.approximation == "hessian_free" else 2
+        batches = BatchFacts(size=self.batch_size, sampling="fresh", disjoint_batches=per_step, yields_to_learner=True)
+        return replace(super().facts(), batches=batches)
 
     def algorithm(self, learner: Learner) -> Algorithm:
         alpha = self.inner_learning_rate

@@ -5,7 +5,7 @@ Source: T. Dinh, Tran and Nguyen, "Personalized Federated Learning with Moreau E
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, final
 
 from hansa.algorithms import (
@@ -31,6 +31,7 @@ from hansa.algorithms import (
     select_changed,
 )
 from hansa.config import validation
+from hansa.core.protocol import BatchFacts, ProtocolFacts
 from hansa.errors import PlanError
 
 THREAT_MODEL: Final = ThreatModel(
@@ -100,6 +101,10 @@ class PFedMe(Synchronous):
             weights=ClientWeights("uniform"),
             prefers_arrays=True,
         )
+
+    def facts(self) -> ProtocolFacts:
+        batches = BatchFacts(size=self.batch_size, sampling="fresh", yields_to_learner=True)
+        return replace(super().facts(), batches=batches)
 
     def algorithm(self, learner: Learner) -> Algorithm:
         optimizer = get_optimizer(learner)

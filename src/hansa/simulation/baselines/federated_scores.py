@@ -13,6 +13,7 @@ from hansa.core.learner import LocalWork, uses_dp_sgd
 from hansa.core.model.roles import has_local_tensors
 from hansa.core.params import Params
 from hansa.core.party import public_rng
+from hansa.core.protocol import get_protocol_facts
 from hansa.core.rng import Key
 from hansa.core.site import uses_site
 from hansa.data import FederatedData
@@ -79,11 +80,9 @@ def score_federation(run: Run, data: FederatedData, parties: Sequence[int]) -> F
             )
         return FederationScores({"federated": federated, "personalized": federated | personalized}, parties, notes)
 
-    # The simulator knows no protocol family, so it finds the setting by its name.
-    comparison = getattr(getattr(plan.protocol, "evaluation", None), "compare", None)
-    finetuning: LocalWork | None = getattr(comparison, "finetuning", None)
-    if finetuning is not None:
-        tuned = scorer.score_finetuned(run.params, parties, finetuning)
+    evaluation = get_protocol_facts(plan.protocol).evaluation
+    if evaluation is not None and evaluation.finetuning is not None:
+        tuned = scorer.score_finetuned(run.params, parties, evaluation.finetuning)
         notes = ["The personalized model is the global one after the fine-tuning of evaluation.compare."]
         return FederationScores({"federated": federated, "personalized": tuned}, parties, notes)
 

@@ -10,7 +10,8 @@ import numpy as np
 
 from hansa.artifacts.gains import Gains
 from hansa.artifacts.gains.stored import compare_models
-from hansa.config import schema
+from hansa.core.introspection import get_field_values
+from hansa.core.protocol import get_protocol_facts
 from hansa.data import Columns, Dataset, FederatedData
 from hansa.errors import ConfigError
 from hansa.plan import Plan
@@ -32,8 +33,8 @@ def train_guest_alone(
     run: Run, role_data: Mapping[str, FederatedData], simulate: Callable[[Plan, Mapping[str, FederatedData]], Run]
 ) -> Baselines:
     """Repeat a completed run without the hosts' features and without its noise, and compare the two on the guest's test rows."""
-    if schema.display_name(type(run.plan.protocol)) == "transfer_learning":
-        note = "Transfer learning has no such baseline, because its model reads only the host's features."
+    note = get_protocol_facts(run.plan.protocol).vertical.no_guest_baseline
+    if note:
         return Baselines(gains=Gains(notes=(note,)))
 
     guest_data = zero_host_features(role_data)
@@ -66,8 +67,8 @@ def train_guest_alone(
 
 def _remove_noise(plan: Plan) -> Plan:
     protocol: Any = plan.protocol
-    fields = getattr(protocol, "__dataclass_fields__", {})
-    changes = {name: off for name, off in _WITHOUT_NOISE.items() if name in fields and getattr(protocol, name) != off}
+    settings = get_field_values(protocol)
+    changes = {name: off for name, off in _WITHOUT_NOISE.items() if settings.get(name, off) != off}
     return replace(plan, protocol=replace(protocol, **changes)) if changes else plan
 
 

@@ -22,6 +22,7 @@ from hansa.core.capabilities import get_capabilities
 from hansa.core.examples import Examples, LocalData, weights_of
 from hansa.core.learner import BatchLearner, uses_dp_sgd
 from hansa.core.params import Params
+from hansa.core.protocol import get_protocol_facts
 from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key
 from hansa.core.site import uses_site
@@ -243,7 +244,7 @@ def _compare(
     if not evaluated:
         return Gains(notes=("No site has scores of a local model on its own test rows.", *notes))
 
-    if hasattr(run.plan.protocol, "model_inputs"):
+    if get_protocol_facts(run.plan.protocol).model_inputs:
         return Gains(
             notes=("The sites cannot be compared, because this protocol splits their models between learners.",)
         )

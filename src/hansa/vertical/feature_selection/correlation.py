@@ -30,7 +30,17 @@ from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.protocol import OBSERVER, Aggregation, Progress, Protocol, Role, Withdraw, sent_by
+from hansa.core.protocol import (
+    OBSERVER,
+    Aggregation,
+    Progress,
+    Protocol,
+    ProtocolFacts,
+    Role,
+    VerticalFacts,
+    Withdraw,
+    sent_by,
+)
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError, DataError, MessageError
@@ -238,6 +248,13 @@ class JointCorrelation(Protocol):
 
     def terms(self) -> Terms:
         return Terms(1, max(self.deadline, self.align.deadline), min_parties=2, common=self.align.min_intersection)
+
+    def facts(self) -> ProtocolFacts:
+        return ProtocolFacts(
+            reads_float64=self.reads_float64,
+            key_level=("security_level", self.security_level),
+            vertical=VerticalFacts(uses_labels=False, alignment=self.align, review_ids=self.align.review_ids),
+        )
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         async def guest(me: Party) -> Correlations:

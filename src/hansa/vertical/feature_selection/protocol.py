@@ -30,7 +30,17 @@ from hansa.core.message import Message
 from hansa.core.party import Party
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.protocol import OBSERVER, Aggregation, Progress, Protocol, Role, Withdraw, sent_by
+from hansa.core.protocol import (
+    OBSERVER,
+    Aggregation,
+    Progress,
+    Protocol,
+    ProtocolFacts,
+    Role,
+    VerticalFacts,
+    Withdraw,
+    sent_by,
+)
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError, MessageError
@@ -188,6 +198,15 @@ class FeatureSelection(Protocol):
 
     def terms(self) -> Terms:
         return self.value().terms()
+
+    def facts(self) -> ProtocolFacts:
+        return ProtocolFacts(
+            reads_float64=self.reads_float64,
+            key_level=("security_level", self.security_level),
+            vertical=VerticalFacts(
+                label_epsilon=self.label_epsilon, alignment=self.align, review_ids=self.align.review_ids
+            ),
+        )
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         async def owner(me: Party) -> SelectedColumns:

@@ -35,7 +35,9 @@ from hansa.core.protocol import (
     Numbered,
     Progress,
     Protocol,
+    ProtocolFacts,
     Role,
+    VerticalFacts,
     Withdraw,
     sent_by,
 )
@@ -301,6 +303,17 @@ class JointPrediction(Protocol):
 
     def terms(self) -> Terms:
         return Terms(1, max(self.deadline, self.align.deadline), rows_a_day=UNCOUNTED)
+
+    def facts(self) -> ProtocolFacts:
+        return ProtocolFacts(
+            reads_source=self.reads_source,
+            vertical=VerticalFacts(
+                label_epsilon=self.label_epsilon,
+                alignment=self.align,
+                review_ids=self.align.review_ids,
+                share_reasons=self.share_reasons,
+            ),
+        )
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         async def guest(me: Party) -> Predictions:

@@ -26,7 +26,9 @@ from hansa.core.protocol import (
     Numbered,
     Progress,
     Protocol,
+    ProtocolFacts,
     Role,
+    VerticalFacts,
     Withdraw,
     sent_by,
 )
@@ -150,6 +152,12 @@ class OnlinePrediction(ReviewsIds, Protocol):
 
     def terms(self) -> Terms:
         return Terms(1, self.deadline, rows_a_day=UNCOUNTED)
+
+    def facts(self) -> ProtocolFacts:
+        return ProtocolFacts(
+            reads_source=self.reads_source,
+            vertical=VerticalFacts(uses_labels=False, review_ids=self.review_ids, share_reasons=self.share_reasons),
+        )
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         async def guest(me: Party) -> Predictions:

@@ -34,10 +34,12 @@ from hansa.core.protocol import (
     PredictionAnswer,
     PredictionRequest,
     Protocol,
+    ProtocolFacts,
     Role,
     RowAnswer,
     RowRequest,
     ScorecardAnswer,
+    VerticalFacts,
     Withdraw,
     sent_by,
 )
@@ -280,6 +282,17 @@ class PredictionService(Protocol):
 
     def terms(self) -> Terms:
         return Terms(1, max(self.idle, self.align.deadline), rows_a_day=self.max_rows_per_day)
+
+    def facts(self) -> ProtocolFacts:
+        return ProtocolFacts(
+            reads_source=self.reads_source,
+            vertical=VerticalFacts(
+                uses_labels=False,
+                alignment=self.align,
+                review_ids=self.align.review_ids,
+                share_reasons=self.share_reasons,
+            ),
+        )
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         async def guest(me: Party) -> None:

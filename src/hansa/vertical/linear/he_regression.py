@@ -43,9 +43,21 @@ from hansa.core.capabilities import ALIGNMENT_OPTIONS, Requirements
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
+from hansa.core.privacy import construction
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.protocol import OBSERVER, Aggregation, Progress, Protocol, Role, Withdraw, sent_by
+from hansa.core.protocol import (
+    OBSERVER,
+    Aggregation,
+    BatchFacts,
+    Progress,
+    Protocol,
+    ProtocolFacts,
+    Role,
+    VerticalFacts,
+    Withdraw,
+    sent_by,
+)
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError, DeadlineExpired, MessageError, MissingExtra, QuorumNotReached
@@ -246,6 +258,27 @@ class VerticalRegression(Protocol):
 
     def terms(self) -> Terms:
         return Terms(self.epochs, max(self.deadline, self.align.deadline), common=self.align.min_intersection)
+
+    def facts(self) -> ProtocolFacts:
+        constructions = []
+        if self.family == "logistic":
+            constructions.append(construction.SECURE_SIGMOID)
+        if self.family in ("exponential", "poisson"):
+            constructions.append(construction.HE_REGRESSION_FAMILIES)
+
+        return ProtocolFacts(
+            reads_float64=self.reads_float64,
+            batches=BatchFacts(size=self.batch_size),
+            is_obsolete=self.is_obsolete,
+            constructions=tuple(constructions),
+            key_level=("security_level", self.security_level),
+            vertical=VerticalFacts(
+                label_epsilon=self.label_epsilon,
+                test_fraction=self.test,
+                alignment=self.align,
+                review_ids=self.align.review_ids,
+            ),
+        )
 
     def is_obsolete(self, state: Message) -> bool:
         """Return whether a simulation that saved this state must start over, because its journal cannot be replayed."""

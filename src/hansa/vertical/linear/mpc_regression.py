@@ -31,12 +31,13 @@ Only the guest has a :class:`~hansa.vertical.linear.design.Response` (the target
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, Any, Final, Literal, NamedTuple, final, get_args
 
 import msgspec
 import numpy as np
+from msgspec import structs
 
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
@@ -46,9 +47,20 @@ from hansa.core.capabilities import ALIGNMENT_OPTIONS, Requirements
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
+from hansa.core.privacy import construction
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.protocol import OBSERVER, Aggregation, Progress, Role, Withdraw, sent_by
+from hansa.core.protocol import (
+    OBSERVER,
+    Aggregation,
+    BatchFacts,
+    Progress,
+    ProtocolFacts,
+    Role,
+    VerticalFacts,
+    Withdraw,
+    sent_by,
+)
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.crypto.he.additive import Level
@@ -271,6 +283,35 @@ class MPCRegression(ValuesHosts):
 
     def terms(self) -> Terms:
         return self.descent().terms()
+
+    def _list_constructions(self) -> Iterator[construction.Construction]:
+        """Yield the constructions that depend on the settings."""
+        if self.family == "logistic":
+            yield construction.SECURE_SIGMOID
+        if self.encryption is not None:
+            alternative = "remove encryption, so that a dealer makes the triples"
+            yield structs.replace(construction.OKAMOTO_UCHIYAMA, alternative=alternative)
+            if self.family == "logistic":
+                yield construction.OT_EXTENSION
+        if self.l1:
+            yield construction.SECURE_COMPARISON
+        if self.family == "poisson":
+            yield construction.SECURE_EXPONENTIAL
+
+    def facts(self) -> ProtocolFacts:
+        return ProtocolFacts(
+            reads_float64=self.reads_float64,
+            batches=BatchFacts(size=self.batch_size),
+            is_obsolete=self.is_obsolete,
+            constructions=tuple(self._list_constructions()),
+            key_level=None if self.encryption is None else ("encryption", self.encryption),
+            vertical=VerticalFacts(
+                label_epsilon=self.label_epsilon,
+                test_fraction=self.test,
+                alignment=self.align,
+                review_ids=self.align.review_ids,
+            ),
+        )
 
     def is_obsolete(self, state: Message) -> bool:
         """Return whether a simulation that saved this state must start over, because its journal cannot be replayed."""

@@ -34,7 +34,17 @@ from hansa.core.capabilities import Requirements
 from hansa.core.learner import Learner
 from hansa.core.party import Party, broadcast
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.protocol import OBSERVER, Aggregation, Progress, Protocol, Role, Withdraw, sent_by
+from hansa.core.protocol import (
+    OBSERVER,
+    Aggregation,
+    Progress,
+    Protocol,
+    ProtocolFacts,
+    Role,
+    VerticalFacts,
+    Withdraw,
+    sent_by,
+)
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError, QuorumNotReached
@@ -186,6 +196,12 @@ class PSI(ReviewsIds, Protocol):
 
     def terms(self) -> Terms:
         return Terms(1, self.deadline, common=self.min_intersection)
+
+    def facts(self) -> ProtocolFacts:
+        return ProtocolFacts(
+            reads_source=self.reads_source,
+            vertical=VerticalFacts(uses_labels=False, review_ids=self.review_ids),
+        )
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         async def program(me: Party) -> Alignment:

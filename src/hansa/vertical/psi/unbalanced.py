@@ -38,7 +38,7 @@ from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.party import Party
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.protocol import Aggregation, Protocol, Role, Withdraw, sent_by
+from hansa.core.protocol import Aggregation, Protocol, ProtocolFacts, Role, VerticalFacts, Withdraw, sent_by
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError, DataError, MalformedMessage
@@ -179,6 +179,12 @@ class UnbalancedPSI(ReviewsIds, Protocol):
 
     def terms(self) -> Terms:
         return Terms(1, self.deadline)
+
+    def facts(self) -> ProtocolFacts:
+        return ProtocolFacts(
+            reads_source=self.reads_source,
+            vertical=VerticalFacts(uses_labels=False, review_ids=self.review_ids),
+        )
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         async def guest(me: Party) -> IdLists:

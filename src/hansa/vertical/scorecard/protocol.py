@@ -25,7 +25,17 @@ from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.protocol import OBSERVER, Aggregation, Progress, Protocol, Role, Withdraw, sent_by
+from hansa.core.protocol import (
+    OBSERVER,
+    Aggregation,
+    Progress,
+    Protocol,
+    ProtocolFacts,
+    Role,
+    VerticalFacts,
+    Withdraw,
+    sent_by,
+)
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import UNCOUNTED, Terms
 from hansa.errors import ConfigError, DataError, MessageError, nearest
@@ -129,6 +139,12 @@ class Scorecard(Protocol):
 
     def terms(self) -> Terms:
         return Terms(1, self.deadline, min_parties=2, rows_a_day=UNCOUNTED)
+
+    def facts(self) -> ProtocolFacts:
+        return ProtocolFacts(
+            reads_float64=self.reads_float64,
+            vertical=VerticalFacts(uses_labels=False),
+        )
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         async def guest(me: Party) -> ScorecardPart:

@@ -42,7 +42,7 @@ from hansa.core.message import Message
 from hansa.core.party import Party
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.protocol import Aggregation, Role, Withdraw, sent_by
+from hansa.core.protocol import Aggregation, ProtocolFacts, Role, VerticalFacts, Withdraw, sent_by
 from hansa.core.terms import Terms
 from hansa.crypto.he.schemes import Scheme
 from hansa.errors import ConfigError
@@ -238,6 +238,19 @@ class SecureBoost(ValuesHosts):
 
     def terms(self) -> Terms:
         return Terms(self.trees.rounds, max(self.deadline, self.align.deadline), common=self.align.min_intersection)
+
+    def facts(self) -> ProtocolFacts:
+        return ProtocolFacts(
+            reads_float64=self.reads_float64,
+            handles_gaps=self.handles_gaps,
+            key_level=None if self.scheme == "oblivious_transfer" else ("security_level", self.security_level),
+            vertical=VerticalFacts(
+                label_epsilon=self.label_epsilon,
+                test_fraction=self.test,
+                alignment=self.align,
+                review_ids=self.align.review_ids,
+            ),
+        )
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         async def guest(me: Party) -> GuestTrees:

@@ -36,9 +36,10 @@ from hansa.core.examples import Examples
 from hansa.core.learner import Learner, LocalWork, SupportsPredict
 from hansa.core.params import Params
 from hansa.core.party import Party
+from hansa.core.privacy import construction
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.protocol import OBSERVER, Aggregation, Progress, Role, sent_by
+from hansa.core.protocol import OBSERVER, Aggregation, BatchFacts, Progress, ProtocolFacts, Role, VerticalFacts, sent_by
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
@@ -297,6 +298,27 @@ class SplitLearning(ValuesHosts):
 
     def terms(self) -> Terms:
         return Terms(self.epochs, max(self.deadline, self.align.deadline), common=self.align.min_intersection)
+
+    def facts(self) -> ProtocolFacts:
+        constructions = []
+        if self.label_defense != "none":
+            constructions.append(construction.GRADIENT_PERTURBATION)
+        if self.noise_multiplier:
+            constructions.append(construction.ADDITIVE_NOISE)
+        if self.secure_sum:
+            constructions.append(construction.PAIRWISE_MASKS)
+
+        return ProtocolFacts(
+            reads_float64=self.reads_float64,
+            batches=BatchFacts(size=self.batch_size),
+            constructions=tuple(constructions),
+            vertical=VerticalFacts(
+                label_epsilon=self.label_epsilon,
+                test_fraction=self.test,
+                alignment=self.align,
+                review_ids=self.align.review_ids,
+            ),
+        )
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         async def program(me: Party) -> NetworkPart:

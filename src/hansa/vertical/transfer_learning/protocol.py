@@ -33,7 +33,7 @@ from hansa.core.message import Message
 from hansa.core.party import Party
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.threat_model import ThreatModel
-from hansa.core.protocol import Aggregation, Protocol, Role, sent_by
+from hansa.core.protocol import Aggregation, Protocol, ProtocolFacts, Role, VerticalFacts, sent_by
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError
 from hansa.learners.optimizers import Adam, Optimizer
@@ -171,6 +171,22 @@ class TransferLearning(Protocol):
 
     def terms(self) -> Terms:
         return Terms(1, max(self.deadline, self.align.deadline), common=self.align.min_intersection)
+
+    def facts(self) -> ProtocolFacts:
+        return ProtocolFacts(
+            reads_float64=self.reads_float64,
+            is_obsolete=self.is_obsolete,
+            key_level=("security_level", self.security_level),
+            vertical=VerticalFacts(
+                label_epsilon=self.label_epsilon,
+                test_fraction=self.test,
+                alignment=self.align,
+                review_ids=self.align.review_ids,
+                no_guest_baseline=(
+                    "Transfer learning has no such baseline, because its model reads only the host's features."
+                ),
+            ),
+        )
 
     def is_obsolete(self, state: Message) -> bool:
         """Return whether this is the unfinished network of an earlier release, whose training must start over."""

@@ -20,15 +20,14 @@ from hansa.privacy.renyi_filter import RELATIONS, Expense, compose_deltas, find_
 from hansa.privacy.statement import Statement
 
 _LEARNERS_BY_PERSON: Final = ("linear", "softmax", "mlp", "pretrained", "torch", "torch_loop")
-_PROTOCOLS_BY_PERSON: Final = ("analysis", "boosting")
-"""These learners' DP-SGD, and these protocols' own noise, bound each person's contribution."""
+"""These learners' DP-SGD bounds each person's contribution."""
 
 
 def bounds_persons(plan: PlanSummary, statement: Statement | None) -> bool:
     """Return whether a plan's DP claims hold for all rows of a person. One for a whole site always does."""
     learners = [registry.standard_name("learners", name) for name in (plan.learner, *plan.own_learners) if name]
     by_learner = all(name in _LEARNERS_BY_PERSON for name in learners)
-    by_protocol = registry.standard_name("protocols", plan.protocol) in _PROTOCOLS_BY_PERSON
+    by_protocol = plan.safeguards is not None and plan.safeguards.noise_bounds_persons
 
     row_claims = [claim for claim in statement.dp if claim.unit != "client"] if statement else []
     return all(by_learner if claim.mechanism == phrases.DP_SGD else by_protocol for claim in row_claims)

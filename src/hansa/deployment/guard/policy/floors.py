@@ -185,8 +185,8 @@ def find_lazy_violation(floors: Floors, plan: PlanSummary, smallest_batch: int |
         remedy = "bind arrays, a map-style Dataset, or a DataLoader with a batch_size"
         return f"= {minimum} cannot be enforced on a stream or a custom batch sampler; {remedy}"
 
-    # On arrays these algorithms draw only full batches, so their summary does not report a shorter last one.
-    if smallest_batch == 0 and plan.protocol in ("perfedavg", "pfedme"):
+    # On arrays such an algorithm draws only full batches, so its summary does not report a shorter last one.
+    if smallest_batch == 0 and plan.safeguards is not None and plan.safeguards.draws_fresh_batches:
         return f"= {minimum} cannot be enforced on a lazy Dataset under {plan.protocol}; bind arrays or a DataLoader"
 
     if 0 < smallest_batch < minimum:

@@ -14,7 +14,9 @@ from functools import lru_cache
 from typing import Any, Final, final
 
 import msgspec
+from msgspec import structs
 
+from hansa._compat.facts.stored_summaries import complete_summary
 from hansa.core.codes import Code, decode_code, encode_code
 from hansa.core.message import decode, encode
 from hansa.deployment.store.database import Database
@@ -399,7 +401,8 @@ def _find_end_of_page(sizes: Sequence[tuple[int, int]], after: int) -> int:
 @lru_cache(maxsize=16)
 def decode_description(frame: bytes) -> Described:
     """Decode a plan's description. Cached, because a hub or node reads a run's record several times per round."""
-    return decode(frame, Described, own=True)
+    described = decode(frame, Described, own=True)
+    return structs.replace(described, summary=complete_summary(described.summary))
 
 
 def _decode_seat(

@@ -15,6 +15,7 @@ from hansa.core.disclosure.row_sets import ContentSketcher, RowSet
 from hansa.core.examples import Shard
 from hansa.core.expressions import Expression, select_column
 from hansa.core.expressions.tree import Call, walk
+from hansa.core.protocol import get_protocol_facts
 from hansa.core.rng import mix_bits
 from hansa.core.study import Study, select_cohort
 from hansa.core.study.definitions import fold_name
@@ -48,7 +49,7 @@ def sketch_plan(
     cohort = None
     row_sets: list[RowSet] = []
     for protocol, _ in plan.protocol.list_analyses(plan.aggregation) or [(plan.protocol, plan.aggregation)]:
-        list_row_sets = getattr(protocol, "list_row_sets", None)
+        list_row_sets = get_protocol_facts(protocol).analysis.list_row_sets
         if list_row_sets is not None:
             cohort, of_query = list_row_sets(shard)
             row_sets += of_query

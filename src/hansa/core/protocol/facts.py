@@ -1,0 +1,240 @@
+"""The record in which a protocol declares what the rest of Hansa must know about it.
+
+Plans, runtimes and a node's guard read this record, and never look for a protocol's attributes or its name. A renamed
+setting therefore cannot silently switch off a check. scikit-learn's ``Tags`` serve the same purpose.
+"""
+
+from __future__ import annotations
+
+import typing
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Literal, final
+
+if TYPE_CHECKING:
+    from hansa.core.disclosure import Outline
+    from hansa.core.disclosure.row_sets import RowSet
+    from hansa.core.examples import Shard
+    from hansa.core.held_out import HeldOut
+    from hansa.core.learner import Learner, LocalWork
+    from hansa.core.message import Message
+    from hansa.core.privacy.construction import Construction, KeyLevel
+    from hansa.core.protocol.aggregation import Aggregation
+    from hansa.core.table import Table
+    from hansa.core.table.reading import Reading
+
+
+@final
+@dataclass(frozen=True, kw_only=True)
+class BatchFacts:
+    """How a protocol divides a party's rows into batches. A node compares this with its ``min_batch_size``.
+
+    Args:
+        size: the protocol's own batch size; None if it sets none.
+        sampling: ``"epochs"`` passes through the rows, so that the last batch can be shorter. ``"fresh"`` draws every
+            batch anew at its full size. ``"full"`` uses all rows at once, whatever the learner's batch size is.
+        drops_last: whether it leaves out a batch that is shorter than ``size``.
+        disjoint_batches: the number of batches among which one step divides a party's rows.
+        yields_to_learner: whether the learner's size applies unless the protocol's requirements override it.
+    """
+
+    size: int | None = None
+    sampling: Literal["epochs", "fresh", "full"] = "epochs"
+    drops_last: bool = False
+    disjoint_batches: int = 1
+    yields_to_learner: bool = False
+
+
+@final
+@dataclass(frozen=True, kw_only=True)
+class EvaluationFacts:
+    """How a protocol evaluates its model.
+
+    Args:
+        held_out: the fold or the party that replaces the parties' own test rows, if any.
+        n_held_out: the number of parties that only evaluate.
+        needs_party_metrics: whether the user asked for something that only the parties' own metrics can give.
+        compares_local_models: whether each party also scores models of its own, for comparison.
+        finetuning: the training that personalizes the global model in that comparison, if any.
+    """
+
+    held_out: HeldOut | None = None
+    n_held_out: int = 0
+    needs_party_metrics: bool = False
+    compares_local_models: bool = False
+    finetuning: LocalWork | None = None
+
+
+class NoiseBudget(typing.Protocol):
+    """The guarantee for which a protocol's own noise is calibrated."""
+
+    @property
+    def epsilon(self) -> float:
+        """The epsilon of the whole run."""
+
+    @property
+    def delta(self) -> float:
+        """The delta of the whole run."""
+
+
+@final
+@dataclass(frozen=True, kw_only=True)
+class NoiseFacts:
+    """The record-level DP of a protocol whose parties can add noise to their own answers.
+
+    Args:
+        budget: the guarantee; None while the noise is switched off.
+        count_answers: returns, for the plan's learner, how many answers of one party the budget covers. A node charges
+            the budget and allows no further answer. With 0, it charges nothing.
+        bounds_persons: whether the noise covers all rows of a person, and not only one row.
+        with_budget: returns the protocol that meets a plan's ``[privacy]`` table, given its epsilon and delta, the
+            codebook and the target's name; None if the budget must be stated in the protocol's own settings.
+    """
+
+    budget: NoiseBudget | None = None
+    count_answers: Callable[[Learner], int] | None = None
+    bounds_persons: bool = False
+    with_budget: Callable[[float, float, Mapping[str, Any], str], object] | None = None
+
+
+@final
+@dataclass(frozen=True, kw_only=True)
+class AnalysisFacts:
+    """What a node asks about a protocol that runs queries. These are functions, because they resolve the queries.
+
+    Args:
+        list_subqueries: returns an example of each kind of query that runs.
+        count_analyses: returns the number of queries that a run counts as in a node's ``max_queries``.
+        check_shard: checks that a party's data suits the queries, and returns how they read its columns. The last
+            argument says that only the declared types may be used.
+        outline_outputs: returns what the disclosure rules need before any data is read, given the columns' names.
+        list_row_sets: returns a party's cohort, and the sets of its rows that the queries will use.
+        list_refusal_warnings: returns why nodes would refuse a query that a simulation answers.
+    """
+
+    list_subqueries: Callable[[], Sequence[object]] = field(default=tuple)
+    count_analyses: Callable[[], int] = field(default=lambda: 1)
+    check_shard: Callable[[Shard, Aggregation[Any, Any], bool], Reading] | None = None
+    outline_outputs: Callable[[Aggregation[Any, Any], Sequence[str]], Outline] | None = None
+    list_row_sets: Callable[[Shard], tuple[Table, list[RowSet]]] | None = None
+    list_refusal_warnings: Callable[[], Sequence[str]] = field(default=tuple)
+
+
+class IdReview(typing.Protocol):
+    """Returns the warnings about the ids of a party's :class:`~hansa.data.Dataset`, or raises ``DataError``."""
+
+    def __call__(self, dataset: Any, *, may_drop: bool) -> list[str]: ...
+
+
+@final
+@dataclass(frozen=True, kw_only=True)
+class VerticalFacts:
+    """The facts of a protocol that has the role ``guest``.
+
+    Args:
+        uses_labels: whether any message depends on the guest's labels. A node assumes so unless it is told otherwise.
+        label_epsilon: the epsilon of label DP; None if the true labels are used.
+        test_fraction: the share of the common rows that it holds out; None if it does not split them.
+        alignment: its setting ``align``, the PSI with which it finds the common rows; None if it has no such setting.
+        review_ids: the check of a party's ids that both runtimes make before a run, if any.
+        share_reasons: the hosts that it asks for their own reason codes.
+        no_guest_baseline: a sentence that says why the guest cannot train alone for comparison; empty if it can.
+    """
+
+    uses_labels: bool = True
+    label_epsilon: float | None = None
+    test_fraction: float | None = None
+    alignment: object | None = None
+    review_ids: IdReview | None = None
+    share_reasons: tuple[str, ...] = ()
+    no_guest_baseline: str = ""
+
+
+@final
+@dataclass(frozen=True, kw_only=True)
+class FleetFacts:
+    """The facts of a protocol whose terms have devices.
+
+    Args:
+        population: the name under which the devices check in.
+        uses_dp: whether the run is differentially private, so that a plan without a budget gets its edition's.
+        ships_preprocessing: whether the devices get the preprocessing together with their model.
+    """
+
+    population: str = ""
+    uses_dp: bool = False
+    ships_preprocessing: bool = False
+
+
+@final
+@dataclass(frozen=True, kw_only=True)
+class ProtocolFacts:
+    """What others need to know about a protocol with its current settings, beyond its terms and its requirements.
+
+    A protocol sets only the fields that concern it.
+
+    Args:
+        lowest_quorum: the smallest quorum of any of its aggregators. A node takes that of the terms if it is smaller.
+        cohort: its setting for the number of clients in a round, which may still be a share of the roster.
+        over_selection: the factor by which it invites more clients than it needs.
+        leaf_means: in a hierarchy, the most updates in one region's mean, and the most such means in a server round.
+        driver_rounds: the limit that the plan sets on a driver's rounds.
+        driver_evaluations: the limit that the plan sets on a driver's evaluations; 0 if only the rounds bound them.
+        reads_source: whether it reads the parties' tables as they are stored, without encoding any features.
+        reads_float64: whether its features must not be rounded to float32.
+        handles_gaps: whether it can use missing values, so that they need not be imputed.
+        batches: how it forms batches; None if it leaves that to the learner.
+        trains_once: whether one local training is all that a party's model gets, so that it needs more epochs.
+        party_learners: by party, the learners that replace the plan's.
+        model_inputs: what its model takes in place of examples, as a noun phrase; empty if it takes examples.
+        evaluation: how it evaluates; None if it has no settings for that.
+        stopping_metric: the metric on which a run can stop early; empty if it cannot.
+        is_obsolete: returns whether a simulation that saved this state must start over.
+        needs_secure_sum: whether a plan that names no aggregation gets a secure sum.
+        count_leaf_rows: returns, for the plan's learner, the number of rows that a tree's leaf is sure to have. A node
+            compares it with its ``min_rows``, unless it is None.
+        noise: its own record-level DP; None if it offers none.
+        constructions: the cryptographic and DP building blocks that it uses, beyond those of its registry entry, its
+            scheme and its alignment. With None, a plugin that uses no aggregation counts as undeclared.
+        key_level: the name and the value of its setting for the size of HE keys; None if it generates none.
+        analysis, vertical, fleet: the facts that concern only one kind of job.
+    """
+
+    # Participation
+    lowest_quorum: float = 1.0
+    cohort: int | None = None
+    over_selection: float = 1.0
+    leaf_means: tuple[int, int] | None = None
+    driver_rounds: int = 0
+    driver_evaluations: int = 0
+
+    # Data
+    reads_source: bool = False
+    reads_float64: bool = False
+    handles_gaps: bool = False
+
+    # Training
+    batches: BatchFacts | None = None
+    trains_once: bool = False
+    party_learners: Mapping[str, Learner] = field(default_factory=dict)
+    model_inputs: str = ""
+    evaluation: EvaluationFacts | None = None
+    stopping_metric: str = ""
+    is_obsolete: Callable[[Message], bool] | None = None
+
+    # Protection
+    needs_secure_sum: bool = False
+    count_leaf_rows: Callable[[Learner], int | None] | None = None
+    noise: NoiseFacts | None = None
+    constructions: tuple[Construction, ...] | None = None
+    key_level: tuple[str, KeyLevel] | None = None
+
+    # Kinds of job
+    analysis: AnalysisFacts = AnalysisFacts()
+    vertical: VerticalFacts = VerticalFacts()
+    fleet: FleetFacts = FleetFacts()
+
+    @property
+    def adds_noise(self) -> bool:
+        """Whether the protocol's own record-level DP is switched on."""
+        return self.noise is not None and self.noise.budget is not None
