@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from hansa.core.introspection import find_declaration
+from hansa.core.introspection import find_declaration, get_field_values
 from hansa.core.privacy.construction import KEY_LEVELS, KeyLevel
 from hansa.core.protocol.facts import (
     AnalysisFacts,
@@ -48,7 +48,7 @@ def derive_protocol_facts(protocol: Any, inherited: ProtocolFacts) -> ProtocolFa
     return replace(
         inherited,
         lowest_quorum=min((quorum for quorum in quorums if isinstance(quorum, int | float)), default=1.0),
-        cohort=getattr(protocol, "cohort", None),
+        cohort=get_field_values(protocol).get("cohort", inherited.cohort),
         over_selection=getattr(protocol, "over_selection", 1.0),
         leaf_means=getattr(protocol, "leaf_means", None),
         driver_rounds=getattr(protocol, "rounds", 0) if getattr(protocol, "driver", "") else 0,
