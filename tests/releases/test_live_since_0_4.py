@@ -39,6 +39,10 @@ def test_current_hub_with_former_nodes_and_commands(tmp_path, version, former):
         assert federation.list_versions(former)["north"] == version
         check_everything(federation, former, version)
 
+        if version == "0.4.0":  # which does not know a plan's purpose
+            unreadable = federation.wait_for_run(federation.submit(CURRENT, f'purpose = "A trial."\n{make_fedavg()}'))
+            assert "(it needs an upgrade" in unreadable.cause and version in unreadable.cause
+
 
 @pytest.mark.parametrize("version", COMMITS)
 def test_former_hub_with_current_nodes_and_commands(tmp_path, version, former):

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, TypeVar, final
 
 from hansa.core.message import Message
 from hansa.core.site import LOG_FOLDER
+from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError, NotAuthorized, VersionMismatch
 
 if TYPE_CHECKING:
@@ -143,7 +144,7 @@ class Member:
             # A hub of 0.2.0 refuses a guest's requests other than reads, whatever the guest's permissions.
             greeting = client.ask(self.credentials, api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
             hub = versions.Peer(greeting.software, greeting.protocol)
-            if not hub.predates_0_3 or isinstance(request, api.ListMembers):
+            if hub.supports(WireFeature.CONSOLE_REQUESTS) or isinstance(request, api.ListMembers):
                 raise
 
             raise VersionMismatch(

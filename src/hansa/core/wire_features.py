@@ -60,6 +60,7 @@ class WireFeature(Enum):
     COALITIONS = 4, "training on coalitions of parties"
 
     # What a run uses if all of its machines have it, and otherwise does without.
+    PLAN_IN_ENVELOPES = 2, "the plan's digest in encrypted envelopes"
     LAYER_GROUPS = 2, "layer groups"
     EXTENDED_QUERY_SUMS = 3, "row accounting and output checks in the sums of a query"
 
@@ -133,3 +134,7 @@ class Peers:
     def support(self, feature: WireFeature) -> bool:
         """Return whether every one of the machines has a feature."""
         return feature.protocol <= self.protocol and feature not in self.unconfirmed
+
+
+UNKNOWN_PEERS: Final = Peers(OLDEST_PROTOCOL)
+"""Machines whose versions are not known, so that no feature can be relied on."""

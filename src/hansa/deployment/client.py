@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from hansa.core.message import Message
+from hansa.core.wire_features import WireFeature
 from hansa.deployment.blocking import BlockingCall, run_blocking
 from hansa.deployment.identity.certificates import date
 from hansa.deployment.identity.credentials import Credentials, has_identity
@@ -205,16 +206,16 @@ def resume(credentials: Credentials, run: str, *, parties: Sequence[str] = (), m
         return ask(credentials, api.ResumeRun(run), api.Submitted).run
 
     check_request(api.Submit("", parties=tuple(parties), least=min_parties or 0))
-    require_hub_of_0_4(credentials, "resuming with other parties")
+    require_hub_support(credentials, WireFeature.CHANGED_PARTIES)
     return ask(credentials, api.ResumeWithParties(run, tuple(parties), min_parties), api.Submitted).run
 
 
-def require_hub_of_0_4(credentials: Credentials, feature: str) -> None:
-    """Raise ``VersionMismatch``, naming the ``feature``, unless the hub has the requests of release 0.4.0."""
+def require_hub_support(credentials: Credentials, feature: WireFeature) -> None:
+    """Raise ``VersionMismatch`` unless the hub has a feature."""
     greeting = ask(credentials, api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
     hub = versions.Peer(greeting.software, greeting.protocol)
-    if hub.predates_0_4:
-        raise VersionMismatch(f"the hub runs Hansa {hub.release}, and {feature} needs 0.4.0; upgrade the hub")
+    if not hub.supports(feature):
+        raise VersionMismatch(versions.explain_outdated_hub(hub, feature))
 
 
 def find_run(credentials: Credentials, prefix: str, *, on_newest: Callable[[str], None] | None = None) -> api.RunView:
@@ -305,10 +306,8 @@ def list_nodes(credentials: Credentials) -> list[NodeEntry]:
         async with hub_client.calling(credentials) as hub:
             greeting = await hub.ask(api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
             peer = versions.Peer(greeting.software, greeting.protocol)
-            if peer.predates_0_3:
-                raise VersionMismatch(
-                    f"the hub runs Hansa {peer.release}, and the data catalogue needs 0.3.0; upgrade the hub"
-                )
+            if not peer.supports(WireFeature.CATALOGUE):
+                raise VersionMismatch(versions.explain_outdated_hub(peer, WireFeature.CATALOGUE))
 
             while True:
                 last_name = nodes[-1].name if nodes else ""

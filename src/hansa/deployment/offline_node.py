@@ -19,6 +19,7 @@ from hansa.config import registry, schema
 from hansa.config.maturity import select_published
 from hansa.config.toml import read_toml_text
 from hansa.core.pipeline import stages
+from hansa.core.wire_features import NEWEST_PROTOCOL
 from hansa.data import FederatedData
 from hansa.deployment.blocking import run_blocking
 from hansa.deployment.guard.data_floors import require_floors
@@ -34,7 +35,6 @@ from hansa.deployment.machine.settings import NodeSettings, parse, template_node
 from hansa.deployment.wire.packets import Offer, OfferWithBundle
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE, summary_of
 from hansa.deployment.wire.reasons import DatasetNotBound, Obstacle, format_obstacles
-from hansa.deployment.wire.releases import RELEASE_PROTOCOL
 from hansa.deployment.wire.worker_messages import Described, Unusable
 from hansa.deployment.worker.description import describe
 from hansa.deployment.worker.review.measuring import count_rows
@@ -161,7 +161,7 @@ class OfflineNode:
         obstacles = list_offer_obstacles(self._settings, offer, described, site)
         if needs_hold(self._policy, offer, described, site):
             with collect_into(obstacles):
-                require_holdable(self._policy, offer, described, RELEASE_PROTOCOL)
+                require_holdable(self._policy, offer, described, NEWEST_PROTOCOL)
 
         return [obstacle for obstacle in obstacles if not isinstance(obstacle, DatasetNotBound)]
 

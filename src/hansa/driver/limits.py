@@ -85,24 +85,24 @@ class Limits:
 
     @cached_property
     def query_numbers(self) -> dict[tuple[str, bool], range]:
-        """The wire numbers of each query's exchanges, by its name and by whether all machines have release 0.5.0.
+        """The wire numbers of each query's exchanges, by its name and by whether the peers support the checker's.
 
-        The output checker then needs more exchanges than the numbers of 0.4.0 leave room for. All parties must answer, so
+        Without ``CHECKER_EXCHANGES``, the numbers leave no room for the output checker. All parties must answer, so
         there are none for a dropout.
         """
         numbers: dict[tuple[str, bool], range] = {}
         previous = self.evaluation_numbers
-        for peers_have_0_5 in (False, True):
+        for has_checker_exchanges in (False, True):
             for name, analysis in sorted(self.analyses.items()):
                 summation = make_summation(self.aggregation, analysis.terms())
                 further = analysis.count_checker_exchanges(summation)
-                if peers_have_0_5 and not further:
+                if has_checker_exchanges and not further:
                     numbers[name, True] = numbers[name, False]
                     continue
 
-                exchanges = analysis.count_exchanges(summation) + (further if peers_have_0_5 else 0)
+                exchanges = analysis.count_exchanges(summation) + (further if has_checker_exchanges else 0)
                 previous = _make_range_after(previous, exchanges)
-                numbers[name, peers_have_0_5] = previous
+                numbers[name, has_checker_exchanges] = previous
         return numbers
 
     def list_turn(self, parties: Sequence[str], round: int) -> list[str]:

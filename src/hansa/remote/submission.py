@@ -8,6 +8,7 @@ from tempfile import TemporaryDirectory
 
 from hansa.artifacts import model_file
 from hansa.config.plan_files import content_of
+from hansa.core.wire_features import WireFeature
 from hansa.data.forms import check_options
 from hansa.deployment import client
 from hansa.deployment.identity.credentials import Credentials
@@ -59,11 +60,11 @@ def submit_source(credentials: Credentials, source: PlanSource, build_model: boo
     source = fix_roster(credentials, source, notify)
     with TemporaryDirectory(prefix="hansa-") as scratch:
         if source.population:
-            client.require_hub_of_0_4(credentials, "a fleet of devices")
+            client.require_hub_support(credentials, WireFeature.FLEETS)
             source = _fetch_input_models(credentials, source, Path(scratch), notify)
 
         if source.has_driver:
-            client.require_hub_of_0_4(credentials, "a driver")
+            client.require_hub_support(credentials, WireFeature.DRIVERS)
         if source.is_coordinated_here:
             source = _fetch_input_models(credentials, source, Path(scratch), notify)
 

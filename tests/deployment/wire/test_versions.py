@@ -3,8 +3,11 @@
 import dataclasses
 
 import pytest
+from msgspec import UNSET
 from msgspec.structs import replace
+from packaging.version import Version
 
+from hansa.core.wire_features import Peers, WireFeature
 from hansa.deployment.machine.settings import HubPolicy, HubSettings
 from hansa.deployment.transport import handshake
 from hansa.deployment.wire import versions
@@ -30,7 +33,7 @@ SECURE = {
 
 
 def as_stored_by_0_2(described):
-    return replace(described, summary=replace(described.summary, min_protocol=0))
+    return replace(described, summary=replace(described.summary, min_protocol=0, wire_features=UNSET))
 
 
 @pytest.mark.parametrize("name", SECURE)
@@ -68,6 +71,24 @@ def test_secureboost_under_textbook_paillier_needs_protocol_4():
     described = describe('published_constructions_only = true\n[protocol]\nname = "secureboost"\n')
     reason = versions.explain_outdated(described, versions.Peer("0.4.0", 3), "bank", "the hub")
     assert "textbook Paillier" in reason and "0.5.0" in reason
+
+
+@pytest.mark.parametrize("definitions", ["", 'target = "ill"\n'])
+def test_the_message_names_the_feature_that_decides_the_version(definitions):
+    described = describe(f'{definitions}{SECURE["encrypted_sum"]}scheme = "paillier"\n')
+    reason = versions.explain_outdated(described, Peer("0.4.0", 3), "north", "the hub")
+    assert f"{WireFeature.PAILLIER_SUM.label} needs protocol 4" in reason
+
+
+def test_every_feature_has_a_release_that_is_not_in_the_future():
+    assert all(Version(feature.release) <= Version(SOFTWARE) for feature in WireFeature)
+
+
+def test_a_run_supports_what_its_oldest_node_does():
+    known = {"old": Peer("0.4.0", 3), "future": Peer("99.0.0", 99)}
+    assert versions.combine_peers(["future"], known) == Peers()
+    assert versions.combine_peers(["old", "future"], known) == Peers(3)
+    assert not any(map(versions.combine_peers(["future", "unknown"], known).support, WireFeature))
 
 
 def test_plain_aggregation_needs_protocol_1():

@@ -27,12 +27,12 @@ from hansa.plan import Plan
 _CLUSTERINGS: Final = ("kmeans", "gaussian_mixture")
 """The queries whose search for initial clusters needs sums that 0.3.0 does not have."""
 
-REGRESSION_PROTOCOLS: Final = frozenset({"vertical_regression", "shared_regression"})
+_REGRESSION_PROTOCOLS: Final = frozenset({"vertical_regression", "shared_regression"})
 """The vertical linear models, by their stored names."""
 
-REWEIGHTED_PROTOCOLS: Final = frozenset(("adabest", "fedbn", "fedrep", "ifca", "perfedavg"))
+_REWEIGHTED_PROTOCOLS: Final = frozenset(("adabest", "fedbn", "fedrep", "ifca", "perfedavg"))
 """The algorithms whose clients reported their numbers of examples as weights up to 0.3.0, and now report equal weights."""
-LEARNER_RUN_PROTOCOLS: Final = frozenset(("fedlc", "fedsam", "moon", "perfedavg", "pfedme"))
+_LEARNER_RUN_PROTOCOLS: Final = frozenset(("fedlc", "fedsam", "moon", "perfedavg", "pfedme"))
 """The algorithms that ran their own steps or edited the model's weights up to 0.3.0, and now leave that to the learner."""
 
 
@@ -67,16 +67,16 @@ def _list_changes_since_0_2(plan: Plan) -> Iterator[WireFeature]:
 
 def _list_changes_since_0_3(plan: Plan) -> Iterator[WireFeature]:
     name = _name(plan.protocol)
-    if name in REWEIGHTED_PROTOCOLS and _uses_reported_weights(plan):
+    if name in _REWEIGHTED_PROTOCOLS and _uses_reported_weights(plan):
         yield WireFeature.EQUAL_CLIENT_WEIGHTS
-    if (name in LEARNER_RUN_PROTOCOLS and _trained_differently_before(plan)) or _ignored_a_setting_before(plan):
+    if (name in _LEARNER_RUN_PROTOCOLS and _trained_differently_before(plan)) or _ignored_a_setting_before(plan):
         yield WireFeature.CORRECTED_SETTINGS
     if isinstance(plan.learner, RunsScripts) and plan.protocol.allowance is not None:  # it refused the final model
         yield WireFeature.PRIVATE_SCRIPTS
 
     if name == "information_value":  # it judged a categorical column by its indicators
         yield WireFeature.CATEGORICAL_BINNING
-    if name in REGRESSION_PROTOCOLS and getattr(plan.protocol, "family", "") == "logistic":  # it approximated the loss
+    if name in _REGRESSION_PROTOCOLS and getattr(plan.protocol, "family", "") == "logistic":  # it approximated the loss
         yield WireFeature.EXACT_LOGISTIC_LOSS
 
     has_clustering = any(_name(query) in _CLUSTERINGS for query in getattr(plan.protocol, "subqueries", ()))
@@ -108,7 +108,7 @@ def _ignored_a_setting_before(plan: Plan) -> bool:
 
 
 def _trained_differently_before(plan: Plan) -> bool:
-    """Return whether a party of 0.3.0 might silently train otherwise, under one of :data:`LEARNER_RUN_PROTOCOLS`."""
+    """Return whether a party of 0.3.0 might silently train otherwise, under one of :data:`_LEARNER_RUN_PROTOCOLS`."""
     capabilities = get_capabilities(plan.learner)
     if _name(plan.protocol) == "fedlc":
         return _shifted_biases_differed(plan.learner, capabilities)

@@ -31,6 +31,7 @@ from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import Aggregation, Collected, CollectRequest, RoundContext, StageState
 from hansa.core.terms import Terms
 from hansa.core.update import Bounded, Mean
+from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError
 
 THREAT_MODEL: Final = ThreatModel(
@@ -105,8 +106,8 @@ class HelperSum(Aggregation[Bounded, Mean[Bounded]]):
         return True
 
     @property
-    def min_protocol(self) -> int:
-        return 4 if self.server_noise else 3
+    def wire_features(self) -> Sequence[WireFeature]:
+        return (WireFeature.FLEETS, WireFeature.FLEET_OPTIONS) if self.server_noise else (WireFeature.FLEETS,)
 
     def requirements(self) -> Requirements:
         """Return how the stage weights the devices."""

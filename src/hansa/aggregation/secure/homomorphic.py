@@ -24,6 +24,7 @@ from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import Aggregation, Collected, RoundContext
 from hansa.core.terms import Terms
 from hansa.core.update import Mean
+from hansa.core.wire_features import WireFeature
 from hansa.crypto.he.rlwe import MAX_MODULUS_BITS, Level
 from hansa.crypto.secagg.key_committee import signature_quorum
 from hansa.crypto.secagg.thresholds import MIN_CLIENTS, count_corrupt
@@ -92,8 +93,10 @@ class EncryptedSum(CommitteeSum[S]):
         return f"{clause}; but the first party by name makes the key, and it and the server together could read every update"
 
     @property
-    def min_protocol(self) -> int:
-        return 4 if self.scheme == "paillier" else super().min_protocol
+    def wire_features(self) -> Sequence[WireFeature]:
+        if self.scheme == "paillier":
+            return (*super().wire_features, WireFeature.PAILLIER_SUM)
+        return super().wire_features
 
     @property
     def carries_extras(self) -> bool:

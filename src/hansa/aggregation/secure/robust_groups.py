@@ -42,6 +42,7 @@ from hansa.core.protocol import NOTHING, Aggregation, Collected, CollectRequest,
 from hansa.core.rng import Key
 from hansa.core.terms import Terms
 from hansa.core.update import Bounded, Mean, Update
+from hansa.core.wire_features import WireFeature
 from hansa.crypto.secagg.thresholds import MIN_CLIENTS
 from hansa.errors import ConfigError, QuorumNotReached
 
@@ -139,8 +140,8 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
         return True
 
     @property
-    def min_protocol(self) -> int:
-        return self._secagg.min_protocol
+    def wire_features(self) -> Sequence[WireFeature]:
+        return self._secagg.wire_features
 
     def requirements(self) -> Requirements:
         return self.rule.requirements()
@@ -149,6 +150,7 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
         return dataclasses.replace(
             super().facts(),
             min_parties=self.min_parties,
+            wire_features=self.wire_features,
             rejects_noise=self.noise_hint,
             make_plaintext_input=self.make_plaintext_input,
             describe_rounding=self.describe_rounding,

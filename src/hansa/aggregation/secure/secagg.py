@@ -96,6 +96,7 @@ from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import Aggregation, Collected, CollectRequest, Excused, RoundContext, StageState, Withdraw
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Discretized, Mean
+from hansa.core.wire_features import WireFeature
 from hansa.crypto.primitives.key_agreement import public_key
 from hansa.crypto.secagg import placeholders
 from hansa.crypto.secagg.pairwise_masks import (
@@ -277,10 +278,11 @@ class SecureSum(SecureSumBase[S]):
         return super().weighting
 
     @property
-    def min_protocol(self) -> int:
+    def wire_features(self) -> Sequence[WireFeature]:
         if self.follows_algorithm:
-            return 3  # earlier releases give all clients equal weight
-        return super().min_protocol
+            # Earlier releases give all clients equal weight.
+            return (*super().wire_features, WireFeature.ALGORITHM_AWARE_STAGES)
+        return super().wire_features
 
     def summands(self, cohort: int) -> int:
         """Return the maximum number of clients in one sum; a larger cohort is split into groups."""

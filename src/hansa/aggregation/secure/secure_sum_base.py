@@ -64,6 +64,7 @@ from hansa.core.protocol import (
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.core.update import Bounded, Discretized, Mean
+from hansa.core.wire_features import WireFeature
 from hansa.crypto.primitives.key_agreement import check_public_key
 from hansa.crypto.secagg.thresholds import MIN_CLIENTS, count_corrupt, count_honest, min_summands
 from hansa.errors import ConfigError, IdentityError, MessageError, QuorumNotReached, RunError, SealError
@@ -215,6 +216,7 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
         return replace(
             super().facts(),
             min_parties=self.min_parties,
+            wire_features=self.wire_features,
             max_weight=self.max_weight,
             weighting=self.weighting,
             make_plaintext_input=self.make_plaintext_input,
@@ -238,8 +240,9 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
         return True
 
     @property
-    def min_protocol(self) -> int:
-        return 2  # protocol 1 took its thresholds from the server's roster, and signed keys under other labels
+    def wire_features(self) -> Sequence[WireFeature]:
+        # Protocol 1 took its thresholds from the server's roster, and signed keys under other labels.
+        return (WireFeature.SECURE_AGGREGATION,)
 
     def honest(self, contributions: int) -> int:
         """Return the minimum number of honest clients among ``contributions``."""

@@ -18,6 +18,7 @@ from hansa.cli.home import Home, home_of
 from hansa.cli.output import Json, emit, show
 from hansa.config import validation
 from hansa.config.extras import Need, from_site, require
+from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError, VersionMismatch
 
 
@@ -86,7 +87,7 @@ def release(
 
     credentials = client.credentials_at(home_dir)
     greeting = client.ask(credentials, api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
-    if versions.Peer(greeting.software, greeting.protocol).predates_0_5:
+    if not versions.Peer(greeting.software, greeting.protocol).supports(WireFeature.FLEET_RELEASES):
         raise VersionMismatch(f"the hub runs Hansa {greeting.software[:40]}, and releases need 0.5.0: upgrade the hub")
 
     models = client.ask(credentials, ReleaseModel(run), FleetModels).models

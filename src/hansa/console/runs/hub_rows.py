@@ -13,6 +13,7 @@ import msgspec
 from hansa.artifacts.metric_series import is_quality_metric
 from hansa.artifacts.strict_json import finite
 from hansa.console.run_rows import RunRow, flatten_settings, select_primary
+from hansa.core.wire_features import WireFeature
 from hansa.deployment import client
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.store import TERMINAL
@@ -98,7 +99,7 @@ class HubRows:
 
         greeting = client.ask(self._credentials(), api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
         hub = versions.Peer(greeting.software, greeting.protocol)
-        if hub.predates_0_3:
+        if not hub.supports(WireFeature.CONSOLE_REQUESTS):
             self.notice = f"The hub runs Hansa {hub.release}. This table's data, settings and metrics need 0.3.0 there."
             return {}
 

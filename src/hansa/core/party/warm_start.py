@@ -27,8 +27,9 @@ from hansa.core.initial_model import (
 from hansa.core.learner import Learner, TreeLearner
 from hansa.core.message import Message, wire_size
 from hansa.core.params import Layout, Params
-from hansa.core.party.interface import Party
+from hansa.core.party.interface import Party, get_peers
 from hansa.core.rng import Key
+from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError
 
 
@@ -77,7 +78,7 @@ def get_initial_model(me: Party, learner: Learner, rng: Key, example: Examples) 
         model = apply_inputs(me.name, me.inputs, learner, learner.init(rng, example))
 
     # An earlier release would take the codes of these tensors for their values.
-    if me.may_have_peers_before_0_5:
+    if not get_peers(me).support(WireFeature.ENCODED_BUFFERS):
         model = omit_buffers(model, model.layout.encoded)
 
     require_fits(me, model)

@@ -49,6 +49,7 @@ from hansa.core.protocol import (
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.core.update import Bounded, Noised, get_mean, reclip_half, sanitize_update
+from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError, MessageRefused
 
 _MAX_BYTES_PER_ELEMENT: Final = 16
@@ -213,6 +214,10 @@ class Pipeline(Aggregation[Any, Any]):
     @property
     def signed(self) -> bool:
         return self.core.signed
+
+    @property
+    def wire_features(self) -> Sequence[WireFeature]:
+        return [feature for part in self.parts for feature in get_stage_facts(part).wire_features]
 
     @property
     def min_protocol(self) -> int:

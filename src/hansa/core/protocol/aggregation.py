@@ -30,6 +30,7 @@ from hansa.core.renames.table import AGGREGATION
 from hansa.core.tensor import Tensor
 from hansa.core.terms import Terms
 from hansa.core.update import Credit, Seen
+from hansa.core.wire_features import WireFeature, find_min_protocol
 from hansa.errors import ConfigError
 
 Y = TypeVar("Y")
@@ -180,9 +181,14 @@ class Aggregation(ABC, Generic[X_in, Y_out]):
         return False
 
     @property
+    def wire_features(self) -> Sequence[WireFeature]:
+        """What every machine of a run must support to compute this aggregation by the same rules."""
+        return ()
+
+    @property
     def min_protocol(self) -> int:
         """The oldest version of the network protocol whose releases compute this aggregation by the same rules."""
-        return 1
+        return find_min_protocol(self.wire_features)
 
     def requirements(self) -> Requirements:
         """Return what the aggregation needs of the learner, and what it does with the clients' weights and updates."""
@@ -190,7 +196,7 @@ class Aggregation(ABC, Generic[X_in, Y_out]):
 
     def facts(self) -> StageFacts:
         """Return what others need to know about the aggregation. In a pipeline, each stage has its own record."""
-        return StageFacts()
+        return StageFacts(wire_features=self.wire_features)
 
     def adapt_to_weights(self, weights: ClientWeights | None) -> Aggregation[X_in, Y_out]:
         """Return the aggregation as it runs for an algorithm with these weights. A plan calls this, and its digest is unaffected."""

@@ -19,6 +19,7 @@ from typing import Final, NamedTuple, final
 from msgspec import structs
 
 from hansa.core.message import decode, encode, wire_size
+from hansa.core.wire_features import WireFeature
 from hansa.data.site.binding import Binding
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.guard.policy import ANY, Policy
@@ -31,6 +32,7 @@ from hansa.deployment.store import Database, Mailbox
 from hansa.deployment.store.tables.catalogues import CatalogueTable, StoredCatalogue
 from hansa.deployment.wire import packets, versions
 from hansa.deployment.wire.catalogue import MAX_CATALOGUE_BYTES, MAX_SUBMITTERS, Catalogue, DatasetEntry, Publication
+from hansa.deployment.wire.versions import explain_outdated_hub
 from hansa.deployment.worker.data.binding import SCHEMA, stat_files
 from hansa.errors import HansaError
 
@@ -219,7 +221,7 @@ class Publisher:
         must_resend = self._must_resend
         self._must_resend = False
 
-        if hub.predates_0_4:
+        if not hub.supports(WireFeature.CATALOGUE_SHARING):
             publications = [
                 structs.replace(each, dataset=each.dataset.without_sharing()) for each in catalogue.publications
             ]
@@ -233,9 +235,9 @@ class Publisher:
         if not has_changed and not (must_resend and has_published):
             return
 
-        if hub.predates_0_3:
+        if not hub.supports(WireFeature.CATALOGUE):
             if must_resend:
-                reason = f"the hub runs Hansa {hub.release}, and the data catalogue needs 0.3.0; upgrade the hub"
+                reason = explain_outdated_hub(hub, WireFeature.CATALOGUE)
                 report_failure("catalogue", "datasets not published", reason)
             return
 

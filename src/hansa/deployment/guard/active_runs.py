@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, final
 
 from hansa.core.protocol import Withdraw
+from hansa.core.wire_features import WireFeature
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.bundles import admission
 from hansa.deployment.guard import driver_runs
@@ -42,7 +43,7 @@ from hansa.deployment.process.logs import Log
 from hansa.deployment.store import Journal, NodeRunTable
 from hansa.deployment.transport.direct_links import DirectLinks
 from hansa.deployment.wire import packets, versions
-from hansa.deployment.wire.packets import Absences, End, Offer, Start, StartOfCurrentRun, StartWithSchema, Trouble
+from hansa.deployment.wire.packets import Absences, End, Offer, Start, StartWithSchema, Trouble
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.deployment.wire.reasons import DataChanged
 from hansa.deployment.wire.worker_messages import Described, Failed, Ready
@@ -196,9 +197,9 @@ class ActiveRuns:
             self._budgets.begin(offer, start, described.summary)
 
         self._sealed_channel.pin(offer.run, offer.certificates, self._runs.recalled(offer.run))
-        # The envelopes of wire protocol 1 lack the plan's digest, so it is bound only if no such node can take part.
-        may_have_old_nodes = versions.required_protocol(described) == 1
-        self._sealed_channel.bind(offer.run, start.epochs, plan="" if may_have_old_nodes else offer.digest)
+        # Older nodes' envelopes lack the plan's digest, so it is bound only if no such node can take part.
+        binds_digest = versions.find_admitted_peers(described).support(WireFeature.PLAN_IN_ENVELOPES)
+        self._sealed_channel.bind(offer.run, start.epochs, plan=offer.digest if binds_digest else "")
 
     def _check_policy(self, offer: Offer, start: Start, described: Described) -> None:
         """Raise a ``HansaError`` if the current settings do not allow a started run."""
@@ -239,7 +240,7 @@ class ActiveRuns:
             withdraws=Withdraw.tag in described.classes,
             counted=find_data_owner(offer, described, self._name) if self._budgets.counts(offer.run) else "",
             secret=described.summary.secret,
-            peers_have_0_5=isinstance(start, StartOfCurrentRun),
+            peers=versions.find_confirmed_peers(described, start),
         )
 
     def _make_data_checks(self, offer: Offer, start: Start, described: Described) -> dict[str, Any]:

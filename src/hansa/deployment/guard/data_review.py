@@ -16,6 +16,7 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 
 from hansa.core.examples import require_independent_rows
+from hansa.core.wire_features import WireFeature
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.guard.audit_fields import describe_data_use, describe_sharing
 from hansa.deployment.guard.data_floors import require_floors
@@ -200,7 +201,7 @@ class DataReviewer:
     async def _adapt_to_hub(self, shape: DataShape) -> DataShape:
         """Return a shape that the hub can decode. One of protocol 1 does not know the field ``spelling``."""
         plain_shape = shape.without_spelling()
-        if plain_shape != shape and (await self._hub_version()).predates_0_3:
+        if plain_shape != shape and not (await self._hub_version()).supports(WireFeature.COLUMN_SPELLING):
             return plain_shape
         return shape
 

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from hansa.core.patterns.progress import REPORTS
 from hansa.core.protocol import Progress
+from hansa.core.wire_features import WireFeature
 from hansa.crypto.transparency.update_log import UpdateLog
 from hansa.deployment.audit_log.reader import entries
 from hansa.deployment.audit_log.result_digests import record_result
@@ -27,7 +28,7 @@ from hansa.deployment.process.metrics import Metrics
 from hansa.deployment.store import Mailbox, NodeRunTable
 from hansa.deployment.store.digests import compute_digest
 from hansa.deployment.transport.direct_links import DirectLinks
-from hansa.deployment.wire import packets, translation, versions
+from hansa.deployment.wire import packets, translation
 from hansa.deployment.wire.packets import (
     MAX_PROGRESS,
     Answer,
@@ -232,7 +233,7 @@ class NodeEgress:
 
     def computing(self, spec: RunSpec, party: str, seconds: float) -> None:
         """Tell the hub that a party is still computing, unless its release does not know that message."""
-        if not versions.Peer("", self._runs.hub_protocol()).predates_0_5:
+        if self._runs.hub_supports(WireFeature.STILL_COMPUTING):
             self.send_to_hub(packets.StillComputing(spec.run, spec.attempt, party, seconds))
 
     def trouble(self, spec: RunSpec, party: str, failed: Failed, fatal: bool) -> None:

@@ -29,7 +29,7 @@ from hansa.deployment.guard.sealed_channel import SealedChannel
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.machine.supervisor import Workers
 from hansa.deployment.store import NodeRunTable
-from hansa.deployment.wire import packets, versions
+from hansa.deployment.wire import versions
 from hansa.deployment.wire.packets import Offer, OfferWithLineage
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.deployment.wire.reasons import Obstacle
@@ -85,7 +85,7 @@ class Examiner:
         self._runs.keep_described(offer.run, self._add_lineage(offer, described))
         require_consistent(offer, described, self._name)
 
-        if versions.required_protocol(described) > packets.OLDEST:
+        if versions.excludes_some_peers(described):
             # An older hub would admit older nodes to the same run.
             outdated = versions.explain_outdated(described, await self._hub_version(), "the hub", self._name)
             if outdated:

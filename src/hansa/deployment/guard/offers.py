@@ -44,6 +44,7 @@ from typing import Any, Final, NamedTuple, final
 from msgspec import structs
 
 from hansa.core.codes import Code
+from hansa.core.wire_features import WireFeature
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.bundles import admission
 from hansa.deployment.guard.approvals import Approval, Approvals
@@ -461,7 +462,7 @@ class Offers:
     def _needs_query_slot(self, run: str) -> bool:
         """Return whether a run takes one of the slots for queries. Until its plan is parsed, that is a guess."""
         # An older hub assumes that any two runs compete for a node, and would make one yield to the other over and over.
-        if self._runs.hub_protocol() < versions.QUERY_SLOTS_PROTOCOL:
+        if not self._runs.hub_supports(WireFeature.QUERY_SLOTS):
             return False
 
         described = self._runs.described(run)

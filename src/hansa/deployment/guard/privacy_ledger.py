@@ -22,6 +22,7 @@ from hansa.core.plurals import format_count
 from hansa.core.privacy.claim import format_scope
 from hansa.core.privacy.relation import Relation
 from hansa.core.privacy.strength import describe_weakness
+from hansa.core.wire_features import WireFeature
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.guard.ledger.copies import Ledger
 from hansa.deployment.guard.ledger.freezing import list_frozen_settings, require_not_frozen
@@ -29,7 +30,7 @@ from hansa.deployment.guard.ledger.query_history import QueryHistory
 from hansa.deployment.guard.policy import Policy, check_privacy
 from hansa.deployment.machine.supervisor import RunSpec
 from hansa.deployment.store import Database, NodeRunTable
-from hansa.deployment.wire.charges import HISTORY_PROTOCOL, make_charge, make_refusal_charge
+from hansa.deployment.wire.charges import make_charge, make_refusal_charge
 from hansa.deployment.wire.packets import Offer, Start
 from hansa.deployment.wire.plan_summary import PlanSummary
 from hansa.privacy.renyi_filter import RELATIONS, Expense, compose_deltas, find_relation, lifetime, list_charges
@@ -148,7 +149,7 @@ class DataBudgets:
     def list_frozen(self, data: str) -> tuple[str, ...]:
         """Return the limits of a dataset that the node cannot enforce until its owner confirms the spend."""
         gaps = self.ledger.gaps.list_open(data)
-        hub_lists_runs = self._runs.hub_protocol() >= HISTORY_PROTOCOL
+        hub_lists_runs = self._runs.hub_supports(WireFeature.LEDGER_HISTORY)
         return list_frozen_settings(self._policy(), data, gaps, self._clock(), hub_lists_runs=hub_lists_runs)
 
     def require_thawed(self, offer: Offer, plan: PlanSummary) -> None:

@@ -22,6 +22,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Final, final
 
+from hansa._compat.wire import first_release
 from hansa.core.message import Message, decode
 from hansa.core.party.intake import ModelOffer
 from hansa.deployment.audit_log.writer import AuditLog, detach
@@ -689,7 +690,7 @@ class Hub:
         self.log.info("node connected", peer=name, software="0.1.0 or 0.2.0" if peer.ambiguous else peer.software)
 
         if peer.ambiguous:  # a node of 0.1.0 rejects the probe; see `refused`
-            self._send_control(name, versions.NODE_PROBE)
+            self._send_control(name, first_release.NODE_PROBE)
         self.runs.set_version(name, peer)
         self.runs.node_connected(name)
 
@@ -789,7 +790,7 @@ class Hub:
 
     def refused(self, peer: str, refused: Refused) -> None:
         """Handle a node's rejection of a parcel. Rejecting the version probe shows that it runs release 0.1.0."""
-        if versions.rejects_node_probe(refused):
+        if first_release.rejects_node_probe(refused):
             self.runs.set_version(peer, versions.UNSUPPORTED)
             raise versions.reject_first_release(f"node '{peer}'", "the hub")
 

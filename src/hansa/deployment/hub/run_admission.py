@@ -26,6 +26,7 @@ from msgspec.structs import asdict, replace
 
 from hansa.core.message import encode
 from hansa.core.table.run_schema import RunSchema
+from hansa.core.wire_features import WireFeature
 from hansa.data.signature.from_schema import explain_undisclosed
 from hansa.deployment.guard.policy import submitter_name
 from hansa.deployment.hub import data_lineage, schema_agreement
@@ -70,7 +71,7 @@ from hansa.deployment.wire.packets import (
     sentence,
 )
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
-from hansa.deployment.wire.reasons import CalledUp, DataMismatch, DataUnusable, OnStandby, is_occupied
+from hansa.deployment.wire.reasons import AwaitingApproval, CalledUp, DataMismatch, DataUnusable, OnStandby, is_occupied
 from hansa.deployment.wire.request_checks import MAX_NAME_LENGTH
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import ConfigError, MessageRefused
@@ -254,7 +255,7 @@ class Joining:
             return replace(bundled, lineage={})
 
         peer = self._peers.get(node)
-        if not lineage or peer is None or peer.predates_0_3:
+        if not lineage or peer is None or not peer.supports(WireFeature.LINEAGE):
             return offer
 
         extended = OfferWithLineage(**asdict(offer), lineage=lineage)
@@ -281,7 +282,7 @@ class Joining:
         """Return why a node's release is too old for its part in a run, or "" if it is not."""
         plan = record.described
         reason = versions.explain_outdated(plan, peer, node, "the hub")
-        if reason or not plan.files or not peer.predates_0_4:
+        if reason or not plan.files or peer.supports(WireFeature.MODEL_FILES_ON_NODES):
             return reason
 
         hosts = {seat.party: seat.host for seat in self._table.seats(record.run)}
@@ -330,9 +331,20 @@ class Joining:
         if seat.answer == "refused" or is_held(seat):
             return  # a decision is final, except on standby
 
-        self._store_answer(record, seat, answer)
+        self._store_answer(record, seat, self._explain_refusal(seat, answer))
         self._decide_if_ready(record.run)
         self._on_wait()
+
+    def _explain_refusal(self, seat: Seat, answer: Answer) -> Answer:
+        """Return an answer whose reason asks for an upgrade if the node has refused because of its release."""
+        peer = self._peers.get(seat.host)
+        if answer.verdict != "refused" or answer.code is not None or peer is None:
+            return answer
+
+        # A node that has asked its owner has read the plan, whatever words the owner then chooses.
+        if isinstance(seat.code, AwaitingApproval):
+            return answer
+        return replace(answer, reason=versions.explain_refusal(peer, answer.reason))
 
     def _store_answer(self, record: Record, seat: Seat, answer: Answer) -> None:
         """Store a node's answer and add it to the run's events. ``seat`` still holds the node's previous answer."""
@@ -454,7 +466,7 @@ class Joining:
         """Put nodes on standby if ``waiting``, and otherwise call them up. Their count of answers starts again."""
         code = OnStandby() if waiting else CalledUp()
         for node in nodes:
-            if node in self._peers and not self._peers[node].predates_0_3:  # a node of 0.2.0 keeps its reservations
+            if node in self._peers and self._peers[node].supports(WireFeature.STANDBY):  # others keep their slots
                 self._table.set_reason(record.run, node, str(code), code=code)
                 self._answer_counts.pop((record.run, node), None)
                 self._run_events.send(node, Standby(record.run, record.attempt, waiting))
@@ -728,8 +740,8 @@ class Joining:
         return starts
 
     def _mark_current_run(self, starts: dict[str, Start]) -> dict[str, Start]:
-        """Return the messages that tell the nodes that no machine predates 0.5.0; none if one may."""
-        if any(node not in self._peers or self._peers[node].predates_0_5 for node in starts):
+        """Return the messages that tell the nodes what their peers support; none unless all can read them."""
+        if not versions.combine_peers(starts, self._peers).support(WireFeature.CONFIRMED_PEERS):
             return {}
         return {node: StartOfCurrentRun(**asdict(start)) for node, start in starts.items()}
 
@@ -740,7 +752,7 @@ class Joining:
 
         # A node that is offline since the hub restarted has no known version, but only a current one reports a schema.
         capable = {node for node, report in self._run_events.data_versions.list_reports(run).items() if report.schema}
-        capable |= {node for node, peer in self._peers.items() if not peer.predates_0_4}
+        capable |= {node for node, peer in self._peers.items() if peer.supports(WireFeature.RUN_SCHEMAS)}
         return {
             node: StartWithSchema(**asdict(start), schema=schema) if node in capable else start
             for node, start in starts.items()

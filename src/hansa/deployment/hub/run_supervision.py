@@ -31,6 +31,7 @@ from hansa.core.message import encode
 from hansa.core.party.intake import ModelOffer
 from hansa.core.patterns.progress import MAX_SUMS, decode_progress, read_coalition, unpack_sums
 from hansa.core.protocol import OWNER, Progress, Release, Withdraw
+from hansa.core.wire_features import WireFeature
 from hansa.deployment.hub import data_lineage
 from hansa.deployment.hub.lifecycle import causes
 from hansa.deployment.hub.lifecycle.absences import Absentees
@@ -50,7 +51,7 @@ from hansa.deployment.wire import events, translation
 from hansa.deployment.wire.packets import MAX_PROGRESS, Finished, PauseClocks, Report, StillComputing, Trouble
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.deployment.wire.reasons import DataChanged
-from hansa.deployment.wire.versions import Peer
+from hansa.deployment.wire.versions import Peer, combine_peers, list_lacking
 from hansa.deployment.wire.worker_messages import Body, Failed, Ready
 from hansa.deployment.worker.data.binding import make_schema_entries, make_shape_entries
 from hansa.errors import ConfigError, MessageError, MessageRefused, nearest
@@ -227,8 +228,7 @@ class Running:
         for name in plan.files:
             inputs[name] = (record.run, "")
 
-        outdated = {host for host in hosts.values() if host in self._peers and self._peers[host].predates_0_3}
-        peers = [self._peers.get(seat.host) for seat in seats.values() if seat.host != HUB]
+        nodes = {seat.host for seat in seats.values()} - {HUB}
         return RunSpec(
             run=record.run,
             attempt=record.attempt,
@@ -243,9 +243,8 @@ class Running:
             code=self.settings.policy.allowlist,
             withdraws=Withdraw.tag in plan.classes,
             secret=plan.summary.secret,
-            outdated=tuple(sorted(outdated)),
-            peers_are_current=all(peer is not None and not peer.predates_0_4 for peer in peers),
-            peers_have_0_5=all(peer is not None and not peer.predates_0_5 for peer in peers),
+            outdated=tuple(list_lacking(WireFeature.LAYER_GROUPS, hosts.values(), self._peers)),
+            peers=combine_peers(nodes, self._peers),
         )
 
     def _make_data_checks(self, record: Record, seats: Mapping[str, Seat]) -> dict[str, Any]:
@@ -497,7 +496,7 @@ class Running:
         """Stop the clocks of a run with a default deadline, because a party is still computing."""
         state = self._states[run]
         nodes = {seat.host for seat in state.seats.values()} - {HUB}
-        if any(node in self._peers and self._peers[node].predates_0_5 for node in nodes):
+        if list_lacking(WireFeature.STILL_COMPUTING, nodes, self._peers):
             return  # its clock would keep running, and it would give up on a secure sum
 
         record = self._run_events.get(run)

@@ -577,7 +577,7 @@ class Runs:
         """
         self.peers[node] = peer
         self.requirements.pop(node, None)
-        if peer.protocol >= packets.PROTOCOL:
+        if peer.supports_everything:
             return
 
         # Each record is read afresh, because the end of one run can change the state of the others.

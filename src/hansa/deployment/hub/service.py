@@ -21,6 +21,7 @@ from typing import Final, final
 import grpc
 import grpc.aio
 
+from hansa._compat.wire import first_release
 from hansa.core.codes import Code, encode_code
 from hansa.core.message import Message, decode, encode
 from hansa.core.plurals import format_count
@@ -522,7 +523,7 @@ def _explaining_first_release(frame: bytes) -> Iterator[None]:
     try:
         yield
     except MalformedMessage:
-        if versions.is_first_release_request(frame):
+        if first_release.is_first_release_request(frame):
             raise versions.reject_first_release("the client", "the hub") from None
         raise
 

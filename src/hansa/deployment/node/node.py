@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any, Final, final
 
 from hansa.core.message import decode
+from hansa.core.wire_features import WireFeature
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.catalogue.publisher import Publisher
 from hansa.deployment.guard.active_runs import ActiveRuns
@@ -637,9 +638,9 @@ class Node:
 
     def _announce_requirements(self) -> None:
         """Tell the hub what the policy requires of every plan. It forgets this at each handshake."""
-        if not self._hub.predates_0_5:
+        if self._hub.supports(WireFeature.QUORUM_REQUIREMENTS):
             self.egress.send_to_hub(packets.QuorumRequirements(*self.settings.policy.plan_requirements))
-        elif not self._hub.predates_0_4:
+        elif self._hub.supports(WireFeature.PLAN_REQUIREMENTS):
             self.egress.send_to_hub(packets.PlanRequirements(self.settings.policy.requires_published))
 
     async def _compare_ledger(self, hub: Caller, welcome: Welcome) -> None:

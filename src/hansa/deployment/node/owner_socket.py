@@ -24,11 +24,11 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from msgspec.structs import asdict
 
+from hansa._compat.wire.pending_list import PendingListV2
 from hansa.core.message import Message, decode, encode
 from hansa.core.platforms import require_posix
 from hansa.deployment.bundles.review import CheckRequirements, PendingBundle, RequirementWarning, ShowBundle
 from hansa.deployment.guard.standing.owner_messages import ListStanding, StandingList
-from hansa.deployment.node.former_messages import PendingListV2
 from hansa.deployment.node.owner_messages import (
     OWNER_REQUESTS,
     AskedList,

@@ -17,6 +17,7 @@ from typing import Final, TypeVar
 from hansa.core.escaping import printable_lines, unmistakable
 from hansa.core.message import Message
 from hansa.core.site import LAUNCH_PREFIX, LOG_FOLDER
+from hansa.core.wire_features import WireFeature
 from hansa.crypto.primitives.ssh_signature import fingerprint, read_key
 from hansa.deployment.guard.approvals import find_signer, is_signed_by
 from hansa.deployment.guard.offer_checks import select_policy
@@ -33,10 +34,8 @@ from hansa.deployment.node.node import Node
 from hansa.deployment.node.owner_messages import Approved
 from hansa.deployment.wire.api import Done
 from hansa.deployment.wire.releases import (
-    LOG_PROTOCOL,
     MAX_LOG_CHARS,
     MAX_REASON_CHARS,
-    RELEASE_PROTOCOL,
     DecideRelease,
     HeldList,
     HeldResult,
@@ -126,7 +125,7 @@ async def release_log(node: Node, request: AnswerLog) -> Approved:
         raise ConfigError("the program has written more since its log was shown; read it again, or wait for its end")
     if not node.connected.is_set():
         raise ConfigError("this node is not connected to its hub; see: hansa doctor")
-    if node.runs.hub_protocol() < LOG_PROTOCOL:
+    if not node.runs.hub_supports(WireFeature.RELEASED_LOGS):
         raise ConfigError("the hub needs Hansa 0.5.0 or later to pass on a log; ask its operator to upgrade it")
 
     by = "owner" if request.user is None else request.user.label
@@ -155,7 +154,7 @@ def _read_end(path: Path) -> str:
 async def _list_held(node: Node, prefix: str) -> tuple[HeldResult, ...]:
     if not node.connected.is_set():
         raise ConfigError("the hub holds the results, and this node is not connected to it; see: hansa doctor")
-    if node.runs.hub_protocol() < RELEASE_PROTOCOL or len(prefix) > _RUN_ID_LENGTH:
+    if not node.runs.hub_supports(WireFeature.HELD_RESULTS) or len(prefix) > _RUN_ID_LENGTH:
         return ()
     return (await _ask_hub(node, ListHeld(prefix), HeldList)).results
 

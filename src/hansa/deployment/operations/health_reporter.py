@@ -11,6 +11,7 @@ import shutil
 from pathlib import Path
 from typing import Final
 
+from hansa.core.wire_features import WireFeature
 from hansa.deployment.machine.settings import NodeLimits
 from hansa.deployment.node.node import Node
 from hansa.deployment.operations.backup_record import read_last_backup
@@ -45,7 +46,7 @@ async def send_report(node: Node, home: Path) -> None:
     """Send one report, unless the hub's release is too old for it."""
     async with node.attested_hub.calling(node.credentials, node.dialled) as hub:
         greeting = await hub.ask(api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
-        if not Peer(greeting.software, greeting.protocol).predates_0_4:
+        if Peer(greeting.software, greeting.protocol).supports(WireFeature.HEALTH_REPORTS):
             await hub.ask(_make_report(node, home), api.Done)
 
 

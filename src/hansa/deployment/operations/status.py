@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+from hansa.core.wire_features import WireFeature
 from hansa.deployment import client
 from hansa.deployment.identity.certificates import date
 from hansa.deployment.identity.credentials import Credentials
@@ -63,7 +64,7 @@ def read_status(credentials: Credentials) -> list[NodeStatus]:
 
     reports = {}
     with contextlib.suppress(VersionMismatch):  # an older hub has no reports
-        client.require_hub_of_0_4(credentials, "the nodes' health")
+        client.require_hub_support(credentials, WireFeature.HEALTH_REPORTS)
         reports = {health.name: health for health in client.ask(credentials, ListHealth(), HealthList).nodes}
 
     blocked: dict[str, list[BlockedRun]] = {}

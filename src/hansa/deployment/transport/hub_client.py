@@ -14,6 +14,7 @@ import grpc
 import grpc.aio
 import msgspec
 
+from hansa._compat.wire import first_release
 from hansa.config.bundles.format import UPLOAD
 from hansa.core.message import Message, decode, encode
 from hansa.deployment.identity.certificates import read_undated
@@ -123,11 +124,11 @@ class Caller:
             HansaError: as :meth:`ask`.
         """
         try:
-            await self.ask(versions.make_hub_probe(), api.Done, _HANDSHAKE_TIMEOUT)
+            await self.ask(first_release.make_hub_probe(), api.Done, _HANDSHAKE_TIMEOUT)
         except MessageError as error:
-            if versions.rejects_hub_probe(error):
+            if first_release.rejects_hub_probe(error):
                 with contextlib.suppress(HansaError):
-                    await self.ask(versions.make_hub_notice(), api.Done, _HANDSHAKE_TIMEOUT)
+                    await self.ask(first_release.make_hub_notice(), api.Done, _HANDSHAKE_TIMEOUT)
                 raise versions.reject_first_release("the hub", "this machine") from None
 
     async def submit(self, request: api.Submit, files: Mapping[str, Path]) -> api.Submitted:

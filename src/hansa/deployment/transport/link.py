@@ -31,6 +31,7 @@ from typing import Final, Protocol, TypeAlias, final
 
 from hansa.core.message import Message, decode, encode
 from hansa.core.platforms import release_pages
+from hansa.core.wire_features import Peers, WireFeature
 from hansa.deployment.process.spool import Draft, Spool
 from hansa.deployment.store import Database, Mailbox, Parcel
 from hansa.deployment.transport.send_slots import SendSlots
@@ -48,8 +49,6 @@ _MAX_QUEUED_MESSAGES: Final = 1024
 """Maximum number of messages queued for a peer. The stream is closed if the peer provokes more replies than it reads."""
 _MAX_BATCH_BYTES: Final = 1 << 18
 """Maximum total size of the bodies in a batch."""
-_BATCH_PROTOCOL: Final = 2
-"""The first protocol version that has :class:`Batch` packets."""
 _CONTROL_LANE: Final = ""
 """The lane for messages that belong to no run's programs."""
 
@@ -197,7 +196,9 @@ class Link:
 
         tasks = [
             asyncio.ensure_future(self._read_loop(read)),
-            asyncio.ensure_future(self._write_loop(write, batching=protocol >= _BATCH_PROTOCOL)),
+            asyncio.ensure_future(
+                self._write_loop(write, batching=Peers(protocol).support(WireFeature.PACKET_BATCHES))
+            ),
         ]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

@@ -21,8 +21,6 @@ from hansa.deployment.wire.plan_summary import Answered, PlanSummary
 from hansa.errors import MalformedMessage
 from hansa.privacy.renyi_filter import ORDERS, Expense
 
-HISTORY_PROTOCOL: Final = 3
-"""The first protocol version whose hub answers :class:`ReadHistory`."""
 _MAX_COUNT: Final = 1 << 48
 """A bound on the answers and rows of a charge, under which their sums fit a database column."""
 

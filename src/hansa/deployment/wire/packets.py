@@ -19,6 +19,7 @@ import msgspec
 from hansa.core.codes import Code, decode_code, encode_code
 from hansa.core.message import Message, encode
 from hansa.core.table.run_schema import RunSchema
+from hansa.core.wire_features import NEWEST_PROTOCOL, OLDEST_PROTOCOL
 from hansa.deployment.wire.catalogue import Catalogue
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.data_version import VersionText
@@ -28,9 +29,9 @@ from hansa.errors import MalformedMessage
 
 SOFTWARE: Final = version("hansa")
 """The software version, for display. Compatibility depends on :data:`PROTOCOL`."""
-PROTOCOL: Final = 4
+PROTOCOL: Final = NEWEST_PROTOCOL
 """The newest supported protocol version; ``specs/wire-protocol.md`` lists the versions."""
-OLDEST: Final = 1
+OLDEST: Final = OLDEST_PROTOCOL
 """The oldest supported protocol version."""
 PIECE_BYTES: Final = 1 << 20
 """Chunk size, in bytes, for sending a large body."""

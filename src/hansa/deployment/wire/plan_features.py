@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from hansa._compat.wire.changed_rules import list_changed_rules
+from hansa.core.capabilities import get_stage_facts
+from hansa.core.pipeline import stages
 from hansa.core.wire_features import WireFeature, find_min_protocol
 from hansa.plan import Plan
 
@@ -33,3 +35,7 @@ def _list_used_features(plan: Plan) -> Iterator[WireFeature]:
         WireFeature.COALITIONS: protocol.coalitions is not None,
     }
     yield from (feature for feature in is_used if is_used[feature])
+
+    if "aggregation" in protocol.uses:
+        for stage in stages(plan.aggregation):
+            yield from get_stage_facts(stage).wire_features

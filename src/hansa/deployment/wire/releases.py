@@ -12,10 +12,6 @@ import msgspec
 from hansa.core.message import Message
 from hansa.deployment.wire.packets import Name, RunName
 
-RELEASE_PROTOCOL: Final = 3
-"""The first protocol version in which a hub holds results."""
-LOG_PROTOCOL: Final = 4
-"""The first protocol version in which a node can release a log."""
 MAX_LOG_CHARS: Final = 50_000
 """Maximum length of a released log, which is the end of the whole one."""
 MAX_REASON_CHARS: Final = 500

@@ -19,13 +19,12 @@ from hansa._compat import sentences
 from hansa.core.codes import decode_code, encode_code
 from hansa.core.message import Message, encode
 from hansa.core.patterns.progress import attach_codes, decode_progress, has_codes, read_codes, remove_codes
+from hansa.core.wire_features import Peers, WireFeature
 from hansa.deployment.wire import api, packets
 from hansa.deployment.wire.catalogue import DatasetEntry, NodeList
 from hansa.deployment.wire.reasons import PartiesMissing
 from hansa.errors import MessageError
 
-CODES_PROTOCOL: Final = 3
-"""The first protocol version whose messages have codes."""
 FORMER_ANSWERS: Final[dict[type[Message], type[Message]]] = {
     api.RunList: api.RunListV1,
     api.Event: api.EventV1,
@@ -124,7 +123,7 @@ def _upgrade_view(view: api.RunViewV1) -> api.RunView:
 
 def downgrade(message: Message, protocol: int) -> Message:
     """Return a message in the form that a peer with this protocol version decodes."""
-    if protocol >= CODES_PROTOCOL:
+    if Peers(protocol).support(WireFeature.REASON_CODES):
         return message
 
     if isinstance(message, packets.Answer):

@@ -1,63 +1,24 @@
 """Version negotiation: which release a peer runs, and which runs it can take part in.
 
-Releases 0.1.0 and 0.2.0 both announce software "0.1.0" and protocol 1, although they encode several messages
-differently under the same tags. Later releases use 0.2.0's encodings, so they must recognise 0.1.0 by its behaviour:
-it rejects the tags that 0.2.0 added, and its requests lack the fields that 0.2.0 added.
-
-Peers that can talk to each other may still be unable to share a run, because some algorithms changed their rules with
-protocol 2. :func:`required_protocol` recognises those runs, mostly by the tags of the messages that they use.
+Peers that can talk to each other may still be unable to share a run, because its plan needs a feature that one of them
+lacks. :mod:`hansa.core.wire_features` has the table of features.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, final
 
-import msgspec
+from packaging.version import InvalidVersion, Version
 
-from hansa._compat.sentences import rejects_tag
-from hansa._compat.wire.changed_rules import LEARNER_RUN_PROTOCOLS, REGRESSION_PROTOCOLS, REWEIGHTED_PROTOCOLS
-from hansa.core.message import Frame, Message, fields_of, tag_in
-from hansa.deployment.wire import api
-from hansa.deployment.wire.packets import OLDEST, PROTOCOL, SOFTWARE, LogHead, Refused
+from hansa._compat.wire.first_release import FIRST_RELEASE
+from hansa._compat.wire.message_tags import find_tagged_features
+from hansa._compat.wire.refusals import is_unreadable_plan
+from hansa.core.wire_features import FIRST_RELEASES, UNKNOWN_PEERS, Peers, WireFeature, find_min_protocol
+from hansa.deployment.wire.packets import OLDEST, PROTOCOL, SOFTWARE, Start, StartOfCurrentRun, sentence
 from hansa.deployment.wire.worker_messages import Described
-from hansa.errors import HansaError, VersionMismatch
-
-FIRST_RELEASE: Final = "0.1.0"
-"""The release that is incompatible with all later ones. Release 0.2.0 also announces this version."""
-_PROTOCOL_OF_0_3: Final = 2
-_PROTOCOL_OF_0_4: Final = 3
-_PROTOCOL_OF_0_5: Final = 4
-QUERY_SLOTS_PROTOCOL: Final = _PROTOCOL_OF_0_5
-"""A node keeps separate run slots for queries if both it and its hub have this version."""
-FEATURES: Final = {_PROTOCOL_OF_0_3: ("secure aggregation", "0.3.0")}
-"""By protocol version: the feature that an error names unless it finds a more specific one, and the first release."""
-
-_SECURE_TAGS: Final = ("hansa.secure-sum.", "hansa.encrypted-sum.", "hansa.two-server-sum.", "hansa.proven-sum.")
-_LABEL_PROTECTION_TAGS: Final = (
-    "hansa.regression-begin/1",  # vertical_regression: hosts announce their number of features, for the target noise
-    "hansa.shared-regression.",  # mpc_regression: the guest adds target noise
-    "hansa.tree-transfer-choices/1",  # secureboost with OT: the AES keys are salted
-)
-"""Mark the vertical protocols whose protection of the labels needs protocol 2."""
-_BINNING_TAGS: Final = (
-    "hansa.leaf-task/1",
-    "hansa.edge-task/1",
-    "hansa.bin-task/1",
-    "hansa.bin-sums/1",
-    "hansa.label-sums/1",
-)
-"""Mark boosting, SecureBoost and the information value, in which a party of 0.2.0 would merge distinct values."""
-_SPLIT_LAYOUT_TAG: Final = "hansa.split-derivatives/1"
-"""Marks SecureBoost under textbook Paillier, whose plaintexts 0.4.0 packs in another way."""
-_VERTICAL_TAG: Final = "hansa.same-rows/1"
-_FIRST_RELEASE_FIELDS: Final = {
-    api.Submit.tag: {"plan", "name", "data", "parties", "least", "server", "seconds"},
-    api.Fetch.tag: {"run"},
-}
-"""The fields that 0.1.0 sends in the requests to which all later releases add one field."""
-_PROTOCOLS_WITH_CORRECTED_SETTINGS: Final = ("cross_site", "feddf", "fedex", "fedgkt", "fedmd")
-"""The protocols in which a party of 0.3.0 ignores some settings."""
+from hansa.errors import VersionMismatch
 
 
 @final
@@ -78,20 +39,25 @@ class Peer:
         """Whether this may be release 0.1.0 or 0.2.0."""
         return (self.software, self.protocol) == (FIRST_RELEASE, 1)
 
-    @property
-    def predates_0_3(self) -> bool:
-        """Whether it lacks protocol version 2, and with it the messages and fields that release 0.3.0 added."""
-        return self.protocol < _PROTOCOL_OF_0_3
+    def supports(self, feature: WireFeature) -> bool:
+        """Return whether it has a feature."""
+        return Peers(self.protocol).support(feature)
 
     @property
-    def predates_0_4(self) -> bool:
-        """Whether it lacks protocol version 3, and with it the messages that release 0.4.0 added."""
-        return self.protocol < _PROTOCOL_OF_0_4
+    def supports_everything(self) -> bool:
+        """Whether it has all the features that this machine has."""
+        return all(map(self.supports, WireFeature))
 
     @property
-    def predates_0_5(self) -> bool:
-        """Whether it lacks protocol version 4, and with it the messages that release 0.5.0 added."""
-        return self.protocol < _PROTOCOL_OF_0_5
+    def is_earlier_release(self) -> bool:
+        """Whether it runs an earlier release than this machine. Two releases can speak the same protocol version."""
+        if not self.supports_everything:
+            return True
+
+        try:
+            return Version(self.software) < Version(SOFTWARE)
+        except InvalidVersion:  # another implementation of the protocol
+            return False
 
     @property
     def release(self) -> str:
@@ -134,142 +100,77 @@ def require_hub_protocol(software: str, newest: int, oldest: int) -> None:
         )
 
 
-# Recognising release 0.1.0.
-
-NODE_PROBE: Final = LogHead((1 << 63) - 1, "", [], "")
-"""A 0.2.0 node ignores this unsolicited tree head; a 0.1.0 node rejects its tag."""
+# What the machines of a run support.
 
 
-def rejects_node_probe(refused: Refused) -> bool:
-    """Return whether a node's refusal shows that it runs 0.1.0."""
-    return not refused.run and rejects_tag(refused.reason, LogHead.tag)
+def combine_peers(nodes: Iterable[str], known: Mapping[str, Peer]) -> Peers:
+    """Return what this machine and all of ``nodes`` support. One that is not ``known`` may have any release."""
+    protocols = [known[node].protocol if node in known else OLDEST for node in nodes]
+    return Peers(min([PROTOCOL, *protocols]))
 
 
-def make_hub_probe() -> Message:
-    """Return a request that a hub of 0.1.0 rejects for its tag, and one of 0.2.0 for its field, whose name it logs."""
-    return _make_message(api.Attest.tag, f"harmless version probe by Hansa {SOFTWARE}")
+def list_lacking(feature: WireFeature, nodes: Iterable[str], known: Mapping[str, Peer]) -> list[str]:
+    """Return those of ``nodes`` that are known to lack a feature, sorted."""
+    return sorted({node for node in nodes if node in known and not known[node].supports(feature)})
 
 
-def rejects_hub_probe(error: HansaError) -> bool:
-    """Return whether a hub's answer to :func:`make_hub_probe` shows that it runs 0.1.0."""
-    return rejects_tag(str(error), api.Attest.tag)
+def find_admitted_peers(plan: Described) -> Peers:
+    """Return what every machine supports that can be admitted to a run of this plan."""
+    return Peers(required_protocol(plan))
 
 
-def make_hub_notice() -> Message:
-    """Return a request that explains the mismatch to the operator of a 0.1.0 hub, which logs 80 characters of an unknown tag."""
-    return _make_message(f"Hansa {SOFTWARE} cannot work with this hub's {FIRST_RELEASE}: upgrade the hub", "notice")
+def find_confirmed_peers(plan: Described, start: Start) -> Peers:
+    """Return what a node can rely on in a run that the hub has started with this message."""
+    if not isinstance(start, StartOfCurrentRun):
+        return UNKNOWN_PEERS
+
+    # Only a server on the hub extends the sums of a query whose plan does not require that.
+    protocol = max(WireFeature.CONFIRMED_PEERS.protocol, required_protocol(plan))
+    return Peers(protocol, unconfirmed=frozenset({WireFeature.EXTENDED_QUERY_SUMS}))
 
 
-def is_first_release_request(frame: Frame) -> bool:
-    """Return whether a request that failed to decode has the encoding of 0.1.0.
-
-    Raises:
-        MalformedMessage: it is no frame.
-    """
-    fields = _FIRST_RELEASE_FIELDS.get(tag_in(frame))
-    return fields is not None and fields == set(fields_of(frame))
+# What a plan needs.
 
 
-def _make_message(tag: str, field: str) -> Message:
-    """Return a message of a throwaway class, defined outside the package so that Hansa's message listings omit it."""
-    kind = msgspec.defstruct(
-        "Probe", [("value", bool)], bases=(Message,), module="probe", namespace={"tag": tag}, rename={"value": field}
-    )
-    message = kind(True)
-    assert isinstance(message, Message)
-    return message
+def list_required_features(plan: Described) -> list[WireFeature]:
+    """Return the features that every machine of a run must have, in the order of their table."""
+    found = find_tagged_features(plan.classes)
+    if plan.summary.question:  # also in a stored summary that lists no features
+        found.add(WireFeature.ANALYTICS)
 
-
-# Runs that need a newer protocol.
+    listed = plan.summary.wire_features or ()
+    return [feature for feature in WireFeature if feature in found or feature.name in listed]
 
 
 def required_protocol(plan: Described) -> int:
-    """Return the protocol version that every machine of a run must speak.
+    """Return the protocol version that every machine of a run must speak."""
+    return max(plan.summary.min_protocol, find_min_protocol(list_required_features(plan)))
 
-    The aggregation declares it. The tags cover descriptions stored by 0.2.0, and third-party code that wraps a secure sum.
-    """
-    if _SPLIT_LAYOUT_TAG in plan.classes:
-        return max(plan.summary.min_protocol, _PROTOCOL_OF_0_5)
 
-    rules_changed = _uses_tags(plan, _SECURE_TAGS + _LABEL_PROTECTION_TAGS + _BINNING_TAGS)
-    is_analytics = bool(plan.summary.question)
-    if rules_changed or is_analytics:
-        return max(plan.summary.min_protocol, _PROTOCOL_OF_0_3)
-    return max(plan.summary.min_protocol, 1)
+def excludes_some_peers(plan: Described) -> bool:
+    """Return whether a machine could connect to this one, and yet be too old for the plan."""
+    return required_protocol(plan) > OLDEST
 
 
 def uses_secure_aggregation(plan: Described) -> bool:
     """Return whether a role of the plan receives the messages of a secure sum."""
-    return _uses_tags(plan, _SECURE_TAGS)
+    return WireFeature.SECURE_AGGREGATION in find_tagged_features(plan.classes)
 
 
-def _uses_tags(plan: Described, prefixes: tuple[str, ...]) -> bool:
-    """Return whether a role of the plan receives a message whose tag starts with one of ``prefixes``."""
-    return any(tag.startswith(prefixes) for tag in plan.classes)
+def _name_newest_feature(plan: Described) -> str:
+    """Return the name of the feature that determines :func:`required_protocol`."""
+    required = required_protocol(plan)
+    for feature in list_required_features(plan):
+        if feature.protocol == required:
+            return feature.label.format(algorithm=plan.summary.protocol)
 
-
-def _name_feature(plan: Described, required: int) -> tuple[str, str]:
-    """Return the feature of the plan that needs this protocol version, and the first release that speaks it."""
-    if _SPLIT_LAYOUT_TAG in plan.classes:
-        return "SecureBoost with textbook Paillier encryption", "0.5.0"
-    if required == _PROTOCOL_OF_0_5 and plan.summary.protocol == "transfer_learning":
-        return "transfer learning", "0.5.0"
-    if required == _PROTOCOL_OF_0_5 and plan.summary.definitions is not None:
-        return "a plan with linked tables", "0.5.0"
-    if "hansa.encrypted-sum.paillier-key/1" in plan.classes:
-        return "encrypted_sum with Paillier encryption", "0.5.0"
-    if any("max_norm" in stage.numbers and stage.name == "adaptive_clip" for stage in plan.summary.stages):
-        return "an estimated clip norm, which a privacy budget adds to a plan without clip", "0.5.0"
-    if required == _PROTOCOL_OF_0_5 and plan.summary.terms.has_devices:
-        return "a fleet with verify_norms, prefix or server_noise", "0.5.0"
-    if plan.summary.terms.has_devices:
-        return "a fleet of devices", "0.4.0"
-    if plan.driver:
-        return "a driver", "0.4.0"
-    if plan.summary.definitions is not None:
-        return "a plan with a cohort, variables, a target or features", "0.4.0"
-    if required == _PROTOCOL_OF_0_4:
-        return _name_feature_of_0_4(plan.summary.protocol), "0.4.0"
-
-    feature, release = FEATURES.get(required, ("its aggregation", "a newer release"))
-    if plan.bundle:
-        return "a code bundle", release
-    if plan.summary.question:
-        return "federated analytics", release
-
-    # Secure aggregation and label protection are named in preference to LoRA and binning.
-    uses_pretrained_model = any(name.startswith("hf:") for name in plan.summary.code)
-    if uses_pretrained_model and not _uses_tags(plan, _SECURE_TAGS):
-        return "LoRA", release
-    uses_binning = any(tag in plan.classes for tag in _BINNING_TAGS)
-    if uses_binning and not _uses_tags(plan, _SECURE_TAGS + _LABEL_PROTECTION_TAGS):
-        return "feature binning", release
-    if _VERTICAL_TAG in plan.classes:
-        return "label protection", release
-    return feature, release
-
-
-def _name_feature_of_0_4(algorithm: str) -> str:
-    """Return what makes a plan need release 0.4.0, given the name of its federated protocol."""
-    if algorithm == "analysis":
-        return "a clustering, or an exact query with min_rows above 1"
-    if algorithm == "information_value":
-        return "the binning of information_value"
-    if algorithm in REGRESSION_PROTOCOLS:
-        return "vertical logistic regression"
-    if algorithm in LEARNER_RUN_PROTOCOLS & REWEIGHTED_PROTOCOLS:
-        return f'this learner, or else {algorithm} without mean("uniform")'
-    if algorithm in (*LEARNER_RUN_PROTOCOLS, *_PROTOCOLS_WITH_CORRECTED_SETTINGS):
-        return f"{algorithm} with these settings"
-    if algorithm in REWEIGHTED_PROTOCOLS:
-        return f'{algorithm} without mean("uniform")'
-    return f"{algorithm} with this plan's clipping, compression or weights"
+    return "this plan"  # a plugin, or a summary that an earlier release stored, states only a version
 
 
 def began_under_old_rules(plan: Described) -> bool:
     """Return whether 0.2.0 admitted this attempt at a run whose rules have changed since."""
     is_described_by_old_release = plan.summary.min_protocol == 0
-    return is_described_by_old_release and required_protocol(plan) > 1
+    return is_described_by_old_release and excludes_some_peers(plan)
 
 
 def explain_outdated(plan: Described, peer: Peer, old: str, new: str) -> str:
@@ -281,10 +182,30 @@ def explain_outdated(plan: Described, peer: Peer, old: str, new: str) -> str:
     if peer.protocol >= required:
         return ""
 
-    feature, release = _name_feature(plan, required)
+    feature = _name_newest_feature(plan)
+    release = FIRST_RELEASES.get(required, "a newer release")
     return (
         f"{old} runs Hansa {peer.release} and {new} {SOFTWARE}; {feature} needs protocol {required} (Hansa {release}) "
         f"on every machine of the run: upgrade {old}"
+    )
+
+
+def explain_outdated_hub(hub: Peer, feature: WireFeature) -> str:
+    """Return why a hub that lacks a feature cannot serve a request."""
+    return f"the hub runs Hansa {hub.release}, and {feature.label} needs {feature.release}; upgrade the hub"
+
+
+def explain_refusal(peer: Peer, reason: str) -> str:
+    """Return a node's reason for refusing a plan that the hub has read, led by its release if that is the cause.
+
+    This needs no list of what each release knows, so it also covers the settings that are added later.
+    """
+    if not peer.is_earlier_release or not is_unreadable_plan(reason):
+        return reason
+
+    details = "; ".join(line.removeprefix("plan: ") for line in reason.splitlines())
+    return sentence(
+        f"it needs an upgrade to Hansa {SOFTWARE}, because its release {peer.release} cannot read this plan: {details}"
     )
 
 
@@ -299,7 +220,7 @@ def require_bundle_support(hub: Peer) -> None:
     Raises:
         VersionMismatch: it is too old.
     """
-    if hub.predates_0_3:
+    if not hub.supports(WireFeature.CODE_BUNDLES):
         raise VersionMismatch(
             f"the hub runs Hansa {hub.release} and this machine {SOFTWARE}; a code bundle needs protocol 2 (Hansa 0.3.0)"
             " on every machine of the run: upgrade the hub"
@@ -308,7 +229,7 @@ def require_bundle_support(hub: Peer) -> None:
 
 def explain_upgraded(plan: Described, machine: str) -> str:
     """Return why ``machine`` cannot continue an attempt for which :func:`began_under_old_rules` holds."""
-    feature, _ = _name_feature(plan, required_protocol(plan))
+    feature = _name_newest_feature(plan)
     return (
         f"{machine} was upgraded from Hansa 0.2.0 to {SOFTWARE} during this attempt, and the rules of {feature} differ"
     )

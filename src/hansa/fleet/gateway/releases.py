@@ -7,6 +7,7 @@ import contextlib
 from pathlib import Path
 from typing import Final
 
+from hansa.core.wire_features import WireFeature
 from hansa.deployment.guard.policy.table import is_listed
 from hansa.deployment.node.node import Node
 from hansa.deployment.process.background import report_failure
@@ -31,7 +32,7 @@ async def follow_releases(node: Node, home: Path) -> None:
         try:
             async with node.attested_hub.calling(node.credentials, node.dialled) as hub:
                 greeting = await hub.ask(api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
-                if not Peer(greeting.software, greeting.protocol).predates_0_5:
+                if Peer(greeting.software, greeting.protocol).supports(WireFeature.FLEET_RELEASES):
                     await _follow(node, hub, home)
             await asyncio.sleep(_OLD_HUB_SECONDS)
         except (HansaError, OSError) as error:

@@ -6,8 +6,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, final
 
-from hansa.core.party import Party
+from hansa.core.party import Party, get_peers
 from hansa.core.protocol import Aggregation
+from hansa.core.wire_features import WireFeature
 from hansa.errors import QuorumNotReached
 from hansa.horizontal.engine.local_baselines import compute_win_rates
 from hansa.horizontal.engine.scoring import UNWEIGHTED_NOTE, EvaluateTask, collect_scores, is_unweighted, request_scores
@@ -54,7 +55,7 @@ async def evaluate_parties(
     metric_defs: Mapping[str, Metric],
 ) -> tuple[PartyMetrics, dict[str, str]]:
     """Evaluate a model at training and held-out clients. Also return the notes that are the same in every round."""
-    may_sum = not (me.data.has_unchecked_peers or me.may_have_peers_before_0_5)
+    may_sum = not me.data.has_unchecked_peers and get_peers(me).support(WireFeature.SUMMED_METRICS)
     secure_sum = aggregation if may_sum and aggregation is not None and can_sum_scores(aggregation) else None
 
     asked = [*trained, *unseen]

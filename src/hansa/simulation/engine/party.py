@@ -21,10 +21,20 @@ import numpy as np
 
 from hansa.core.examples import Examples, Shard
 from hansa.core.message import Message, decode, encode, wire_size
-from hansa.core.party import BatchReceiver, Party, SecureSumEmulation, Senders, accepts, format_senders, is_due
+from hansa.core.party import (
+    BatchReceiver,
+    Party,
+    SecureSumEmulation,
+    Senders,
+    accepts,
+    format_senders,
+    get_peers,
+    is_due,
+)
 from hansa.core.protocol import OBSERVER, OWNER
 from hansa.core.replay import Kind
 from hansa.core.rng import Key
+from hansa.core.wire_features import WireFeature
 from hansa.errors import DeadlineExpired, RunError
 from hansa.simulation.engine import signing
 from hansa.simulation.engine.batching import Job
@@ -232,7 +242,7 @@ class SimulatedParty(Party):
 
     @property
     def keeps_session_keys(self) -> bool:
-        return self.runtime.keeps_session_keys and not self.may_have_peers_before_0_5
+        return self.runtime.keeps_session_keys and get_peers(self).support(WireFeature.SESSION_KEYS)
 
     @property
     def cache(self) -> dict[str, Any]:

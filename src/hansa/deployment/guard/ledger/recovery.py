@@ -21,6 +21,7 @@ from typing import Final, final
 
 from msgspec.structs import replace
 
+from hansa.core.wire_features import WireFeature
 from hansa.deployment.guard.ledger.copies import Ledger
 from hansa.deployment.guard.policy import ANY, Policy
 from hansa.deployment.process.logs import Log
@@ -29,7 +30,6 @@ from hansa.deployment.store.tables.ledger_gaps import ALL_DATASETS, Gap, GapCaus
 from hansa.deployment.store.tables.served_rows import WINDOW_SECONDS
 from hansa.deployment.transport.hub_client import Caller
 from hansa.deployment.wire.charges import (
-    HISTORY_PROTOCOL,
     Charge,
     History,
     Participation,
@@ -73,7 +73,7 @@ class LedgerRecovery:
     @property
     def hub_lists_runs(self) -> bool:
         """Whether the hub's release can tell the node which runs it has missed."""
-        return self._runs.hub_protocol() >= HISTORY_PROTOCOL
+        return self._runs.hub_supports(WireFeature.LEDGER_HISTORY)
 
     # Finding gaps.
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from hansa.core.wire_features import Peers, WireFeature
 from hansa.deployment.guard.offer_checks import find_data_owner
 from hansa.deployment.guard.policy import Policy
 from hansa.deployment.guard.policy.refusal import refuse
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.wire.packets import Offer
-from hansa.deployment.wire.releases import RELEASE_PROTOCOL
 from hansa.deployment.wire.results import PERSONALIZED_MODEL
 from hansa.deployment.wire.worker_messages import Described
 
@@ -19,7 +19,7 @@ def needs_hold(policy: Policy, offer: Offer, plan: Described, me: str) -> bool:
 
 def require_holdable(policy: Policy, offer: Offer, plan: Described, hub_protocol: int) -> None:
     """Raise ``PolicyRefused`` unless the hub can hold a run's result, and may show it to this node's owner."""
-    if hub_protocol < RELEASE_PROTOCOL:
+    if not Peers(hub_protocol).support(WireFeature.HELD_RESULTS):
         refuse(policy, "release", '= "manual" needs a hub of Hansa 0.4.0 or later to hold the result; upgrade the hub')
 
     if plan.driver:

@@ -15,6 +15,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple, final
 
+from hansa.core.wire_features import WireFeature
 from hansa.deployment.hub.lifecycle.causes import explain_shortfall, is_irreplaceable
 from hansa.deployment.hub.run_events import RunEvents
 from hansa.deployment.identity.names import HUB
@@ -169,7 +170,7 @@ class Absentees:
 
         for node in _find_waiting_nodes(plan, seats):
             needs_update = changed or node == also_to
-            if needs_update and self._connected(node) and not self._peers[node].predates_0_3:
+            if needs_update and self._connected(node) and self._peers[node].supports(WireFeature.ABSENCES):
                 self._run_events.send(node, Absences(run, record.attempt, absent.offline, absent.gone, round))
 
     def _find_absent(self, plan: Described, seats: list[Seat]) -> _Absent:

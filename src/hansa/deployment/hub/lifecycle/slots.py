@@ -17,10 +17,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from hansa.core.wire_features import WireFeature
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.store import Record, Seat
 from hansa.deployment.wire.reasons import Busy, CalledUp, OnStandby, is_occupied
-from hansa.deployment.wire.versions import QUERY_SLOTS_PROTOCOL, Peer
+from hansa.deployment.wire.versions import Peer
 
 
 class Pool(NamedTuple):
@@ -34,7 +35,7 @@ def find_pools(record: Record, nodes: Iterable[str], peers: Mapping[str, Peer]) 
     """Return the pool that a run uses at each of these nodes. A node before 0.5.0 has only one."""
     pools = set()
     for node in nodes:
-        has_query_slots = node in peers and peers[node].protocol >= QUERY_SLOTS_PROTOCOL
+        has_query_slots = node in peers and peers[node].supports(WireFeature.QUERY_SLOTS)
         pools.add(Pool(node, has_query_slots and record.described.is_code_free_query))
     return pools
 

@@ -6,13 +6,14 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from hansa.core.wire_features import WireFeature
 from hansa.deployment.hub.resuming.constraints import may_have_coupled_state
 from hansa.deployment.hub.run_events import Ending, failed, request_of, shape_of
 from hansa.deployment.store import Record, Seat
 from hansa.deployment.store.tables.attempts import Attempt
 from hansa.deployment.wire import events, packets
 from hansa.deployment.wire.api import Participant, RunView
-from hansa.deployment.wire.versions import Peer
+from hansa.deployment.wire.versions import Peer, list_lacking
 from hansa.errors import DataError
 
 
@@ -74,7 +75,7 @@ def find_outdated(
     if not have_parties_changed or not may_have_coupled_state(record.described):
         return None
 
-    outdated = sorted({host for host in hosts if host in peers and peers[host].predates_0_4})
+    outdated = list_lacking(WireFeature.CHANGED_PARTIES, hosts, peers)
     if not outdated:
         return None
 

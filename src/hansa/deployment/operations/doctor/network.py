@@ -9,6 +9,7 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Final
 
+from hansa.core.wire_features import WireFeature
 from hansa.deployment.client import credentials_at, is_free, listens_at
 from hansa.deployment.identity.certificates import BACKDATE
 from hansa.deployment.identity.credentials import Credentials
@@ -20,7 +21,7 @@ from hansa.deployment.transport.dialer import Dialer
 from hansa.deployment.transport.reachability import diagnose_member
 from hansa.deployment.transport.settings import apply_node_network
 from hansa.deployment.wire import api, packets
-from hansa.deployment.wire.versions import FEATURES, Peer
+from hansa.deployment.wire.versions import Peer
 from hansa.errors import HansaError, IdentityError, Unreachable, VersionMismatch
 
 MAX_CLOCK_SKEW: Final = 60.0
@@ -163,8 +164,8 @@ def _check_versions(greeting: api.Greeting) -> Diagnostic:
     if greeting.oldest > packets.PROTOCOL:
         return Diagnostic("problem", "versions", f"{hub}, {local} {packets.PROTOCOL}; upgrade Hansa here")
 
-    missing = [feature for protocol, (feature, _) in FEATURES.items() if protocol > greeting.protocol]
-    if missing:
-        text = f"{hub}; nodes of {packets.SOFTWARE} refuse {' and '.join(missing)} until the hub is upgraded"
+    feature = WireFeature.SECURE_AGGREGATION
+    if not Peer(greeting.software, greeting.protocol).supports(feature):
+        text = f"{hub}; nodes of {packets.SOFTWARE} refuse {feature.label} until the hub is upgraded"
         return Diagnostic("warning", "versions", text)
     return Diagnostic("ok", "versions", hub)

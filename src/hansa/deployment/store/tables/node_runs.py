@@ -14,6 +14,7 @@ import msgspec
 from hansa.core.codes import Code, decode_code, encode_code
 from hansa.core.message import decode, encode
 from hansa.core.table.run_schema import RunSchema
+from hansa.core.wire_features import Peers, WireFeature
 from hansa.deployment.store.database import Database
 from hansa.deployment.store.digests import compute_digest
 from hansa.deployment.store.tables.bundles import BundleTable
@@ -219,6 +220,10 @@ class NodeRunTable:
         """
         rows = self._db.read("SELECT version FROM hub_protocol")
         return int(rows[0][0]) if rows else OLDEST
+
+    def hub_supports(self, feature: WireFeature) -> bool:
+        """Return whether the hub had a feature at the last connection."""
+        return Peers(self.hub_protocol()).support(feature)
 
     def set_hub_protocol(self, version: int) -> None:
         """Store the protocol version that the hub and this node have negotiated."""
