@@ -6,10 +6,11 @@ import pytest
 from scipy import optimize
 
 import hansa as hs
+from hansa._compat.queries.flags import write_peers
 from hansa.analytics import Analysis, Answer, Cox, Table
 from hansa.analytics.inference import concordance, cox_merging
 from hansa.analytics.inference.follow_up import FollowUp
-from hansa.analytics.query import CURRENT_PARTIES
+from hansa.core.wire_features import Peers, WireFeature
 from hansa.errors import ConfigError, HansaError, RunError
 from tests.analytics.cohorts import (
     COHORT,
@@ -167,7 +168,7 @@ def test_sums_of_0_4_test_proportional_hazards_only_with_pooled_risk_sets(settin
     while isinstance(state, dict):
         sums = {name: 1.0 * values for name, values in query.sums(table, state).items()}
         assert not any(name.startswith("extended") for name in sums)
-        state = query.next(state, {**sums, CURRENT_PARTIES: np.ones(())})
+        state = query.next(state, {**sums, **write_peers(Peers(WireFeature.POOLED_HAZARDS_TEST.protocol))})
 
     assert ("not tested" in str(state)) == ("proportional hazards" not in state.tables) == bool(settings)
 

@@ -22,6 +22,7 @@ from hansa.analytics import (
     Validation,
 )
 from hansa.analytics.rounds.setup import QuerySetup
+from hansa.core.wire_features import Peers, WireFeature
 from hansa.errors import HansaError
 from hansa.privacy.threat_models import Situation, find_threat_model
 from tests.generated.disclosure.hospitals import POLICY, SITES, change_rules, simulate_at_nodes
@@ -262,7 +263,7 @@ def test_with_an_older_machine_the_answer_says_what_is_not_checked(monkeypatch):
     monkeypatch.setattr(
         QuerySetup,
         "make_first_state",
-        lambda self, **flags: make_first_state(self, **flags | {"peers_have_0_5": False}),
+        lambda self, peers: make_first_state(self, Peers(WireFeature.MODEL_CELLS.protocol - 1)),
     )
 
     assert "not checked for small counts" in " ".join(ask(logistic("bleed ~ frail"), draw_trial()).sentences)

@@ -16,7 +16,7 @@ numbers 2r - 1 and 2r. The first is left out if the findings of an earlier round
 Two kinds of sums accompany the query's own. Those of the answer's accounting (:mod:`hansa.analytics.accounting.census`) are
 sent once, in the first round in which the query knows its rows. Those with which the parties agree on the spelling of
 categories (:mod:`hansa.analytics.spelling_rules`) are sent in the first round. Neither is sent under noise, or if a party may
-run 0.3.0, and each question says whether they are.
+not support them, and each question says whether they are.
 
 A *cell* is a sum that counts rows. An *optional* sum is one that a party may
 omit, and that is never sent under noise. DP noise can come from two places: each party adds that of
@@ -37,6 +37,7 @@ from typing import Any, Final, final
 
 from msgspec.structs import replace
 
+from hansa._compat.queries.flags import PLAIN_SUMS_ONLY, settle_peers
 from hansa.aggregation.dp.failures import conceal_failure
 from hansa.aggregation.dp.record_level import RecordLevelDP
 from hansa.aggregation.statistics.exact_sum import ExactSum, find_clip_norm, is_noisy, require_linear
@@ -75,6 +76,7 @@ from hansa.core.disclosure.row_sets import RowSet
 from hansa.core.examples import Shard
 from hansa.core.learner import Learner
 from hansa.core.party import Party
+from hansa.core.party.interface import get_peers
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import (
@@ -242,7 +244,7 @@ class Analysis(Protocol):
         return exchanges_per_round * (self._query.rounds + repeated_rounds)
 
     def count_checker_exchanges(self, aggregation: Aggregation[Any, Any]) -> int:
-        """Return the number of further exchanges that the output checker may need if all machines have release 0.5.0."""
+        """Return the number of further exchanges that the output checker may need if all machines support them."""
         setup = self._make_setup(aggregation)
         return self._count_exchanges_per_round(setup) * setup.spare_rounds
 
@@ -496,9 +498,7 @@ class Analysis(Protocol):
             footprints = checkpoint.footprints
             if len(contributors) < len(checkpoint.parties):
                 note = f"the query restarts with {len(contributors)} of {len(checkpoint.parties)} sites"
-                first_state = setup.make_first_state(
-                    is_extended=state.are_peers_current, peers_have_0_5=state.peers_have_0_5
-                )
+                first_state = setup.make_first_state(state.peers)
                 result = server.NextRound(first_state, note=note)
             elif state.requested or state.left_out != left_out:
                 result = server.NextRound(state, checkpoint.accounting)
@@ -546,13 +546,12 @@ class Analysis(Protocol):
 
     def _make_initial_state(self, setup: QuerySetup, me: Party) -> PublicState:
         """Return the state of a new run, which asks for no sums that one of its parties could not send."""
-        # No machine of 0.3.0 takes part in a plan that needs the output checker, or that has a study.
+        if setup.has_noise:  # the noise would not cover any further sum
+            return setup.make_first_state(PLAIN_SUMS_ONLY)
+
         has_study = bool(setup.study.criteria or setup.study.compared_labels)
-        excludes_older_peers = setup.checks_outputs or has_study
-        are_peers_current = excludes_older_peers or not me.may_have_older_peers or isinstance(setup.query, Attrition)
-        return setup.make_first_state(
-            is_extended=are_peers_current and not setup.has_noise, peers_have_0_5=not me.may_have_peers_before_0_5
-        )
+        needs_extended_sums = setup.checks_outputs or has_study or isinstance(setup.query, Attrition)
+        return setup.make_first_state(settle_peers(get_peers(me), needs_extended_sums=needs_extended_sums))
 
     async def _run_round(
         self, aggregation: Aggregation[Any, Any], me: Party, setup: QuerySetup, checkpoint: Inquiry, quorum: int
@@ -734,7 +733,7 @@ def _make_sum(
     aggregation: Aggregation[Any, Any], setup: QuerySetup, question: Question, state: PublicState
 ) -> ExactSum:
     size = count_elements(setup.list_shapes(state, question.parties))
-    return make_sum(aggregation, question, size, setup.choose_range(state), are_peers_current=state.are_peers_current)
+    return make_sum(aggregation, question, size, setup.choose_range(state), peers=state.peers)
 
 
 async def _compute_vector(

@@ -46,17 +46,17 @@ def adapt_peers(party: object) -> Peers:
     have_0_5 = not getattr(party, "may_have_peers_before_0_5", not declares_0_5)
     if (have_0_4, have_0_5) == (declares_0_4, declares_0_5):
         return declared
-    return _read_flags(have_0_4, have_0_5)
+    return read_flags(have_0_4, have_0_5)
 
 
 def read_peers(setup: Setup) -> Peers:
     """Return the peers in a worker's setup, which may come from an owner process that knows only the flags."""
     if not setup.peers_protocol:
-        return _read_flags(bool(setup.peers_are_current), bool(setup.peers_have_0_5))
+        return read_flags(bool(setup.peers_are_current), bool(setup.peers_have_0_5))
     return Peers(setup.peers_protocol, frozenset() if setup.peers_are_current else frozenset({_FEATURE_OF_0_4}))
 
 
-def _read_flags(have_0_4: bool, have_0_5: bool) -> Peers:
+def read_flags(have_0_4: bool, have_0_5: bool) -> Peers:
     """Return the peers that are known to have these releases."""
     if have_0_5:
         return Peers(_FEATURE_OF_0_5.protocol, frozenset() if have_0_4 else frozenset({_FEATURE_OF_0_4}))

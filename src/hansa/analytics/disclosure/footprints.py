@@ -10,7 +10,6 @@ They accompany the counts of the accounting, and only if the run has something t
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, cached_property, partial
@@ -22,7 +21,7 @@ import numpy as np
 
 from hansa.analytics.factors.labels import encode_levels, factorize
 from hansa.analytics.factors.query import FactorQuery
-from hansa.analytics.query import Answer, Query, State, Sums, get_weights
+from hansa.analytics.query import Query, State, Sums, get_weights
 from hansa.analytics.table import SITE, Label, Table
 from hansa.analytics.vectors import Shapes
 from hansa.core.disclosure.tallies import count_people
@@ -114,7 +113,8 @@ class FootprintLayout:
         return self._facts.group_column or self._facts.treatment_column
 
     @cached_property
-    def _sums(self) -> list[_Sum]:
+    def sums(self) -> list[_Sum]:
+        """The sums, in the order in which their footprints are sent."""
         query = self.query
         if query.reveals == "no sums":
             return []
@@ -143,7 +143,7 @@ class FootprintLayout:
     @property
     def shapes(self) -> Shapes:
         """The shapes of what a site sends."""
-        return {_CHECKSUMS: (len(self._sums), self._buckets), _SIZES: (len(self._sums), 3), _ABSTENTIONS: ()}
+        return {_CHECKSUMS: (len(self.sums), self._buckets), _SIZES: (len(self.sums), 3), _ABSTENTIONS: ()}
 
     def compute_sums(self, table: Table, key: bytes | None, min_people: int) -> dict[str, Array]:
         """Return a site's sketches.
@@ -156,7 +156,7 @@ class FootprintLayout:
         sent = {name: np.zeros(shape) for name, shape in self.shapes.items()}
         sent[_ABSTENTIONS] += key is None
         selection = self.query.select_rows(self.state)
-        if selection is None or not self._sums:
+        if selection is None or not self.sums:
             return sent
 
         weights = get_weights(table) * selection.apply_filters(table)
@@ -166,7 +166,7 @@ class FootprintLayout:
         read_values = cache(partial(_read_values, table))
         read_levels = cache(lambda name: encode_levels(table, name, self._levels[name]))
 
-        for index, (column, other, level) in enumerate(self._sums):
+        for index, (column, other, level) in enumerate(self.sums):
             factors = weights
             is_hidden_site_term = self.query.adjusts_for_site and table.is_site(other)
             if is_hidden_site_term or (other and not _was_read(table, other)):
@@ -192,29 +192,16 @@ class FootprintLayout:
         has_checksums = total[_ABSTENTIONS] < 0.5
 
         footprints = []
-        for term, checksums, sizes in zip(self._sums, all_checksums.tolist(), total[_SIZES].tolist(), strict=True):
+        for term, checksums, sizes in zip(self.sums, all_checksums.tolist(), total[_SIZES].tolist(), strict=True):
             people, fractions, deriving_sites = sizes
             if round(people) >= self.min_rows:
                 footprints.append(
-                    self._describe(term, fractions, checksums if has_checksums else [], deriving_sites > 0.5)
+                    self.describe(term, fractions, checksums if has_checksums else [], deriving_sites > 0.5)
                 )
         return footprints
 
-    def estimate(self, answer: Answer) -> list[Footprint]:
-        """Return footprints with only the numbers of rows that an answer states, since a site of 0.4.0 sends none."""
-        rows_used = answer.accounting.rows_used if answer.accounting else None
-        rows = answer.notes.get("rows", math.nan) if rows_used is None else rows_used
-        first_column = answer[answer.names[0]] if self.query.reveals == "lines" else {}
-
-        footprints = []
-        for term in self._sums:
-            # Statistics gives each column's number of values, and a Table 1 that of its missing ones.
-            with_values = first_column.get(term.column, rows - first_column.get(f"{term.column} missing", 0))
-            if not term.other:
-                footprints.append(self._describe(term, with_values, [], is_derived=False))
-        return footprints
-
-    def _describe(self, term: _Sum, people: float, checksums: list[int], is_derived: bool) -> Footprint:
+    def describe(self, term: _Sum, people: float, checksums: list[int], is_derived: bool) -> Footprint:
+        """Return the footprint of one of :attr:`sums`."""
         reveals = self.query.reveals
         rank = OTHER
         if reveals == "group sizes" or term.column == self._grouping:

@@ -13,6 +13,7 @@ from typing import Final, final
 import msgspec
 import numpy as np
 
+from hansa._compat.queries.flags import PEERS_ENTRY, PLAIN_SUMS_ONLY, decode_peers, encode_peers
 from hansa.analytics.disclosure.declarations import declare_indicators
 from hansa.analytics.disclosure.leverage_checks import Leverage
 from hansa.analytics.disclosure.study_checks import declare_study
@@ -22,7 +23,6 @@ from hansa.analytics.query import (
     FINDING,
     HIDES_EMPTY_CELLS,
     MIN_ROWS,
-    PARTIES_HAVE_0_5,
     SUPPRESSED,
     Query,
     State,
@@ -39,6 +39,7 @@ from hansa.core.study.definitions import fold_name
 from hansa.core.table import Column, StudyOutline
 from hansa.core.table import Table as TypedTable
 from hansa.core.tensor import Array, Tensor
+from hansa.core.wire_features import Peers
 
 FLAGS: Final = "@flags"
 """The sum, in a tally and beside a query's own sums, of the criteria that the parties ask for."""
@@ -69,9 +70,9 @@ class PublicState:
         requested: the supports that the parties are asked to tally. If there are none, they send the query's sums.
         partial_parties: the largest number of parties that withheld something in a round so far.
         spelling_rules: the rule for each of the query's hashed columns. It is None if the parties compare exact spellings
-            and count no rows, as they do under noise, and as those of 0.3.0 always do.
+            and count no rows, which they do unless ``peers`` support the extended sums.
         counts_rows: whether the sums of the answer's accounting accompany the query's in this round.
-        peers_have_0_5: whether no machine has a release before 0.5.0. Otherwise all sums keep the layout of 0.4.0.
+        peers: what the run relies on all machines to support. Under noise that is nothing beyond the query's own sums.
         left_out: the variables without which the query goes on, because they single out a few people.
         sends_footprints: whether :mod:`~hansa.analytics.disclosure.footprints` accompany the sums of the accounting.
         uncovered: those of ``left_out`` that are left out because too few sites have them instead.
@@ -84,16 +85,11 @@ class PublicState:
     partial_parties: int = 0
     spelling_rules: tuple[SpellingRule, ...] | None = None
     counts_rows: bool = False
-    peers_have_0_5: bool = False
+    peers: Peers = PLAIN_SUMS_ONLY
     left_out: tuple[str, ...] = ()
     sends_footprints: bool = False
     uncovered: tuple[str, ...] = ()
     coverage_remarks: tuple[str, ...] = ()
-
-    @property
-    def are_peers_current(self) -> bool:
-        """Whether no party has a release before 0.4.0. Only then does the server send rules for spellings."""
-        return self.spelling_rules is not None
 
     @property
     def asks_for_spellings(self) -> bool:
@@ -105,7 +101,7 @@ class PublicState:
         return PublicState(
             query,
             spelling_rules=self.spelling_rules,
-            peers_have_0_5=self.peers_have_0_5,
+            peers=self.peers,
             left_out=self.left_out,
             sends_footprints=self.sends_footprints,
             uncovered=self.uncovered,
@@ -123,8 +119,8 @@ class PublicState:
             arrays[_SPELLING_RULES] = np.array(self.spelling_rules, np.int64)
         if self.counts_rows:
             arrays[_COUNTS_ROWS] = np.array(True)
-        if self.peers_have_0_5:
-            arrays[PARTIES_HAVE_0_5] = np.array(True)
+        if encode_peers(self.peers):
+            arrays[PEERS_ENTRY] = np.array(True)
         texts = {_LEFT_OUT: self.left_out, _UNCOVERED: self.uncovered, _COVERAGE: self.coverage_remarks}
         for name, entries in texts.items():
             if entries:
@@ -153,7 +149,7 @@ class PublicState:
                 spelling_rules = tuple(map(SpellingRule, tensor.array.tolist()))
             elif name in texts:
                 texts[name] = msgspec.json.decode(tensor.array.tobytes(), type=tuple[str, ...])
-            elif name not in (_COUNTS_ROWS, _SENDS_FOOTPRINTS, PARTIES_HAVE_0_5, POSITION):
+            elif name not in (_COUNTS_ROWS, _SENDS_FOOTPRINTS, PEERS_ENTRY, POSITION):
                 query[name] = tensor.array
 
         return PublicState(
@@ -163,7 +159,7 @@ class PublicState:
             partial_parties,
             spelling_rules=spelling_rules,
             counts_rows=_COUNTS_ROWS in tensors,
-            peers_have_0_5=PARTIES_HAVE_0_5 in tensors,
+            peers=decode_peers(PEERS_ENTRY in tensors, has_extended_sums=spelling_rules is not None),
             left_out=texts[_LEFT_OUT],
             uncovered=texts[_UNCOVERED],
             coverage_remarks=texts[_COVERAGE],

@@ -16,12 +16,13 @@ from hansa.analytics.formulas.variables import Variable
 from hansa.analytics.inference.design_matrix import RegressionQuery
 from hansa.analytics.inference.model_cells import FLAG_VALUES, Finding, ModelCells, Outcome
 from hansa.analytics.inference.model_output import protect
-from hansa.analytics.query import CHECKS_INFERENCE, PARTIES_HAVE_0_5, Answer, State, Sums, get_min_rows
+from hansa.analytics.query import CHECKS_INFERENCE, Answer, State, Sums, get_min_rows, read_peers
 from hansa.analytics.table import SITE, SITE_ALIAS, Table
 from hansa.analytics.wide_sums import decode_moments
 from hansa.core.disclosure.suppression import find_small_cells
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.tensor import Array
+from hansa.core.wire_features import WireFeature
 from hansa.privacy import phrases
 
 THREAT_MODEL: Final = ThreatModel(
@@ -32,7 +33,10 @@ THREAT_MODEL: Final = ThreatModel(
     only_if={phrases.ADJUSTS_FOR_SITE: lambda run: run.component._list_site_variables()},
 )
 
-_NOT_CHECKED: Final = "The model is not checked for small counts that it implies, because a machine of the run may have a release before 0.5.0."
+_NOT_CHECKED: Final = (
+    "The model is not checked for small counts that it implies, because a machine of the run may have a release before"
+    f" {WireFeature.MODEL_CELLS.release}."
+)
 
 
 class CheckedModel(RegressionQuery):
@@ -133,7 +137,7 @@ class CheckedModel(RegressionQuery):
         request = {**state, FLAG_VALUES: self._find_flags(design, summary)}
         if not self._list_cells(request).spans and not self.adjusts_for_site:
             return state
-        if PARTIES_HAVE_0_5 in summary:
+        if read_peers(summary).support(WireFeature.MODEL_CELLS):
             return request
         return design.add_remarks(_NOT_CHECKED).to_state(state) if CHECKS_INFERENCE in summary else state
 

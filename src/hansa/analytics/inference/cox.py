@@ -66,14 +66,13 @@ from hansa.analytics.inference.follow_up import FollowUp, FollowUpColumns, norma
 from hansa.analytics.inference.follow_up_checks import CoveredRows, declare_events, declare_follow_up
 from hansa.analytics.inference.model_cells import list_penalties
 from hansa.analytics.query import (
-    CURRENT_PARTIES,
-    PARTIES_HAVE_0_5,
     REPEATED_PEOPLE,
     Answer,
     State,
     Sums,
     get_min_rows,
     get_suppressed,
+    read_peers,
     require_columns,
     require_finite,
     require_rows,
@@ -85,6 +84,7 @@ from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Support
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.tensor import Array
+from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError, RunError
 
 THREAT_MODEL: Final = ThreatModel(
@@ -536,9 +536,8 @@ class Cox(ClusteredModel):
         """Return the state of the first Newton step on pooled risk sets."""
         state = cox_pooled.start_fit(state, by_stratum, is_efron=self.ties == "efron")
 
-        # A party of 0.3.0 cannot send the sum that the test of proportional hazards needs.
         times = cox_grid.to_times(self.grid, state["times"])
-        if CURRENT_PARTIES in total and np.ptp(times) > 0:
+        if read_peers(total).support(WireFeature.POOLED_HAZARDS_TEST) and np.ptp(times) > 0:
             return {**state, "clock": np.array([times.mean(), times.std()])}
         return state
 
@@ -548,7 +547,7 @@ class Cox(ClusteredModel):
         if not isinstance(result, newton.Maximum):
             return result
 
-        if "clock" in state and PARTIES_HAVE_0_5 in total:
+        if "clock" in state and read_peers(total).support(WireFeature.HAZARDS_TEST_RESIDUALS):
             state = {**state, "extended": np.ones(())}
         return _record_maximum(state, result, total)
 
@@ -571,7 +570,7 @@ class Cox(ClusteredModel):
         if "clock" in state:
             times = proportional_hazards.standardize_times(cox_grid.to_times(self.grid, state["times"]), state)
             state = {**state, **cox_pooled.extend_derivatives(sets, result.coefficients, total, times)}
-            if PARTIES_HAVE_0_5 in total:
+            if read_peers(total).support(WireFeature.HAZARDS_TEST_RESIDUALS):
                 hazards["timed hazards"] = partial_likelihood.tabulate_hazards(sets, size, times)
 
         if self._is_robust(state):
@@ -632,7 +631,7 @@ class Cox(ClusteredModel):
         else:
             remarks.append(
                 "Proportional hazards are not tested: the events have too few different times, or a machine of the run may"
-                " have a release before 0.5.0."
+                f" have a release before {WireFeature.HAZARDS_TEST_RESIDUALS.release}."
             )
 
         # The strata have no coefficients, so the fit predicts without their levels.

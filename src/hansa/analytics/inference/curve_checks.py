@@ -16,6 +16,7 @@ from hansa.analytics.query import CHECKS_INFERENCE, SUPPRESSED, Sums, get_suppre
 from hansa.analytics.table import Table
 from hansa.core.disclosure import Cells, Steps, Support
 from hansa.core.tensor import Array
+from hansa.core.wire_features import WireFeature
 
 _OUTCOMES: Final = {"event": DIED, "competing event": COMPETED, "censoring": CENSORED}
 _CAUSES: Final = ("event", "competing event")
@@ -83,7 +84,8 @@ class CurveSteps:
             self.has_competing,
             is_fixed=True,
             guards_inference=True,
-            is_pooled_since_0_5=not self.has_competing,  # 0.4.0 cannot read such a plan
+            # A machine that can read a plan with competing events also has this support.
+            wire_feature=None if self.has_competing else WireFeature.CURVE_POINTS,
         )
         supports: list[Support[Table]] = [points]
 

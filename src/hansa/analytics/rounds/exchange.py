@@ -16,6 +16,7 @@ from hansa.analytics.rounds.setup import SumRange
 from hansa.core.party import Party, broadcast
 from hansa.core.protocol import Aggregation, StageState
 from hansa.core.tensor import Array, Tensor
+from hansa.core.wire_features import Peers, WireFeature
 
 
 class Exchange(NamedTuple):
@@ -36,9 +37,9 @@ def make_sum(
     size: int,
     sum_range: SumRange,
     *,
-    are_peers_current: bool = True,
+    peers: Peers,
 ) -> ExactSum:
-    """Return the exact summation for a question's exchange; ``are_peers_current`` if no party has a release before 0.4.0."""
+    """Return the exact summation for a question's exchange, in a form that the ``peers`` support."""
     # The sum is bound to all public state, so a server that sends different states to the parties cannot unmask it.
     public_state = dict(question.told)
     for name, value in question.state.items():
@@ -55,7 +56,7 @@ def make_sum(
         largest=sum_range.largest,
         told=public_state,
         precision=sum_range.precision,
-        may_omit_recovery=are_peers_current,
+        may_omit_recovery=peers.support(WireFeature.SUMS_WITHOUT_RECOVERY),
     )
 
 

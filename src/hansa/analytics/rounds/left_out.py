@@ -15,6 +15,7 @@ from hansa.analytics.formulas.supports import find_subject
 from hansa.analytics.query import Answer
 from hansa.analytics.rounds.setup import QuerySetup
 from hansa.core.disclosure.supports import DisclosureError, SingledOut
+from hansa.core.wire_features import WireFeature
 from hansa.errors import MessageRefused
 
 _EMPTY_LINE: Final = "@empty line/"
@@ -26,10 +27,10 @@ def leave_out(setup: QuerySetup, state: PublicState, finding: SingledOut) -> Pub
     """Return the state from which the query goes on without the variables that single out a few people.
 
     Raises:
-        DisclosureError: the query cannot do without them, or a party of 0.4.0 could not follow.
+        DisclosureError: the query cannot do without them, or a party does not support that.
     """
     for labels in finding.choices:
-        if not state.peers_have_0_5 or not set(labels).isdisjoint(state.left_out):
+        if not state.peers.support(WireFeature.OMITTED_VARIABLES) or not set(labels).isdisjoint(state.left_out):
             continue
 
         left_out = (*state.left_out, *dict.fromkeys(labels))

@@ -25,6 +25,7 @@ from hansa.core.examples import Shard
 from hansa.core.party import Party
 from hansa.core.table import Table as TypedTable
 from hansa.core.tensor import Array
+from hansa.core.wire_features import WireFeature
 
 ReleasedSums = NewType("ReleasedSums", Mapping[str, Array])
 """Sums that have passed the output checker. Only this module builds them."""
@@ -153,8 +154,9 @@ def _sum_rows(round: RoundSetup, data: PartyRows) -> ReleasedSums:
     rules = checker.criteria if setup.checks_outputs else Criteria(min_rows=1)
     judges_locally = not setup.is_secure or checker.rules.scope == "site"
 
-    # A site of 0.4.0 flags the labels of all variables, so the others must too, or the sums of the flags would be wrong.
-    names_read = data.names_read | table.reading.columns if state.peers_have_0_5 else None
+    # If one site flags the labels of all variables, the others must too, or the sums of the flags would be wrong.
+    flags_only_read = state.peers.support(WireFeature.RELEVANT_LABELS)
+    names_read = data.names_read | table.reading.columns if flags_only_read else None
     return ReleasedSums(sums | census.compute_sums(table, rules, judges_locally=judges_locally, names_read=names_read))
 
 
@@ -293,7 +295,7 @@ def _check_columns(setup: QuerySetup, data: PartyRows, state: PublicState, table
     Raises:
         DisclosureRefusal: it does not offer one, or allows no output per site.
     """
-    if state.peers_have_0_5 and setup.query.adjusts_for_site:  # an older server would show the sites' terms
+    if state.peers.support(WireFeature.HIDDEN_SITE_TERMS) and setup.query.adjusts_for_site:
         table.excuse_site_term()
 
     checker = get_checker(data.shard, setup.min_rows)

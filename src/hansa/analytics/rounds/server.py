@@ -10,6 +10,8 @@ import numpy as np
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
+from hansa._compat.queries.flags import write_peers
+from hansa._compat.queries.footprints import estimate_footprints
 from hansa.analytics import spelling_rules
 from hansa.analytics.accounting.absent_labels import describe_absent_labels
 from hansa.analytics.accounting.census import withhold_counts, withhold_totals
@@ -23,10 +25,8 @@ from hansa.analytics.disclosure.roll_call import COVERAGE, Coverage, describe_sm
 from hansa.analytics.factors.level_guesses import encode_labels
 from hansa.analytics.noise import Noise, describe_noise
 from hansa.analytics.query import (
-    CURRENT_PARTIES,
     MERGES_SPELLINGS,
     NOISY,
-    PARTIES_HAVE_0_5,
     PUBLIC_LABELS,
     REPEATED_PEOPLE,
     Answer,
@@ -41,6 +41,7 @@ from hansa.analytics.vectors import snap_to_integers
 from hansa.core.disclosure import Criteria, DisclosureError, assess
 from hansa.core.disclosure.supports import SingledOut
 from hansa.core.tensor import Array
+from hansa.core.wire_features import WireFeature
 from hansa.errors import RunError
 from hansa.presentation.accounting import Accounting
 
@@ -49,7 +50,7 @@ _NOT_COUNTED_UNDER_NOISE: Final = (
 )
 _NOT_COUNTED_FOR_OLDER_PEERS: Final = (
     "The rows and sites are not counted, no label is checked, and categories must be spelled alike at all sites, because a"
-    " machine of the run may have a release before 0.4.0."
+    f" machine of the run may have a release before {WireFeature.EXTENDED_QUERY_SUMS.release}."
 )
 
 
@@ -63,7 +64,7 @@ class NextRound(NamedTuple):
 
 def begin_round(setup: QuerySetup, state: PublicState, accounting: Accounting | UnsetType) -> PublicState:
     """Return the state with the request to count the rows, if this is the first round in which the query knows them."""
-    needs_count = state.spelling_rules is not None and not accounting
+    needs_count = state.peers.support(WireFeature.EXTENDED_QUERY_SUMS) and not accounting
     if needs_count or isinstance(setup.query, Attrition):
         return dataclasses.replace(state, counts_rows=setup.query.select_rows(state.query) is not None)
     return state
@@ -140,9 +141,13 @@ def _judge_coverage(setup: QuerySetup, state: PublicState, total: Sums) -> Publi
 
 def _describe_leverage(setup: QuerySetup, state: PublicState, total: Sums) -> list[str]:
     """Return a remark if the leverages could not be checked."""
-    lacks_check = setup.pools_tallies and not state.peers_have_0_5 and _read_criteria(setup, total).check_inference
+    feature = WireFeature.LEVERAGE_CHECKS
+    if state.peers.support(feature):
+        return []
+
+    lacks_check = setup.pools_tallies and _read_criteria(setup, total).check_inference
     if lacks_check and select_designs(setup.query.supports(state.query)):
-        return ["Leverage is not checked, because a machine of the run may have a release before 0.5.0."]
+        return [f"Leverage is not checked, because a machine of the run may have a release before {feature.release}."]
     return []
 
 
@@ -189,7 +194,7 @@ def finish_round(
         state = dataclasses.replace(state, findings=findings)
 
     accounting = accounting or _build_accounting(setup, state, total, len(sites))
-    if accounting and accounting.people_used and state.peers_have_0_5:
+    if accounting and accounting.people_used and state.peers.support(WireFeature.REPEATED_PEOPLE):
         total = {**total, REPEATED_PEOPLE: np.array(float(accounting.people_used))}
 
     result = _advance_query(setup, state, total, sites, noise)
@@ -224,7 +229,7 @@ def update_footprints(
     if layout is not None:
         return layout.read(total)
     if isinstance(result, Answer) and setup.compares_sums and not state.sends_footprints:
-        return FootprintLayout(setup.query, state.query, setup.min_rows).estimate(result)
+        return estimate_footprints(FootprintLayout(setup.query, state.query, setup.min_rows), result)
     return known
 
 
@@ -299,10 +304,7 @@ def _prepare_totals(
         sums[MERGES_SPELLINGS] = np.ones(())
         categories = [label for _, label in setup.study.categories]
         sums[PUBLIC_LABELS] = encode_labels([*sites, *categories, *setup.study.strings])
-    if state.spelling_rules is not None:
-        sums[CURRENT_PARTIES] = np.ones(())
-    if state.peers_have_0_5:
-        sums[PARTIES_HAVE_0_5] = np.ones(())
+    sums |= write_peers(state.peers)
 
     declared = setup.declare(state)
     query_sums = {*declared.shapes, *optional, REPEATED_PEOPLE}
@@ -335,7 +337,7 @@ def _add_accounting(
     if setup.has_noise:
         is_attrition = isinstance(setup.query, Attrition)
         return answer if is_attrition else answer.with_remarks(_NOT_COUNTED_UNDER_NOISE)
-    if state.spelling_rules is None:
+    if not state.peers.support(WireFeature.EXTENDED_QUERY_SUMS):
         return answer.with_remarks(_NOT_COUNTED_FOR_OLDER_PEERS)
 
     selection = setup.query.select_rows(state.query)
@@ -351,7 +353,7 @@ def _add_accounting(
 
     if accounting.people_used and setup.query.tests:
         answer = warn_of_repeated_people(answer)
-    if accounting.rows_used is None or not state.peers_have_0_5:
+    if accounting.rows_used is None or not state.peers.support(WireFeature.REPEATED_PEOPLE):
         accounting = replace(accounting, people_used=UNSET)
 
     remarks = describe_absent_labels(accounting.absent_labels, accounting.sites, setup.min_rows)

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple, final
 
 import numpy as np
 
+from hansa._compat.queries.tallies import select_known_supports
 from hansa.aggregation.statistics.limb_encoding import PRECISION_BITS
 from hansa.analytics import spelling_rules
 from hansa.analytics.accounting.absent_labels import PlanLabel, list_plan_labels
@@ -31,6 +32,7 @@ from hansa.core.disclosure.outline import outline_round
 from hansa.core.query_facts.lookup import get_query_facts
 from hansa.core.query_facts.record import QueryFacts
 from hansa.core.table import StudyOutline
+from hansa.core.wire_features import Peers, WireFeature
 from hansa.errors import MessageRefused
 
 DEFAULT_MAX_ABS_SUM: Final = 2.0**40
@@ -65,7 +67,7 @@ class _Declarations:
 
     @cached_property
     def supports(self) -> list[Support[Table]]:
-        """The sets of rows behind them, including those that a machine of 0.4.0 lacks."""
+        """The sets of rows behind them, including those that some machine of the run lacks."""
         setup = self._setup
         supports = output_checks.list_supports(setup.query, setup.study, self._state, setup._indicators)
         if setup.derived_terms:
@@ -179,24 +181,20 @@ class QuerySetup:
             query = narrowed
         return replace(self, query=query, left_out=left_out)
 
-    def make_first_state(self, is_extended: bool, *, peers_have_0_5: bool) -> PublicState:
-        """Return the state of the query's first round; ``is_extended`` says whether further sums may accompany its own."""
+    def make_first_state(self, peers: Peers) -> PublicState:
+        """Return the state of the query's first round, which asks only for sums that the ``peers`` support."""
         undecided = (SpellingRule.UNDECIDED,) * len(self.query.list_hashed_columns())
-        rules = undecided if is_extended else None
-        peers_have_0_5 = is_extended and peers_have_0_5
         return PublicState(
             self.query.first(),
-            spelling_rules=rules,
-            peers_have_0_5=peers_have_0_5,
-            sends_footprints=peers_have_0_5 and self.compares_sums,
+            spelling_rules=undecided if peers.support(WireFeature.EXTENDED_QUERY_SUMS) else None,
+            peers=peers,
+            sends_footprints=peers.support(WireFeature.FOOTPRINTS) and self.compares_sums,
         )
 
     def list_supports(self, state: PublicState) -> list[Support[Table]]:
         """Return the sets of rows behind a round's sums."""
         supports = self.declare(state).supports
-        if state.peers_have_0_5 or not self.is_secure:
-            return supports
-        return [support for support in supports if not support.is_pooled_since_0_5]
+        return select_known_supports(supports, state.peers) if self.is_secure else supports
 
     def list_requested(self, state: PublicState) -> list[Support[Table]]:
         """Return the supports whose tallies a question asks for."""
@@ -235,11 +233,11 @@ class QuerySetup:
 
     def has_roll_call(self, state: PublicState) -> bool:
         """Return whether the exchanges count the sites that are too small to add anything."""
-        return state.peers_have_0_5 and self.checks_outputs
+        return state.peers.support(WireFeature.ROLL_CALL) and self.checks_outputs
 
     def plan_coverage(self, state: PublicState) -> Coverage | None:
         """Return the count of each line's sites. It accompanies the tallies, which precede any sum, and the census."""
-        if state.peers_have_0_5 and (state.requested or state.counts_rows) and self.may_leave_out:
+        if state.peers.support(WireFeature.ROLL_CALL) and (state.requested or state.counts_rows) and self.may_leave_out:
             return Coverage(self.query, state.query, self.study.has_optional_columns)
         return None
 

@@ -8,6 +8,7 @@ from typing import Any, Final
 import numpy as np
 from msgspec.structs import replace
 
+from hansa._compat.queries.flags import encode_peers
 from hansa.aggregation.statistics.exact_sum import ExactSum
 from hansa.aggregation.statistics.word_sum import MAX_PARTIES, WordSum
 from hansa.analytics.disclosure.footprints import derive_key
@@ -22,14 +23,16 @@ from hansa.analytics.scheduling.parts import PartName
 from hansa.analytics.scheduling.schedule import CompoundCheckpoint, PartRun, Schedule
 from hansa.analytics.scheduling.views import ViewCache
 from hansa.core.party import Party
+from hansa.core.party.interface import get_peers
 from hansa.core.protocol import OBSERVER, Aggregation, Progress
 from hansa.core.tensor import Tensor
+from hansa.core.wire_features import Peers, WireFeature
 from hansa.errors import MessageRefused, RunError
 
 EXCHANGES_PER_ROUND: Final = 4
 """A part's round has at most its tallies, a consent and its sums, and the first round begins with a further consent."""
 _SUMS_WORDS: Final = "@sums words"
-"""The entry of a question's state that asks for a :class:`WordSum`, which a machine of 0.4.0 lacks."""
+"""The entry of a question's state that asks for a :class:`WordSum`."""
 
 
 async def run_server(
@@ -74,7 +77,7 @@ async def run_server(
         # The first exchange only asks for consent, so the query can still start again without a party.
         requests = [request for _, request in running]
         state = batch.encode_requests(requests)
-        if setup.is_secure and checkpoint.run.peers_have_0_5 and len(parties) <= MAX_PARTIES:
+        if setup.is_secure and checkpoint.run.peers.support(WireFeature.WORD_SUMS) and len(parties) <= MAX_PARTIES:
             state[_SUMS_WORDS] = Tensor(np.array(True))
 
         question = Question(
@@ -128,7 +131,10 @@ def _make_sum(
 ) -> ExactSum | WordSum:
     """Return the summation of an exchange. Its masks are bound to the question's state, and so to the encoding."""
     segments = batch.list_segments(requests, question.parties)
-    summation = make_sum(aggregation, question, sum(segment.size for segment in segments), batch.choose_range(requests))
+    size = sum(segment.size for segment in segments)
+
+    peers = Peers(WireFeature.COMPOUND_QUERIES.protocol)  # no other machine takes part in such a plan
+    summation = make_sum(aggregation, question, size, batch.choose_range(requests), peers=peers)
     return WordSum(summation, segments) if _SUMS_WORDS in question.state else summation
 
 
@@ -146,4 +152,4 @@ async def _start_or_resume(me: Party) -> CompoundCheckpoint:
 
 
 def _make_record(me: Party) -> PartRun:
-    return PartRun(PartName("", b""), peers_have_0_5=not me.may_have_peers_before_0_5)
+    return PartRun(PartName("", b""), encoded_peers=encode_peers(get_peers(me)))

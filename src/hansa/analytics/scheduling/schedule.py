@@ -14,6 +14,7 @@ import msgspec
 import numpy as np
 from msgspec import UNSET, UnsetType
 
+from hansa._compat.queries.flags import PEERS_FIELD, decode_peers
 from hansa.analytics.compound.query import CompoundQuery, Outcomes
 from hansa.analytics.disclosure.footprints import Footprint
 from hansa.analytics.disclosure.near_sums import Outcome, add_to_path, mark_incomplete, merge_groups
@@ -27,6 +28,7 @@ from hansa.analytics.scheduling.parts import PartName, ResolvedPart, resolve_par
 from hansa.core.disclosure import REFUSALS, DisclosureError, has_limits
 from hansa.core.message import Message
 from hansa.core.tensor import Tensor
+from hansa.core.wire_features import Peers
 from hansa.errors import RunError
 from hansa.presentation.accounting import Accounting
 
@@ -58,7 +60,7 @@ class PartRun(msgspec.Struct, omit_defaults=True):
         phase, state, accounting: for a plain query, its next exchange, and what it carries from round to round.
         answer, failure: its outcome, once it has finished.
         footprints: those of the sums that its answer gives away.
-        peers_have_0_5: for the whole query, as in :class:`~hansa.analytics.disclosure.output_checks.PublicState`.
+        encoded_peers: for the whole query, the stored form of :attr:`peers`.
     """
 
     step: PartName
@@ -68,8 +70,13 @@ class PartRun(msgspec.Struct, omit_defaults=True):
     accounting: Accounting | UnsetType = UNSET
     answer: Answer | None = None
     failure: Failure | None = None
-    peers_have_0_5: bool = False
+    encoded_peers: bool = msgspec.field(default=False, name=PEERS_FIELD)
     footprints: list[Footprint] = []
+
+    @property
+    def peers(self) -> Peers:
+        """What all machines of the run support."""
+        return decode_peers(self.encoded_peers)
 
     @property
     def is_finished(self) -> bool:
@@ -181,7 +188,7 @@ class Schedule:
             part = PartRun(step)
             part_setup = resolve_part(setup, step).setup
             if not isinstance(part_setup.query, CompoundQuery):
-                first_state = part_setup.make_first_state(is_extended=True, peers_have_0_5=self.run.peers_have_0_5)
+                first_state = part_setup.make_first_state(self.run.peers)
                 part.state = server.begin_round(part_setup, first_state, UNSET).to_tensors()
             run.parts.append(part)
 

@@ -23,6 +23,8 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
+from hansa._compat.queries.flags import PEERS_FIELD, decode_peers, encode_peers
+from hansa._compat.queries.table_one import adapt_cell_sums, adapt_layout, adapt_related_variables
 from hansa.analytics.descriptive.contingency import FRACTIONAL_WEIGHTS, allows_exact_test
 from hansa.analytics.disclosure.declarations import QuantileSpacing, declare_means
 from hansa.analytics.factors.labels import (
@@ -37,7 +39,6 @@ from hansa.analytics.inference.events import is_coded_as_text
 from hansa.analytics.options import Weightable
 from hansa.analytics.query import (
     CHECKS_INFERENCE,
-    PARTIES_HAVE_0_5,
     REPEATED_PEOPLE,
     Answer,
     Reveals,
@@ -47,6 +48,7 @@ from hansa.analytics.query import (
     get_min_rows,
     get_suppressed,
     get_weights,
+    read_peers,
     require_columns,
 )
 from hansa.analytics.ranks import order_statistics, search
@@ -66,10 +68,11 @@ from hansa.analytics.wide_sums import (
     split_floats,
 )
 from hansa.config.settings import coerce_fields
-from hansa.core.disclosure import Cells, Combinations, Support
+from hansa.core.disclosure import Cells, Support
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.query_facts.record import QueryFacts, drop_unset
 from hansa.core.tensor import Array
+from hansa.core.wire_features import Peers, WireFeature
 from hansa.errors import ConfigError, RunError
 
 THREAT_MODEL: Final = ThreatModel(
@@ -92,7 +95,7 @@ class _Progress(msgspec.Struct, frozen=True):
         weight_unit: a power of two near the mean sample weight; None if no party has weights.
         dates: the continuous variables that hold dates.
         summaries: those of all variables.
-        peers_have_0_5: whether all machines know the layout and the supports of that release.
+        encoded_peers: the stored form of :attr:`peers`.
         people: the number of people in each column, with NaN if they are suppressed; empty if each has one row.
     """
 
@@ -101,8 +104,13 @@ class _Progress(msgspec.Struct, frozen=True):
     weight_unit: float | None = None
     dates: list[str] = []
     summaries: list[Summary] = []
-    peers_have_0_5: bool = False
+    encoded_peers: bool = msgspec.field(default=False, name=PEERS_FIELD)
     people: list[float] = []
+
+    @property
+    def peers(self) -> Peers:
+        """What all machines of the run support."""
+        return decode_peers(self.encoded_peers)
 
     @staticmethod
     def from_state(state: State) -> _Progress:
@@ -244,14 +252,16 @@ class TableOne(Weightable, FactorQuery):
 
     def _make_layout(self, design: Design, progress: _Progress) -> Layout:
         levels = [design.levels.get(name, []) for name in self.columns]
-        further_categories = 2 if progress.peers_have_0_5 else 1
-        return Layout(
-            sizes=[len(labels) + further_categories if labels else 2 for labels in levels],
+
+        # After its levels, each variable has one category for all other values, and one for the missing ones.
+        layout = Layout(
+            sizes=[len(labels) + 2 for labels in levels],
             continuous=[self.columns.index(name) for name in self._list_continuous(design)],
             n_columns=1 + len(self._label_groups(design)),
             ordered=[index for index, labels in enumerate(levels) if labels and format_level(labels[0])[:1].isdigit()],
-            separates_missing=progress.peers_have_0_5,
+            separates_missing=True,
         )
+        return adapt_layout(layout, progress.peers)
 
     def _find_groups(self, table: Table, design: Design) -> Array:
         """Return each row's group; -1 for a row that is left out."""
@@ -298,10 +308,10 @@ class TableOne(Weightable, FactorQuery):
             shapes: dict[str, tuple[int, ...]] = {
                 "counts": (layout.n_categories, layout.n_columns, FLOAT_LIMBS),
                 "moments": (n_continuous, layout.n_columns, *MOMENTS_SHAPE),
+                "people": (3, layout.n_columns),
+                FRACTIONAL_WEIGHTS: (),
             }
-            if progress.peers_have_0_5:
-                shapes |= {"people": (3, layout.n_columns), FRACTIONAL_WEIGHTS: ()}
-            return shapes
+            return adapt_cell_sums(shapes, progress.peers)
         return search.list_shapes(state, n_groups) if stage == "ranks" else {}
 
     def _declare_supports(self, design: Design, state: State) -> Sequence[Support[Table]]:
@@ -344,11 +354,8 @@ class TableOne(Weightable, FactorQuery):
             variables[rows.is_used] = np.column_stack([np.nan_to_num(rows.values), *indicators])
             return variables
 
-        if progress.peers_have_0_5:
-            return RelatedVariables("related", layout, origins, read_variables, guards_inference=True)
-
-        # The finding that a machine of 0.4.0 expects cannot name a variable, so it can only refuse the whole table.
-        return Combinations("combinations", labels, read_variables)
+        related = RelatedVariables("related", layout, origins, read_variables, guards_inference=True)
+        return adapt_related_variables(related, labels, progress.peers)
 
     def _read_continuous(self, table: Table, design: Design) -> Array:
         """Return the continuous variables, with NaN in the rows that are left out."""
@@ -371,10 +378,9 @@ class TableOne(Weightable, FactorQuery):
             layout = self._make_layout(design, progress)
             rows = self._read_rows(table, design, layout)
             sums = dict(_sum_cells(rows, layout))
-            if progress.peers_have_0_5:
-                sums["people"] = count_people_by_column(rows, table.persons, layout.n_columns)
-                sums[FRACTIONAL_WEIGHTS] = np.asarray((rows.weights % 1).any())
-            return sums
+            sums["people"] = count_people_by_column(rows, table.persons, layout.n_columns)
+            sums[FRACTIONAL_WEIGHTS] = np.asarray((rows.weights % 1).any())
+            return adapt_cell_sums(sums, progress.peers)
         if progress.stage == "spacing":
             return {}
 
@@ -406,7 +412,7 @@ class TableOne(Weightable, FactorQuery):
 
         if progress.stage == "cells":
             progress = replace(progress, summaries=self._summarize(design, progress, total))
-            if REPEATED_PEOPLE in total and progress.peers_have_0_5:
+            if REPEATED_PEOPLE in total and progress.peers.support(WireFeature.TABLE_ONE_COUNTS):
                 progress = replace(progress, people=read_people(total["people"], get_min_rows(total)))
             if progress.continuous:
                 first_bins = search.start(len(progress.continuous), progress.weight_unit)
@@ -448,7 +454,7 @@ class TableOne(Weightable, FactorQuery):
 
         dates = [name for name, flag in zip(self._list_continuous(design), total["dates"], strict=True) if flag > 0.5]
         progress = _Progress(
-            "cells", [sum(sizes), *sizes], weight_unit, dates, peers_have_0_5=PARTIES_HAVE_0_5 in total
+            "cells", [sum(sizes), *sizes], weight_unit, dates, encoded_peers=encode_peers(read_peers(total))
         )
         return progress.to_state(design)
 

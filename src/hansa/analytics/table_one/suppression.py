@@ -67,7 +67,7 @@ class Layout:
         continuous: the indices of the continuous variables.
         n_columns: one more than the number of groups.
         ordered: the indices of the variables whose levels begin with a number, such as stages or age bands.
-        separates_missing: whether missing values have a category of their own. Machines of 0.4.0 count them with the rare
+        separates_missing: whether missing values have a category of their own. If not, they are counted with the rare
             and unlisted values, so they then need the same protection.
     """
 

@@ -19,6 +19,7 @@ from typing import Generic, Protocol, TypeAlias, TypeVar, final
 
 import numpy as np
 
+from hansa._compat.queries.support_fields import FormerSupportFields
 from hansa.core.disclosure import tallies
 from hansa.core.disclosure.rules import Criteria
 from hansa.core.disclosure.suppression import (
@@ -31,6 +32,7 @@ from hansa.core.disclosure.suppression import (
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import SUPPORT
 from hansa.core.tensor import Array
+from hansa.core.wire_features import WireFeature
 from hansa.errors import RunError
 
 Sums: TypeAlias = Mapping[str, Array]
@@ -81,7 +83,7 @@ class SingledOut(DisclosureError):
 
 @keep_former_names(SUPPORT)
 @dataclass(frozen=True)
-class Support(Generic[Source]):
+class Support(FormerSupportFields, Generic[Source]):
     """The base of supports.
 
     Args:
@@ -93,7 +95,8 @@ class Support(Generic[Source]):
             server can split into the sites' terms.
         tally_key: equals that of an earlier support of this name only if both have the same tally on the same rows, so
             that a site may reuse it; None if it may not.
-        is_pooled_since_0_5: whether a machine of 0.4.0 lacks it, so that a secure sum with such a machine omits it.
+        wire_feature: the feature with which Hansa added it to one of its queries; None if every machine declares it. A
+            secure sum omits it if a machine lacks that feature.
     """
 
     name: str
@@ -103,7 +106,7 @@ class Support(Generic[Source]):
     guards_inference: bool = False
     is_local: bool = False
     tally_key: object = None
-    is_pooled_since_0_5: bool = False
+    wire_feature: WireFeature | None = None
 
     @property
     def tally_shape(self) -> tuple[int, ...]:
