@@ -13,11 +13,12 @@ Simulate FedAvg on a non-IID partition::
     print(hs.simulate(plan, data, seed=7).summary())
 """
 
-from hansa import _compat, _lazy
+from hansa import _compat, _lazy, _parts
 
 __version__ = "0.6.0"
 
 __all__, __getattr__, __dir__ = _lazy.attach(__name__)
 __all__.append("__version__")
 
+_parts.explain_missing_parts()
 _compat.install()

@@ -7,6 +7,7 @@
     │   ├── PlanError            all errors in a plan, each with its location
     │   ├── DataError            an unusable source, column, value or partition
     │   ├── MissingExtra         an optional dependency is not installed; names the extra
+    │   ├── MissingPart          an optional part of Hansa has been removed from this installation
     │   └── ResumeError          a run folder cannot be resumed
     ├── MessageError             an invalid message
     │   ├── MalformedMessage     not a frame, or a frame that violates its schema
@@ -131,6 +132,10 @@ class MissingExtra(ConfigError):
         else:
             self.reason = f"{what} needs the {last} extra"
         super().__init__(f"{self.reason}: {install_command(self.extras)}")
+
+
+class MissingPart(ConfigError, ImportError):
+    """One of Hansa's optional parts, such as analytics, has been removed from this installation."""
 
 
 class ResumeError(ConfigError):

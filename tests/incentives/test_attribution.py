@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 import hansa as hs
+from hansa.aggregation.attribution import Evaluator, Method
 from hansa.artifacts.credit import total_credits
 from hansa.attacks import poisoning
 from hansa.cli.local.payouts import show_payouts
@@ -24,7 +25,6 @@ from hansa.deployment.audit_log.reader import records
 from hansa.deployment.wire import api
 from hansa.errors import ConfigError
 from hansa.incentives import Attribution, payouts
-from hansa.incentives.attribution import Evaluator, Method
 from hansa.reporting import report
 from hansa.simulation import Crash, FaultPlan
 from hansa.testing import LeastSquares, laws, loopback, regression

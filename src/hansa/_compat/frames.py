@@ -19,6 +19,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 import numpy as np
 
+from hansa.config.services import Service
 from hansa.core import message
 from hansa.core.message import Frame, Message, decode, encode, tag_in
 from hansa.core.params import Params
@@ -67,6 +68,10 @@ _NESTING: Final = frozenset(
     }
 )
 """The tags whose frames hold other frames. Such a frame can be canonical itself and still hold an old one."""
+
+
+PEER_MODEL: Final[Service[Callable[[int, Tensor], Message]]] = Service("hansa._compat.peer_state")
+"""Builds today's message with a peer's model, from its round and its values."""
 
 
 @dataclass(frozen=True)
@@ -204,10 +209,9 @@ def _convert_computed(fields: Fields, order: BufferOrder | None) -> Fields:
 
 def _convert_peer_state(fields: Fields, order: BufferOrder | None) -> Fields:
     """Store each model that a neighbour sent ahead of its round as the frame of its message, as is done today."""
-    from hansa.decentralized.d_psgd import PeerModel
-
+    make_peer_model = PEER_MODEL.load()
     for early in fields["ahead"]:
-        frame = encode(PeerModel(early["round"], early.pop("model")))
+        frame = encode(make_peer_model(early["round"], early.pop("model")))
         early["frame"] = Tensor(np.frombuffer(frame, np.uint8))
 
     return fields

@@ -7,7 +7,6 @@ import msgspec
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.tensor import Tensor
-from hansa.decentralized.rounds import PeerScores
 
 
 class EvaluateTaskV1(Message, frozen=True):
@@ -59,27 +58,6 @@ class TrainTaskV1(Message, frozen=True):
     params: Params
     shared: dict[str, Tensor] = {}
     counted: int = 0
-
-
-class AheadV1(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A neighbour's model that arrived before its round."""
-
-    sender: str
-    round: int
-    model: Tensor
-
-
-class PeerStateV1(Message, frozen=True):
-    """The state of a D-PSGD peer after a round."""
-
-    tag = "hansa.peer-state/1"
-    discloses = "nothing: it stays with the peer"
-
-    round: int
-    params: Params
-    ahead: list[AheadV1] = []
-    silent: list[str] = []
-    scores: dict[str, PeerScores] = {}
 
 
 class StepV1(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from hansa.artifacts.saved_run import WRITE_PRETRAINED
 from hansa.core.learner import Learner, SupportsNativeModel, has_local_statistics
 from hansa.core.learner.script_reports import RunsScripts
 from hansa.core.params import Params
@@ -60,3 +61,6 @@ def _save_native_model(
 
     restore = with_standard_names(learner).to_native
     save_pretrained(getattr(learner, "model", None), restore, params, folder, merge, classes)
+
+
+WRITE_PRETRAINED.provide(write)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import os
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, BinaryIO, Final, NamedTuple, final
@@ -20,7 +20,7 @@ from msgspec import structs
 
 from hansa import plan as plans
 from hansa._compat import run_folder
-from hansa.artifacts import formats, manifest_file, model_file, part_file, personal_models, pretrained_folder
+from hansa.artifacts import formats, manifest_file, model_file, part_file, personal_models
 from hansa.artifacts.gains import Gains, read_gains
 from hansa.artifacts.manifest import Manifest
 from hansa.artifacts.metric_series import describe_status
@@ -31,11 +31,13 @@ from hansa.artifacts.records import MAX_MEMBERS, RoundRecord
 from hansa.artifacts.run_files import read_json_object, read_text
 from hansa.artifacts.strict_json import finite
 from hansa.config.bundles.folder import read_bundle
+from hansa.config.services import Service
 from hansa.config.toml import Lines, respell_text, tables_of
 from hansa.core.encoded_tensors import decode_tensors
 from hansa.core.learner import Learner, SupportsNativeModel, has_local_statistics
 from hansa.core.model.scaling import remove_scaling
 from hansa.core.params import Params
+from hansa.core.protocol import Protocol
 from hansa.core.renames.interfaces import with_standard_names
 from hansa.data.signature.signature import UNKNOWN, Signature, parse_signature
 from hansa.errors import ConfigError, PlanError, nearest
@@ -48,6 +50,12 @@ _TAIL_BYTES: Final = 1 << 16
 """Bytes that :func:`read_tail` reads from the tail of ``metrics.jsonl``."""
 _MAX_SUGGESTIONS: Final = 3
 """The maximum number of runs suggested in an error message."""
+
+
+WRITE_PRETRAINED: Final[Service[Callable[[Path, Protocol | None, Learner, Params, bool, Sequence[str]], Path]]] = (
+    Service("hansa.artifacts.pretrained_folder")
+)
+"""Writes a model for ``peft`` or ``transformers``. The last two arguments are ``merge`` and the names of the classes."""
 
 
 class _SelectedModel(NamedTuple):
@@ -476,7 +484,8 @@ class SavedRun:
             params = self.params
 
         classes = [str(name) for name in self.features.get("classes") or ()]
-        return pretrained_folder.write(Path(folder), protocol, learner or self.learner, params, merge, classes)
+        write_pretrained = WRITE_PRETRAINED.load()
+        return write_pretrained(Path(folder), protocol, learner or self.learner, params, merge, classes)
 
     def predict(
         self, table: Any, learner: Learner | None = None, party: str = "", *, best: bool = False, strict: bool = False

@@ -25,6 +25,7 @@ from hansa.data.forms import check_support
 from hansa.data.neighbours import list_public_sizes
 from hansa.errors import ConfigError, MissingExtra
 from hansa.plan import Plan
+from hansa.plan.fleet_services import DESCRIBE_ROUNDS, TRY_EXPORT
 from hansa.privacy import phrases
 from hansa.privacy.extra_tensors import find_payload
 from hansa.privacy.query_text import format_driver_queries, format_study
@@ -327,22 +328,18 @@ def _check_device_export(plan: Plan, data: FederatedData | None) -> list[str]:
     if data is None:
         return ["the export for devices is not checked, because it needs sample data from the plan's [data] table"]
 
-    from hansa.remote.fleet_export import (
-        export_model,
-        list_warnings,
-    )  # it imports the fleet's protocol and its cryptography
-
+    try_export = TRY_EXPORT.load()
     try:
-        export = export_model(plan, "the plan")
+        export = try_export(plan)
     except MissingExtra as error:
         return [f"the export for devices is not checked: {error}"]
     except ConfigError as error:
         return [f"warning: hansa submit will reject this plan: {error}"]
 
-    outcome = f"devices can train this model; its training graph takes {_format_bytes(len(export.graphs.training))}"
-    if export.graphs.prefix:
-        outcome += f", and its prefix {_format_bytes(len(export.graphs.prefix))}"
-    return [outcome, *(f"warning: {warning}" for warning in list_warnings(export))]
+    outcome = f"devices can train this model; its training graph takes {_format_bytes(export.training_bytes)}"
+    if export.prefix_bytes:
+        outcome += f", and its prefix {_format_bytes(export.prefix_bytes)}"
+    return [outcome, *(f"warning: {warning}" for warning in export.warnings)]
 
 
 def _list_plan_warnings(plan: Plan) -> list[str]:
@@ -391,8 +388,7 @@ def _describe_round(
         if forecast:
             lines.append(forecast)
     if terms.has_devices:
-        from hansa.fleet.protocols.duration import describe_rounds  # it imports the fleet's cryptography
-
+        describe_rounds = DESCRIBE_ROUNDS.load()
         lines += describe_rounds(plan.protocol, daily_users)
     elif terms.timeout is not None:
         lines.append(f"timeout: {terms.timeout:g} s")

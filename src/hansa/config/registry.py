@@ -47,7 +47,7 @@ ABSTRACT: Final[Mapping[str, str]] = {
     "hansa.data.dataset:Partitioner": "partitioners",
     "hansa.core.pipeline.stage:Codec": "stages",
     "hansa.aggregation.robust.rule:Tolerant": "stages",
-    "hansa.attacks.poisoning.attack:Attack": "attacks",
+    "hansa.plan.attack:Attack": "attacks",
 }
 """Maps an abstract class to the registry group whose entries can fill a field of that type."""
 

@@ -43,6 +43,9 @@ by any other rule.
 _CLIENT_SIDE_NOISE: Final = (LocalDPEvent, DPSGDEvent, SkellamEvent, DiscreteGaussianEvent)
 """The events whose noise the parties add themselves."""
 
+HELPER: Final = "helper"
+"""In a run with devices, the name of the party that removes the masks from each round's sum."""
+
 
 @final
 class PartyShare(int):

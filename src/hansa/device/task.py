@@ -14,10 +14,11 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import Meta
 
+from hansa.core import terms
 from hansa.device.statistics import Statistic, count_elements
 
 SERVER: Final = "server"
-HELPER: Final = "helper"
+HELPER: Final = terms.HELPER
 """The names of the two signing parties."""
 TASK_LABEL: Final = "fleet/task/1"
 MODEL_LABEL: Final = "fleet/model/1"

@@ -8,6 +8,7 @@ from pathlib import Path
 from hansa.config.extras import GATEWAY, require
 from hansa.deployment.machine.gateway_settings import GatewaySettings
 from hansa.deployment.operations.doctor.diagnostic import Diagnostic
+from hansa.deployment.operations.doctor.home import CHECK_GATEWAY
 from hansa.errors import HansaError
 from hansa.fleet.gateway.tls import load_tls_context
 from hansa.fleet.intake.folder import DATABASE, FOLDER, find_damage, require_usable_paths
@@ -49,3 +50,6 @@ def _describe_admission(home: Path, settings: GatewaySettings) -> str:
 
     algorithms = dict.fromkeys(name for key in load_keys(home, settings) for name in key.algorithms)
     return f"their tokens are signed with {' or '.join(algorithms)}"
+
+
+CHECK_GATEWAY.provide(check_gateway)

@@ -1,7 +1,7 @@
-from hansa.incentives.attribution import Attribution as Attribution
+from hansa.aggregation.attribution import MOST_PLAYERS as MOST_PLAYERS
+from hansa.aggregation.attribution import Attribution as Attribution
 from hansa.incentives.comfedsv import completed_shapley as completed_shapley
 from hansa.incentives.data_shapley import tmc_shapley as tmc_shapley
-from hansa.incentives.exact_shapley import MOST_PLAYERS as MOST_PLAYERS
 from hansa.incentives.exact_shapley import Estimate as Estimate
 from hansa.incentives.exact_shapley import Utility as Utility
 from hansa.incentives.exact_shapley import leave_one_out as leave_one_out

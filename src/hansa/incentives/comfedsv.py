@@ -12,34 +12,17 @@ Federated Learning", arXiv 2109.09046, 2021.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import Final
 
-import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from hansa.aggregation.attribution import Valuation
 from hansa.core.tensor import Tensor
 from hansa.errors import ConfigError
 from hansa.incentives.exact_shapley import Floats, Utility, list_coalitions, shapley_from_table
 
-MAX_COMFEDSV_PARTIES: Final = 12
-"""The maximum number of parties in a ComFedSV run, for which the server stores 4,096 utilities per round."""
 _RIDGE = 1e-9
 """Ridge penalty on the factors, relative to the largest squared utility. It affects only underdetermined entries."""
-
-
-class Valuation(msgspec.Struct, frozen=True):
-    """The utility matrix observed so far in a run.
-
-    Args:
-        parties: the players, all of whom took part in the first round.
-        utilities: float64 of shape (rounds, 2**parties); NaN where unobserved.
-        values: each party's completed Shapley value.
-    """
-
-    parties: list[str]
-    utilities: Tensor
-    values: list[float]
 
 
 def update_valuation(before: Valuation | None, present: Sequence[str], utility: Utility) -> Valuation:

@@ -12,19 +12,17 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from math import comb
-from typing import Final, TypeAlias
+from typing import TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
+from hansa.aggregation.attribution import MOST_PLAYERS
 from hansa.errors import ConfigError
 
 Floats: TypeAlias = npt.NDArray[np.float64]
 Utility: TypeAlias = Callable[[frozenset[int]], float]
 """A game's characteristic function: the utility of a set of player indices, from 0. Larger is better."""
-
-MOST_PLAYERS: Final = 16
-"""The maximum number of players for the exact Shapley value, which then evaluates 65,536 coalitions."""
 
 
 @dataclass(frozen=True)

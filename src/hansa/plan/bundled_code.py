@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
-import importlib
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
 from hansa.config.bundles.folder import collect_bundle
 from hansa.config.bundles.format import DIGEST, Bundle, Code
+from hansa.config.services import Service
 from hansa.core.learner import Learner
 
 _USER_CODE: Final = re.compile(r"(?!(hansa|sklearn|torch|hf|sha256)[.:])[A-Za-z_][\w.]*:[A-Za-z_][\w.]*|.+\.py")
 """Matches a script's file, or an import path outside the libraries that learners name in their ordinary settings."""
+
+
+WRAP_LEARNER: Final[Service[Callable[[Learner | Mapping[str, Any], Code], Learner]]] = Service(
+    "hansa.learners.script.bundled"
+)
+"""Implements :func:`wrap_learner`."""
 
 
 def resolve_code(code: str | Path, bundle: Bundle | None) -> Code | None:
@@ -67,5 +73,5 @@ def bind_learner(learner: Any, code: Code | None) -> Any:
 
 def wrap_learner(learner: Learner | Mapping[str, Any], code: Code) -> Any:
     """Return a learner that builds ``learner``, which may be its table, only where the bundle may run."""
-    bundled = importlib.import_module("hansa.learners.script.bundled")  # by name, as the registry loads learners
-    return bundled.wrap_learner(learner, code)
+    wrap = WRAP_LEARNER.load()
+    return wrap(learner, code)

@@ -14,8 +14,8 @@ import math
 import numpy as np
 import numpy.typing as npt
 
-from hansa.client.noise import GRID, GRID_BITS, count_normal_bytes, to_normal
-from hansa.client.noise import add_noise_on_grid as add_noise_on_grid  # noqa: PLC0414 - the mechanisms import it from here
+from hansa._noise import GRID, GRID_BITS, count_normal_bytes, to_normal
+from hansa._noise import add_noise_on_grid as add_noise_on_grid  # noqa: PLC0414 - the mechanisms import it from here
 from hansa.core.tensor import Array
 from hansa.crypto.primitives.prg import keystream, subkey
 

@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Literal, TypeAlias, final
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, final
 
 from hansa.aggregation import clip, secure_sum
-from hansa.analytics import Analysis, Answer, Query, RecordLevelDP
+from hansa.aggregation.dp.record_level import RecordLevelDP
 from hansa.artifacts import model_file
 from hansa.artifacts.plan_text import override_code
 from hansa.config.aliases import accepts_spellings_of
+from hansa.config.services import Service
 from hansa.config.settings import shown
 from hansa.config.spellings import get_former_class_name
 from hansa.config.toml import inline
 from hansa.core.escaping import printable
-from hansa.core.protocol import Aggregation
+from hansa.core.protocol import Aggregation, Protocol
 from hansa.deployment import client
 from hansa.deployment.catalogue import listing
 from hansa.deployment.catalogue.codebook_draft import draft_codebook
@@ -27,7 +29,7 @@ from hansa.deployment.transport.shared_connection import share_connection
 from hansa.deployment.wire import api, packets
 from hansa.deployment.wire.catalogue import NodeEntry
 from hansa.deployment.wire.reasons import TooFewParties
-from hansa.errors import ConfigError, NotAuthorized, nearest
+from hansa.errors import ConfigError, MissingPart, NotAuthorized, nearest
 from hansa.plan import Plan
 from hansa.remote import job as jobs
 from hansa.remote.job import Job, notify
@@ -37,8 +39,35 @@ from hansa.remote.run import RemoteRun, build_error, decode_answer
 from hansa.remote.submission import check_source, list_plan_warnings, submit_source
 from hansa.simulation.run import Run
 
+if TYPE_CHECKING:
+    from hansa.analytics import Answer, Query
+
+_RunPlan: TypeAlias = Callable[[Plan, Mapping[str, Run]], Run]
+
 Input: TypeAlias = Job | Run | str | Path
 """A run of this federation, a simulated run, a model file, or ``"run:ID"``."""
+
+
+@final
+@dataclass(frozen=True, kw_only=True)
+class Queries:
+    """What a federation needs of analytics.
+
+    Args:
+        is_query: returns whether a value is a query.
+        answer_class: the class of a query's answer.
+        make_analysis: returns the protocol that asks a query, given ``record_level_dp`` and ``min_rows``.
+        run_folds: cross-validates a plan, given the folds, the selection, and functions that run a plan and list the sites.
+    """
+
+    is_query: Callable[[object], bool]
+    answer_class: type[Answer]
+    make_analysis: Callable[[Query, RecordLevelDP | None, int], Protocol]
+    run_folds: Callable[[Plan, int | Literal["sites"], Plan | None, _RunPlan, Callable[[], Sequence[str]]], Answer]
+
+
+QUERIES: Final[Service[Queries]] = Service("hansa.remote.queries")
+"""Implements :meth:`Federation.ask` and :meth:`Federation.cross_validate`."""
 
 
 @final
@@ -240,7 +269,7 @@ class Federation:
             ConfigError: the plan cannot be cross-validated, or does not fit the data.
             RunError: a run failed.
         """
-        from hansa.cross_validation import run_folds  # it imports the simulator
+        run_folds = QUERIES.load().run_folds
 
         common_inputs = options.pop("inputs", None) or {}
         source = _read_plan(plan, options.pop("overrides", None), options.pop("code", None))
@@ -261,7 +290,7 @@ class Federation:
         selection_plan = None if selection_source is None else selection_source.plan
         return run_folds(source.plan, folds, selection_plan, run, lambda: list_clients(placed.deployment, self.nodes()))
 
-    @accepts_spellings_of(Analysis)
+    @accepts_spellings_of("protocols.analysis")
     @share_connection()
     def ask(
         self,
@@ -292,10 +321,11 @@ class Federation:
         Raises:
             ConfigError, RunError, TimeoutError: as for :meth:`submit` and :meth:`Job.result`.
         """
-        if not isinstance(query, Query):
+        queries = QUERIES.load()
+        if not queries.is_query(query):
             raise ConfigError(f"ask needs a query such as Statistics(columns=...), not {shown(query)}; submit a plan")
 
-        protocol = Analysis(query=query, record_level_dp=record_level_dp, min_rows=min_rows)
+        protocol = queries.make_analysis(query, record_level_dp, min_rows)
         plan = Plan(
             protocol,
             aggregation=aggregation or (clip(1.0) | secure_sum()),
@@ -325,14 +355,17 @@ class Federation:
         if answer is None:  # the whole run has the results of a local node, or says why there is no answer
             answer = job.fetch().answer
 
-        assert isinstance(answer, Answer)  # only a fleet answers in another form
+        assert isinstance(answer, queries.answer_class)  # only a fleet answers in another form
         return answer
 
 
 def _read_plan(plan: Plan | str | Path, overrides: Mapping[str, Any] | None, code: str | Path | None) -> PlanSource:
     """Read a plan or its file, with the overrides in the command line's form ``KEY=TOML_VALUE``."""
     if not isinstance(plan, Plan | str | Path):
-        hint = "; use ask" if isinstance(plan, Query) else ""
+        hint = ""
+        with suppress(MissingPart):  # without analytics, nothing is a query
+            if QUERIES.load().is_query(plan):
+                hint = "; use ask"
         raise ConfigError(f"expected a plan or its path, not {shown(plan)}{hint}")
 
     changes = []

@@ -34,6 +34,7 @@ from hansa.fleet.protocols.messages import DEVICE
 from hansa.fleet.protocols.settings import FleetTerms
 from hansa.fleet.protocols.training import Fleet
 from hansa.plan import Plan
+from hansa.plan.fleet_services import TRY_EXPORT, WRITE_EXPORT, TrialExport
 from hansa.simulation.inputs import align_to_earlier
 from hansa.simulation.plan_data import load_data, prepare_data
 
@@ -112,6 +113,15 @@ def export_model(plan: Plan, label: str) -> FleetExport:
         warn=warnings.append,
     )
     return FleetExport(params, example, signature, graphs, omitted, tuple(warnings))
+
+
+def _try_export(plan: Plan) -> TrialExport:
+    export = export_model(plan, "the plan")
+    return TrialExport(
+        training_bytes=len(export.graphs.training),
+        prefix_bytes=len(export.graphs.prefix),
+        warnings=list_warnings(export),
+    )
 
 
 def list_warnings(export: FleetExport) -> list[str]:
@@ -279,3 +289,9 @@ def _prepare_for_upload(export: FleetExport, notify: Callable[[str], None]) -> S
         holder = "the model that every device gets" if export.graphs.interface.applies_scaling else "the model's file"
         notify(f"{holder} includes the means and deviations with which [data] is preprocessed; no DP covers them")
     return signature
+
+
+TRY_EXPORT.provide(_try_export)
+
+
+WRITE_EXPORT.provide(write_export)

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple, final
 
 import numpy as np
 
+from hansa.config import registry
 from hansa.core.editions import LATEST_EDITION
 from hansa.core.escaping import printable
 from hansa.core.examples import Examples, Shard
@@ -294,18 +295,21 @@ def _lists_all_columns(owner: _DataOwner, dataset: DatasetEntry) -> bool:
 
 def _check_vertical(plan: Plan, role: str, dataset: DatasetEntry) -> Iterator[str]:
     """Yield the faults of a dataset in vertical FL, where rows need IDs and only the guest holds labels."""
-    from hansa.vertical import JointCorrelation, TransferLearning
-
     if not dataset.ids:
         yield f"{dataset.name!r} has no ID column, on which vertical FL aligns rows; its owner must set the option ids"
 
-    needs_no_labels = get_protocol_facts(plan.protocol).reads_source or isinstance(plan.protocol, JointCorrelation)
+    is_correlation = isinstance(plan.protocol, registry.find("protocols", "joint_correlation"))
+    needs_no_labels = get_protocol_facts(plan.protocol).reads_source or is_correlation
     if needs_no_labels:
         return
 
     if role == "guest" and not dataset.target:
         yield f"{dataset.name!r} has no target column, but the guest must hold the labels; choose another guest"
-    if role == "host" and dataset.target and not isinstance(plan.protocol, TransferLearning):
+    if (
+        role == "host"
+        and dataset.target
+        and not isinstance(plan.protocol, registry.find("protocols", "transfer_learning"))
+    ):
         yield f"{dataset.name!r} has the target {dataset.target!r}, but only the guest may hold labels"
 
 

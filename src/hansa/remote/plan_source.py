@@ -25,6 +25,7 @@ from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.errors import ConfigError, MissingExtra, PlanError
 from hansa.plan import Plan
 from hansa.plan.editions import EDITIONS, FIRST_EDITION
+from hansa.plan.fleet_services import WRITE_EXPORT
 from hansa.simulation.initial_model import save_bundle_model, save_initial_model
 from hansa.simulation.settings import Simulation, build_settings
 
@@ -336,8 +337,7 @@ def pack(source: PlanSource, scratch: Path | None, build_model: bool, notify: No
     inputs = dict(source.table.get("inputs", {}))
     bundle_upload: dict[str, Path] = {}
     if plan and scratch and _is_exported(plan):
-        from hansa.remote.fleet_export import write_export  # it imports the fleet's protocol and its cryptography
-
+        write_export = WRITE_EXPORT.load()
         learner, inputs = write_export(plan, source.label, scratch, notify)
         table = {**source.table, "learner": learner}
         source = replace(source, table=table, text=plans.to_toml(table))

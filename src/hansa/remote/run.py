@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import shutil
 from base64 import b64decode
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn, cast, final
+from typing import TYPE_CHECKING, Any, Final, NoReturn, cast, final
 
-import msgspec
-
-from hansa.analytics.query import Answer
 from hansa.artifacts import metric_series, model_file, personal_models, result_table
 from hansa.artifacts.manifest import Manifest
 from hansa.artifacts.model_artifact import ModelArtifact
 from hansa.artifacts.prediction import Prediction
 from hansa.artifacts.records import RoundRecord, Status
 from hansa.artifacts.saved_run import SavedRun
+from hansa.config.services import Service
 from hansa.config.toml import tables_of
 from hansa.core.escaping import printable, printable_lines
 from hansa.core.examples import Examples
@@ -43,10 +41,19 @@ from hansa.simulation.engine.message_log import Traffic, total
 from hansa.simulation.provenance import Provenance
 
 if TYPE_CHECKING:
+    from hansa.analytics import Answer
     from hansa.fleet.protocols.analytics import FleetAnswer
 
 _MAX_CAUSE_LENGTH = 4000
 """The number of characters that are shown of a cause or remedy that the hub sent."""
+
+
+DECODE_QUERY_ANSWER: Final[Service[Callable[[SavedRun, str], Message]]] = Service("hansa.remote.queries")
+"""Returns a run's answer to a query, given its frame in Base64."""
+
+
+FLEET_ANSWER: Final[Service[type[Message]]] = Service("hansa.remote.fleet_runs")
+"""The class of the answer of ``fleet_statistics``."""
 
 
 def build_error(view: RunView) -> RunError:
@@ -70,13 +77,10 @@ def decode_answer(saved: SavedRun) -> Message | None:
         return None
 
     if tables_of(saved.plan).get("protocol", {}).get("name") == "fleet_statistics":
-        from hansa.fleet.protocols.analytics import FleetAnswer  # other runs need not import the fleet
+        return decode(b64decode(frame), FLEET_ANSWER.load())
 
-        return decode(b64decode(frame), FleetAnswer)
-
-    # The frame has only the fields that a member with 0.3.0 can decode. A hub of that release sends nothing else.
-    exact = result_table.get_answer(saved.status, "exact")
-    return msgspec.msgpack.decode(b64decode(exact), type=Answer) if exact else decode(b64decode(frame), Answer)
+    decode_query_answer = DECODE_QUERY_ANSWER.load()
+    return decode_query_answer(saved, frame)
 
 
 @final

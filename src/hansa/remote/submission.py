@@ -15,6 +15,7 @@ from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.wire import api
 from hansa.deployment.wire.catalogue import NodeEntry
 from hansa.errors import ConfigError, NotAuthorized, PlanError, VersionMismatch, join_names
+from hansa.plan.fleet_services import DESCRIBE_TIME_LIMIT
 from hansa.remote.coordinator import runs as coordinated_runs
 from hansa.remote.download import download
 from hansa.remote.plan_check import check_plan
@@ -70,8 +71,7 @@ def submit_source(credentials: Credentials, source: PlanSource, build_model: boo
 
         text, files = pack(source, Path(scratch), build_model, notify)
         if source.population and source.plan is not None:
-            from hansa.fleet.protocols.duration import describe_time_limit  # it imports the fleet's cryptography
-
+            describe_time_limit = DESCRIBE_TIME_LIMIT.load()
             notify(describe_time_limit(source.plan.protocol))
 
         request = _build_request(source, text, nodes=[])

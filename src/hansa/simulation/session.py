@@ -88,8 +88,7 @@ from hansa.simulation.sites import SitedData, Sites, open_sites
 from hansa.simulation.workers.startup import start_pool
 
 if TYPE_CHECKING:
-    from hansa.simulation.adversaries.effect import RunControl
-    from hansa.simulation.adversaries.injection import InjectedAttacks
+    from hansa.simulation.attack_hooks import AttackHooks, RunControl
     from hansa.simulation.baselines.training import Baselines
     from hansa.simulation.resume import Resumption
     from hansa.simulation.workers.pool import WorkerPool
@@ -141,7 +140,7 @@ class Session:
     public: Examples | None = None
     ancestors: tuple[Ancestor, ...] = ()
     ignores_plan_data: bool = False
-    attacks: InjectedAttacks | None = None
+    attacks: AttackHooks | None = None
     run_control: RunControl | None = None
     secure_sum_emulation: SecureSumEmulation | None = None
     node: Node | None = None
@@ -484,9 +483,7 @@ class Session:
             secure_sum_emulation=self.secure_sum_emulation,
         )
         if self.attacks is not None:
-            from hansa.simulation.adversaries.effect import assess_attacks
-
-            effect = assess_attacks(run, self.attacks, self.data, self.run_control)
+            effect = self.attacks.assess(run, self.data, self.run_control)
             run = replaced(run, attack_effect=effect)
         if self.folder is not None:
             self._write_results(self.folder, run)
@@ -502,9 +499,7 @@ class Session:
 
         # A warning may be configured to raise, so it comes after everything has been stored.
         if self.attacks is not None and run.attack_effect is not None:
-            from hansa.simulation.adversaries.effect import warn_of_effect
-
-            warn_of_effect(run.attack_effect, self.attacks)
+            self.attacks.warn_of_effect(run.attack_effect)
         return run
 
     def _end_trackers(self, end: RunEnd) -> None:

@@ -7,13 +7,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal
 
-from hansa.attacks.poisoning import Attack
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.programs import read_program
 from hansa.config.schema import ASIDE
 from hansa.config.settings import coerce_fields
 from hansa.core.platforms import CAN_FORK
 from hansa.errors import ConfigError
+from hansa.plan.attack import Attack
 from hansa.simulation.engine.network import Devices, FaultPlan
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final, Literal
 
 from hansa.attacks.poisoning.attack import Attack, Need, has_default_knowledge
+from hansa.plan.attack import DESCRIBE_NEED
 
 _DEFAULTS: Final[dict[Need, str]] = {
     "own": "It needs only a corrupt party's own data.",
@@ -70,3 +71,6 @@ def describe_knowledge(attack: Attack, attackers: int) -> str:
 def describe_need(kind: type[Attack]) -> str:
     """Return full sentences on what an attack needs, and what it knows by default."""
     return _DEFAULTS[kind.needs]
+
+
+DESCRIBE_NEED.provide(describe_need)

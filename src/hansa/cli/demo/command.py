@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 import typer
 
@@ -14,8 +15,12 @@ from hansa.cli.garbage_collection import exempt_existing_objects, pause_collecti
 from hansa.cli.home import home_of
 from hansa.cli.output import Json, Quiet, Verbose
 from hansa.config.extras import CONSOLE, Need, from_site
+from hansa.config.services import Service
 from hansa.core.platforms import require_posix
 from hansa.errors import ConfigError
+
+VERTICAL_DEMO: Final[Service[Callable[[Path | None, bool], None]]] = Service("hansa.cli.demo.vertical")
+"""Runs ``hansa demo vertical`` with the options ``--out`` and ``--json``."""
 
 
 def demo(
@@ -59,8 +64,7 @@ def demo(
             raise ConfigError("hansa demo vertical supports neither --simulate nor --private")
         home_of(None, "hansa demo vertical", from_site("gmpy2", "rbcl"), Need("sklearn"))
 
-        from hansa.cli.demo.vertical import vertical_demo
-
+        vertical_demo = VERTICAL_DEMO.load()
         vertical_demo(out, json)
         return
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 import numpy as np
 
 from hansa.artifacts.strict_json import dumps
+from hansa.cli.demo.command import VERTICAL_DEMO
 from hansa.cli.demo.processes import LocalFederation, open_work_dir
 from hansa.cli.federation.watch import watch_until_end
 from hansa.cli.output import show, show_detail, show_step
@@ -226,3 +227,6 @@ def _write_csv(path: Path, columns: Sequence[str], rows: Iterable[Sequence[objec
 def _read_column(path: Path, name: str) -> list[str]:
     with path.open(newline="", encoding="utf-8") as file:
         return [unescape_cell(row[name]) for row in csv.DictReader(file)]
+
+
+VERTICAL_DEMO.provide(vertical_demo)

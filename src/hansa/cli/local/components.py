@@ -137,8 +137,9 @@ def first_sentence(docstring: str) -> str:
 
 
 def _describe_knowledge(attack_class: Any) -> str:
-    from hansa.attacks.poisoning.knowledge import describe_need  # a listing of other kinds must not import the attacks
+    from hansa.plan.attack import DESCRIBE_NEED  # a listing of other kinds must not import the attacks
 
+    describe_need = DESCRIBE_NEED.load()
     return describe_need(attack_class)
 
 

@@ -17,6 +17,7 @@ from hansa.core.durations import EstimatesDuration
 from hansa.core.learner.script_reports import RunsScripts
 from hansa.errors import ConfigError, HansaError, MissingExtra
 from hansa.plan import Plan, load
+from hansa.plan.attack import EXPLAIN_ATTACK
 from hansa.simulation.settings import TABLES, build_settings
 
 
@@ -91,8 +92,7 @@ def _explain_attacks(file: Path) -> list[str]:
     if "attack" not in read_tables(file):
         return []
 
-    from hansa.simulation.adversaries.coalitions import explain_attack
-
+    explain_attack = EXPLAIN_ATTACK.load()
     plan, tables = load(file, TABLES)
     population = None if plan.data is None else plan.data.population
 

@@ -22,6 +22,7 @@ from hansa.cli.home import hint
 from hansa.cli.needs import simulation_needs
 from hansa.cli.output import VERBOSITY, Json, Quiet, Verbose, emit, show, show_step, write
 from hansa.cli.plan_file import CodeFolder, Overrides, override_code, read_plan
+from hansa.config import registry
 from hansa.config.extras import require
 from hansa.config.toml import inline
 from hansa.core.editions import LATEST_EDITION
@@ -221,11 +222,9 @@ def analyze(
     quiet: Quiet = False,
 ) -> None:
     """Run a federated analytics query with simulated sites."""
-    from hansa.analytics import Analysis  # a training run has no use for its hundred modules
-
     plan, settings = _load_plan(file, overrides or [])
     is_fleet_query = plan.protocol.terms().has_devices and "learner" not in plan.protocol.uses
-    if not (isinstance(plan.protocol, Analysis) or is_fleet_query):
+    if not (is_fleet_query or isinstance(plan.protocol, registry.find("protocols", "analysis"))):
         raise ConfigError(
             f"{file} has no analytics query: its protocol must be 'analysis' or 'fleet_statistics'; train a model with"
             f" hansa simulate {file}"

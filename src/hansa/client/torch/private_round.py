@@ -23,7 +23,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from hansa.client.noise import add_noise_on_grid, count_normal_bytes, to_normal
+from hansa._noise import add_noise_on_grid, count_normal_bytes, to_normal
 from hansa.client.round_spec import PrivateSpec, UnsupportedTraining
 from hansa.client.tensors import to_array
 

@@ -9,10 +9,12 @@ import asyncio
 import contextlib
 import os
 import time
-from dataclasses import replace
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Final, final
 
+from hansa.config.services import Service
 from hansa.config.toml import read_toml_text
 from hansa.core.editions import LATEST_EDITION
 from hansa.core.platforms import WINDOWS, require_posix
@@ -35,6 +37,7 @@ from hansa.deployment.identity.coordinator_names import is_coordinator_name
 from hansa.deployment.identity.credentials import has_identity, read_defaults_edition
 from hansa.deployment.identity.files import write_private
 from hansa.deployment.machine.disk_usage import account_periodically
+from hansa.deployment.machine.gateway_settings import GatewaySettings
 from hansa.deployment.machine.gpus import select_gpus
 from hansa.deployment.machine.reloading import Reload, SettingsReloader, list_secrets
 from hansa.deployment.machine.settings import (
@@ -65,6 +68,28 @@ from hansa.monitoring.spans import AddSpan
 
 NODE_FILE = "node.toml"
 """The name of the settings file in a node's home."""
+
+
+@final
+@dataclass(frozen=True, kw_only=True)
+class GatewayHosting:
+    """What a node does for its gateway. Each path is the node's home.
+
+    Args:
+        prepare: runs before the node starts, and returns what to call once its workers have ended.
+        supervise: keeps the gateway's server running, and yields its address.
+        follow_releases: fetches each model that the hub releases.
+        scrape: returns the gateway's metrics at a POSIX time.
+    """
+
+    prepare: Callable[[Path, GatewaySettings, Log], Callable[[], None]]
+    supervise: Callable[[Path, NodeSettings], contextlib.AbstractAsyncContextManager[str]]
+    follow_releases: Callable[[Node, Path], Coroutine[None, None, None]]
+    scrape: Callable[[Path, float], str]
+
+
+GATEWAY_HOSTING: Final[Service[GatewayHosting]] = Service("hansa.fleet.gateway.hosting")
+"""Only a node whose ``[gateway]`` listens loads it."""
 
 
 def node_settings(home: Path) -> NodeSettings:
@@ -172,11 +197,7 @@ async def _serve_node(
 ) -> Ending:
     """Open the node, recover its runs, and serve until a signal or a failure."""
     log = Log("node")
-    is_gateway = settings.gateway.listen is not None
-    if is_gateway:
-        from hansa.fleet.gateway.metrics import scrape_gateway
-        from hansa.fleet.gateway.releases import follow_releases
-        from hansa.fleet.gateway.supervision import supervise_gateway
+    hosting = None if settings.gateway.listen is None else GATEWAY_HOSTING.load()
 
     reloader = SettingsReloader(home / NODE_FILE, settings, log)
     table_cache = CacheFolder(home, settings.limits.table_cache)
@@ -202,13 +223,13 @@ async def _serve_node(
         return [] if node.connected.is_set() else ["not connected to the hub"]
 
     def scrape() -> str:
-        return scrape_metrics(node) + (scrape_gateway(home, time.time()) if is_gateway else "")
+        return scrape_metrics(node) + (hosting.scrape(home, time.time()) if hosting else "")
 
     async def work(notifier: Notifier) -> None:
         async with (
             contextlib.nullcontext() if WINDOWS else owner_socket.listening(home, node, log),
             serve_health(settings.metrics_listen, explain_unready, scrape, log) as health,
-            supervise_gateway(home, settings) if is_gateway else contextlib.nullcontext("") as gateway,
+            hosting.supervise(home, settings) if hosting else contextlib.nullcontext("") as gateway,
         ):
             await run_until_either(
                 node.run(),
@@ -219,7 +240,7 @@ async def _serve_node(
                 reloader.watch(reload),
                 notifier.run(),
                 account_periodically(home, node.mailbox, node.metrics, node.supervisor.list_runs),
-                *([follow_releases(node, home)] if is_gateway else []),
+                *([hosting.follow_releases(node, home)] if hosting else []),
             )
 
     after_workers = contextlib.ExitStack()
@@ -230,10 +251,8 @@ async def _serve_node(
         ):
             open_exchange_folder(home / EXCHANGE_FOLDER).delete()  # left by a power failure
         table_cache.clear()  # left by a crash, and unreadable without the key of that process
-        if is_gateway:
-            from hansa.fleet.gateway.supervision import prepare_gateway
-
-            after_workers.callback(prepare_gateway(home, settings.gateway, log))
+        if hosting:
+            after_workers.callback(hosting.prepare(home, settings.gateway, log))
         notifier = Notifier(node, home)
         await node.start()
         workers.warm()

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from itertools import chain
 from typing import Final
 
+from hansa.core.terms import HELPER
 from hansa.deployment.bundles.admission import require_acceptable
 from hansa.deployment.guard.driver_runs import require_valid_coordinator
 from hansa.deployment.guard.policy import Policy, RunRequest, check_peers, list_obstacles
@@ -25,7 +26,6 @@ from hansa.deployment.wire.charges import make_placeholders
 from hansa.deployment.wire.packets import Offer, Start
 from hansa.deployment.wire.reasons import DatasetNotBound, Obstacle
 from hansa.deployment.wire.worker_messages import Described
-from hansa.device.task import HELPER
 from hansa.errors import IdentityError, MessageRefused, PolicyRefused
 
 MAX_WAITING_RUNS: Final = 1000

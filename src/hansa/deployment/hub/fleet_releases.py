@@ -9,11 +9,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
-from hashlib import sha256
+from dataclasses import dataclass
 from typing import Final, final
 
-import msgspec
-
+from hansa.config.services import Service
 from hansa.core.party.intake import ModelOffer
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.machine.signatures import Signatures
@@ -21,13 +20,51 @@ from hansa.deployment.store import Database, Record
 from hansa.deployment.transport.rpc import PART
 from hansa.deployment.wire.api import FilePart
 from hansa.deployment.wire.fleet_releases import FleetModel, FleetModels, SignedModel
-from hansa.device.interface import summarize_model
-from hansa.device.task import MODEL_LABEL, SERVER, Envelope, Model
 from hansa.errors import ConfigError
 
 KEPT_RELEASES: Final = 10
 """The number of released runs whose models are kept for a rollback, for each population and interface."""
 _CURRENT: Final = "SELECT MAX(sequence) FROM fleet_models WHERE sequence > 0 GROUP BY population, interface"
+
+
+@final
+@dataclass(frozen=True, kw_only=True)
+class ModelSummary:
+    """What the hub stores beside the document of a model.
+
+    Args:
+        population: the devices for which it is meant.
+        round: the number of rounds for which it was trained.
+        interface: equal for the models that fit the same apps.
+        parameters_digest: the hex SHA-256 of its parameters.
+        blobs: the hex SHA-256 and the size of each of its files.
+    """
+
+    population: str
+    round: int
+    interface: str
+    parameters_digest: str
+    blobs: list[tuple[str, int]]
+
+
+@final
+@dataclass(frozen=True, kw_only=True)
+class ModelDocuments:
+    """The functions on a model's document, whose format belongs to the devices' SDK.
+
+    Args:
+        summarize: reads a document.
+        set_sequence: returns the document with the sequence number of its release.
+        sign: returns the signed envelope of a run's document.
+    """
+
+    summarize: Callable[[bytes], ModelSummary]
+    set_sequence: Callable[[bytes, int], bytes]
+    sign: Callable[[Signatures, str, bytes], bytes]
+
+
+MODEL_DOCUMENTS: Final[Service[ModelDocuments]] = Service("hansa.fleet.model_documents")
+"""A hub loads it only once a fleet has offered a model."""
 
 
 @final
@@ -44,12 +81,12 @@ class FleetReleases:
 
     def take(self, record: Record, offer: ModelOffer) -> None:
         """Keep a run's model instead of its earlier one, and release it if the offer says so."""
-        model = msgspec.json.decode(offer.model, type=Model)
-        for blob, tensor in zip(model.blobs, offer.blobs, strict=True):
-            if not self._db.read("SELECT 1 FROM fleet_blobs WHERE sha256 = ? AND part = 0", blob.sha256):
-                for part, start in enumerate(range(0, max(blob.size, 1), PART)):
+        model = MODEL_DOCUMENTS.load().summarize(offer.model)
+        for (digest, size), tensor in zip(model.blobs, offer.blobs, strict=True):
+            if not self._db.read("SELECT 1 FROM fleet_blobs WHERE sha256 = ? AND part = 0", digest):
+                for part, start in enumerate(range(0, max(size, 1), PART)):
                     content = tensor.array[start : start + PART].tobytes()
-                    self._db.write("INSERT INTO fleet_blobs VALUES (?, ?, ?)", blob.sha256, part, content)
+                    self._db.write("INSERT INTO fleet_blobs VALUES (?, ?, ?)", digest, part, content)
 
         self._db.write("DELETE FROM fleet_models WHERE run = ?", record.run)
         self._db.write(
@@ -57,10 +94,10 @@ class FleetReleases:
             record.run,
             record.name,
             model.population,
-            str((model.protocol, summarize_model(model))),
+            model.interface,
             model.round,
             offer.model,
-            " ".join(blob.sha256 for blob in model.blobs),
+            " ".join(digest for digest, _ in model.blobs),
         )
         if offer.is_released:
             self.release(record.run, by="the run's plan")
@@ -84,9 +121,9 @@ class FleetReleases:
         ((highest,),) = self._db.read("SELECT MAX(sequence) FROM fleet_models")
         sequence = self._last_sequence = max(highest + 1, self._last_sequence + 1, int(1000 * self._clock()))
 
-        model = msgspec.structs.replace(msgspec.json.decode(payload, type=Model), sequence=sequence)
-        payload = msgspec.json.encode(model)
-        digest = model.parameters.sha256
+        documents = MODEL_DOCUMENTS.load()
+        payload = documents.set_sequence(payload, sequence)
+        digest = documents.summarize(payload).parameters_digest
         self._audit.append("model-released", by=by, run=run, population=population, sequence=sequence, sha256=digest)
         self._db.write("UPDATE fleet_models SET sequence = ?, model = ? WHERE run = ?", sequence, payload, run)
 
@@ -122,8 +159,7 @@ class FleetReleases:
                 await asyncio.wait_for(self._news.wait(), seconds)
 
         for run, payload in self._db.read(query, after):
-            signature = self._signatures.sign(run, SERVER, MODEL_LABEL, sha256(payload).digest())
-            return SignedModel(msgspec.json.encode(Envelope(run, payload, {SERVER: signature})))
+            return SignedModel(MODEL_DOCUMENTS.load().sign(self._signatures, run, payload))
         return SignedModel(b"")
 
     def read_blob(self, digest: str, part: int) -> FilePart:

@@ -28,13 +28,12 @@ from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.process.logs import Log
 from hansa.deployment.store import NodeRunTable
 from hansa.deployment.wire.packets import OfferWithBundle
-from hansa.deployment.worker import launcher_packages
-from hansa.deployment.worker.launcher_packages import Request
+from hansa.deployment.worker.launcher_request import CHECK_MODULE, Request
 from hansa.deployment.worker.process import select_environment
 
 TIMEOUT: Final = 25.0
 """Seconds for one check; below the timeout of the owner's socket, and the hub's default join window."""
-_COMMAND: Final = (sys.executable, "-P", "-m", launcher_packages.__name__)
+_COMMAND: Final = (sys.executable, "-P", "-m", CHECK_MODULE)
 _MAX_CHARS: Final = 1500
 
 

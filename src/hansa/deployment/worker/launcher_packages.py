@@ -20,26 +20,10 @@ from hansa.config.bundles.format import Bundle
 from hansa.config.bundles.requirements import Environment, compare_requirements
 from hansa.config.programs import PYTHON_VARIABLE, Program, read_program
 from hansa.core.site import RunContext, Site
-
-
-class Request(msgspec.Struct, frozen=True):
-    """What the process of a check needs.
-
-    Args:
-        files, plan: the bundle's files, and the plan as TOML.
-        launcher, options, party: the launcher's table, and the values of its placeholders.
-        is_driver: whether the launcher would run the plan's driver.
-        exchange, scratch: the node's folder for exchange folders, and an empty folder that the node deletes.
-    """
-
-    files: dict[str, str]
-    plan: str
-    launcher: dict[str, Any]
-    options: dict[str, str]
-    party: str
-    is_driver: bool
-    exchange: str
-    scratch: str
+from hansa.deployment.worker.launcher_request import Request
+from hansa.learners.script import list_packages
+from hansa.learners.script.bundle_code import Launch
+from hansa.learners.script.process import ScriptProcess
 
 
 def main() -> None:
@@ -63,11 +47,6 @@ def _list_provided(learner: dict[str, Any], launcher: Program) -> list[str]:
 
 
 def _read_environment(launcher: Program, request: Request) -> Environment:
-    # The node's own process imports this module for `Request`, and should load no learner.
-    from hansa.learners.script import list_packages
-    from hansa.learners.script.bundle_code import Launch
-    from hansa.learners.script.process import ScriptProcess
-
     scratch = Path(request.scratch)
     no_data = scratch / "no-data"
     no_data.mkdir()

@@ -7,6 +7,7 @@ from typing import Final
 
 from hansa.core.protocol import Protocol
 from hansa.fleet.protocols.settings import FleetProtocol
+from hansa.plan.fleet_services import DESCRIBE_ROUNDS, DESCRIBE_TIME_LIMIT
 
 _DAY: Final = 86_400.0
 MAX_RUN_DAYS: Final = 7
@@ -59,3 +60,9 @@ def describe_rounds(protocol: Protocol, daily_users: int | None) -> list[str]:
     limits = f"by default, the hub and the helper end a run after {MAX_RUN_DAYS} days, and a gateway after 90"
     remedy = f'set [limits] max_run_time = "{math.ceil(2 * days)}d" on each machine that allows less'
     return [*lines, f"warning: {limits}; {remedy}"]
+
+
+DESCRIBE_ROUNDS.provide(describe_rounds)
+
+
+DESCRIBE_TIME_LIMIT.provide(describe_time_limit)

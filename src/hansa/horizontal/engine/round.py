@@ -8,6 +8,7 @@ from typing import Any, Protocol
 
 from msgspec.structs import replace as replaced
 
+from hansa.aggregation.attribution import Attribution, Evaluator, Valuation
 from hansa.aggregation.compression.downlink import Broadcast, hash_model
 from hansa.core.frozen_tensors import FrozenTensors, restore_tensors
 from hansa.core.learner import Learner, has_local_statistics
@@ -35,8 +36,6 @@ from hansa.horizontal.engine.early_stopping import Best
 from hansa.horizontal.engine.extra_tensors import size_extras
 from hansa.horizontal.engine.local_tensors import expand_aggregate, expand_vector
 from hansa.horizontal.engine.single_client import MODEL_REQUEST, can_send_model
-from hansa.incentives.attribution import Attribution, Evaluator
-from hansa.incentives.comfedsv import Valuation
 from hansa.learners.metrics import own_metrics, split_count, values
 
 _NO_PARAMS = Params.of({})

@@ -15,6 +15,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from msgspec.structs import replace as replaced
 
+from hansa.aggregation.attribution import MAX_AUTO_PARTIES, Attribution
 from hansa.aggregation.compression.downlink import Broadcast
 from hansa.aggregation.robust import Rule
 from hansa.aggregation.statistics.agreed_scaling import ScalingAgreement
@@ -75,7 +76,6 @@ from hansa.horizontal.engine.output_model import switch_to_iterate, switch_to_ou
 from hansa.horizontal.engine.round import RoundState, apply_step, gather
 from hansa.horizontal.engine.sampling import Fixed, Sampling, Uniform, Weighted
 from hansa.horizontal.engine.valuation import ValuesClients, add_trainings, add_valuation, choose_coalitions
-from hansa.incentives.attribution import MAX_AUTO_PARTIES, Attribution
 from hansa.privacy import spent
 from hansa.privacy.noise_to_signal import describe_excess_noise
 

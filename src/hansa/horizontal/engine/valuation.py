@@ -1,33 +1,25 @@
-"""Valuation by retraining for horizontal protocols; see :mod:`hansa.incentives.retraining`.
-
-A coalition trains as the plan would with only its members on the roster. Its model is then scored on the same rows as
-every other: the server's test set, or else the test rows of all clients. The empty coalition has the model of round 0.
-"""
+"""Valuation by retraining for horizontal protocols; see :mod:`hansa.incentives.retraining`."""
 
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from typing import Any, ClassVar, Final, TypeVar, final
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any, Final, TypeVar
 
 from msgspec import structs
 
+from hansa.aggregation.attribution import Attribution
+from hansa.config.services import Service
 from hansa.core.capabilities import get_stage_facts
 from hansa.core.learner import Learner
-from hansa.core.message import Message
-from hansa.core.patterns.nested_party import NestedParty
 from hansa.core.pipeline import Pipeline, stages
 from hansa.core.privacy.events import Correlated, Mechanism
 from hansa.core.protocol import Aggregation, Protocol, Role, get_protocol_facts
 from hansa.core.protocol.coalitions import Coalitions
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError
-from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
-from hansa.horizontal.engine.evaluation import EvaluateTask, Evaluation, report
-from hansa.incentives.attribution import Attribution
-from hansa.incentives.retraining import Game, Retraining
-from hansa.learners.metrics import own_metrics
+from hansa.horizontal.engine.evaluation import Evaluation
 from hansa.plan.party_counts import allow_two_parties
 
 P = TypeVar("P")
@@ -125,12 +117,12 @@ def _check_size(protocol: Any, aggregation: Aggregation[Any, Any], size: int) ->
     if aggregation.is_secure and size < _MIN_SECURE_COALITION:
         raise ConfigError("its secure sum would be one party's update")
 
-    restricted_protocol, restricted_aggregation = _restrict(protocol, aggregation, size, min_size=size)
+    restricted_protocol, restricted_aggregation = restrict_to_coalition(protocol, aggregation, size, min_size=size)
     terms = restricted_protocol.terms()
     restricted_aggregation.check(structs.replace(terms, cohort=terms.cohort or size))
 
 
-def _restrict(
+def restrict_to_coalition(
     protocol: Any, aggregation: Aggregation[Any, Any], size: int, min_size: int
 ) -> tuple[Any, Aggregation[Any, Any]]:
     """Return the protocol and the aggregation with which a coalition trains. Dropouts never leave less than ``min_size``."""
@@ -157,80 +149,11 @@ def add_valuation(
     protocol: Any, learner: Learner, aggregation: Aggregation[Any, Any], make_roles: MakeRoles
 ) -> Mapping[str, Role]:
     """Return the roles of a protocol whose attribution retrains."""
-    attribution: Attribution = protocol.attribution
-    final_protocol = protocol.final_training
-    if isinstance(aggregation, Pipeline):
-        aggregation = replace(aggregation, terms=final_protocol.terms())
-
-    roles = make_roles(final_protocol, learner, aggregation)
-    game = _HorizontalGame(protocol, learner, aggregation, make_roles, roles)
-    return Retraining(
-        game=game,
-        coalitions=attribution.coalitions,
-        max_players=attribution.parties,
-        metric=attribution.metric,
-        known_metrics=own_metrics(learner),
-        timeout=protocol.deadline,
-        roles=roles,
-    ).wrap_roles()
+    add = ADD_VALUATION.load()
+    return add(protocol, learner, aggregation, make_roles)
 
 
-@final
-@dataclass(frozen=True)
-class _HorizontalGame(Game):
-    """The game of a server and its clients. The trainings of one seed share the server's state of round 0."""
-
-    judge: ClassVar[str] = "server"
-    players: ClassVar[str] = "client"
-    rounds_per_step: ClassVar[int] = 2**32
-
-    protocol: Any
-    learner: Learner
-    aggregation: Aggregation[Any, Any]
-    make_roles: MakeRoles
-    final_roles: Mapping[str, Role]
-    roles_by_size: dict[int, Mapping[str, Role]] = field(default_factory=dict)
-
-    @property
-    def shared_kind(self) -> type[Message]:
-        kind = self.final_roles[self.judge].saves
-        assert kind is not None
-        return kind
-
-    async def train(self, me: NestedParty, role: str, members: Sequence[str], shared: Any) -> None:
-        if not members or (role == self.players and me.name not in members):
-            return
-
-        size = len(members)
-        if size not in self.roles_by_size:
-            min_size = self.protocol.attribution.coalitions.min_size
-            protocol, aggregation = _restrict(self.protocol, self.aggregation, size, min_size)
-            self.roles_by_size[size] = self.make_roles(protocol, self.learner, aggregation)
-
-        # The members keep their order on the roster, which client sampling and summation follow.
-        me.roster = {**me.roster, self.players: [name for name in me.roster[self.players] if name in members]}
-        await self.roles_by_size[size][role].program(me)
-
-    def extract_shared(self, state: Any) -> Message | None:
-        return state if state.round == 0 else None
-
-    async def score(self, me: NestedParty, role: str, state: Any) -> None:
-        if role != self.judge:
-            if me.is_invited_by(EvaluateTask):  # a party must not train more often than the plan has accounted for
-                await self.final_roles[role].program(me)
-            return
-
-        asks_clients = self.protocol.evaluation.parties and not len(me.data.test)
-        evaluation = Evaluation(parties=len(me.roster[self.players]) if asks_clients else 0, parties_every=1)
-        await report(
-            settings=vary(self.protocol, evaluation=evaluation, stop=EarlyStopping()),
-            learner=self.learner,
-            me=me,
-            round=1,
-            params=state.params,
-            best=Best(),
-            metrics={},
-            notes={},
-            last=False,
-            aggregation=self.aggregation,
-        )
+ADD_VALUATION: Final[
+    Service[Callable[[ValuesClients, Learner, Aggregation[Any, Any], MakeRoles], Mapping[str, Role]]]
+] = Service("hansa.horizontal.engine.coalition_game")
+"""Implements :func:`add_valuation`."""

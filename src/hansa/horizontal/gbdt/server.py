@@ -23,6 +23,7 @@ import numpy as np
 from msgspec import UNSET
 from msgspec.structs import replace as replaced
 
+from hansa.aggregation.attribution import Attribution
 from hansa.aggregation.dp.record_level import RecordLevelDP
 from hansa.aggregation.statistics.exact_sum import is_noisy, require_linear
 from hansa.aggregation.statistics.wide_sums import LIMBS, from_limbs
@@ -69,7 +70,6 @@ from hansa.horizontal.gbdt.random_trees import RandomTrees
 from hansa.horizontal.gbdt.setup import TIME_BINS, BinSearch
 from hansa.horizontal.gbdt.summation import CHANCES_KEY, GroveState, Summation
 from hansa.horizontal.gbdt.tasks import BinTask, LeafTask, MedianTask, RangeTask, RiskTask
-from hansa.incentives.attribution import Attribution
 from hansa.learners.boosting.boosted_trees import BoostedTrees
 from hansa.learners.boosting.covers import estimate_cover
 from hansa.learners.boosting.encoding import append_trees, encode_trees, encode_without_covers

@@ -55,6 +55,7 @@ from hansa.errors import ConfigError
 from hansa.learners.script.bundle_code import find_launcher, importing
 from hansa.learners.script.process import Answer, Fault, ScriptProcess, read_metrics, stop_processes
 from hansa.learners.training.layer_rates import declare_frozen_tensors
+from hansa.plan.bundled_code import WRAP_LEARNER
 
 _HEADER_KEYS: Final = {"lr_scale": "learning_rate"}
 """The fields of ``LocalWork`` that a task's header still calls by their former names, which every release accepts."""
@@ -428,3 +429,6 @@ def _list_strings(value: Any) -> Iterator[str]:
     elif isinstance(value, list):
         for item in value:
             yield from _list_strings(item)
+
+
+WRAP_LEARNER.provide(wrap_learner)

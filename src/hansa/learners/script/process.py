@@ -26,6 +26,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, final
 
+import hansa._noise as noise
 from hansa.client import exchange
 from hansa.client.doorbell import Doorbell
 from hansa.client.session import RANK_VARIABLES
@@ -554,6 +555,9 @@ def copy_client(target: Path) -> None:
     shutil.copytree(Path(exchange.__file__).parent, client, ignore=shutil.ignore_patterns("__pycache__"))
     for folder in [client, *filter(Path.is_dir, client.rglob("*"))]:
         folder.chmod(0o755)  # the source may be read-only, and the copy must be removable
+
+    # The client shares this one module with the core.
+    shutil.copy(noise.__file__, client.parent)
 
 
 def stop_processes(processes: dict[Any, ScriptProcess]) -> None:

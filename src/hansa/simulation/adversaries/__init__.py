@@ -8,4 +8,5 @@ A corrupt party runs the ordinary client program, and the simulator changes what
 - :mod:`~hansa.simulation.adversaries.honest_updates` computes the updates that an attacker knows.
 - :mod:`~hansa.simulation.adversaries.injection` puts these parts into a run.
 - :mod:`~hansa.simulation.adversaries.effect` tells afterwards whether the attacks did anything.
+- :mod:`~hansa.simulation.adversaries.hooks` is all that the simulator sees of them.
 """

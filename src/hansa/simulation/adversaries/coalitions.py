@@ -21,6 +21,7 @@ from hansa.core.terms import share_of
 from hansa.data import FederatedData
 from hansa.errors import ConfigError
 from hansa.plan import Plan
+from hansa.plan.attack import EXPLAIN_ATTACK
 from hansa.privacy.extra_tensors import find_payload
 
 
@@ -258,3 +259,6 @@ def _require_own_scores(attack: Attack, plan: Plan) -> None:
             trained=unavailable,
         )
     )
+
+
+EXPLAIN_ATTACK.provide(explain_attack)

@@ -9,15 +9,15 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from statistics import median
-from typing import Final, TypeAlias
+from typing import Final
 
 from hansa.artifacts.attack_effect import AttackEffect
 from hansa.artifacts.metric_series import select_primary_metric
 from hansa.artifacts.model_artifact import is_self_contained
-from hansa.attacks.poisoning import Attack, BackdoorAttack
+from hansa.attacks.poisoning import BackdoorAttack
 from hansa.attacks.poisoning.harm import is_backdoored, is_degraded
 from hansa.core.learner import SupportsPredict, uses_dp_sgd
 from hansa.data import FederatedData
@@ -28,10 +28,8 @@ from hansa.plan import Plan
 from hansa.plan.defaults import make_plain_mean
 from hansa.simulation.adversaries.coalitions import Coalition, get_attack_name
 from hansa.simulation.adversaries.injection import InjectedAttacks
+from hansa.simulation.attack_hooks import RunControl
 from hansa.simulation.run import Run
-
-RunControl: TypeAlias = Callable[[Plan, tuple[Attack, ...]], Run]
-"""Runs a plan under some attacks, with the data, inputs and settings of the run that is assessed."""
 
 _MIN_DISTANCE: Final = 1e-6
 """A smaller relative distance between a sent and an honest update is rounding error."""

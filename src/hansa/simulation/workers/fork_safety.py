@@ -7,10 +7,16 @@ forked child would wait forever.
 
 from __future__ import annotations
 
-import os
 import sys
-import warnings
+from collections.abc import Callable
 from types import ModuleType
+from typing import Final
+
+from hansa.config.services import Service
+from hansa.errors import MissingPart
+
+CHECK_TORCH_FORK: Final[Service[Callable[[ModuleType], bool]]] = Service("hansa.simulation.workers.torch_fork_check")
+"""Takes the module ``torch``, and returns whether a forked child can train with it."""
 
 
 def explain_unsafe_fork(learner: object) -> str:
@@ -38,21 +44,8 @@ def explain_unsafe_fork(learner: object) -> str:
 
 
 def _can_train_in_child(torch: ModuleType) -> bool:
-    """Try a backward pass in a forked child, since torch does not tell the parent whether its threads have started."""
-    from hansa.client.torch_internals import is_in_bad_fork
-
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # about forking with threads, which is what this tests
-        pid = os.fork()
-
-    if pid == 0:
-        status = 1
-        try:
-            with torch.enable_grad():
-                torch.ones(1, requires_grad=True, device="cpu").sum().backward()
-            status = int(is_in_bad_fork())
-        finally:
-            os._exit(status)
-
-    _, wait_status = os.waitpid(pid, 0)
-    return wait_status == 0
+    try:
+        check = CHECK_TORCH_FORK.load()
+    except MissingPart:  # the user's own code has imported torch, and a new process is always safe
+        return False
+    return check(torch)

@@ -17,6 +17,7 @@ from typing import Any, ClassVar, final
 import numpy as np
 from msgspec import structs
 
+from hansa.aggregation.attribution import MAX_RETRAINED_PARTIES, Attribution
 from hansa.config.schema import SHARED
 from hansa.core.examples import Examples, Shard
 from hansa.core.learner import Learner
@@ -25,7 +26,6 @@ from hansa.core.patterns.nested_party import NestedParty
 from hansa.core.protocol import Aggregation, Protocol, Role
 from hansa.core.protocol.coalitions import Coalitions
 from hansa.errors import ConfigError
-from hansa.incentives.attribution import MAX_RETRAINED_PARTIES, Attribution
 from hansa.incentives.retraining import Game, Retraining
 from hansa.vertical.engine.aligned_rows import Alignment
 

@@ -7,13 +7,15 @@ A new check is a function in the module for its subject, and one line in :func:`
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
+from hansa.config.services import Service
 from hansa.deployment.audit_log.reader import LOG_FILE
 from hansa.deployment.client import credentials_at
 from hansa.deployment.identity.credentials import Credentials, has_identity
+from hansa.deployment.machine.gateway_settings import GatewaySettings
 from hansa.deployment.machine.settings import HubLimits, NodeLimits, load_hub, load_node
 from hansa.deployment.machine.upgrade import needs_upgrade
 from hansa.deployment.operations.doctor.budgets import check_budgets
@@ -40,7 +42,12 @@ from hansa.deployment.operations.doctor.policy import check_launcher, check_poli
 from hansa.deployment.operations.doctor.start import check_background_tasks, check_start
 from hansa.deployment.operations.doctor.storage import check_storage
 from hansa.deployment.operations.doctor.witness import check_cosigned_checkpoints, check_witnessed_log
-from hansa.errors import ConfigError, HansaError
+from hansa.errors import ConfigError, HansaError, MissingPart
+
+CHECK_GATEWAY: Final[Service[Callable[[Path, GatewaySettings], Iterator[Diagnostic]]]] = Service(
+    "hansa.fleet.diagnostics"
+)
+"""Checks the gateway of the node in a home."""
 
 
 def diagnose(home: Path, *, deep: bool = False, codebook: Mapping[str, Any] | None = None) -> Iterator[Diagnostic]:
@@ -115,9 +122,7 @@ def check_node(home: Path, *, codebook: Mapping[str, Any] | None = None) -> Iter
 
     yield from check_witnessed_log(home)
     if settings.gateway.listen is not None:
-        from hansa.fleet.diagnostics import check_gateway
-
-        yield from check_gateway(home, settings.gateway)
+        yield from _check_gateway(home, settings.gateway)
 
     if settings.data or settings.gateway.listen is None:  # a gateway needs no data
         yield from check_data(settings.data, is_node=True, timeout=settings.limits.data_load_timeout, codebook=codebook)
@@ -154,3 +159,12 @@ def check_local_hub(home: Path, *, deep: bool) -> Iterator[Diagnostic]:
 
     yield from check_port(home, settings)
     yield from check_data(settings.data, is_node=False)
+
+
+def _check_gateway(home: Path, settings: GatewaySettings) -> Iterator[Diagnostic]:
+    try:
+        check = CHECK_GATEWAY.load()
+    except MissingPart as error:
+        yield Diagnostic("problem", "gateway", str(error))
+    else:
+        yield from check(home, settings)

@@ -15,7 +15,7 @@ from hansa.deployment.guard.policy.profiles import describe_promise
 from hansa.deployment.guard.policy.table import STABLE, is_listed
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.operations.doctor.diagnostic import Diagnostic
-from hansa.errors import MissingExtra
+from hansa.errors import MissingExtra, MissingPart
 
 
 def check_policy(settings: NodeSettings) -> Iterator[Diagnostic]:
@@ -100,5 +100,5 @@ def _check_learners_installed(policy: Policy) -> Iterator[Diagnostic]:
     for name in learners:
         try:
             registry.find("learners", name)
-        except MissingExtra as error:
+        except (MissingExtra, MissingPart) as error:
             yield Diagnostic("warning", "policy", f"learners allows {name}, which cannot run here: {error}")

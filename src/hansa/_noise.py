@@ -1,4 +1,7 @@
-"""Turns secret random bytes into Gaussian noise, for Hansa's own mechanisms and for DP-SGD in a script's environment."""
+"""Turns secret random bytes into Gaussian noise, for Hansa's own mechanisms and for DP-SGD in a script's environment.
+
+A node copies this module for a script together with ``hansa.client``, so it may import only NumPy.
+"""
 
 from __future__ import annotations
 

@@ -1,0 +1,14 @@
+"""The functions with which a node hosts its gateway."""
+
+from __future__ import annotations
+
+from hansa.deployment.daemon.node import GATEWAY_HOSTING, GatewayHosting
+from hansa.fleet.gateway.metrics import scrape_gateway
+from hansa.fleet.gateway.releases import follow_releases
+from hansa.fleet.gateway.supervision import prepare_gateway, supervise_gateway
+
+GATEWAY_HOSTING.provide(
+    GatewayHosting(
+        prepare=prepare_gateway, supervise=supervise_gateway, follow_releases=follow_releases, scrape=scrape_gateway
+    )
+)

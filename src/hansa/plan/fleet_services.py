@@ -1,0 +1,44 @@
+"""What ``hansa explain`` and ``hansa submit`` need for a fleet's plan: its duration, and the export of its model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, TypeAlias, final
+
+from hansa.config.services import Service
+from hansa.core.protocol import Protocol
+from hansa.plan.plan import Plan
+
+DESCRIBE_ROUNDS: Final[Service[Callable[[Protocol, int | None], list[str]]]] = Service("hansa.fleet.protocols.duration")
+"""Returns sentences on the duration of a fleet's rounds, given the app's daily users if they are known."""
+
+
+DESCRIBE_TIME_LIMIT: Final[Service[Callable[[Protocol], str]]] = Service("hansa.fleet.protocols.duration")
+"""Returns a sentence on how long a fleet's run may take."""
+
+
+@final
+@dataclass(frozen=True, kw_only=True)
+class TrialExport:
+    """What the export of a model for devices would give.
+
+    Args:
+        training_bytes: the size of the training graph.
+        prefix_bytes: the size of the prefix; 0 without one.
+        warnings: what the app's developer must know.
+    """
+
+    training_bytes: int
+    prefix_bytes: int
+    warnings: list[str]
+
+
+TRY_EXPORT: Final[Service[Callable[[Plan], TrialExport]]] = Service("hansa.remote.fleet_export")
+"""Exports a plan's model without writing it, and raises ``ConfigError`` if devices cannot train it."""
+
+
+_WriteExport: TypeAlias = Callable[[Plan, str, Path, Callable[[str], None]], tuple[dict[str, Any], dict[str, str]]]
+WRITE_EXPORT: Final[Service[_WriteExport]] = Service("hansa.remote.fleet_export")
+"""Takes a plan, its label, a folder and ``notify``. Writes the export, and returns the hub's ``[learner]`` and ``[inputs]``."""
