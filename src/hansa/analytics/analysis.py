@@ -95,6 +95,7 @@ from hansa.core.table import Reading
 from hansa.core.table import Table as TypedTable
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
+from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError, DataError, MessageRefused, PolicyRefused, RunError
 
 THREAT_MODEL: Final = ThreatModel(
@@ -198,6 +199,7 @@ class Analysis(Protocol):
         return ProtocolFacts(
             lowest_quorum=self.quorum,
             noise=NoiseFacts(budget=self.record_level_dp, count_answers=self.count_noisy_answers, bounds_persons=True),
+            wire_features=frozenset([WireFeature.COMPOUND_QUERIES] if self.is_compound else []),
             analysis=AnalysisFacts(
                 list_subqueries=lambda: self.subqueries,
                 count_analyses=lambda: self.analysis_count,

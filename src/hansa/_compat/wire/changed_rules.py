@@ -43,10 +43,6 @@ def list_changed_rules(plan: Plan) -> Iterator[WireFeature]:
 
     if _name(plan.protocol) == "transfer_learning":  # 0.4.0 trained a network, with other messages
         yield WireFeature.TRANSFER_LEARNING
-    if getattr(plan.protocol, "verify_norms", False) or getattr(plan.protocol, "prefix", False):
-        yield WireFeature.FLEET_OPTIONS
-    if getattr(plan.protocol, "is_compound", False):
-        yield WireFeature.COMPOUND_QUERIES
 
 
 def _list_changes_since_0_2(plan: Plan) -> Iterator[WireFeature]:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from hansa._compat.wire.changed_rules import list_changed_rules
 from hansa.core.capabilities import get_stage_facts
 from hansa.core.pipeline import stages
+from hansa.core.protocol.lookup import get_protocol_facts
 from hansa.core.wire_features import WireFeature, find_min_protocol
 from hansa.plan import Plan
 
@@ -35,6 +36,7 @@ def _list_used_features(plan: Plan) -> Iterator[WireFeature]:
         WireFeature.COALITIONS: protocol.coalitions is not None,
     }
     yield from (feature for feature in is_used if is_used[feature])
+    yield from get_protocol_facts(protocol).wire_features
 
     if "aggregation" in protocol.uses:
         for stage in stages(plan.aggregation):

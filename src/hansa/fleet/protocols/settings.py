@@ -27,6 +27,7 @@ from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.events import is_mechanism
 from hansa.core.protocol import Aggregation, FleetFacts, Protocol, ProtocolFacts
 from hansa.core.terms import Terms, share_of
+from hansa.core.wire_features import WireFeature
 from hansa.crypto.zk.field32 import MODULUS
 from hansa.crypto.zk.pine import MAX_NORM_BOUND, choose_chunk_lengths
 from hansa.device.policy import DEFAULT_PERIOD_DAYS, DEFAULT_TOTAL_EPSILON
@@ -162,6 +163,7 @@ class FleetProtocol(Protocol):
             lowest_quorum=self.quorum,
             cohort=self.cohort,
             over_selection=self.over_selection,
+            wire_features=frozenset([WireFeature.FLEET_OPTIONS] if self.verify_norms else []),
             fleet=FleetFacts(population=self.population, uses_dp=self.differential_privacy),
         )
 

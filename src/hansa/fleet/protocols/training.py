@@ -32,6 +32,7 @@ from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import Aggregation, Collected, ProtocolFacts, Role
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Mean
+from hansa.core.wire_features import WireFeature
 from hansa.device import statistics
 from hansa.device.report import get_update_weight
 from hansa.device.task import HELPER, Blob, Model, Work
@@ -182,7 +183,12 @@ class Fleet(FleetProtocol):
     def facts(self) -> ProtocolFacts:
         inherited = super().facts()
         fleet = dataclasses.replace(inherited.fleet, ships_preprocessing=self.prefix)
-        return dataclasses.replace(inherited, evaluation=self.evaluation.facts(), fleet=fleet)
+
+        features = inherited.wire_features
+        if self.prefix:
+            features |= {WireFeature.FLEET_OPTIONS}
+
+        return dataclasses.replace(inherited, evaluation=self.evaluation.facts(), fleet=fleet, wire_features=features)
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         check_learner(learner)
