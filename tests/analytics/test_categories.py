@@ -18,7 +18,8 @@ from hansa.analytics import (
     Statistics,
     Survival,
 )
-from hansa.data.raw import skip_features
+from hansa.data.entry_points import calling_user_code
+from hansa.data.read_context import FOR_QUERY
 from hansa.errors import DataError
 from tests.analytics.separate_tables import ask, read_apart
 from tests.deployment.federation import drive
@@ -190,7 +191,7 @@ def test_a_site_that_has_only_a_placeholder_word_is_told_how_to_keep_it(tmp_path
     path.write_text(f"age,complication\n50,{word}\n60,{word}\n")
 
     def read(**options):
-        with skip_features():
+        with calling_user_code(FOR_QUERY):
             return hs.data.load(path, **options).raw.get_table()["complication"].to_list()
 
     with pytest.warns(UserWarning, match="encode=complication"):

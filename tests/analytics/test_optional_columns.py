@@ -11,8 +11,9 @@ import hansa as hs
 from hansa.analytics import Analysis, Correlation, DataQuality, Regression, Statistics, Study, TableOne
 from hansa.config import registry
 from hansa.core.study import select_cohort
+from hansa.data.entry_points import calling_user_code
 from hansa.data.forms import Tables
-from hansa.data.raw import skip_features
+from hansa.data.read_context import FOR_QUERY
 from hansa.deployment.guard.policy.defaults import SAFE_POLICY
 from hansa.errors import HansaError
 from tests.analytics.separate_tables import OPTIONAL, make_tables
@@ -220,6 +221,6 @@ def test_window_around_an_absent_date_is_missing():
     people = pd.DataFrame({"id": [1, 2], "age": [50, 60]})
     labs = pd.DataFrame({"id": [1, 2], "day": ["2020-01-01", "2020-02-01"]})
 
-    with skip_features():
+    with calling_user_code(FOR_QUERY):
         table = hs.data.load(people, person="id", tables={"labs": labs}, study=study).raw.table
     assert select_cohort(study, table)["tests"].to_list() == [None, None]

@@ -6,7 +6,9 @@ import pytest
 
 import hansa as hs
 from hansa.analytics import Analysis, Statistics
+from hansa.data.read_context import ReadContext
 from hansa.data.site.binding import Binding
+from hansa.data.sources import load_source
 from hansa.deployment.guard.policy.query_checks import find_differencing
 from hansa.deployment.wire.definitions import summarize_study
 from hansa.deployment.wire.plan_summary import Answered
@@ -60,7 +62,6 @@ def test_new_nodes_answer_twice_and_train(tmp_path):
 
 
 def test_data_version_and_sketches_do_not_depend_on_the_plan():
-    from hansa.data.readers.table_digest import digest_tables
     from hansa.deployment.wire.row_sketches import EarlierQuery, SketchRequest
     from hansa.deployment.worker.review.sketching import sketch_plan
 
@@ -69,8 +70,11 @@ def test_data_version_and_sketches_do_not_depend_on_the_plan():
     source = hs.data.load(make_tables()).partition(hs.data.ByColumn("file"))
 
     def review(plan):
-        with digest_tables() as read:
-            shard = prepare_data(plan, source).shard(0)
+        _, read = load_source(
+            make_tables(), {"study": plan.study}, ReadContext(is_private=False, for_query=True, column_order=())
+        )
+        assert read.digests
+        shard = prepare_data(plan, source).shard(0)
         own, of_earlier = sketch_plan(plan, shard, request, "version")
         assert of_earlier.sketches
         return read.digests, own.table, of_earlier

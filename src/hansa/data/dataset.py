@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, Protocol, final, runtime_checkable
+from typing import Any, Final, Protocol, final, runtime_checkable
 
 import numpy as np
 import numpy.typing as npt
@@ -25,14 +25,15 @@ from hansa.core.party import Roster
 from hansa.core.rng import Key
 from hansa.core.study import Study
 from hansa.data import conversion
+from hansa.data.entry_points import get_caller_context
 from hansa.data.federated import FederatedData, Origin, Packed, Partition
 from hansa.data.raw import (
     PartyTables,
     RawData,
-    allows_unlabelled,
     can_keep_float64,
     keep_source,
 )
+from hansa.data.read_context import ReadContext
 from hansa.data.standardization import build_recipe, standardize_features
 from hansa.data.train_test_split import (
     count_test_rows,
@@ -283,9 +284,11 @@ def forget_persons(dataset: Dataset) -> Dataset:
     return replace(dataset, raw=replace(dataset.raw, person_hashes=None))
 
 
-def _partition_again(read: Callable[[Study], Dataset], how: Partitioner, study: Study, **split: Any) -> FederatedData:
+def _partition_again(
+    read: Callable[[Study, ReadContext], Dataset], how: Partitioner, study: Study, context: ReadContext, **split: Any
+) -> FederatedData:
     """Read a table source with a study, and partition it as it was partitioned without."""
-    return read(study).partition(how, **split)
+    return read(study, context).partition(how, **split)
 
 
 @final
@@ -339,6 +342,10 @@ class Partitioner(Protocol):
     def assign(self, dataset: Dataset, parties: int | None, rng: Key) -> Assignment:
         """Assign rows to ``parties`` parties; ``parties`` is None if the data determines their number."""
         ...
+
+
+NO_TARGETS: Final = np.zeros(0)
+"""What a reader passes to :func:`arrays` as ``y`` once it has checked that the rows need no targets."""
 
 
 @accepts_spellings_of(TABLE_SOURCE)
@@ -397,7 +404,9 @@ def arrays(
         raise DataError(f"{name} has no rows")
 
     row_ids = None if ids is None else validate_ids(ids, len(inputs), name)
-    if y is None and row_ids is None and not allows_unlabelled():
+    if y is NO_TARGETS:
+        y = None
+    elif y is None and row_ids is None and not get_caller_context().allows_unlabelled:
         raise DataError(f"{name}: rows without targets need ids= to align them with the label holder's rows")
 
     target, class_names = _encode_targets(y, tuple(classes), len(inputs), name)

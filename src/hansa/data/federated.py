@@ -21,6 +21,7 @@ from hansa.core.held_out import HeldOut
 from hansa.core.study import Study
 from hansa.core.table import Table
 from hansa.data.raw import Address, RawData
+from hansa.data.read_context import ReadContext
 from hansa.data.train_test_split import mask_test_rows
 from hansa.errors import DataError
 
@@ -100,7 +101,7 @@ class Origin:
     persons: Array | None = field(default=None, kw_only=True)
     test_persons: Array | None = field(default=None, kw_only=True)
     study: Study = field(default=Study(), kw_only=True)
-    read_again: Callable[[Study], FederatedData] | None = field(default=None, kw_only=True)
+    read_again: Callable[[Study, ReadContext], FederatedData] | None = field(default=None, kw_only=True)
     held_out: HeldOut | None = field(default=None, kw_only=True)
     partition: Partition | None = field(default=None, kw_only=True)
     split_by_row: Callable[[], FederatedData] | None = field(default=None, kw_only=True)

@@ -22,9 +22,8 @@ A plan whose driver both trains and queries reads its learner's form, and :func:
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Final, Literal, TypeAlias, TypeVar, final
+from typing import Any, Final, Literal, TypeAlias, final
 
 import numpy as np
 import numpy.typing as npt
@@ -42,14 +41,14 @@ from hansa.core.table import Reading, Table
 from hansa.data.dataset import Dataset, Partitioner
 from hansa.data.federated import FederatedData, Packed
 from hansa.data.partitioners import IID, ByColumn
-from hansa.data.raw import RawData, SeparateTables, skip_features
+from hansa.data.raw import RawData, SeparateTables
+from hansa.data.read_context import ReadContext
 from hansa.data.vertical import Columns
 from hansa.errors import ConfigError, DataError, nearest
 from hansa.plan import Plan
 from hansa.plan.queries import list_driver_queries, only_queries
 
 Form: TypeAlias = Literal["features", "float64", "table", "source"]
-T = TypeVar("T")
 
 _MAX_KEPT_TABLES: Final = 64
 """With more parties than this, each one's table is selected anew, so that memory does not grow with their number."""
@@ -278,7 +277,7 @@ def select_study(data: FederatedData, study: Study, *, hides_auxiliary: bool = F
     return data
 
 
-def prepare_for(data: FederatedData, study: Study) -> FederatedData:
+def prepare_for(data: FederatedData, study: Study, context: ReadContext) -> FederatedData:
     """Return data whose features come from a study's cohort and variables. Tables that were read without it are read again.
 
     Raises:
@@ -287,7 +286,9 @@ def prepare_for(data: FederatedData, study: Study) -> FederatedData:
     if study in (Study(), data.origin.study):
         return data
     if study.is_vertical and isinstance(data, Columns):
-        columns = Columns({name: _prepare_party(data.table(index), study) for index, name in enumerate(data.names)})
+        columns = Columns(
+            {name: _prepare_party(data.table(index), study, context) for index, name in enumerate(data.names)}
+        )
         columns.spec = data.spec
         return columns
 
@@ -299,12 +300,12 @@ def prepare_for(data: FederatedData, study: Study) -> FederatedData:
             " use a table source, such as csv: or a data frame"
         )
 
-    prepared = data.origin.read_again(study)
+    prepared = data.origin.read_again(study, context)
     prepared.spec = data.spec
     return prepared
 
 
-def _prepare_party(dataset: Dataset, study: Study) -> Dataset:
+def _prepare_party(dataset: Dataset, study: Study, context: ReadContext) -> Dataset:
     """Do as :func:`prepare_for` does, for one party of a vertical plan."""
     is_unaffected = not dataset.raw.study and not restrict_study(study, dataset.raw.find_table())
     if is_unaffected or dataset.raw.study == study:
@@ -316,7 +317,7 @@ def _prepare_party(dataset: Dataset, study: Study) -> Dataset:
             " such as csv: or a data frame"
         )
 
-    prepared: Dataset = dataset.raw.read_again(study)
+    prepared: Dataset = dataset.raw.read_again(study, context)
     return prepared
 
 
@@ -363,29 +364,27 @@ def _find_altering_option(data: FederatedData) -> str:
     return ""
 
 
-def read_for_query(
-    source: str, partitioner: Partitioner | None, read: Callable[[], T], *, prefers_features: bool = False
-) -> T:
-    """Call ``read`` without encoding the features of a tabular ``source``, unless the caller or partitioner may need them."""
+def adapt_to_query(
+    context: ReadContext, source: str, partitioner: Partitioner | None, *, prefers_features: bool = False
+) -> ReadContext:
+    """Return a context that skips the features of a tabular ``source``, unless the caller or partitioner may need them.
+
+    A table that yields no features can still be queried. It is then divided with :func:`add_partition_keys`.
+    """
     if add_scheme(source).partition(":")[0] not in TABLE_SCHEMES:
-        return read()
-
-    needs_rows_only = partitioner is None or isinstance(partitioner, IID)  # any other partitioner reads values
-    if prefers_features or not needs_rows_only:
-        # A table that yields no features can still be queried, so it is read again below, without them.
-        with suppress(DataError):
-            return read()
-
-    with skip_features():
-        dataset = read()
-
-    if needs_rows_only or not isinstance(dataset, Dataset):
-        return dataset
-    return _add_partition_keys(dataset, partitioner)  # type: ignore[return-value]
+        return context
+    return replace(context, for_query=True, prefers_features=prefers_features or _reads_values(partitioner))
 
 
-def _add_partition_keys(dataset: Dataset, partitioner: Partitioner | None) -> Dataset:
+def _reads_values(partitioner: Partitioner | None) -> bool:
+    return partitioner is not None and not isinstance(partitioner, IID)
+
+
+def add_partition_keys(dataset: Dataset, partitioner: Partitioner | None) -> Dataset:
     """Give a dataset without features the column or the labels by which a partitioner assigns its rows."""
+    if not _reads_values(partitioner):
+        return dataset
+
     table = dataset.raw.get_table()
     if isinstance(partitioner, ByColumn):
         name = partitioner.column

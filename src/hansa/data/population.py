@@ -59,6 +59,7 @@ from hansa.data.raw import (
     keep_float64_targets,
     pool_float64,
 )
+from hansa.data.read_context import ReadContext
 from hansa.data.readers.arrow import is_frame
 from hansa.data.readers.detection.party_spellings import align_spellings
 from hansa.data.readers.detection.record import merge_recipes, merge_records
@@ -153,10 +154,13 @@ def from_parties(
 
 
 def _federate_again(
-    readers: Mapping[str, Callable[[Study], Dataset]], federate_parties: Callable[..., FederatedData], study: Study
+    readers: Mapping[str, Callable[[Study, ReadContext], Dataset]],
+    federate_parties: Callable[..., FederatedData],
+    study: Study,
+    context: ReadContext,
 ) -> FederatedData:
     """Read each party's table with a study, and federate the results as the tables were federated without it."""
-    federated = federate_parties({name: read(study) for name, read in readers.items()})
+    federated = federate_parties({name: read(study, context) for name, read in readers.items()})
     federated.origin = replace(federated.origin, study=study)
     return federated
 

@@ -7,9 +7,7 @@ them on demand.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import Any, Final, NamedTuple, TypeAlias, final
@@ -22,15 +20,12 @@ from hansa.core.examples import Examples
 from hansa.core.study import Study
 from hansa.core.table import Column, Table
 from hansa.core.tensor import Array
+from hansa.data.read_context import ReadContext
 
 Float64Features: TypeAlias = Callable[[], tuple[Array, Array | None]]
 """Returns the unrounded features of a dataset, and those of its predefined test set."""
 MAX_OFFSET: Final = 64.0
 """Up to this ratio of mean to standard deviation, float32 rounding changes a standardized value by less than 1e-5."""
-_TABLE_ONLY: Final = ContextVar("table only", default=False)
-"""Whether :func:`skip_features` is active."""
-_TARGET_OPTIONAL: Final = ContextVar("target optional", default=False)
-"""Whether :func:`allow_unlabelled` is active."""
 TARGET: Final = "target"
 _WEIGHT: Final = "(weight)"
 """The name of the column that holds the sample weights of a table built from arrays."""
@@ -38,36 +33,6 @@ _TINY: Final = 1e-30
 """Below this magnitude, a column may have underflowed in float32."""
 _HUGE: Final = 1e38
 """Above this magnitude, a column may have saturated in float32."""
-
-
-@contextmanager
-def skip_features(active: bool = True) -> Iterator[None]:
-    """Read tabular sources in this context for a query: no column is parsed or encoded until the query reads it."""
-    token = _TABLE_ONLY.set(active)
-    try:
-        yield
-    finally:
-        _TABLE_ONLY.reset(token)
-
-
-@contextmanager
-def allow_unlabelled(active: bool = True) -> Iterator[None]:
-    """Encode the features of a table in this context even if it has no target, as public data for distillation may not."""
-    token = _TARGET_OPTIONAL.set(active)
-    try:
-        yield
-    finally:
-        _TARGET_OPTIONAL.reset(token)
-
-
-def allows_unlabelled() -> bool:
-    """Return whether :func:`allow_unlabelled` is active."""
-    return _TARGET_OPTIONAL.get()
-
-
-def skips_features() -> bool:
-    """Return whether :func:`skip_features` is active."""
-    return _TABLE_ONLY.get()
 
 
 class Address(NamedTuple):
@@ -116,7 +81,7 @@ class RawData:
     targets: Float64Features | None = None
     source: Any = None
     study: Study = field(default=Study())
-    read_again: Callable[[Study], Any] | None = None
+    read_again: Callable[[Study, ReadContext], Any] | None = None
     imputed: Mapping[int, Array] = field(default_factory=dict)
     addresses: Mapping[str, Address] = field(default_factory=dict)
     person_hashes: Array | None = None

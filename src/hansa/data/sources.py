@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, quote, urlencode
 from zipfile import BadZipFile
 
@@ -26,7 +26,8 @@ from hansa.config import registry
 from hansa.config.source_strings import TABLE_SCHEMES, add_scheme, list_linked_sources, redact, split_path, split_source
 from hansa.core.introspection import get_signature
 from hansa.core.study import Study
-from hansa.data.dataset import Dataset, arrays
+from hansa.data.dataset import NO_TARGETS, Dataset, arrays
+from hansa.data.entry_points import calling_user_code, get_caller_context, make_entry_point, return_to_user
 from hansa.data.federated import FederatedData
 from hansa.data.lazy.deferred import DeferredDataset, defer, is_lazy
 from hansa.data.lazy.folder_source import read_folder
@@ -35,14 +36,18 @@ from hansa.data.lazy.text_source import read_text
 from hansa.data.local_data import read_loader, read_site
 from hansa.data.memory_mapped import Stored
 from hansa.data.option_values import Names, parse_list, parse_number, parse_shape
-from hansa.data.raw import Address, allows_unlabelled
+from hansa.data.raw import Address
+from hansa.data.read_context import ReadContext
+from hansa.data.read_report import Loaded, ReadReport, combine_reports
 from hansa.data.readers import sklearn_datasets
 from hansa.data.readers.arrow import is_frame
+from hansa.data.readers.building import build_dataset
 from hansa.data.readers.csv import get_stem
 from hansa.data.readers.formats import table_sources
 from hansa.data.readers.formats.files import expand_glob, name_files, require_file
 from hansa.data.readers.formats.table_sources import csv, parquet
 from hansa.data.readers.limits import check_decompressed_size, report_memory_error
+from hansa.data.readers.raw_source import RawSource, TableSource, read_raw_tables
 from hansa.data.readers.row_screening import screen_arrays
 from hansa.data.readers.torch_and_hf import convert_foreign, from_splits, is_foreign, load_foreign
 from hansa.data.train_test_split import get_split_column
@@ -80,32 +85,83 @@ def load(source: object, **options: Any) -> Dataset:
     Traceback (most recent call last):
     hansa.errors.DataError: unknown data source 'npx': did you mean 'npz'?
     """
+    dataset: Dataset = return_to_user(load_source(source, options, get_caller_context()))
+    return dataset
+
+
+def load_source(source: object, options: Mapping[str, Any], context: ReadContext) -> Loaded[Any]:
+    """Do as :func:`load` does, in a given context. The data is a dataset, lazy data or federated data."""
+    if isinstance(source, Path):
+        source = str(source)
+
+    if _is_user_object(source, options):
+        with calling_user_code(context) as reports:
+            data = _load_user_object(source, options)
+        return Loaded(data, combine_reports(reports))
+
+    parsed = _parse_source(source, options)
+    with report_memory_error(parsed.name):
+        if parsed.scheme in TABLE_SCHEMES:
+            table_source = _describe_table(parsed, context)
+            dataset, report = build_dataset(read_raw_tables(table_source, context), context)
+            return Loaded(_remember_source(dataset, source, options), report)
+
+        if parsed.scheme == "npz":
+            return _read_npz(parsed.location, context, **parsed.options)
+
+        # No other scheme screens rows itself, but `python:` or a plugin may call back into one that does.
+        read = registry.find("sources", parsed.scheme)
+        with calling_user_code(context) as reports:
+            data = read(parsed.location, **parsed.options)
+        return Loaded(data, combine_reports(reports))
+
+
+def read_table_source(source: object, options: Mapping[str, Any], context: ReadContext) -> RawSource:
+    """Return the raw tables of a source with a table scheme, or of data frames, without building a dataset."""
+    parsed = _parse_source(source, options)
+    with report_memory_error(parsed.name):
+        return read_raw_tables(_describe_table(parsed, context), context)
+
+
+def _is_user_object(source: object, options: Mapping[str, Any]) -> bool:
+    """Return whether a source is a function or another library's dataset, as opposed to a string or data frames."""
+    if (not options and is_lazy(source)) or is_foreign(source):
+        return True
+    return callable(source) and not _holds_frames(source)
+
+
+def _holds_frames(source: object) -> bool:
+    return is_frame(source) or isinstance(source, Mapping)
+
+
+def _load_user_object(source: Any, options: Mapping[str, Any]) -> Dataset:
     if not options and is_lazy(source):
         return _to_dataset(source, type(source).__name__)
     if is_foreign(source):
         return load_foreign(source, type(source).__name__, **options)
+    return _to_dataset(source(**options), getattr(source, "__name__", "callable"))
 
-    if is_frame(source) or isinstance(source, Mapping):
+
+class _ParsedSource(NamedTuple):
+    """A source's scheme, its location or data frames, its options with those of its query string, and its name in errors."""
+
+    scheme: str
+    location: Any
+    options: Mapping[str, Any]
+    name: str
+
+
+def _parse_source(source: object, options: Mapping[str, Any]) -> _ParsedSource:
+    """Split a source into its parts, and check that its scheme exists and has all the options."""
+    if _holds_frames(source):
         _require_options("a data frame", parquet, options)
-        with report_memory_error("the data frame"):
-            return _remember_source(parquet(source, **_open_linked_tables(options)), source, options)
-
-    if callable(source):
-        return _to_dataset(source(**options), getattr(source, "__name__", "callable"))
-
-    if isinstance(source, Path):
-        source = str(source)
+        return _ParsedSource("parquet", source, options, "the data frame")
 
     if not isinstance(source, str):
         raise DataError(
             f"a source must be a string such as 'csv:table.csv', a data frame or a function, not {type(source).__name__};"
             " for arrays, use hs.data.arrays(x, y)"
         )
-    return _load_source_string(source, options)
-
-
-def _load_source_string(source: str, options: Mapping[str, Any]) -> Any:
-    """Call the reader of a source's scheme, with the options of its query string and ``options``."""
     if ":" not in add_scheme(source):
         raise DataError(
             f"'{redact(source)}' is not a data source; use the form scheme:location, such as sklearn:digits or csv:table.csv"
@@ -129,14 +185,15 @@ def _load_source_string(source: str, options: Mapping[str, Any]) -> Any:
 
     function: Source = registry.find("sources", scheme)
     _require_options(f"source '{scheme}'", function, merged_options)
-    if scheme in TABLE_SCHEMES:
-        merged_options = _open_linked_tables(merged_options)
-    with report_memory_error(redact(f"{scheme}:{rest}")):
-        loaded = function(rest, **merged_options)
-    return _remember_source(loaded, source, options) if scheme in TABLE_SCHEMES else loaded
+    return _ParsedSource(scheme, rest, merged_options, redact(f"{scheme}:{rest}"))
 
 
-def _open_linked_tables(options: dict[str, Any]) -> dict[str, Any]:
+def _describe_table(parsed: _ParsedSource, context: ReadContext) -> TableSource:
+    options = _open_linked_tables(parsed.options, context)
+    return table_sources.describe_source(parsed.scheme, parsed.location, options)
+
+
+def _open_linked_tables(options: Mapping[str, Any], context: ReadContext) -> Mapping[str, Any]:
     """Return a table's options with a reader in place of each entry of ``tables``."""
     if not options.get("tables"):
         return options
@@ -146,7 +203,8 @@ def _open_linked_tables(options: dict[str, Any]) -> dict[str, Any]:
 
     person = options.get("person", "")
     entries = normalize_tables(options["tables"], person)
-    return {**options, "tables": {name: LinkedSource(name, entry, person, load) for name, entry in entries.items()}}
+    tables = {name: LinkedSource(name, entry, person, context, read_table_source) for name, entry in entries.items()}
+    return {**options, "tables": tables}
 
 
 def _remember_source(dataset: Dataset, source: object, options: Mapping[str, Any]) -> Dataset:
@@ -186,8 +244,9 @@ def list_addresses(source: Any, options: Mapping[str, Any]) -> dict[str, Address
     return {name: Address(f"{scheme}:{prefix}{path}{suffix}", options) for name, path in named_paths}
 
 
-def _load_with_study(source: object, options: Mapping[str, Any], study: Study) -> Dataset:
-    return load(source, **{**options, "study": study})
+def _load_with_study(source: object, options: Mapping[str, Any], study: Study, context: ReadContext) -> Dataset:
+    dataset: Dataset = load_source(source, {**options, "study": study}, context).data
+    return dataset
 
 
 def _parse_sql_options(location: str, query: str) -> tuple[str, list[tuple[str, str]]]:
@@ -226,21 +285,31 @@ def _require_options(source_name: str, function: Source, names: Collection[str])
             raise DataError(f"{source_name} has no option '{key}': {nearest(key, accepted)}")
 
 
-def load_one(source: str, **options: Any) -> Dataset:
-    """Like :func:`load`, but require a single dataset.
+def load_one(source: str, options: Mapping[str, Any], context: ReadContext) -> Loaded[Dataset]:
+    """Like :func:`load_source`, but require a single dataset, and read it into arrays.
 
     Raises:
         DataError: the data is invalid, or is already partitioned among parties.
     """
-    dataset = load_party(source, **options)
+    dataset, report = load_party(source, options, context)
     if isinstance(dataset, LocalDataset):
         raise DataError(f"{source} is read lazily, but arrays are needed here; use an npz, csv or parquet source")
-    return dataset.read() if isinstance(dataset, DeferredDataset) else dataset
+    if not isinstance(dataset, DeferredDataset):
+        return Loaded(dataset, report)
+
+    with calling_user_code(context) as later_reports:
+        in_memory = dataset.read()
+    return Loaded(in_memory, combine_reports([report, *later_reports]))
 
 
-def load_party(source: str, **options: Any) -> Dataset | LocalDataset:
+def load_party(source: str, options: Mapping[str, Any], context: ReadContext) -> Loaded[Dataset | LocalDataset]:
     """Like :func:`load_one`, but also accept data that only the learner opens."""
-    dataset: object = load(source, **options)
+    data, report = load_source(source, options, context)
+    return Loaded(require_one_party(data, source), report)
+
+
+def require_one_party(dataset: object, source: str) -> Dataset | LocalDataset:
+    """Return what was loaded from a source, or raise a :class:`DataError` if it is the data of several parties."""
     if not isinstance(dataset, Dataset | LocalDataset):
         raise DataError(
             f"{source} is already partitioned among parties, which only a simulation's [data] accepts; use a single dataset here"
@@ -285,8 +354,9 @@ def _from_library(name: str) -> Any:
     return getattr(datasets, f"load_{name}")()
 
 
-def npz(
+def _read_npz(
     rest: str,
+    context: ReadContext,
     *,
     x: str = "",
     y: str = "",
@@ -298,7 +368,7 @@ def npz(
     standardize: str = "none",
     split_by: str = "random",
     weight: str = "",
-) -> Dataset:
+) -> Loaded[Dataset]:
     """Read a NumPy ``.npz`` archive. The default keys are x_train, y_train, x_test and y_test, or else x and y.
 
     Args:
@@ -319,7 +389,7 @@ def npz(
         extra_keys = _list_auxiliary_columns(party, split_by)
 
         # These arrays have one entry per training row.
-        is_unlabelled = allows_unlabelled() and not y and key_y not in available
+        is_unlabelled = context.allows_unlabelled and not y and key_y not in available
         row_keys = [key_x, *extra_keys] if is_unlabelled else [key_x, key_y, *extra_keys]
         if weight:
             row_keys.append(weight)
@@ -330,11 +400,11 @@ def npz(
 
     rows: Mapping[str, Any] = {key: contents[key] for key in row_keys}
     if not is_unlabelled:
-        rows = screen_arrays(rows, key_x, key_y)
+        rows = screen_arrays(rows, key_x, key_y, context)
 
     dataset = arrays(
         rows[key_x],
-        rows.get(key_y),
+        rows.get(key_y, NO_TARGETS),
         test=(contents[key_x_test], contents[key_y_test]) if key_x_test in contents else None,
         columns={key: rows[key] for key in extra_keys},
         weights=rows[weight] if weight else None,
@@ -344,7 +414,11 @@ def npz(
         split_by=split_by,
         name=name,
     )
-    return replace(dataset, party=party)
+    skipped_rows = len(contents[key_x]) - len(dataset)
+    return Loaded(replace(dataset, party=party), ReadReport(skipped_rows=skipped_rows))
+
+
+npz = make_entry_point("npz", _read_npz)
 
 
 @contextmanager

@@ -7,7 +7,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -21,16 +20,17 @@ from hansa.core.study import Study
 from hansa.core.study.definitions import fold_name
 from hansa.core.table import Reading
 from hansa.core.table.reading import classify_numeric_columns
-from hansa.data import ByColumn, Columns, Dataset, FederatedData, from_parties, load
+from hansa.data import ByColumn, Columns, Dataset, FederatedData, from_parties
 from hansa.data.codebook import add_plan_codebook
 from hansa.data.forms import (
     Tables,
+    adapt_to_query,
+    add_partition_keys,
     add_plan_study,
     check_shard,
     choose_form,
     convert_form,
     prepare_for,
-    read_for_query,
     select_study,
 )
 from hansa.data.lazy.choice import reads_lazily, require_arrays
@@ -42,12 +42,15 @@ from hansa.data.neighbours import (
     format_declarations,
     require_independent_clients,
 )
-from hansa.data.raw import Address, SeparateTables, allow_unlabelled, skip_features
+from hansa.data.raw import Address, SeparateTables
+from hansa.data.read_context import FOR_QUERY, WITHOUT_DP, ReadContext
+from hansa.data.read_report import Loaded, ReadReport
 from hansa.data.readers import parquet_streaming
 from hansa.data.readers.detection.record import get_formats, require_common_units
-from hansa.data.site.preparation import read_with_gaps, split_and_convert
+from hansa.data.site.preparation import split_and_convert
+from hansa.data.site.reading import may_keep_gaps
 from hansa.data.site.request import DataRequest
-from hansa.data.sources import list_addresses, load_one, load_party
+from hansa.data.sources import list_addresses, load_one, load_party, load_source
 from hansa.data.standardization import PooledMomentsWarning
 from hansa.errors import ConfigError, DataError, nearest
 from hansa.plan import DataSpec, Plan
@@ -75,7 +78,7 @@ def load_role_data(plan: Plan) -> FederatedData | Mapping[str, FederatedData]:
         # A role with a single source has one party, which bears the role's name.
         sources_by_party = {role: sources} if isinstance(sources, str) else sources
         tables = {
-            party: read_source(plan, source, plan.data.options, read=load_one)
+            party: read_source(plan, source, plan.data.options, WITHOUT_DP, read=load_one).data
             for party, source in sources_by_party.items()
         }
         loaded[role] = Columns(tables)
@@ -156,12 +159,13 @@ def _read_data(plan: Plan, scratch: Path | None) -> FederatedData:
     if spec.sites:
         return _load_sites(plan, spec, addresses)
 
-    read = partial(read_source, plan, spec.source, spec.options)
-    source: Dataset | LocalDataset | FederatedData
     if choose_form(plan) == "table":
-        source = read_for_query(spec.source, spec.partition, read, prefers_features=scratch is not None)
+        context = adapt_to_query(WITHOUT_DP, spec.source, spec.partition, prefers_features=scratch is not None)
+        source, report = read_source(plan, spec.source, spec.options, context)
+        if report.skipped_features:
+            source = add_partition_keys(source, spec.partition)
     else:
-        source = read(scratch)
+        source = read_source(plan, spec.source, spec.options, WITHOUT_DP, scratch).data
     return _partition_source(source, spec)
 
 
@@ -211,8 +215,8 @@ def _load_sites(plan: Plan, spec: DataSpec, addresses: Mapping[str, Address]) ->
     """Read each party's source, and federate them as :func:`~hansa.data.from_parties` does."""
     parties = {}
     for name, (source, options) in addresses.items():
-        read = partial(read_source, plan, source, options, read=load_party)
-        parties[name] = read_for_query(source, None, read) if choose_form(plan) == "table" else read()
+        context = adapt_to_query(WITHOUT_DP, source, None) if choose_form(plan) == "table" else WITHOUT_DP
+        parties[name] = read_source(plan, source, options, context, read=load_party).data
 
     if spec.source.startswith(("loader:", "site:")):  # as hs.data.local: the parties' code runs only at the parties
         return LocalParties(parties)
@@ -283,7 +287,7 @@ def apply_study(plan: Plan, data: FederatedData) -> FederatedData:
         DataError: the plan prepares a table, but the data is none, or no party has a column that the plan names.
     """
     data = prepare_sites(plan, data)
-    data = prepare_for(data, _choose_study(plan, data))
+    data = prepare_for(data, _choose_study(plan, data), WITHOUT_DP)
     _require_optional_columns(plan, data)
 
     unchanged = {"standardize": "none", "missing": "error"}  # these suit any data
@@ -325,8 +329,7 @@ def _read_optional_columns(plan: Plan, data: FederatedData) -> FederatedData:
 
     first_tables = map(tables, range(min(len(data), MAX_SITES)))
     if any(table.resolve(name) not in table for table in first_tables for name in plan.optional_columns):
-        with skip_features():
-            data = prepare_for(data, plan.study) if data.origin.read_again else data
+        data = prepare_for(data, plan.study, FOR_QUERY) if data.origin.read_again else data
 
     _require_optional_columns(plan, data)
     return data
@@ -482,19 +485,22 @@ def _find_target_column(plan: Plan) -> str:
 
 def read_shared_examples(plan: Plan, settings: Simulation) -> dict[str, Examples | None]:
     """Return the examples that the settings ``server`` and ``public`` name; None for one that is unset."""
-    server = load_one(settings.server).all_rows if settings.server else None
-    with allow_unlabelled():
-        public = read_source(plan, settings.public, read=load_one).all_rows if settings.public else None
+    server = load_one(settings.server, {}, WITHOUT_DP).data.all_rows if settings.server else None
+    public_context = replace(WITHOUT_DP, allows_unlabelled=True)
+    public = (
+        read_source(plan, settings.public, {}, public_context, read=load_one).data.all_rows if settings.public else None
+    )
     return {"server": server, "public": public}
 
 
 def read_source(
     plan: Plan,
     source: str,
-    options: Mapping[str, Any] = {},
+    options: Mapping[str, Any],
+    context: ReadContext,
     scratch: Path | None = None,
-    read: Callable[..., Any] = load,
-) -> Any:
+    read: Callable[[str, Mapping[str, Any], ReadContext], Loaded[Any]] = load_source,
+) -> Loaded[Any]:
     """Read a data source, resolving relative paths against the plan's folder."""
     source, options = _resolve_paths(plan, Address(source, options))
     options = add_plan_codebook(source, options, plan.codebook)
@@ -502,10 +508,12 @@ def read_source(
     options = add_plan_study(source, options, request.study)
 
     if scratch is not None:
-        streamed = parquet_streaming.load(source, options, scratch)
+        streamed = parquet_streaming.load(source, options, scratch, context)
         if streamed is not None:
-            return streamed
-    return read_with_gaps(partial(read, source), Address(source, options), request)
+            return Loaded(streamed, ReadReport())
+
+    context = replace(context, falls_back_to_gaps=may_keep_gaps(Address(source, options), request))
+    return read(source, options, context)
 
 
 def _resolve_paths(plan: Plan, address: Address) -> Address:

@@ -19,6 +19,7 @@ from hansa.data.federated import Origin
 from hansa.data.forms import Tables
 from hansa.data.lazy.parties import LocalParties, pool_local
 from hansa.data.raw import RawData
+from hansa.data.read_context import ReadContext
 from hansa.errors import ConfigError, nearest
 from hansa.plan import Plan
 from hansa.simulation.plan_data import prepare_data
@@ -27,9 +28,11 @@ from hansa.simulation.recording.data import has_pooled_test
 Data = TypeVar("Data")
 
 
-def _read_without(read: Callable[[Study], FederatedData], party: str, study: Study) -> FederatedData:
+def _read_without(
+    read: Callable[[Study, ReadContext], FederatedData], party: str, study: Study, context: ReadContext
+) -> FederatedData:
     """Read the data again with a plan's study, and remove the party from that too."""
-    return WithoutParty(read(study), party)
+    return WithoutParty(read(study, context), party)
 
 
 @final

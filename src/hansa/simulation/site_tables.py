@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -28,7 +27,7 @@ from hansa.data.signature.agreement import agree
 from hansa.data.signature.from_schema import STATISTICS_STAY, build_signature, explain_undisclosed, list_limits
 from hansa.data.signature.site_schema import align_to_schema, has_schema
 from hansa.data.site.binding import Binding
-from hansa.data.site.preparation import PreparedSite, prepare_site, read_site
+from hansa.data.site.preparation import PreparedSite, prepare_site
 from hansa.data.site.request import DataRequest
 from hansa.data.site.sharing import describe_shared
 from hansa.errors import DataError
@@ -51,7 +50,7 @@ def read_sites(plan: Plan, addresses: Mapping[str, Address], test: float, seed: 
 
         # A node's secret is its own, so under DP a rehearsal draws another split of the same kind.
         with _naming_site(name):
-            sites[name] = prepare_site(binding, request, secret=name.encode(), read=partial(read_site, frame=frame))
+            sites[name] = prepare_site(binding, request, secret=name.encode(), frame=frame)
 
     origin = Origin(
         test=test,

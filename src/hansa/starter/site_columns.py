@@ -16,8 +16,8 @@ import numpy as np
 from hansa.core.table.column import Column, ColumnKind
 from hansa.core.table.spelling import fold
 from hansa.core.tensor import Array
-from hansa.data.raw import skip_features
-from hansa.data.sources import load
+from hansa.data.read_context import FOR_QUERY
+from hansa.data.sources import load_source
 from hansa.errors import DataError
 
 if TYPE_CHECKING:
@@ -69,8 +69,7 @@ def read_columns(sources: Sequence[Any], target: str) -> dict[str, SiteColumn]:
     """
     columns: dict[str, SiteColumn] = {}
     for source in sources:
-        with skip_features():
-            table = load(source, target=target).raw.get_table()
+        table = load_source(source, {"target": target}, FOR_QUERY).data.raw.get_table()
 
         failed = []
         for name in table.names:
@@ -85,8 +84,7 @@ def read_columns(sources: Sequence[Any], target: str) -> dict[str, SiteColumn]:
                 failed.append(name)
 
         if failed:
-            with skip_features():
-                table = load(source, target=target, encode=failed).raw.get_table()
+            table = load_source(source, {"target": target, "encode": failed}, FOR_QUERY).data.raw.get_table()
             for name in failed:
                 columns[fold(name)].parts.append(table[name])
 

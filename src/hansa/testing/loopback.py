@@ -31,6 +31,7 @@ from hansa.data import FederatedData
 from hansa.data.forms import add_table, convert_form, prepare_for, select_study
 from hansa.data.lazy.choice import reads_lazily
 from hansa.data.lazy.deferred import DeferredParties
+from hansa.data.read_context import WITHOUT_DP
 from hansa.data.site.binding import Binding
 from hansa.data.site.preparation import split_and_convert
 from hansa.data.site.request import AS_BOUND
@@ -362,7 +363,7 @@ class _Workers:
         """Return the party's shard if its role ``owns`` data, and otherwise only the central test set."""
         request = table.get(REQUEST, AS_BOUND)
         study = request.study
-        prepared = self._data if request.form == "table" else prepare_for(self._data, study)
+        prepared = self._data if request.form == "table" else prepare_for(self._data, study, WITHOUT_DP)
 
         data = split_and_convert(prepared, request, is_whole=not owns)
         if request.form == "table":

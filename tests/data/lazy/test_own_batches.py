@@ -6,7 +6,8 @@ import torch
 from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset
 
 import hansa as hs
-from hansa.data.site.preparation import read_site
+from hansa.data.read_context import WITHOUT_DP
+from hansa.data.site.reading import read_site
 from hansa.data.site.request import DataRequest
 from hansa.deployment.worker.data.binding import Binding
 from hansa.errors import DataError
@@ -83,7 +84,9 @@ def test_batches_of_different_widths_have_only_a_lazy_form():
 
 @pytest.mark.parametrize("holder", ["tensors", "batches"])
 def test_node_keeps_the_batches_of_its_source(holder):
-    source = read_site(Binding(f"python:{__name__}:make_pair?holder={holder}"), DataRequest(lazy="unless in memory"))
+    source = read_site(
+        Binding(f"python:{__name__}:make_pair?holder={holder}"), DataRequest(lazy="unless in memory"), WITHOUT_DP
+    ).data
     assert [len(x) for x, _ in source.train.open()] == [4, 4, 4, 4, 4, 2]
 
 

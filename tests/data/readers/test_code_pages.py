@@ -8,9 +8,10 @@ from pathlib import Path
 import pytest
 
 import hansa as hs
+from hansa.data.entry_points import calling_user_code
+from hansa.data.read_context import ReadContext
 from hansa.data.readers import csv as csv_reader
 from hansa.data.readers.detection.encoding import guess_code_page
-from hansa.data.readers.row_screening import screen_rows
 from hansa.errors import DataError
 
 SAMPLES = {
@@ -95,7 +96,7 @@ def test_known_words_settle_a_tie():
 def test_a_plans_codebook_cannot_probe_for_a_rare_word(repeats, dp_unit, codec):
     write("t.csv", ["Győr", "Pécs"], "cp1250", repeats)
     codebook = {"group": {"categories": ["Győr", "Pécs"]}}
-    with screen_rows(dp_unit):
+    with calling_user_code(ReadContext.for_unit(dp_unit)):
         data = load_guessing("t.csv", codebook=codebook, codebook_mismatch="adjust")
     assert data.recipe["detected"]["t"]["encoding"] == codec
 

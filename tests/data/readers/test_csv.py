@@ -12,6 +12,7 @@ from unicodedata import normalize
 
 import pytest
 
+from hansa.data.read_context import WITHOUT_DP
 from hansa.data.readers import csv as csv_reader
 from hansa.data.readers.csv import CsvDialect, read_csv
 from hansa.data.readers.raw_table import RawTable
@@ -66,14 +67,14 @@ def test_encodings_compressions_and_delimiters_give_same_table(
     tmp_path: Path, name: str, content: bytes, layout: CsvDialect
 ) -> None:
     (tmp_path / name).write_bytes(content)
-    table = read_csv(tmp_path / name, layout)
+    table = read_csv(tmp_path / name, layout, WITHOUT_DP)
     assert to_lists(table) == TABLE
     assert table.files == ("t",)
 
 
 def test_line_numbers_include_skipped_rows(tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text("Patients 2024\nsep=,\n" + TEXT)
-    origins = read_csv(tmp_path / "t.csv", CsvDialect(skiprows=1)).origins
+    origins = read_csv(tmp_path / "t.csv", CsvDialect(skiprows=1), WITHOUT_DP).origins
     assert [origins[row] for row in range(len(origins))] == ["t.csv, line 4", "t.csv, line 6"]
 
 
@@ -86,7 +87,7 @@ def test_line_splitting_is_independent_of_chunk_size(monkeypatch: pytest.MonkeyP
 
 def test_r_row_names_become_unnamed_column(tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_text("age;dose\na;20;1,5\nb;21;2,5\n")
-    assert to_lists(read_csv(tmp_path / "t.csv", CsvDialect())) == {
+    assert to_lists(read_csv(tmp_path / "t.csv", CsvDialect(), WITHOUT_DP)) == {
         "": ["a", "b"],
         "age": ["20", "21"],
         "dose": ["1,5", "2,5"],
@@ -113,5 +114,5 @@ def test_r_row_names_become_unnamed_column(tmp_path: Path) -> None:
 def test_invalid_files_are_rejected(tmp_path: Path, content: bytes, layout: CsvDialect, message: str) -> None:
     (tmp_path / "t.csv").write_bytes(content)
     with pytest.raises(DataError) as caught:
-        read_csv(tmp_path / "t.csv", layout)
+        read_csv(tmp_path / "t.csv", layout, WITHOUT_DP)
     assert message in str(caught.value)

@@ -9,6 +9,7 @@ import pytest
 
 import hansa as hs
 from hansa.core.csv_output import format_csv, unescape_cell
+from hansa.data.read_context import WITHOUT_DP
 from hansa.data.readers.formats.files import read_files
 from hansa.data.readers.table_options import TableOptions
 
@@ -34,7 +35,7 @@ def test_numbers_and_other_text_are_unchanged(value):
 def test_ids_and_names_round_trip(tmp_path):
     ids = ["=1+1", "'=1+1", "@ann", "'t Zand"]
     (path := tmp_path / "t.csv").write_text(format_csv(["id", "=x"], [[name, -1] for name in ids]))
-    (table,) = read_files([path], TableOptions("", ids=("id",)), "csv", {})
+    (table,) = read_files([path], TableOptions("", ids=("id",)), "csv", {}, WITHOUT_DP)
     assert ([*table.columns], [*table.columns["id"]]) == (["id", "=x"], ids)
 
 

@@ -11,10 +11,11 @@ import pandas as pd
 import pytest
 
 import hansa as hs
+from hansa.data.entry_points import calling_user_code
+from hansa.data.read_context import ReadContext
 from hansa.data.readers import csv as csv_reader
 from hansa.data.readers import inference_rows
 from hansa.data.readers.detection.record import describe_record
-from hansa.data.readers.row_screening import screen_rows
 from hansa.errors import DataError
 
 NAMES = ["age", "weight", "income", "visit", "city", "smoker", "ill"]
@@ -248,7 +249,7 @@ def test_query_reads_detected_columns_in_any_case(tmp_path):
 @pytest.mark.parametrize("form", ["German", "American", "total", "capitals"])
 def test_screening_uses_the_same_detection(tmp_path, form):
     options = {**SPELLINGS[form], **({"income": "{:,.2f}"} if form in ("German", "American") else {})}
-    with screen_rows("example"):
+    with calling_user_code(ReadContext.for_unit("example")):
         np.testing.assert_array_equal(load(tmp_path, spell(**options)).x, load(tmp_path, spell()).x)
 
 
@@ -264,7 +265,7 @@ def test_screening_uses_the_same_detection(tmp_path, form):
 def test_one_screened_row_never_flips_a_reading(tmp_path, cells, extras):
     def read(column):
         try:
-            with screen_rows("example"):
+            with calling_user_code(ReadContext.for_unit("example")):
                 text = "a,ill\n" + "".join(f'"{cell}",{row % 2}\n' for row, cell in enumerate(column))
                 return load(tmp_path, text).x[: len(cells)].tolist()
         except DataError:

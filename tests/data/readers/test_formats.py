@@ -14,8 +14,9 @@ import hansa as hs
 from bench.deployment.postgresql import Unavailable, cluster
 from hansa.config.plan_files import resolve_source_paths
 from hansa.config.source_strings import TABLE_SCHEMES, redact
+from hansa.data.entry_points import calling_user_code
+from hansa.data.read_context import ReadContext
 from hansa.data.readers import inference_rows
-from hansa.data.readers.row_screening import screen_rows
 from hansa.deployment.worker.data import binding, loading
 from hansa.errors import ConfigError, DataError
 from hansa.plan import parse
@@ -152,7 +153,7 @@ def test_libsvm_files_share_one_width_and_base():
 
 def test_one_libsvm_row_cannot_change_the_width_under_dp():
     Path("t.svm").write_text("1 1:1\n0 2:1\n1 1:2\n0 2:2\n1 0:1 9:1\n")
-    with screen_rows("example"):
+    with calling_user_code(ReadContext.for_unit("example")):
         assert hs.data.load("t.svm?n_features=2").x.tolist() == [[1, 0], [0, 1], [2, 0], [0, 2]]
         with pytest.raises(DataError, match="set n_features="):
             hs.data.load("t.svm")
@@ -286,7 +287,7 @@ def test_one_json_row_cannot_add_or_reorder_columns_under_dp():
     Path("t.jsonl").write_text(
         '{"c": 9, "b": 2, "a": 1, "y": 0}\n' + '{"a": 1, "b": 2, "y": 0}\n{"a": 1, "b": 2, "y": 1}\n' * 2
     )
-    with screen_rows("example"):
+    with calling_user_code(ReadContext.for_unit("example")):
         assert hs.data.load("t.jsonl?target=y").x.tolist() == [[1, 2]] * 5
 
 

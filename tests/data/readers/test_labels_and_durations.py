@@ -8,11 +8,13 @@ import numpy as np
 import pytest
 
 import hansa as hs
+from hansa.data.entry_points import calling_user_code
+from hansa.data.read_context import WITHOUT_DP, ReadContext
 from hansa.data.readers.cells.typed import DictionaryCells, DurationCells, concatenate_cells, take_cells
 from hansa.data.readers.detection.durations import parse_hours
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
-from hansa.data.readers.row_screening import screen_rows, screen_table
+from hansa.data.readers.row_screening import screen_table
 from hansa.data.readers.table import build
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.readers.value_format import ValueFormat
@@ -44,9 +46,10 @@ def make_table(**columns):
 def test_no_rule_for_text_touches_typed_labels(levels, dp_unit):
     codes = [3, 2, 1, 0] * 2
     options = TableOptions("y", categories="ordinal")
-    with screen_rows(dp_unit):
-        table = screen_table(make_table(x=make_labels(levels, codes), y=make_labels(levels, codes)), options)
-    data = build(table, options, "table")
+    table = screen_table(
+        make_table(x=make_labels(levels, codes), y=make_labels(levels, codes)), options, ReadContext.for_unit(dp_unit)
+    )
+    data = build(table, options, "table", WITHOUT_DP)
 
     assert data.x[:, 0].tolist() == data.y.tolist() == codes
     assert data.classes == data.raw.table["x"].order == levels
@@ -55,7 +58,7 @@ def test_no_rule_for_text_touches_typed_labels(levels, dp_unit):
 def test_na_values_make_a_label_missing():
     cells = make_labels(("NA", "refused", "EU"), [0, 1, 2, -1])
     options = TableOptions("", spelling=ValueFormat(na_values=("refused",)))
-    column = build(make_table(x=cells), options, "table").raw.table["x"]
+    column = build(make_table(x=cells), options, "table", WITHOUT_DP).raw.table["x"]
     assert (column.to_list(), column.order) == (["NA", None, "EU", None], ("NA", "EU"))
 
 
@@ -65,7 +68,12 @@ def test_labels_survive_selection_and_concatenation():
     assert (list(cells), cells.order, cells.is_typed) == (["high", "medium", ""], ("low", "medium", "high"), True)
 
     with pytest.raises(DataError, match="is a number"):
-        build(make_table(x=concatenate_cells([parts[0], ["1"]]), y=["0", "1", "0"]), TableOptions("y"), "table")
+        build(
+            make_table(x=concatenate_cells([parts[0], ["1"]]), y=["0", "1", "0"]),
+            TableOptions("y"),
+            "table",
+            WITHOUT_DP,
+        )
 
 
 def test_features_and_classes_follow_the_declared_order():
@@ -95,7 +103,7 @@ def test_every_spelling_of_a_duration_gives_the_same_hours():
 @pytest.mark.parametrize("dp_unit", ["", "example"])
 def test_few_durations_in_text_are_hours_but_titres_are_categories(dp_unit, tmp_path):
     (tmp_path / "t.csv").write_text("wait,titre,y\n26:30:00,1:20,0\n8:15,1:40,1\n1:30,1:20,0\n0:45,1:40,1\n")
-    with screen_rows(dp_unit):
+    with calling_user_code(ReadContext.for_unit(dp_unit)):
         data = hs.data.load(f"csv:{tmp_path / 't.csv'}", target="y")
 
     assert data.features == ("wait", "titre=1:20", "titre=1:40")

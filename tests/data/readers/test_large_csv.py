@@ -16,12 +16,13 @@ import numpy as np
 import pytest
 
 import hansa as hs
+from hansa.data.read_context import WITHOUT_DP, ReadContext
 from hansa.data.readers import csv as csv_reader
 from hansa.data.readers.cells.typed import NumberCells
 from hansa.data.readers.csv import CsvDialect, read_csv
 from hansa.data.readers.raw_table import concatenate_tables
-from hansa.data.readers.table_digest import digest_tables
 from hansa.data.readers.tokenizing import IrregularCsv, blocks, converted_numbers, large_csv, text_columns
+from hansa.data.sources import load_source
 from hansa.errors import DataError
 
 ROWS = 150
@@ -92,7 +93,7 @@ def describe(path, options):
 def describe_contents(path, options):
     seen = []
     try:
-        table = read_csv(path, CsvDialect())
+        table = read_csv(path, CsvDialect(), WITHOUT_DP)
         seen += [{name: [*cells] for name, cells in table.columns.items()}, table.origins.number.tolist()]
         seen.append(table.layouts)
         data = hs.data.load(f"csv:{path}", **{"target": "y", "missing": "mean", **options})
@@ -117,7 +118,9 @@ def test_generated_files_match_the_reference_parser(tmp_path, stream, first_seed
         expected = describe(path, options)
         stream(True)
         assert describe(path, options) == expected, f"seed {seed}"
-        streamed += len(expected) > 2 and isinstance(read_csv(path, CsvDialect()).columns.get("y"), NumberCells)
+        streamed += len(expected) > 2 and isinstance(
+            read_csv(path, CsvDialect(), WITHOUT_DP).columns.get("y"), NumberCells
+        )
     assert streamed > len(seeds) / 5
 
 
@@ -148,12 +151,11 @@ def write_late_cell(path, cell, rng):
 
 def describe_storage(path):
     """Return what the data's version depends on."""
-    with digest_tables() as tables, warnings.catch_warnings(action="ignore"):
+    with warnings.catch_warnings(action="ignore"):
         try:
-            hs.data.load(f"csv:{path}")
+            return load_source(f"csv:{path}", {}, ReadContext(is_private=False, column_order=())).report.digests
         except DataError as error:
             return str(error)
-    return tables.digests
 
 
 @pytest.mark.slow
@@ -215,7 +217,7 @@ def test_ordinary_numbers_are_not_split_as_text(tmp_path, stream, monkeypatch):
         for row in range(400)
     ]
     (tmp_path / "t.csv").write_text("dose,site,flag,quoted,power\r\n" + "".join(rows), newline="")
-    columns = read_csv(tmp_path / "t.csv", CsvDialect()).columns
+    columns = read_csv(tmp_path / "t.csv", CsvDialect(), WITHOUT_DP).columns
     assert columns["dose"].values.tolist() == [row / 7 for row in range(400)]
     assert len(slow_blocks) == 1
 
@@ -228,7 +230,7 @@ def test_file_is_read_if_no_thread_can_be_started(tmp_path, stream, monkeypatch)
     monkeypatch.setattr(large_csv, "may_use_threads", lambda: True)
     monkeypatch.setattr("concurrent.futures.ThreadPoolExecutor.submit", refuse)
     (tmp_path / "t.csv").write_text("dose,y\n" + "".join(f"{row},1\n" for row in range(900)))
-    assert read_csv(tmp_path / "t.csv", CsvDialect()).columns["dose"].values.tolist() == [*range(900)]
+    assert read_csv(tmp_path / "t.csv", CsvDialect(), WITHOUT_DP).columns["dose"].values.tolist() == [*range(900)]
 
 
 def test_late_number_above_the_field_limit_is_rejected(tmp_path, stream):
@@ -236,7 +238,7 @@ def test_late_number_above_the_field_limit_is_rejected(tmp_path, stream):
     long_number = "0." + "1" * csv.field_size_limit()
     (tmp_path / "t.csv").write_text("dose,y\n" + "1.5,1\n" * ROWS + f"{long_number},1\n")
     with pytest.raises(DataError, match="HANSA_MAX_FIELD_LENGTH"):
-        read_csv(tmp_path / "t.csv", CsvDialect())
+        read_csv(tmp_path / "t.csv", CsvDialect(), WITHOUT_DP)
 
 
 @pytest.mark.parametrize("count", [200, pytest.param(20_000, marks=pytest.mark.slow)])
@@ -251,7 +253,7 @@ def test_numbers_have_the_bits_of_float(tmp_path, stream, count):
     texts += ["0e+00", "-0", "-07", "7.", ".5", "+1", " 2 ", "1.e3", "1e-400", "5e-324"]
 
     (tmp_path / "t.csv").write_text("dose,y\n" + "".join(f"{text},1\n" for text in texts))
-    column = read_csv(tmp_path / "t.csv", CsvDialect()).columns["dose"]
+    column = read_csv(tmp_path / "t.csv", CsvDialect(), WITHOUT_DP).columns["dose"]
     assert column.values.tobytes() == np.array([*map(float, texts)]).tobytes()
 
 
@@ -278,7 +280,7 @@ assert "pyarrow.csv" in sys.modules and "pandas" not in sys.modules
 def test_late_code_with_leading_zero_keeps_the_column_as_text(tmp_path, stream):
     stream(True)
     (tmp_path / "t.csv").write_text("zip,dose\n" + "10115,1.50\n" * ROWS + "01067,2.0\n")
-    columns = read_csv(tmp_path / "t.csv", CsvDialect()).columns
+    columns = read_csv(tmp_path / "t.csv", CsvDialect(), WITHOUT_DP).columns
     assert not isinstance(columns["zip"], NumberCells) and columns["zip"][ROWS] == "01067"
     assert isinstance(columns["dose"], NumberCells) and columns["dose"][0] == "1.50"
 
@@ -287,7 +289,7 @@ def test_block_of_only_blank_lines_is_skipped(tmp_path, stream):
     stream(True)
     rows = "".join(f"P{row},{row}\n" for row in range(ROWS))
     (tmp_path / "t.csv").write_text("id,dose\n" + rows + "\n" * 2000 + rows + " \n" * 1000)
-    columns = read_csv(tmp_path / "t.csv", CsvDialect()).columns
+    columns = read_csv(tmp_path / "t.csv", CsvDialect(), WITHOUT_DP).columns
     assert columns["dose"].values.tolist() == [*range(ROWS)] * 2
     assert list(columns["id"]) == [f"P{row}" for row in range(ROWS)] * 2
 
@@ -295,7 +297,7 @@ def test_block_of_only_blank_lines_is_skipped(tmp_path, stream):
 def test_first_row_may_span_several_lines(tmp_path, stream):
     stream(True)
     (tmp_path / "t.csv").write_text('note,dose\n"two\nlines",1\n' + "one,2\n" * ROWS)
-    assert read_csv(tmp_path / "t.csv", CsvDialect()).columns["note"][0] == "two\nlines"
+    assert read_csv(tmp_path / "t.csv", CsvDialect(), WITHOUT_DP).columns["note"][0] == "two\nlines"
 
 
 @pytest.mark.slow
@@ -307,7 +309,7 @@ def test_values_are_those_of_pandas(tmp_path, stream):
     lines = [",".join(KINDS[kind](rng) for kind in kinds) for _ in range(ROWS)]
     (tmp_path / "t.csv").write_text("\r\n".join([",".join(kinds), *lines]), newline="")
 
-    columns = read_csv(tmp_path / "t.csv", CsvDialect()).columns
+    columns = read_csv(tmp_path / "t.csv", CsvDialect(), WITHOUT_DP).columns
     expected = pandas.read_csv(tmp_path / "t.csv", converters={"real": float}, na_filter=False)
     assert list(columns["quoted"]) == expected["quoted"].tolist()
     for kind in kinds[:-1]:
@@ -317,12 +319,12 @@ def test_values_are_those_of_pandas(tmp_path, stream):
 def test_data_version_does_not_depend_on_how_text_is_stored(tmp_path, stream, monkeypatch):
     stream(True)
     (tmp_path / "t.csv").write_text("code,dose\n" + "".join(f"c{row % 70},{row}\n" for row in range(ROWS)))
-    with digest_tables() as tables:
-        for max_categories in (0, ROWS):
-            monkeypatch.setattr(text_columns, "_MAX_SAMPLED_CATEGORIES", max_categories)
-            hs.data.load(f"csv:{tmp_path / 't.csv'}")
+    digests = []
+    for max_categories in (0, ROWS):
+        monkeypatch.setattr(text_columns, "_MAX_SAMPLED_CATEGORIES", max_categories)
+        digests += load_source(tmp_path / "t.csv", {}, ReadContext(is_private=False, column_order=())).report.digests
 
-    as_bytes, as_dictionary = tables.digests
+    as_bytes, as_dictionary = digests
     assert as_bytes == as_dictionary
 
 
@@ -331,7 +333,9 @@ def test_several_files_keep_the_text_of_their_ids(tmp_path, stream):
     for number in range(2):
         rows = "".join(f"{number}.{row:03}0,{row}\n" for row in range(ROWS))
         (tmp_path / f"{number}.csv").write_text("id,dose\n" + rows)
-    table = concatenate_tables([read_csv(tmp_path / f"{number}.csv", CsvDialect()) for number in range(2)])
+    table = concatenate_tables(
+        [read_csv(tmp_path / f"{number}.csv", CsvDialect(), WITHOUT_DP) for number in range(2)], WITHOUT_DP
+    )
     assert isinstance(table.columns["id"], NumberCells)
     assert table.columns["id"][ROWS - 1 : ROWS + 1] == [f"0.{ROWS - 1}0", "1.0000"]
 

@@ -10,9 +10,10 @@ import pytest
 
 import hansa as hs
 from hansa.config.plan_files import resolve_source_paths
+from hansa.data.entry_points import calling_user_code
+from hansa.data.read_context import WITHOUT_DP, ReadContext
 from hansa.data.readers import inference_rows, parquet_streaming
 from hansa.data.readers.formats.parquet import ParquetTable
-from hansa.data.readers.row_screening import screen_rows
 from hansa.deployment.worker.data import binding
 from hansa.errors import DataError
 
@@ -179,7 +180,7 @@ def test_categoricals_of_several_parts_keep_their_order():
         grade = pd.Categorical(["severe", "weak"] * 50, ["weak", "moderate", "severe"], ordered=True)
         town = pd.Categorical([f"town {part}-{row}" for row in range(100)])
         write(f"t/{part}.parquet", pd.DataFrame({"grade": grade, "town": town}))
-    table = ParquetTable(Path("t")).read(drop=())
+    table = ParquetTable(Path("t")).read(drop=(), context=WITHOUT_DP)
     assert table.columns["grade"].order == ("weak", "moderate", "severe")
     assert list(table.columns["town"]) == pd.concat(map(pd.read_parquet, sorted(Path("t").iterdir())))["town"].tolist()
 
@@ -305,7 +306,7 @@ def test_one_odd_row_is_an_error_unless_rows_are_screened():
     write("t.parquet", {"vector": vectors, "ward": wards, "ill": ILL * 2})
     with pytest.raises(DataError, match=r"different lengths \(2 to 3\).*drop=vector"):
         hs.data.load("t.parquet", target="ill")
-    with screen_rows("example"):
+    with calling_user_code(ReadContext.for_unit("example")):
         assert len(hs.data.load("t.parquet", target="ill")) == 6
 
 
@@ -315,7 +316,7 @@ def test_streaming_equals_the_read_in_memory(source, tmp_path):
     frame.index = pd.Index([900 + row**2 for row in range(12)], name="patient")
     frame.to_parquet("t", partition_cols=["ward"], basename_template="part-{i}.parquet")
 
-    streamed = parquet_streaming.load(source, {}, tmp_path / "x.npy")
+    streamed = parquet_streaming.load(source, {}, tmp_path / "x.npy", WITHOUT_DP)
     expected = hs.data.load(source)
     assert expected.features == ("vector.0", "vector.1")
     assert_same(streamed, expected)
@@ -329,7 +330,7 @@ def test_streamed_columns_equal_those_read_whole(tmp_path, monkeypatch):
     pq.write_table(pa.table({str(kind): pa.array([1, 2, None, -4, 5], kind) for kind in kinds}), tmp_path / "t.parquet")
 
     def read():
-        columns = parquet.ParquetTable(tmp_path / "t.parquet").read(()).columns
+        columns = parquet.ParquetTable(tmp_path / "t.parquet").read((), WITHOUT_DP).columns
         return [(name, cells.values.dtype, list(cells)) for name, cells in columns.items()]
 
     whole = read()

@@ -8,13 +8,14 @@ import pyarrow as pa
 import pytest
 
 import hansa as hs
+from hansa.data.entry_points import calling_user_code
+from hansa.data.read_context import ReadContext
 from hansa.data.readers import csv as csv_reader
 from hansa.data.readers.cells.arrow_strings import parse_floats
 from hansa.data.readers.cells.typed import DictionaryCells, NumberCells, count_cells
 from hansa.data.readers.persons import number_persons
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
-from hansa.data.readers.row_screening import screen_rows
 from hansa.data.readers.shared_options import parse_table_options
 from hansa.data.readers.tokenizing import large_csv
 from hansa.data.readers.tokenizing.text_columns import copy_cells
@@ -59,7 +60,7 @@ def test_a_skipped_column_still_settles_a_format(read):
 @pytest.mark.parametrize("column", ["crp", "taken"])
 def test_screening_is_as_with_the_reference_parser(read, column):
     rows = ["a,1,high,,soon,x", *ROWS]
-    with screen_rows("example"):
+    with calling_user_code(ReadContext.for_unit("example")):
         assert read(rows, [column], streams=True) == read(rows, [column], streams=False)
 
 

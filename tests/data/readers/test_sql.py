@@ -16,9 +16,10 @@ import pytest
 import hansa as hs
 from bench.deployment.postgresql import Unavailable, cluster
 from hansa.config.source_strings import has_password, redact
+from hansa.data.entry_points import calling_user_code
+from hansa.data.read_context import WITHOUT_DP, ReadContext
 from hansa.data.readers import inference_rows
 from hansa.data.readers.formats import sql, sql_alchemy, sql_postgresql
-from hansa.data.readers.row_screening import screen_rows
 from hansa.data.readers.table_options import TableOptions
 from hansa.deployment.worker.data import binding, loading
 from hansa.errors import DataError
@@ -179,7 +180,7 @@ def test_postgresql_infinity_matters_only_in_a_column_that_is_read(postgresql, k
     with pytest.raises(DataError, match=r"'until' holds the date infinity.*na_values=infinity"):
         hs.data.load(source)
     assert hs.data.load(source, na_values="infinity", missing="drop").x[:, 1].tolist() == [2, 4, 6, 6]
-    with screen_rows("example"):
+    with calling_user_code(ReadContext.for_unit("example")):
         assert len(hs.data.load(source)) == 4
 
     assert hs.data.load(source, columns={"number": "id", "ill": "ill"}).features == ("number",)
@@ -293,7 +294,7 @@ def test_rows_are_sorted_by_value_whatever_the_batches(seed, small_batches):
         connection.execute("create table t (a, b, c, d, e, row)")
         connection.executemany("insert into t values (?, ?, ?, ?, ?, ?)", rows[::-1])
 
-    table = sql.read_sqlite(Path("t.db"), TableOptions("", drop=("a",)))
+    table = sql.read_sqlite(Path("t.db"), TableOptions("", drop=("a",)), WITHOUT_DP)
     expected = sorted(rows, key=lambda row: list(map(sort_key, row)))
     assert list(table.columns["row"]) == [str(row[-1]) for row in expected]
 

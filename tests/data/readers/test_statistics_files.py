@@ -10,7 +10,8 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from hansa.data.readers.row_screening import screen_rows
+from hansa.data.entry_points import calling_user_code
+from hansa.data.read_context import ReadContext
 from hansa.errors import DataError
 
 pd = pytest.importorskip("pandas")
@@ -131,7 +132,7 @@ def test_a_number_outside_the_calendar_is_no_date(number):
     with pytest.raises(DataError, match=f"row 2.*na_values={number}"):
         read_formats("dta", "%td", [3653, number])
     assert read_formats("dta", "%td", [3653, number], na_values=str(number))["%td"].to_list() == [0, None]
-    with screen_rows("example"):
+    with calling_user_code(ReadContext.for_unit("example")):
         assert read_formats("dta", "%td", [3653, number])["%td"].to_list() == [0, None]
 
 
@@ -173,7 +174,7 @@ def test_a_code_without_a_label_takes_its_place_in_the_order():
 
 def test_under_dp_one_code_without_a_label_changes_no_other_row():
     write_labelled("t.dta", [3, 0, 3, 0, 2], {0: "none", 1: "mild", 3: "severe"})
-    with screen_rows("example"):
+    with calling_user_code(ReadContext.for_unit("example")):
         data = hs.data.load("t.dta?target=ill&categories=ordinal&encode=x")
     assert (data.mappings["x"], data.x[:, 0].tolist()) == (("none", "mild", "severe"), [2, 0, 2, 0])
 

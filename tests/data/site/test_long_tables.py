@@ -14,7 +14,6 @@ from hansa.data.readers import limits
 from hansa.data.readers.cells.decimals import Decimals
 from hansa.data.readers.cells.typed import NumberCells
 from hansa.data.readers.encoding.lazy_matrix import LazyMatrix
-from hansa.data.readers.table_digest import digest_tables
 from hansa.data.readers.table_packing import pack_cells, unpack_cells
 from hansa.data.readers.tokenizing import large_csv
 from hansa.data.signature.alignment import align
@@ -22,6 +21,8 @@ from hansa.data.signature.signature import describe
 from hansa.data.site.binding import Binding
 from hansa.data.site.preparation import prepare_site
 from hansa.data.site.request import DataRequest
+from hansa.deployment.wire.data_version import VersionCheck
+from hansa.deployment.worker.data.bound_data import read_bound_data
 from hansa.deployment.worker.review.measuring import measure
 from hansa.errors import DataError
 from hansa.simulation.site_tables import read_sites
@@ -95,12 +96,12 @@ def test_long_table_has_the_same_version_review_and_examples(tmp_path, short_and
     binding = Binding(write_table(tmp_path / "a.csv"), options={"target": "ill", **options})
 
     def prepare():
-        with digest_tables() as tables:
-            site = prepare_site(binding, TREES)
+        bound = read_bound_data(binding, VersionCheck("00", ""), TREES)
+        site = bound.site
         data = site.examples
         doses = site.get_query_shard().table["dose"].to_float64()
         arrays = [array.tobytes() for array in (data.y, data.rows, doses)]
-        return data.x, (tables.digests, measure(binding, TREES), describe(data), data.origin.options, arrays)
+        return data.x, (bound.version, measure(binding, TREES), describe(data), data.origin.options, arrays)
 
     (expected_x, expected), (x, actual) = short_and_long(prepare)
     assert isinstance(x, LazyMatrix) == is_lazy

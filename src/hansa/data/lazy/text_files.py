@@ -13,6 +13,7 @@ from itertools import accumulate
 from pathlib import Path
 from typing import IO, Any, Final, final
 
+from hansa.data.read_context import WITHOUT_DP
 from hansa.data.readers.csv import CsvDialect, read_csv, read_decoded
 from hansa.data.readers.detection.encoding import warn_of_guess
 from hansa.errors import DataError
@@ -160,7 +161,7 @@ def _open_file(path: Path, file_format: str, dialect: CsvDialect) -> _Lines | li
         raise DataError(f"the format of {path} is unknown; set format= to txt, jsonl, json or csv")
 
     if file_format == "csv":
-        table = read_csv(path, dialect)
+        table = read_csv(path, dialect, WITHOUT_DP)  # row screening does not cover lazy data
         warn_of_guess(table, path)
         columns = table.columns
         return [dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)]

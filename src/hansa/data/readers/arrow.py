@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from hansa.data.read_context import ReadContext
 from hansa.data.readers import limits
 from hansa.data.readers.cells.from_arrow import convert_arrow_column
 from hansa.data.readers.cells.from_pandas import convert_pandas_column, is_pandas_frame
@@ -28,7 +29,9 @@ def is_frame(value: object) -> bool:
     return callable(getattr(type(value), "__arrow_c_stream__", None)) or is_pandas_frame(value)
 
 
-def read_frame(frame: Any, drop: Collection[str], name: str, index_levels: Collection[str] | None = None) -> RawTable:
+def read_frame(
+    frame: Any, drop: Collection[str], name: str, context: ReadContext, index_levels: Collection[str] | None = None
+) -> RawTable:
     """Read a data frame, leaving the columns in ``drop`` empty.
 
     A pandas column that mixes numbers and strings is read as strings. Nested columns are flattened; see
@@ -45,7 +48,14 @@ def read_frame(frame: Any, drop: Collection[str], name: str, index_levels: Colle
     """
     if is_pandas_frame(frame):
         limits.check_columns(name, len(frame.columns))
-        return _to_table(_iter_pandas_columns(frame, index_levels, drop, name), len(frame), drop, where=name, name=name)
+        return _to_table(
+            _iter_pandas_columns(frame, index_levels, drop, name, context),
+            len(frame),
+            drop,
+            context,
+            where=name,
+            name=name,
+        )
 
     table = _to_arrow(frame, name)
     limits.check_columns(name, table.num_columns)
@@ -54,10 +64,12 @@ def read_frame(frame: Any, drop: Collection[str], name: str, index_levels: Colle
     ranges = restore_range_index(table.schema, table.num_rows, index_levels)
     columns += [(level, values) for level, values in ranges if level not in table.column_names]
 
-    return read_arrow(columns, table.num_rows, drop, where=name, name=name)
+    return read_arrow(columns, table.num_rows, drop, context, where=name, name=name)
 
 
-def read_arrow(columns: list[tuple[str, Any]], rows: int, drop: Collection[str], *, where: str, name: str) -> RawTable:
+def read_arrow(
+    columns: list[tuple[str, Any]], rows: int, drop: Collection[str], context: ReadContext, *, where: str, name: str
+) -> RawTable:
     """Read named Arrow columns. The list is emptied, so that each column's memory is released once it is converted.
 
     Args:
@@ -73,9 +85,9 @@ def read_arrow(columns: list[tuple[str, Any]], rows: int, drop: Collection[str],
             if isinstance(columns[-1][1], TypedCells):
                 yield columns.pop()
             else:
-                yield from flatten_column(*columns.pop(), dropped, where)
+                yield from flatten_column(*columns.pop(), dropped, where, context=context)
 
-    return _to_table(iter_flat_columns(), rows, dropped, where=where, name=name)
+    return _to_table(iter_flat_columns(), rows, dropped, context, where=where, name=name)
 
 
 def _to_arrow(frame: Any, name: str) -> Any:
@@ -115,16 +127,18 @@ def restore_range_index(schema: Any, rows: int, index_levels: Collection[str] | 
 
 
 def _iter_pandas_columns(
-    frame: Any, index_levels: Collection[str] | None, drop: Collection[str], where: str
+    frame: Any, index_levels: Collection[str] | None, drop: Collection[str], where: str, context: ReadContext
 ) -> Iterator[tuple[str, Any]]:
     """Yield each column with its name, and then the wanted index levels. A nested column yields Arrow columns."""
     names = list(map(str, frame.columns))
     for name, (_, column) in zip(names, frame.items(), strict=True):
-        flat_columns = flatten_objects(name, column.to_numpy(), drop, where) if column.dtype == object else None
+        flat_columns = (
+            flatten_objects(name, column.to_numpy(), drop, where, context) if column.dtype == object else None
+        )
         if flat_columns is not None:
             yield from flat_columns.items()
         elif hasattr(column.dtype, "pyarrow_dtype"):
-            yield from flatten_column(name, column.array.__arrow_array__(), drop, where)
+            yield from flatten_column(name, column.array.__arrow_array__(), drop, where, context)
         else:
             yield name, column
 
@@ -135,11 +149,11 @@ def _iter_pandas_columns(
 
 
 def _to_table(
-    columns: Iterable[tuple[str, Any]], rows: int, drop: Collection[str], *, where: str, name: str
+    columns: Iterable[tuple[str, Any]], rows: int, drop: Collection[str], context: ReadContext, *, where: str, name: str
 ) -> RawTable:
     """Convert each flat Arrow or pandas column that is not dropped."""
     if not rows:
-        return make_empty_table(dict(columns), where)
+        return make_empty_table(dict(columns), where, context)
 
     dropped = set(drop)
     max_columns = limits.get_max_columns()

@@ -25,6 +25,7 @@ import numpy as np
 from hansa.core.csv_output import unescape_cell
 from hansa.core.table.spelling import fold
 from hansa.core.tensor import Array
+from hansa.data.read_context import ReadContext
 from hansa.data.readers import limits
 from hansa.data.readers.detection.encoding import Guess, detect_utf16, guess_code_page, is_utf8
 from hansa.data.readers.detection.extra_rows import drop_extra_rows
@@ -77,6 +78,7 @@ class CsvDialect:
 def read_csv(
     path: Path,
     layout: CsvDialect,
+    context: ReadContext,
     *,
     wanted: Collection[str] = (),
     known_words: Mapping[str, int] | None = None,
@@ -93,7 +95,7 @@ def read_csv(
     """
     limits.apply_field_limit()
     with suppress(IrregularCsv):
-        return _read_large(path, layout, wanted, known_words, only)
+        return _read_large(path, layout, wanted, known_words, only, context)
 
     raw = b"".join(iter_line_chunks(path))
     guess = _infer_encoding(raw, path, layout, known_words)
@@ -101,7 +103,7 @@ def read_csv(
     text = _decode(raw, path, dialect.encoding)
     del raw
 
-    table, _ = _parse_text(text, path, dialect, guess, wanted)
+    table, _ = _parse_text(text, path, dialect, guess, wanted, context)
     return table
 
 
@@ -120,7 +122,13 @@ def _infer_encoding(head: bytes, path: Path, dialect: CsvDialect, known_words: M
 
 
 def _parse_text(
-    text: str, path: Path, dialect: CsvDialect, guess: Guess, wanted: Collection[str], max_rows: int | None = None
+    text: str,
+    path: Path,
+    dialect: CsvDialect,
+    guess: Guess,
+    wanted: Collection[str],
+    context: ReadContext,
+    max_rows: int | None = None,
 ) -> tuple[RawTable, str]:
     """Parse a file or its first rows with the reference parser, and return the table and its delimiter."""
     # Split lines lazily: a list of millions of lines takes several times the memory of the text.
@@ -130,7 +138,7 @@ def _parse_text(
     try:
         rows = iter_rows(islice(_iter_lines(text), skipped, None), delimiter, skipped)
         layout = FileLayout(delimiter, guess.codec, skipped, encoding_doubt=guess.doubt)
-        table = _transpose_rows(islice(rows, max_rows), dialect.header, path, layout)
+        table = _transpose_rows(islice(rows, max_rows), dialect.header, path, layout, context)
     except csv.Error as error:
         message = f"{path} cannot be read as CSV: {error}"
         if "limit" in str(error):  # the csv module's error for a field that is too long
@@ -146,6 +154,7 @@ def _read_large(
     wanted: Collection[str],
     known_words: Mapping[str, int] | None,
     only: Collection[str],
+    context: ReadContext,
 ) -> RawTable:
     """Read a file's first lines with the reference parser, and then stream all its rows in the same layout.
 
@@ -160,7 +169,7 @@ def _read_large(
     dialect = replace(dialect, encoding=dialect.encoding or guess.codec)
     try:
         text = _decode(raw, path, dialect.encoding)
-        head, delimiter = _parse_text(text, path, dialect, guess, wanted, _SAMPLE_ROWS)
+        head, delimiter = _parse_text(text, path, dialect, guess, wanted, context, _SAMPLE_ROWS)
         if head.layouts[0].is_empty:
             raise IrregularCsv
 
@@ -255,7 +264,7 @@ class _RaggedRow(NamedTuple):
 
 
 def _transpose_rows(
-    rows: Iterator[tuple[int, list[str]]], header: Sequence[str], path: Path, layout: FileLayout
+    rows: Iterator[tuple[int, list[str]]], header: Sequence[str], path: Path, layout: FileLayout, context: ReadContext
 ) -> RawTable:
     """Transpose (line number, fields) pairs into a table. The first row is the header unless ``header`` is given."""
     names = list(header)
@@ -265,7 +274,7 @@ def _transpose_rows(
 
     first_row = next(rows, None)
     if first_row is None:
-        return make_empty_table(names, str(path))
+        return make_empty_table(names, str(path), context)
 
     # R writes row names as a first column without a header.
     _, first_fields = first_row

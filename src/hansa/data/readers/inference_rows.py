@@ -37,6 +37,8 @@ import numpy.typing as npt
 from hansa.config import schema
 from hansa.core.tensor import Array
 from hansa.data.codebook import EMPTY_ENTRY
+from hansa.data.entry_points import get_caller_context
+from hansa.data.read_context import ReadContext
 from hansa.data.readers.arrow import read_frame
 from hansa.data.readers.csv import CsvDialect
 from hansa.data.readers.derived.variables import derive_new_rows, list_input_columns
@@ -126,7 +128,9 @@ def read(
         inputs = list_input_columns(recipe)
         codebook = {name: options.codebook.get(name, EMPTY_ENTRY) for name in inputs}
         file_options = replace(options, codebook=codebook)
-    table, name = _read_table(source, recipe, file_options)
+
+    # Every public function that encodes new rows enters here, and the code of a source may call one under DP.
+    table, name = _read_table(source, recipe, file_options, get_caller_context())
 
     is_csv_file = isinstance(source, Path) and source.is_file() and detect_scheme(source, "csv") == "csv"
     if not is_csv_file:
@@ -158,25 +162,27 @@ def read(
     return table, x, rows
 
 
-def _read_table(source: Any, recipe: Mapping[str, Any], options: TableOptions) -> tuple[RawTable, str]:
+def _read_table(
+    source: Any, recipe: Mapping[str, Any], options: TableOptions, context: ReadContext
+) -> tuple[RawTable, str]:
     """Read the raw table of a data frame, a file or a query, and return it with its name for error messages."""
     if isinstance(source, list | tuple):
         raise DataError("a table is a file or a data frame; convert a list of records with pandas.DataFrame(records)")
 
     if not isinstance(source, Path):
         name = "the data frame"
-        return read_frame(source, (), name), name
+        return read_frame(source, (), name, context), name
 
     if source.is_file() or source.is_dir():
         layout = _parse_section(CsvDialect, recipe.get("layout", {}))
         reader_options = {**recipe.get("formats", {}), "csv": {"layout": layout}}
-        return read_new_rows(source, options, reader_options), source.name
+        return read_new_rows(source, options, reader_options, context), source.name
 
     if str(source).startswith("sql:"):
         from hansa.data.readers.formats.sql import read_query
 
         location, _, query = str(source).removeprefix("sql:").partition("?")
-        return read_query(location, dict(parse_qsl(query)), replace(options, drop=())), "the query"
+        return read_query(location, dict(parse_qsl(query)), replace(options, drop=()), context), "the query"
 
     if re.match(r"[\w+]{2,}:/", source.as_posix()):  # a URL, whose password the next error would quote
         raise DataError("to predict from a database, write sql:env:NAME or sql:file:PATH with table= or query_file=")

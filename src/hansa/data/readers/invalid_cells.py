@@ -10,16 +10,16 @@ import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
-from typing import Final, final
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 
 from hansa.core.tensor import Array
 from hansa.data.codebook import EMPTY_ENTRY
-from hansa.data.raw import skips_features
+from hansa.data.read_context import ReadContext
 from hansa.data.readers import categorical_columns, column_types
 from hansa.data.readers.cells.typed import DateCells, DurationCells, NumberCells, are_labels, count_cells, match_cells
 from hansa.data.readers.detection.durations import may_be_ratio, parse_hours
@@ -33,24 +33,9 @@ Mask = npt.NDArray[np.bool_]
 _FLOAT32_MAX: Final = float(np.finfo(np.float32).max)
 
 
-@final
-@dataclass(frozen=True, slots=True)
-class Screen:
-    """The settings of a screen.
-
-    Args:
-        classes: the declared class names, if any.
-        drops_unique: whether an undeclared class or category is invalid if only one row holds it.
-        keeps_gaps: whether the learner takes the empty cells of ``missing=keep``.
-    """
-
-    classes: tuple[str, ...]
-    drops_unique: bool
-    keeps_gaps: bool = False
-
-    def encodes_gaps(self, name: str, options: TableOptions) -> bool:
-        """Return whether an empty cell of this column becomes a feature's value."""
-        return name != options.target and (options.missing == "mean" or (options.missing == "keep" and self.keeps_gaps))
+def _encodes_gaps(name: str, options: TableOptions, context: ReadContext) -> bool:
+    """Return whether an empty cell of this column becomes a feature's value."""
+    return name != options.target and (options.missing == "mean" or (options.missing == "keep" and context.keeps_gaps))
 
 
 def find_nonfinite_rows(array: Array) -> Mask:
@@ -59,22 +44,22 @@ def find_nonfinite_rows(array: Array) -> Mask:
     return ~np.asarray(is_finite.all(axis=tuple(range(1, array.ndim))))
 
 
-def find_invalid_labels(targets: Array, screen: Screen) -> Mask:
+def find_invalid_labels(targets: Array, context: ReadContext) -> Mask:
     """Return the mask of the labels that are negative or undeclared, or with which one row would add a class."""
     labels, inverse, counts = np.unique(targets, return_inverse=True, return_counts=True)
     are_strings = labels.dtype.kind == "U"
     is_invalid: Mask = np.zeros(len(labels), bool) if are_strings else labels < 0
-    if screen.classes:
-        is_invalid |= ~np.isin(labels.astype(str), screen.classes)
-    elif screen.drops_unique and are_strings:
+    if context.classes:
+        is_invalid |= ~np.isin(labels.astype(str), context.classes)
+    elif context.drops_unique and are_strings:
         is_invalid |= counts == 1
-    elif screen.drops_unique:  # integer classes are numbered up to the largest label
+    elif context.drops_unique:  # integer classes are numbered up to the largest label
         is_invalid |= labels > labels[counts > 1].max(initial=0)
 
     return is_invalid[inverse]
 
 
-def find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, screen: Screen) -> Mask:
+def find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, context: ReadContext) -> Mask:
     """Return the mask of the cells that the reader would reject, or that would change the column's encoding."""
     # The text of a typed number does not have the decimal mark that the options declare for the file.
     if isinstance(cells, NumberCells) and name not in options.spelling.date_columns:
@@ -84,13 +69,13 @@ def find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, s
     codebook_entry = options.codebook.get(name, EMPTY_ENTRY)
     is_target = name == options.target
     has_classes = is_target and options.threshold is None and options.task != "regression"
-    accepts_missing = options.missing == "drop" or screen.encodes_gaps(name, options)
+    accepts_missing = options.missing == "drop" or _encodes_gaps(name, options, context)
     if isinstance(cells, DateCells | DurationCells) and not options.is_categorical(name):
         return np.zeros(len(cells), bool) if accepts_missing else np.isnat(cells.values)
 
     declared = codebook_entry.categories
     if has_classes and not declared:
-        declared = screen.classes
+        declared = context.classes
     is_categorical = bool(declared) or name in options.encoded or (has_classes and options.task == "classification")
     is_categorical |= are_labels(cells) and name not in value_format.date_columns
 
@@ -107,9 +92,9 @@ def find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, s
     is_mostly_words = 2 * rows_with_words > sum(candidates.values())
 
     if is_categorical:
-        valid = _select_valid_categories(name, texts, markers, counts, declared, options, screen)
+        valid = _select_valid_categories(name, texts, markers, counts, declared, options, context)
     elif is_mostly_words:
-        valid = _select_valid_categories(name, words, markers, counts, declared, options, screen)
+        valid = _select_valid_categories(name, words, markers, counts, declared, options, context)
     else:
         # A number must fit into float32 after the codebook's standardization, unless it is clipped to that range.
         valid = {
@@ -118,8 +103,8 @@ def find_invalid_cells(name: str, cells: Sequence[str], options: TableOptions, s
             if abs((number - codebook_entry.mean) / codebook_entry.std) <= _FLOAT32_MAX
             or (options.adjusts(name) and math.isfinite(number))
         }
-        if has_classes and screen.drops_unique and not skips_features():  # a query reads numbers as they are
-            valid = _drop_unique_classes(valid, counts, options, screen)
+        if has_classes and context.drops_unique and not context.for_query:  # a query reads numbers as they are
+            valid = _drop_unique_classes(valid, counts, options, context)
         if accepts_missing:
             valid |= markers | value_format.placeholders
 
@@ -134,7 +119,7 @@ def _select_valid_categories(
     counts: Mapping[str, int],
     declared: Sequence[str],
     options: TableOptions,
-    screen: Screen,
+    context: ReadContext,
 ) -> set[str]:
     """Return the valid cells of a categorical column: those of ``texts`` that name a category, and missing values."""
     value_format = options.spelling
@@ -147,7 +132,7 @@ def _select_valid_categories(
         match = partial(categorical_columns.canonicalize, value_format=value_format)
 
     category_by_text = {text: match(text) or text for text in texts}
-    if screen.encodes_gaps(name, options):
+    if _encodes_gaps(name, options, context):
         category_by_text |= dict.fromkeys(markers, MISSING_CATEGORY)
 
     if options.adjusts_categories(name):  # the encoder accepts any category
@@ -155,7 +140,7 @@ def _select_valid_categories(
     elif declared:
         categories = set(categorical_columns.label_declared(declared, value_format))
     else:
-        categories = _list_shared_values(category_by_text, counts, screen)
+        categories = _list_shared_values(category_by_text, counts, context)
 
     valid = {text for text, category in category_by_text.items() if category in categories}
     if options.missing == "drop":
@@ -163,17 +148,19 @@ def _select_valid_categories(
     return valid
 
 
-def _drop_unique_classes(texts: set[str], counts: Mapping[str, int], options: TableOptions, screen: Screen) -> set[str]:
+def _drop_unique_classes(
+    texts: set[str], counts: Mapping[str, int], options: TableOptions, context: ReadContext
+) -> set[str]:
     """Remove the values that only one row holds from a numeric target, if the target would be read as classes."""
     class_by_text = {text: categorical_columns.canonicalize(text, options.spelling) for text in texts}
-    shared = _list_shared_values(class_by_text, counts, screen)
+    shared = _list_shared_values(class_by_text, counts, context)
     are_integers = all(value.removeprefix("-").isdecimal() for value in shared)
     if shared and are_integers and len(set(class_by_text.values())) <= MAX_INFERRED_CLASSES:
         return {text for text in texts if class_by_text[text] in shared}
     return texts
 
 
-def _list_shared_values(values: Mapping[str, str], counts: Mapping[str, int], screen: Screen) -> set[str]:
+def _list_shared_values(values: Mapping[str, str], counts: Mapping[str, int], context: ReadContext) -> set[str]:
     """Return the values that may become classes or categories: all, or with ``drops_unique`` those of several rows.
 
     ``values`` maps each cell text to its value, since several spellings may name one.
@@ -182,7 +169,7 @@ def _list_shared_values(values: Mapping[str, str], counts: Mapping[str, int], sc
     for text, value in values.items():
         totals[value] += counts[text]
 
-    min_rows = 2 if screen.drops_unique else 1
+    min_rows = 2 if context.drops_unique else 1
     return {value for value, total in totals.items() if total >= min_rows}
 
 

@@ -6,17 +6,19 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Final
 
+from hansa.data.read_context import ReadContext
 from hansa.data.readers.cells.typed import DateCells, DurationCells, NumberCells
 from hansa.data.readers.detection.encoding import split_words
 from hansa.data.readers.raw_table import RawTable
-from hansa.data.readers.row_screening import is_screening
 from hansa.data.readers.table_options import TableOptions
 
 _SAMPLE_ROWS: Final = 2000
 _MIN_PLAN_OCCURRENCES: Final = 10
 
 
-def list_known_words(options: TableOptions, other_tables: Iterable[RawTable] = ()) -> dict[str, int]:
+def list_known_words(
+    options: TableOptions, context: ReadContext, other_tables: Iterable[RawTable] = ()
+) -> dict[str, int]:
     """Return the case-folded words of the named columns, the codebook and other files that are not ASCII.
 
     Each has the number of times that it must occur in order to count. A plan's author need not own the rows, and could
@@ -34,7 +36,7 @@ def list_known_words(options: TableOptions, other_tables: Iterable[RawTable] = (
     is_from_plan = options.codebook_mismatch == "adjust"
     if not is_from_plan:
         return _index_words([*texts, *codebook_texts], 1)
-    if is_screening():
+    if context.is_private:
         return _index_words(texts, 1)
     return _index_words(codebook_texts, _MIN_PLAN_OCCURRENCES) | _index_words(texts, 1)
 

@@ -15,6 +15,7 @@ from hansa.config.file_patterns import get_root
 from hansa.config.source_strings import split_source
 from hansa.data.dataset import Dataset
 from hansa.data.memory_mapped import write_npy_header
+from hansa.data.read_context import ReadContext
 from hansa.data.readers.earlier_recipes import TIME_UNITS
 from hansa.data.readers.flattening import flatten_column
 from hansa.data.readers.formats.files import detect_scheme, expand_glob, name_parties
@@ -31,7 +32,7 @@ _SAMPLE_ROWS: Final = 256
 """The number of leading rows from which the features' names and types are taken."""
 
 
-def load(source: str, options: Mapping[str, Any], features_path: Path) -> Dataset | None:
+def load(source: str, options: Mapping[str, Any], features_path: Path, context: ReadContext) -> Dataset | None:
     """Load a source with memory-mapped features, or return None if the source cannot be streamed.
 
     *Guarantees*: the dataset equals the result of :func:`hansa.data.load`, except that its features are on disk.
@@ -72,13 +73,13 @@ def load(source: str, options: Mapping[str, Any], features_path: Path) -> Datase
         if table.names != tables[0].names:
             raise DataError(f"{table.path} and {paths[0]} have different columns")
 
-    features = _list_features(tables, columns)
+    features = _list_features(tables, columns, context)
     if not features:
         return None
 
-    skeleton = _build_skeleton(f"parquet:{pattern}", tables, features[0], replace(table_options, drop=()))
+    skeleton = _build_skeleton(f"parquet:{pattern}", tables, features[0], replace(table_options, drop=()), context)
     try:
-        _copy_features(tables, columns, features, features_path)
+        _copy_features(tables, columns, features, features_path, context)
         x = np.load(features_path, mmap_mode="r", allow_pickle=False)
     except OSError as error:
         raise DataError(f"{paths[0]} cannot be copied to {features_path.parent}: {error}") from error
@@ -89,14 +90,14 @@ def load(source: str, options: Mapping[str, Any], features_path: Path) -> Datase
     return replace(skeleton, x=np.asarray(x), features=tuple(features), codes=codes, recipe=recipe)
 
 
-def _list_features(tables: Sequence[ParquetTable], columns: Sequence[str]) -> list[str]:
+def _list_features(tables: Sequence[ParquetTable], columns: Sequence[str], context: ReadContext) -> list[str]:
     """Return the names of some columns once they are flattened; empty unless they are distinct and all numeric."""
     from pyarrow import types
 
     features: list[str] = []
     for table in tables:
         sample = next((batch for batch in table.iter_batches(columns, _SAMPLE_ROWS) if batch.num_rows), None)
-        flat_columns = [] if sample is None else _flatten(sample, table)
+        flat_columns = [] if sample is None else _flatten(sample, table, context)
         if not all(types.is_integer(column.type) or types.is_floating(column.type) for _, column in flat_columns):
             return []
         features = features or [name for name, _ in flat_columns]
@@ -104,15 +105,19 @@ def _list_features(tables: Sequence[ParquetTable], columns: Sequence[str]) -> li
     return features if len(set(features)) == len(features) else []
 
 
-def _flatten(batch: Any, table: ParquetTable) -> list[tuple[str, Any]]:
+def _flatten(batch: Any, table: ParquetTable, context: ReadContext) -> list[tuple[str, Any]]:
     flat_columns: list[tuple[str, Any]] = []
     for name, column in zip(batch.column_names, batch.columns, strict=True):
-        flat_columns += flatten_column(name, column, drop=(), where=str(table.path))
+        flat_columns += flatten_column(name, column, drop=(), where=str(table.path), context=context)
     return flat_columns
 
 
 def _copy_features(
-    tables: Sequence[ParquetTable], columns: Sequence[str], features: list[str], features_path: Path
+    tables: Sequence[ParquetTable],
+    columns: Sequence[str],
+    features: list[str],
+    features_path: Path,
+    context: ReadContext,
 ) -> None:
     """Write the ``features``, which are the flattened ``columns``, to one float32 ``.npy`` file, a batch at a time."""
     dtype = np.dtype(np.float32)
@@ -126,7 +131,7 @@ def _copy_features(
                 if not batch.num_rows:
                     continue
 
-                flat_columns = _flatten(batch, table)
+                flat_columns = _flatten(batch, table, context)
                 if [name for name, _ in flat_columns] != features:
                     raise DataError(
                         f"{table.path}: from row {rows_written} of the table on, a list or struct is missing or has "
@@ -149,14 +154,16 @@ def _copy_features(
                 rows_written += batch.num_rows
 
 
-def _build_skeleton(source: str, tables: Sequence[ParquetTable], feature: str, options: TableOptions) -> Dataset:
+def _build_skeleton(
+    source: str, tables: Sequence[ParquetTable], feature: str, options: TableOptions, context: ReadContext
+) -> Dataset:
     """Build the dataset with one all-zero placeholder feature, to encode targets and parties as a full read would."""
     needed_columns = list(dict.fromkeys(column for _, column in options.named_columns))
 
     raw_tables = []
     for table in tables:
-        raw_table = table.read(drop=(), only=needed_columns)
+        raw_table = table.read(drop=(), context=context, only=needed_columns)
         raw_tables.append(replace(raw_table, columns={**raw_table.columns, feature: ["0"] * table.rows}))
 
     raw_tables = name_parties(raw_tables, [table.path for table in tables], source)
-    return build(concatenate_tables(raw_tables), options, source)
+    return build(concatenate_tables(raw_tables, context), options, source, context)

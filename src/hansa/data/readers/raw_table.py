@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, final
+from typing import final
 
 from hansa.core.table.spelling import fold
-from hansa.data.raw import skips_features
+from hansa.data.read_context import ReadContext
 from hansa.data.readers.cells.typed import concatenate_cells
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.errors import DataError
 
 INDEX_COLUMN = re.compile(r"|Unnamed: 0(\.\d+)*|__index_level_\d+__")
 """The column names under which pandas and R export a table's index."""
-_LINKED_COLUMNS: Final[ContextVar[tuple[str, ...] | None]] = ContextVar("linked columns", default=None)
 
 
 @final
@@ -83,37 +80,19 @@ class RawTable:
         return frozenset(name for name in self.columns if fold(name) in keys)
 
 
-@contextmanager
-def read_as_linked(columns: Iterable[str]) -> Iterator[None]:
-    """Tell the readers that a table may lack rows, and that only these columns need their cells; all if none is named.
-
-    The names may come from a plan. So they are not among the options, by which a reader chooses a header or a pandas index.
-    """
-    token = _LINKED_COLUMNS.set(tuple(sorted(set(map(fold, columns)))))
-    try:
-        yield
-    finally:
-        _LINKED_COLUMNS.reset(token)
-
-
-def get_linked_columns() -> tuple[str, ...] | None:
-    """Return the folded names that were passed to :func:`read_as_linked`; None outside that context."""
-    return _LINKED_COLUMNS.get()
-
-
-def make_empty_table(names: Iterable[str], where: str) -> RawTable:
+def make_empty_table(names: Iterable[str], where: str, context: ReadContext) -> RawTable:
     """Return a linked table that has only a header. The parsers need a row, so it gets a blank one, which is nobody's.
 
     Raises:
         DataError: the table is not a linked one, or has no header either.
     """
-    columns = {} if get_linked_columns() is None else {name: [""] for name in names}
+    columns = {} if context.linked_columns is None else {name: [""] for name in names}
     if not columns:
         raise DataError(f"{where} has no rows")
     return RawTable(columns, RowOrigins.of(f"{where}, row", [0]), (where,), (FileLayout(is_empty=True),))
 
 
-def concatenate_tables(tables: Sequence[RawTable]) -> RawTable:
+def concatenate_tables(tables: Sequence[RawTable], context: ReadContext) -> RawTable:
     """Concatenate tables row-wise.
 
     Raises:
@@ -124,7 +103,7 @@ def concatenate_tables(tables: Sequence[RawTable]) -> RawTable:
         return first
 
     difference = describe_different_columns(tables)
-    if difference and not skips_features():  # a query needs only its own columns
+    if difference and not context.for_query:  # a query needs only its own columns
         raise DataError(difference)
 
     common_columns = set(first.columns).intersection(*(table.columns for table in tables))

@@ -1,6 +1,6 @@
 """Row screening at a node under DP: invalid rows are skipped instead of making the whole table unusable.
 
-A node's refusal reaches the hub, so it must not depend on one row. Within :func:`screen_rows`, the csv, parquet and npz
+A node's refusal reaches the hub, so it must not depend on one row. If the read context is private, the table and npz
 sources drop each row that they would reject, and log it for the owner. Defects of the file, or of most of its rows,
 are still errors.
 
@@ -13,9 +13,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -24,12 +22,11 @@ import numpy.typing as npt
 
 from hansa.core.tensor import Array
 from hansa.data.codebook import CodebookEntry
-from hansa.data.raw import skips_features
+from hansa.data.read_context import ReadContext
 from hansa.data.readers.cells.typed import DateCells, NumberCells, are_labels, blank_cells, count_cells, take_cells
 from hansa.data.readers.detection.names import match_columns
 from hansa.data.readers.invalid_cells import (
     Mask,
-    Screen,
     find_invalid_cells,
     find_invalid_labels,
     find_nonfinite_rows,
@@ -39,7 +36,6 @@ from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table import list_feature_columns
 from hansa.data.readers.table_evidence import list_named_columns
 from hansa.data.readers.table_options import TableOptions
-from hansa.data.skipped_rows import record_persons, record_skipped_rows
 from hansa.data.train_test_split import get_split_column
 from hansa.errors import DataError
 
@@ -47,62 +43,33 @@ _log = logging.getLogger(__name__)
 
 _MAX_ORDINARY: Final = 1e14
 """A smaller number fits into float32, and is no long integer."""
-_ACTIVE: Final[ContextVar[Screen | None]] = ContextVar("row screen", default=None)
 
 
-@contextmanager
-def screen_rows(unit: str, classes: Sequence[str] = (), *, keeps_gaps: bool = False) -> Iterator[None]:
-    """Screen the files that are read in this context, including those that a ``python:`` source reads.
+def hash_source_persons(tables: Sequence[RawTable], options: TableOptions) -> frozenset[int]:
+    """Return a hash of each person in tables from which no row has been skipped yet; none if they name no persons."""
+    if not options.person:
+        return frozenset()
 
-    Args:
-        unit: the DP unit; empty disables screening. With ``"example"``, a row is also skipped if it alone holds an
-            undeclared class or category, which would change the model's shape.
-        classes: the declared class names, if any.
-        keeps_gaps: whether the learner takes the empty cells of ``missing=keep``, so that their rows are valid.
-    """
-    screen = Screen(tuple(classes), drops_unique=unit == "example", keeps_gaps=keeps_gaps) if unit else None
-    token = _ACTIVE.set(screen)
-    try:
-        yield
-    finally:
-        _ACTIVE.reset(token)
-
-
-def is_screening() -> bool:
-    """Return whether rows are screened, in which case no single row may decide how the others are read."""
-    return _ACTIVE.get() is not None
-
-
-def get_declared_classes() -> tuple[str, ...]:
-    """Return the classes that were passed to :func:`screen_rows`."""
-    screen = _ACTIVE.get()
-    return () if screen is None else screen.classes
-
-
-def count_source_persons(tables: Sequence[RawTable], options: TableOptions) -> None:
-    """Within :func:`screen_rows`, record the persons of a source before any of its rows is skipped."""
-    if not options.person or not is_screening():
-        return
-
+    persons: set[int] = set()
     for table in tables:
         matched = match_columns(table, list_named_columns(options))
         if options.person in matched.columns:  # otherwise the reader reports the missing column
-            record_persons(hash_persons(matched, options).tolist())
+            persons.update(hash_persons(matched, options).tolist())
+    return frozenset(persons)
 
 
-def screen_table(table: RawTable, options: TableOptions) -> RawTable:
-    """Return ``table`` without its invalid rows; outside :func:`screen_rows`, return it unchanged."""
-    screen = _ACTIVE.get()
-    if screen is None:
+def screen_table(table: RawTable, options: TableOptions, context: ReadContext) -> RawTable:
+    """Return ``table`` without its invalid rows; without DP, return it unchanged."""
+    if not context.is_private:
         return table
-    if skips_features():  # the table is read for a query
-        return _screen_cells(table, options, screen)
+    if context.for_query:
+        return _screen_cells(table, options, context)
     if options.ids:
         return table
     _reject_outcomes(options)
 
-    table = mark_screened(match_columns(table, list_named_columns(options)))
-    invalid = _find_invalid(table, options, screen)
+    table = mark_screened(match_columns(table, list_named_columns(options)), context)
+    invalid = _find_invalid(table, options, context)
     rows = _select_valid_rows(invalid, len(table.origins), lambda row: table.origins[row])
     if rows is None:
         return table
@@ -111,37 +78,34 @@ def screen_table(table: RawTable, options: TableOptions) -> RawTable:
     return replace(table, columns=columns, origins=table.origins.select(rows))
 
 
-def screen_cells(table: RawTable, options: TableOptions) -> RawTable:
-    """Blank the invalid cells of a table that expressions will read; outside :func:`screen_rows`, return it unchanged."""
-    screen = _ACTIVE.get()
-    if screen is None:
+def screen_cells(table: RawTable, options: TableOptions, context: ReadContext) -> RawTable:
+    """Blank the invalid cells of a table that expressions will read; without DP, return it unchanged."""
+    if not context.is_private:
         return table
-    return mark_screened(_screen_cells(table, options, screen))
+    return mark_screened(_screen_cells(table, options, context), context)
 
 
-def find_valid_rows(table: RawTable, options: TableOptions) -> Mask:
-    """Return the mask of a study table's valid rows, within :func:`screen_rows`.
+def find_valid_rows(table: RawTable, options: TableOptions, context: ReadContext) -> Mask:
+    """Return the mask of a study table's valid rows under DP.
 
     A plan decides which rows and values this table has. So there is no error even if most rows are invalid, unlike in
     :func:`screen_table`.
     """
-    screen = _ACTIVE.get()
-    assert screen is not None
     _reject_outcomes(options)
 
     # The encoder would drop the incomplete rows too, but it fails if none is left.
     if options.missing == "drop":
         options = replace(options, missing="error")
 
-    invalid = _find_invalid(table, options, screen)
+    invalid = _find_invalid(table, options, context)
     _log_skipped_rows(invalid, len(table.origins), lambda row: table.origins[row])
     is_invalid: Mask = np.logical_or.reduce(list(invalid.values()))
     return ~is_invalid
 
 
-def mark_screened(table: RawTable) -> RawTable:
-    """Within :func:`screen_rows`, tell the parsers that no single cell may decide how the others are read."""
-    if not is_screening():
+def mark_screened(table: RawTable, context: ReadContext) -> RawTable:
+    """Under DP, tell the parsers that no single cell may decide how the others are read."""
+    if not context.is_private:
         return table
     return replace(table, layouts=[replace(layout, is_screened=True) for layout in table.layouts])
 
@@ -151,12 +115,12 @@ def _reject_outcomes(options: TableOptions) -> None:
         raise DataError("event= and exposure= are not supported under row-level differential privacy; remove them")
 
 
-def _find_invalid(table: RawTable, options: TableOptions, screen: Screen) -> dict[str, Mask]:
+def _find_invalid(table: RawTable, options: TableOptions, context: ReadContext) -> dict[str, Mask]:
     """Return the mask of the invalid cells of each column that training reads."""
     names = list_feature_columns(table, options)
     if options.target in table.columns:
         names.append(options.target)
-    invalid = {name: find_invalid_cells(name, table.columns[name], options, screen) for name in names}
+    invalid = {name: find_invalid_cells(name, table.columns[name], options, context) for name in names}
 
     # These columns are checked only for missing values.
     auxiliary_columns = {options.party, options.weight, get_split_column(options.split_by)}
@@ -167,7 +131,7 @@ def _find_invalid(table: RawTable, options: TableOptions, screen: Screen) -> dic
     return invalid
 
 
-def _screen_cells(table: RawTable, options: TableOptions, screen: Screen) -> RawTable:
+def _screen_cells(table: RawTable, options: TableOptions, context: ReadContext) -> RawTable:
     """Blank the invalid cells of a table for a query, which handles missing values per column and keeps the rows."""
     # A query handles missing values itself and does not standardize, so neither can make a cell invalid.
     categories_only = {name: CodebookEntry(code.categories) for name, code in options.codebook.items()}
@@ -180,8 +144,8 @@ def _screen_cells(table: RawTable, options: TableOptions, screen: Screen) -> Raw
             continue
 
         # Only a target's classes are numbered by what occurs; a rare value in another column affects no other row.
-        column_screen = screen if name == options.target else Screen(classes=(), drops_unique=False)
-        invalid = find_invalid_cells(name, cells, lenient_options, column_screen)
+        column_context = context if name == options.target else replace(context, drops_unique=False)
+        invalid = find_invalid_cells(name, cells, lenient_options, column_context)
 
         # In a column of long integers, one other number would change the type to float, and round all of them.
         if not are_labels(cells) and _holds_mostly_long_integers(cells):
@@ -222,16 +186,15 @@ def _is_int64(text: str) -> bool:
     return bool(re.fullmatch(r"-?\d{1,19}", text)) and abs(int(text)) < 2**63
 
 
-def screen_arrays(arrays: Mapping[str, Array], x: str, y: str) -> Mapping[str, Array]:
+def screen_arrays(arrays: Mapping[str, Array], x: str, y: str, context: ReadContext) -> Mapping[str, Array]:
     """Like :func:`screen_table`, for arrays with one entry per row; ``x`` and ``y`` name the features and targets."""
-    screen = _ACTIVE.get()
     targets = arrays[y]
-    if screen is None or any(not array.ndim or len(array) != len(targets) for array in arrays.values()):
+    if not context.is_private or any(not array.ndim or len(array) != len(targets) for array in arrays.values()):
         return arrays
 
     invalid = {name: find_nonfinite_rows(arrays[name]) for name in (x, y) if arrays[name].dtype.kind == "f"}
     if targets.ndim == 1 and targets.dtype.kind in "iuU":
-        invalid[y] = find_invalid_labels(targets, screen)
+        invalid[y] = find_invalid_labels(targets, context)
 
     rows = _select_valid_rows(invalid, len(targets), "row {}".format)
     if rows is None:
@@ -257,7 +220,6 @@ def _select_valid_rows(
         return None
 
     _log_skipped_rows(invalid, size, locate)
-    record_skipped_rows(int(skipped.sum()))
     return np.flatnonzero(~skipped)
 
 

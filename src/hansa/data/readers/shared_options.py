@@ -146,8 +146,10 @@ def takes_table_options(source: Function) -> Function:
     signature = inspect.signature(source)
     location, *format_specific, _ = signature.parameters.values()
     shared = inspect.signature(parse_table_options).parameters.values()
-    vars(source)["__signature__"] = signature.replace(parameters=[location, *shared, *format_specific])
-    source.__annotations__ = {**parse_table_options.__annotations__, **source.__annotations__}
+    vars(source)["__signature__"] = signature.replace(
+        parameters=[location, *shared, *format_specific], return_annotation="Dataset"
+    )
+    source.__annotations__ = {**parse_table_options.__annotations__, **source.__annotations__, "return": "Dataset"}
 
     return accepts_spellings_of(TableOptions)(source)
 

@@ -23,8 +23,9 @@ import numpy.typing as npt
 from hansa.core.examples import Examples
 from hansa.core.table import Table
 from hansa.core.table.table import OPTIONAL_HINT
-from hansa.data.dataset import Dataset, arrays
-from hansa.data.raw import RawData, allows_unlabelled, keep_float64_targets, skips_features
+from hansa.data.dataset import NO_TARGETS, Dataset, arrays
+from hansa.data.raw import RawData, keep_float64_targets
+from hansa.data.read_context import ReadContext
 from hansa.data.readers import column_types
 from hansa.data.readers.cells.decimals import Decimals
 from hansa.data.readers.cells.typed import DateCells, match_cells, to_string_array
@@ -47,11 +48,9 @@ from hansa.data.readers.encoding.source_table import SourceTable
 from hansa.data.readers.encoding.target import encode_target
 from hansa.data.readers.persons import hash_persons
 from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
-from hansa.data.readers.table_digest import order_and_digest
 from hansa.data.readers.table_evidence import attach_evidence, record_detection
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.readers.typed_table import build_typed_table, parse_formatted
-from hansa.data.skipped_rows import record_skipped_rows
 from hansa.data.train_test_split import get_split_column
 from hansa.errors import DataError, join_names, nearest
 
@@ -60,18 +59,18 @@ _IDS_PER_CHUNK = 1 << 16
 """The number of ids materialized as Python strings at a time."""
 
 
-def build(table: RawTable, options: TableOptions, name: str, held_out: int = 0) -> Dataset:
+def build(table: RawTable, options: TableOptions, name: str, context: ReadContext, held_out: int = 0) -> Dataset:
     """Convert a table to a dataset, with its last ``held_out`` rows as the predefined test set.
 
     Raises:
         DataError: a column or option is unknown, or a value is missing or cannot be parsed.
     """
-    table, options = prepare(table, options, held_out)
-    return build_prepared(table, options, name, held_out)
+    table, options = prepare(table, options)
+    return build_prepared(table, options, name, held_out, context)
 
 
-def prepare(table: RawTable, options: TableOptions, held_out: int) -> tuple[RawTable, TableOptions]:
-    """Return a source's table with its columns spelled and ordered for the run, and the options that parse it."""
+def prepare(table: RawTable, options: TableOptions) -> tuple[RawTable, TableOptions]:
+    """Return a source's table with its columns spelled as in the options, and the options that parse it."""
     table, options = attach_evidence(table, options)
 
     # The sites compare the units of linked columns together with those of the main table.
@@ -80,31 +79,30 @@ def prepare(table: RawTable, options: TableOptions, held_out: int) -> tuple[RawT
         layouts = [replace(layout, units={**layout.units, **linked_units}) for layout in table.layouts]
         table = replace(table, layouts=layouts)
 
-    return order_and_digest(table, options, held_out), options
+    return table, options
 
 
-def build_prepared(table: RawTable, options: TableOptions, name: str, held_out: int) -> Dataset:
+def build_prepared(table: RawTable, options: TableOptions, name: str, held_out: int, context: ReadContext) -> Dataset:
     """Do as :func:`build` does, with options that already have the table's evidence."""
-    if allows_unlabelled() and options.target not in table.columns:
+    if context.allows_unlabelled and options.target not in table.columns:
         options = _drop_target(table, options)
 
-    is_for_query = skips_features()  # the caller is inside `hansa.data.raw.skip_features`
-    is_vertical = bool(options.ids) and not held_out and not is_for_query
+    is_vertical = bool(options.ids) and not held_out and not context.for_query
     check_options(table, options, name, keys_only=is_vertical)
 
     options = _declare_typed_dates(table, options)
     try:
         if is_vertical:
-            return _build_with_ids(table, options, name)
-        if is_for_query:
+            return _build_with_ids(table, options, name, context)
+        if context.for_query:
             return _build_table_only(table, options, name, held_out, f"{name} was read for a query")
 
-        error = _explain_unusable_target(table, options, name)
+        error = _explain_unusable_target(table, options, name, context)
         if error:
             return _build_table_only(table, options, name, held_out, error)
 
         # A query parses its columns later, so the two results above keep the evidence. These features are complete.
-        dataset = _build_dataset(table, options, name, held_out)
+        dataset = _build_dataset(table, options, name, held_out, context)
         options.spelling.evidence.release_table()
         return dataset
     except DataError as failure:  # every error must name the source, once
@@ -123,9 +121,9 @@ def _drop_target(table: RawTable, options: TableOptions) -> TableOptions:
     return replace(options, target="", codebook=codebook)
 
 
-def _explain_unusable_target(table: RawTable, options: TableOptions, name: str) -> str:
+def _explain_unusable_target(table: RawTable, options: TableOptions, name: str, context: ReadContext) -> str:
     """Return why the target rules out training although a query could read the table, or an empty string."""
-    if options.ids or (allows_unlabelled() and not options.target):
+    if options.ids or (context.allows_unlabelled and not options.target):
         return ""
 
     if not options.target:
@@ -143,7 +141,7 @@ def _explain_unusable_target(table: RawTable, options: TableOptions, name: str) 
     return ""
 
 
-def _build_with_ids(table: RawTable, options: TableOptions, name: str) -> Dataset:
+def _build_with_ids(table: RawTable, options: TableOptions, name: str, context: ReadContext) -> Dataset:
     """Build a dataset that keeps its source table.
 
     A joint prediction applies the training's preprocessor to that table, so an error in fitting a new one is recorded in
@@ -151,7 +149,7 @@ def _build_with_ids(table: RawTable, options: TableOptions, name: str) -> Datase
     """
     all_rows = np.arange(len(table.origins))
     try:
-        dataset = _build_checked_dataset(table, options, name)
+        dataset = _build_checked_dataset(table, options, name, context)
     except DataError as error:
         dataset = _build_placeholder(table, options, name, error)
         if len(dataset) < len(all_rows):  # rows were dropped, so the ids below would not line up
@@ -171,10 +169,10 @@ def attach_source(dataset: Dataset, table: RawTable, options: TableOptions, coho
     return replace(dataset, raw=replace(dataset.raw, source=source))
 
 
-def _build_checked_dataset(table: RawTable, options: TableOptions, name: str) -> Dataset:
+def _build_checked_dataset(table: RawTable, options: TableOptions, name: str, context: ReadContext) -> Dataset:
     """Check all options, including those that a prediction does not need, and build a dataset with features."""
     check_options(table, options, name)
-    return _build_dataset(table, options, name, held_out=0)
+    return _build_dataset(table, options, name, held_out=0, context=context)
 
 
 def _build_placeholder(table: RawTable, options: TableOptions, name: str, error: DataError) -> Dataset:
@@ -318,12 +316,12 @@ class _EncodedRows:
         return slice(np.count_nonzero(~self.provenance.is_test))
 
 
-def _build_dataset(table: RawTable, options: TableOptions, name: str, held_out: int) -> Dataset:
+def _build_dataset(table: RawTable, options: TableOptions, name: str, held_out: int, context: ReadContext) -> Dataset:
     """Build a dataset with features, and record how they were made."""
     parsed = _parse_columns(table, options)
     provenance = Provenance.of(table, options, held_out)
     is_screened = any(layout.is_screened for layout in table.layouts)
-    encoded = _encode_rows(parsed, provenance, options, is_screened)
+    encoded = _encode_rows(parsed, provenance, options, is_screened, context)
     party = _get_party_column(table, options, encoded.provenance)
     dataset = _build_training_set(table, options, name, encoded, party=party, split=parsed.split)
     if encoded.is_placeholder:
@@ -410,18 +408,17 @@ def _parse_columns(table: RawTable, options: TableOptions) -> _ParsedColumns:
 
 
 def _encode_rows(
-    parsed: _ParsedColumns, provenance: Provenance, options: TableOptions, is_screened: bool
+    parsed: _ParsedColumns, provenance: Provenance, options: TableOptions, is_screened: bool, context: ReadContext
 ) -> _EncodedRows:
     """Select the rows that the ``missing`` option allows, and encode their features, targets and weights."""
     rows = select_rows(parsed.features, parsed.non_features, provenance, options)
     rows, target, is_placeholder = _select_listed_classes(parsed.target, rows, provenance, options, is_screened)
-    record_skipped_rows(int(np.count_nonzero(~provenance.is_test) - np.count_nonzero(~provenance.is_test[rows])))
 
     columns = [column.select(rows) for column in parsed.features]
     provenance = provenance.select(rows)
 
     blocks = [encode_column(column, provenance, options) for column in columns]
-    x = _build_features(blocks, provenance, options)
+    x = _build_features(blocks, provenance, options, context)
 
     weights = None if parsed.weight is None else _to_array(parsed.weight.select(rows))
     if parsed.outcome is not None:
@@ -446,7 +443,7 @@ def _encode_rows(
 
 
 def _build_features(
-    blocks: Sequence[EncodedColumn], provenance: Provenance, options: TableOptions
+    blocks: Sequence[EncodedColumn], provenance: Provenance, options: TableOptions, context: ReadContext
 ) -> Array | LazyMatrix:
     """Return the float32 features, after checking their range."""
     standardized = options.standardize != "none"
@@ -454,7 +451,7 @@ def _build_features(
         require_finite, origins=provenance.origins, allow_nan=options.missing == "keep", standardized=standardized
     )
 
-    if may_be_lazy(blocks) and not standardized and not provenance.is_test.any():
+    if context.allows_lazy_matrix and may_be_lazy(blocks) and not standardized and not provenance.is_test.any():
         for block in blocks:
             if not block.categories and not isinstance(block.values, Decimals):  # neither can be out of range
                 check(build_matrix([block], np.float32), [block])
@@ -499,7 +496,7 @@ def _build_training_set(
     features = tuple(feature for block in encoded.blocks for feature in block.features)
     build_dataset = partial(
         arrays,
-        y=None if encoded.y is None else encoded.y[train],
+        y=NO_TARGETS if encoded.y is None else encoded.y[train],
         ids=_read_ids(table, options, encoded.rows[train]) if options.ids else None,
         classes=encoded.classes,
         columns=auxiliary_columns,

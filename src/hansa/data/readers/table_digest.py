@@ -9,13 +9,11 @@ then built. It does not depend on the delimiter, quoting or compression, on the 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
-from dataclasses import dataclass, field, replace
+from collections.abc import Sequence
+from dataclasses import replace
 from hashlib import sha256
 from itertools import islice
-from typing import Final, final
+from typing import Final
 
 import numpy as np
 
@@ -28,51 +26,23 @@ _CELLS_PER_CHUNK: Final = 1 << 14
 _BYTES_PER_BLOCK: Final = 1 << 24
 
 
-@final
-@dataclass
-class TablesRead:
-    """What :func:`digest_tables` has seen.
+def order_and_digest(
+    table: RawTable, options: TableOptions, held_out: int, order: Sequence[str]
+) -> tuple[RawTable, tuple[str, ...], str]:
+    """Put the columns of a table with ``held_out`` test rows in ``order``; any others follow them.
 
-    Args:
-        order: the column order that was asked for.
-        columns: the columns of the last table, in the order in which they were used.
-        digests: one for each table.
+    Returns:
+        The ordered table, those of its columns that the source stores, and their digest with those of the linked tables.
     """
-
-    order: Sequence[str]
-    columns: tuple[str, ...] = ()
-    digests: list[str] = field(default_factory=list)
-
-
-_ACTIVE: Final[ContextVar[TablesRead | None]] = ContextVar("tables read", default=None)
-
-
-@contextmanager
-def digest_tables(order: Sequence[str] = ()) -> Iterator[TablesRead]:
-    """Digest each table that is read in this context, and put its columns in ``order``; any others follow them."""
-    tables = TablesRead(order)
-    token = _ACTIVE.set(tables)
-    try:
-        yield tables
-    finally:
-        _ACTIVE.reset(token)
-
-
-def order_and_digest(table: RawTable, options: TableOptions, held_out: int) -> RawTable:
-    """Apply :func:`digest_tables` to a table with ``held_out`` test rows; outside that context, return it unchanged."""
-    tables = _ACTIVE.get()
-    if tables is None:
-        return table
-
-    names = sort_columns(list(table.columns), tables.order)
+    names = sort_columns(list(table.columns), order)
+    ordered = replace(table, columns={name: table.columns[name] for name in names})
 
     # The data's version must not depend on the plan.
     absent = table.absent_columns
     stored = {name: table.columns[name] for name in names if name not in absent}
-    tables.columns = tuple(stored)
     linked = sorted(f" {source.name}={source.digest}" for source in options.tables)
-    tables.digests.append(digest_table(replace(table, columns=stored), options, held_out) + "".join(linked))
-    return replace(table, columns={name: table.columns[name] for name in names})
+    digest = digest_table(replace(table, columns=stored), options, held_out) + "".join(linked)
+    return ordered, tuple(stored), digest
 
 
 def sort_columns(names: Sequence[str], order: Sequence[str]) -> list[str]:

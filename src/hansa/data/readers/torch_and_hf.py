@@ -14,7 +14,7 @@ from copy import deepcopy
 from dataclasses import replace
 from importlib.util import find_spec
 from itertools import chain, repeat
-from typing import Any, Final
+from typing import Any, Final, Protocol, runtime_checkable
 
 import numpy as np
 import numpy.typing as npt
@@ -92,8 +92,18 @@ def _is_batch(value: object) -> bool:
         return False
 
     x, y = value
-    has_arrays = all(isinstance(part, np.ndarray) or hasattr(part, "detach") for part in value)
-    return has_arrays and x.ndim >= 2 and y.ndim >= 1 and len(x) == len(y)
+    return _is_array(x) and _is_array(y) and x.ndim >= 2 and y.ndim >= 1 and len(x) == len(y)
+
+
+@runtime_checkable
+class _Tensor(Protocol):
+    """A tensor of PyTorch, or of a library with the same interface, which Hansa need not import to recognize it."""
+
+    def detach(self) -> Any: ...
+
+
+def _is_array(value: object) -> bool:
+    return isinstance(value, np.ndarray | _Tensor)
 
 
 def _has_samples(value: object) -> bool:

@@ -10,15 +10,13 @@ The agreement needs the other sites, so it follows in :mod:`hansa.data.signature
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import cached_property, partial
+from functools import cached_property
 from typing import Any, final
 
 import numpy as np
 
-from hansa.config.source_strings import TABLE_SCHEMES, redact, split_source
+from hansa.config.source_strings import redact
 from hansa.core.editions import LATEST_EDITION
 from hansa.core.examples import Examples, Shard
 from hansa.core.protocol import get_protocol_facts
@@ -28,18 +26,14 @@ from hansa.core.table.spelling import fold
 from hansa.data.dataset import Dataset, forget_persons
 from hansa.data.federated import FederatedData
 from hansa.data.folds import hold_out
-from hansa.data.forms import Tables, add_table, convert_form, prepare_for, read_for_query, require_form, select_study
-from hansa.data.lazy.deferred import DeferredDataset
+from hansa.data.forms import Tables, add_table, convert_form, prepare_for, require_form, select_study
 from hansa.data.lazy.parties import LocalDataset, federate
 from hansa.data.neighbours import find_dependence, require_independent_clients, split_for_unit
 from hansa.data.partitioners import IID
-from hansa.data.raw import Address
-from hansa.data.readers.derived.private_cohort import assume_task
-from hansa.data.readers.encoding.lazy_matrix import allow_lazy_matrix
-from hansa.data.readers.row_screening import screen_rows
+from hansa.data.read_context import WITHOUT_DP
 from hansa.data.site.binding import Binding
+from hansa.data.site.reading import make_context, read_site
 from hansa.data.site.request import DataRequest
-from hansa.data.sources import load, load_party
 from hansa.data.vertical import Columns
 from hansa.errors import DataError, nearest
 from hansa.plan import Plan
@@ -110,56 +104,13 @@ class PreparedSite:
         return add_table(shard, self.get_query_shard()) if self.request.with_table else shard
 
 
-def read_site(binding: Binding, request: DataRequest, *, frame: Any = None) -> Dataset | LocalDataset:
-    """Read a binding's source, or a data frame in its place, with the plan's study that the binding holds."""
-    open_source = partial(load_party, binding.source) if frame is None else partial(load, frame)
-
-    # A partitioned source is shared, and every machine must assign the same rows, so none of them is skipped.
-    keeps_gaps = request.handles_gaps and request.is_horizontal
-    unit = request.dp_unit if binding.partition is None else ""
-    task = "classification" if request.task and binding.classes else request.task
-
-    # Only trees keep gaps, and they read one feature at a time. Other sources, partitioners and DP need an array.
-    is_table = split_source(binding.source)[0] in TABLE_SCHEMES
-    reads_columns = keeps_gaps and is_table and not request.dp_unit and binding.partition is None
-    with screen_rows(unit, binding.classes, keeps_gaps=keeps_gaps), assume_task(task), allow_lazy_matrix(reads_columns):
-        read = partial(read_with_gaps, open_source, Address(binding.source, binding.options), request)
-        source: Dataset | LocalDataset
-        source = read_for_query(binding.source, binding.partition, read) if request.form == "table" else read()
-        if not isinstance(source, DeferredDataset):
-            return source
-
-        prefers_lazy = request.lazy == "all" or (bool(request.lazy) and not source.prefers_arrays)
-        opened = source.open() if prefers_lazy and not binding.classes else None
-        return source.read() if opened is None else opened
-
-
-def read_with_gaps(open_source: Callable[..., Any], address: Address, request: DataRequest) -> Any:
-    """Open a source with its options, and keep its empty cells if nothing says otherwise and the learner can.
-
-    That option also adds levels and changes the screening, so it is used only where reading would otherwise fail.
-    """
-    may_keep = request.handles_gaps and split_source(address.source)[0] in TABLE_SCHEMES
-    if not may_keep or "missing" in address.all_options or "missing" in dict(request.study.options):
-        return open_source(**address.options)
-
-    with suppress(DataError):
-        source = open_source(**address.options)
-
-        # A table with ids records its error, and does not raise it.
-        has_failed = isinstance(source, Dataset) and source.raw.source is not None and source.raw.error
-        if not has_failed:
-            return source
-
-    return open_source(**address.options, missing="keep")
-
-
 def prepare_site(
     binding: Binding,
     request: DataRequest,
     *,
     secret: bytes = b"",
-    read: Callable[[Binding, DataRequest], Dataset | LocalDataset] = read_site,
+    frame: Any = None,
+    source: Dataset | LocalDataset | None = None,
 ) -> PreparedSite:
     """Read, map, filter, derive, encode and split a site's data.
 
@@ -171,13 +122,16 @@ def prepare_site(
         binding: where the rows are, with absolute paths and the plan's codebook.
         request: what the plan asks of them.
         secret: keys the split under DP; see :func:`hansa.data.split_for_unit`.
-        read: :func:`read_site`, or what returns its result. A node verifies the data's version between the two steps.
+        frame: a data frame that is read in place of the binding's source.
+        source: the result of :func:`read_site`, if the caller has it. A node verifies the data's version in between.
 
     Raises:
         DataError: the plan cannot use the data.
     """
     binding = binding.for_request(request)
-    source = read(binding, request)
+    if source is None:
+        source = read_site(binding, request, make_context(binding, request), frame=frame).data
+
     if isinstance(source, LocalDataset):
         divided = _partition_lazily(source, binding)
     else:
@@ -186,7 +140,7 @@ def prepare_site(
     # These reject data from which the run would get other rows or columns than the plan defines.
     require_form(divided, request.form)
     if request.form != "table":
-        prepare_for(divided, binding.study)
+        prepare_for(divided, binding.study, WITHOUT_DP)
     elif binding.study:
         select_study(convert_form(divided, "table"), binding.study)
 

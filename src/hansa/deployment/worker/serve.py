@@ -39,7 +39,6 @@ from hansa.deployment.process.signals import die_with
 from hansa.deployment.wire.worker_messages import Delivery, Describe, Measure, Pause, Setup, Signed
 from hansa.deployment.worker import fork_server, pipe, windows_sockets
 from hansa.deployment.worker.data.connections import CONNECTIONS
-from hansa.deployment.worker.data.table_cache import caching_tables
 from hansa.deployment.worker.description import describe
 from hansa.deployment.worker.party import DeployedParty, Runtime
 from hansa.deployment.worker.preloading import preload, preload_paths
@@ -133,8 +132,7 @@ async def _run_party(setup: Setup, load: Load, reader: asyncio.StreamReader, wri
     try:
         _apply_limits(setup)
         compute_thread = _ComputeThread(setup.threads)
-        with caching_tables(setup.data):
-            prepared = await compute_thread.run(prepare, setup, load)
+        prepared = await compute_thread.run(prepare, setup, load)
         if not prepared.role.owns_data:
             os.environ[CPU_FALLBACK] = "1"  # a server does not need the GPU that the plan's learner names
 
@@ -189,8 +187,7 @@ async def _answer_requests(reader: asyncio.StreamReader, report: Callable[[Messa
             report(describe(message.plan, message.code))
         elif isinstance(message, Measure):
             provide_variables(message.data.get(CONNECTIONS, {}))
-            with caching_tables(message.data):
-                report(measure_binding(message.data))
+            report(measure_binding(message.data))
             provide_variables({})
         else:
             raise MessageError("a message arrived before the setup")

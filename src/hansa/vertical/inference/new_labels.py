@@ -12,6 +12,7 @@ from hansa.core.examples import has_index_names, has_integer_names
 from hansa.core.party import Party
 from hansa.core.tensor import Array
 from hansa.data.dataset import Dataset
+from hansa.data.read_context import WITHOUT_DP
 from hansa.data.readers.encoding.columns import parse_column
 from hansa.data.readers.encoding.source_table import SourceTable
 from hansa.data.readers.table import build
@@ -92,7 +93,7 @@ def _read_targets(source: SourceTable, trained_on: TrainedOn, is_numeric: bool, 
 
     if parse_column(options.target, table, options).absent.all():
         return None
-    return build(table, options, name)
+    return build(table, options, name, WITHOUT_DP)
 
 
 def _build_target_options(options: TableOptions, trained_on: TrainedOn, is_numeric: bool) -> TableOptions:

@@ -31,6 +31,7 @@ from hansa.core.study import Study, add_variables, find_exclusions, restrict_stu
 from hansa.core.table import IN_COHORT
 from hansa.core.tensor import Array
 from hansa.data.dataset import Dataset
+from hansa.data.read_context import WITHOUT_DP
 from hansa.data.readers.cells.typed import NumberCells
 from hansa.data.readers.derived.variables import derive_new_rows, get_recorded_study
 from hansa.data.readers.encoding.recipe import ParsedRows, parse_new_rows
@@ -126,7 +127,9 @@ class NewRows:
         own_source = get_source(dataset)
         options = TableOptions("") if own_source is None else own_source.options
         columns = [[record[name] for record in records] for name in names]
-        table = build_table(names, columns, RowOrigins.of("row", range(len(records))), _REQUEST, "request", options)
+        table = build_table(
+            names, columns, RowOrigins.of("row", range(len(records))), _REQUEST, "request", options, WITHOUT_DP
+        )
         parsed = _parse_source(SourceTable(table, options), self._trained_on, _REQUEST)
 
         positions = parsed.find_usable_rows()

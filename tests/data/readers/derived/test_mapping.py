@@ -5,7 +5,8 @@ import pandas as pd
 import pytest
 
 import hansa as hs
-from hansa.data.readers.row_screening import screen_rows
+from hansa.data.entry_points import calling_user_code
+from hansa.data.read_context import ReadContext
 from hansa.deployment.operations.doctor.loading import check_data
 from hansa.deployment.worker.data import binding
 from hansa.deployment.worker.data.binding import Binding
@@ -104,7 +105,7 @@ def test_unmapped_value_is_an_error_unless_dp_forbids_one(export):
     with pytest.raises(DataError, match=r"'sex' does not list '9' \(1 row\)"):
         load(export, mapping)
 
-    with screen_rows("example"), pytest.warns(UserWarning, match="read as missing"):
+    with calling_user_code(ReadContext.for_unit("example")), pytest.warns(UserWarning, match="read as missing"):
         dataset = load(export, mapping)
     assert dataset.raw.get_table()["sex"].to_list() == ["female", "male", "male", None]
 

@@ -8,8 +8,8 @@ import pytest
 
 import hansa as hs
 from hansa.analytics import Analysis, Statistics
-from hansa.data.readers.row_screening import screen_rows
-from hansa.data.skipped_rows import count_skipped_rows
+from hansa.data.read_context import ReadContext
+from hansa.data.sources import load_source
 from hansa.errors import DataError
 
 SITES = ("north", "south", "west")
@@ -220,8 +220,7 @@ def test_dataset_with_a_study_can_be_pickled(exports):
 )
 def test_no_definition_causes_an_error_under_dp(change, exports, tmp_path):
     def load(study):
-        with screen_rows("example"), count_skipped_rows() as skipped:
-            dataset = hs.data.load(tmp_path / "north.csv", study=study)
-        return dataset.features, dataset.classes, len(dataset) + skipped.count
+        dataset, report = load_source(tmp_path / "north.csv", {"study": study}, ReadContext.for_unit("example"))
+        return dataset.features, dataset.classes, len(dataset) + report.skipped_rows
 
     assert load(STUDY | change) == load(STUDY)

@@ -7,23 +7,26 @@ import sqlite3
 import stat
 import time
 import warnings
+from dataclasses import replace
 
 import numpy as np
 import pytest
 
 from hansa.data.forms import convert_form
+from hansa.data.read_context import WITHOUT_DP
 from hansa.data.readers import csv as csv_reader
 from hansa.data.readers.formats import files
-from hansa.data.readers.row_screening import screen_rows
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.site.request import DataRequest
 from hansa.deployment.wire.data_version import VersionCheck
 from hansa.deployment.worker.data import cache_folder
-from hansa.deployment.worker.data.binding import Binding
+from hansa.deployment.worker.data.binding import REQUEST, SCHEMA, Binding
 from hansa.deployment.worker.data.bound_data import read_bound_data
 from hansa.deployment.worker.data.cache_folder import CacheFolder
 from hansa.deployment.worker.data.fingerprints import DataChangedError
-from hansa.deployment.worker.data.table_cache import caching_tables
+from hansa.deployment.worker.data.loading import load_serialized
+from hansa.deployment.worker.data.table_cache import open_table_cache
+from hansa.deployment.worker.setup import measure_binding
 
 ROWS = "age,ward,ill\n40,oncology,0\n50,surgery,1\n60,oncology,1\n"
 CHECK = VersionCheck(key="00" * 32, settings="")
@@ -49,12 +52,17 @@ class Node:
 
         return read
 
-    def caching(self, source):
-        return caching_tables(self.cache.grant_access({"source": source}))
+    def open_cache(self, source):
+        return open_table_cache(self.cache.grant_access({"source": source}))
+
+    def read_file(self, path, scheme="csv", **fields):
+        context = replace(WITHOUT_DP, **{"cache": self.open_cache("any"), **fields})
+        (table,) = files.read_files([path], TableOptions(""), scheme, {}, context)
+        return table
 
     def read(self, source, check=CHECK, **settings):
-        with self.caching(source):
-            return read_bound_data(Binding(source, test=0.0, **settings), check, DataRequest(form="table"))
+        binding = Binding(source, test=0.0, **settings)
+        return read_bound_data(binding, check, DataRequest(form="table"), cache=self.open_cache(source))
 
     def read_ages(self, source, **settings):
         tables = convert_form(self.read(source, **settings).site.divided, "table")
@@ -140,12 +148,22 @@ def test_other_options_do_not_get_the_cached_table(node, path, settings):
     )
 
 
-def test_row_screening_does_not_get_the_cached_table(node, path):
-    with node.caching("csv:"):
-        files.read_files([path], TableOptions(""), "csv", {})
-        with screen_rows("example"):
-            files.read_files([path], TableOptions(""), "csv", {})
+@pytest.mark.parametrize("fields", [{"is_private": True}, {"linked_columns": ()}, {"linked_columns": ("age",)}])
+def test_other_parser_context_does_not_get_the_cached_table(node, path, fields):
+    node.read_file(path)
+    node.read_file(path, **fields)
     assert node.parses == 2
+
+
+def test_review_query_and_training_share_one_parsed_table(node, path):
+    table = node.cache.grant_access({"source": f"csv:{path}?target=ill"})
+    trees = DataRequest(is_horizontal=True, handles_gaps=True)
+
+    measure_binding({**table, SCHEMA: {}})
+    measure_binding({**table, REQUEST: DataRequest(form="table")})
+    load_serialized({**table, REQUEST: trees}, many=True)
+    node.read(table["source"], VersionCheck(CHECK.key, "", columns=("ill", "ward", "age")))
+    assert node.parses == 1
 
 
 def test_database_is_queried_for_every_run(node, tmp_path):
@@ -195,14 +213,9 @@ def test_cached_table_equals_the_parsed_one(node, tmp_path, scheme):
     else:
         getattr(frame, f"to_{scheme}")(path)
 
-    def read():
-        (table,) = files.read_files([path], TableOptions(""), scheme, {})
-        return describe_table(table)
-
-    expected = read()
-    with node.caching("any"):
-        assert read() == expected
-        assert read() == expected
+    expected = describe_table(node.read_file(path, scheme, cache=None))
+    assert describe_table(node.read_file(path, scheme)) == expected
+    assert describe_table(node.read_file(path, scheme)) == expected
     assert node.parses == 2
 
 
@@ -228,8 +241,7 @@ def test_spelling_of_numbers_is_parsed_once_when_a_run_needs_it(node, tmp_path, 
     path.write_text("code,age\n" + "".join(f"{code},40\n" for code in codes))
 
     def read_codes():
-        with node.caching("any"):
-            (table,) = files.read_files([path], TableOptions(""), "csv", {})
+        table = node.read_file(path)
         return table.columns["code"]
 
     assert read_codes().values[1] == 1.5
@@ -245,8 +257,7 @@ def test_ids_of_a_large_file_are_reused(node, tmp_path, monkeypatch):
     path.write_text("id,age\n" + "".join(f"{text},40\n" for text in ids), encoding="utf-8")
 
     for _ in range(2):
-        with node.caching("any"):
-            (table,) = files.read_files([path], TableOptions(""), "csv", {})
+        table = node.read_file(path)
         assert list(table.columns["id"]) == ids
     assert node.parses == 1
 

@@ -9,9 +9,7 @@ from __future__ import annotations
 import re
 import warnings
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import Final, final
@@ -22,12 +20,13 @@ from hansa.core import expressions
 from hansa.core.study import Definition
 from hansa.core.study.unlisted import count_unlisted, describe_counts
 from hansa.core.table import Column
+from hansa.data.read_context import ReadContext
 from hansa.data.readers.cells.typed import DictionaryCells, match_cells
 from hansa.data.readers.derived.cells import to_cells
 from hansa.data.readers.derived.variables import get_source_options
 from hansa.data.readers.detection.record import get_units
 from hansa.data.readers.raw_table import FileLayout, RawTable
-from hansa.data.readers.row_screening import is_screening, screen_cells
+from hansa.data.readers.row_screening import screen_cells
 from hansa.data.readers.table_evidence import attach_evidence, record_detection
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.readers.typed_table import build_typed_table, parse_formatted
@@ -54,20 +53,6 @@ class MappedFile:
     unmapped: dict[str, Counter[str]]
     problems: list[str]
     unused: list[str]
-
-
-_COLLECTED: Final[ContextVar[list[MappedFile] | None]] = ContextVar("mapped files", default=None)
-
-
-@contextmanager
-def collect_mapped_files() -> Iterator[list[MappedFile]]:
-    """Collect the files that are mapped in this context. Their findings are left to the caller, and raise no error."""
-    files: list[MappedFile] = []
-    token = _COLLECTED.set(files)
-    try:
-        yield files
-    finally:
-        _COLLECTED.reset(token)
 
 
 def get_file_options(options: TableOptions) -> TableOptions:
@@ -109,32 +94,27 @@ def get_mapped_options(options: TableOptions) -> TableOptions:
     return replace(options, columns=(), drop=drop, spelling=ValueFormat())
 
 
-def apply_mapping(table: RawTable, options: TableOptions) -> RawTable:
+def apply_mapping(table: RawTable, options: TableOptions, context: ReadContext) -> RawTable:
     """Return a file's mapped columns, and warn of the problems that :func:`map_file` finds.
 
     Raises:
         DataError: the file lacks a column, or holds a value that a recoding does not list. Under differential privacy an
             error would reveal that row, so such a value is missing instead.
     """
-    mapped = map_file(table, options)
-    collected = _COLLECTED.get()
-    if collected is not None:
-        collected.append(mapped)
-        return mapped.table
-
+    mapped = map_file(table, options, context)
     for problem in mapped.problems:
         warnings.warn(problem, stacklevel=2)
 
     for name, counts in mapped.unmapped.items():
         problem = f"{table.files[0]}: the mapping of '{name}' does not list {describe_counts(counts)}"
-        if not is_screening():
+        if not context.is_private:
             raise DataError(f"{problem}; {UNMAPPED_REMEDY}")
         warnings.warn(f"{problem}, which are read as missing; {UNMAPPED_REMEDY}", stacklevel=2)
 
     return mapped.table
 
 
-def map_file(table: RawTable, options: TableOptions) -> MappedFile:
+def map_file(table: RawTable, options: TableOptions, context: ReadContext) -> MappedFile:
     """Compute a file's mapped columns. Each reads only the file's columns, so two of them can swap names.
 
     Raises:
@@ -146,7 +126,7 @@ def map_file(table: RawTable, options: TableOptions) -> MappedFile:
 
     unused = [name for name in table.columns if name not in file_options.inputs]
     table = replace(table, columns={name: table.columns[name] for name in file_options.inputs})
-    screened = screen_cells(table, file_options)
+    screened = screen_cells(table, file_options, context)
 
     typed_table = build_typed_table(screened, file_options, {})
     read_input = cache(partial(_read_input, screened, file_options))

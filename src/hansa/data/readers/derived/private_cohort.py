@@ -1,16 +1,21 @@
 """The encoding of a study table under DP, where neither an error nor the data's shape may depend on the cohort's rows.
 
-A plan can narrow its cohort to one person or to nobody. So each column's type and format come from the whole table, and
-the task from the declarations, the learner or the whole table. An empty cohort becomes a placeholder of the same types.
+The *study table* holds the columns that training reads; see :mod:`hansa.data.readers.derived.study_table`. A plan can narrow
+its cohort to one person or to nobody, so whatever the encoder inferred from those rows could reveal that person. These steps
+leave it nothing to infer, and nothing to reject:
+
+1. :func:`settle_task` chooses between classification and regression.
+2. :func:`settle_types` fixes each column's type and format.
+3. :func:`select_usable_rows` leaves out the rows whose weight or split flag would cause an error.
+4. :func:`make_placeholder` replaces an empty cohort by one row of the same types.
+
+In each of them, ``whole_table`` is the site's typed table with all its rows, and with the plan's variables.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Sequence
 from dataclasses import replace
-from typing import Final
 
 import numpy as np
 
@@ -20,94 +25,113 @@ from hansa.data.codebook import EMPTY_ENTRY
 from hansa.data.readers.derived.cells import restrict_format, to_cells
 from hansa.data.readers.encoding.target import MAX_INFERRED_CLASSES
 from hansa.data.readers.raw_table import RawTable
-from hansa.data.readers.row_screening import get_declared_classes
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.train_test_split import get_split_column, read_test_flags
 from hansa.errors import DataError
 
-_LEARNER_TASK: Final[ContextVar[str]] = ContextVar("task of the learner", default="")
 
+def settle_task(options: TableOptions, whole_table: Table, learner_task: str) -> TableOptions:
+    """Return the options with a task in place of ``auto``.
 
-@contextmanager
-def assume_task(task: str) -> Iterator[None]:
-    """Give the tables that are read in this context the :attr:`~hansa.data.site.request.DataRequest.task` of a plan."""
-    token = _LEARNER_TASK.set(task)
-    try:
-        yield
-    finally:
-        _LEARNER_TASK.reset(token)
-
-
-def settle_task(options: TableOptions, source: Table) -> TableOptions:
-    """Return the options with a task in place of ``auto``, within :func:`assume_task`."""
-    task = _LEARNER_TASK.get()
-    if not task or options.task != "auto" or options.threshold is not None:
+    A categorical target decides first, then the learner, and only then the target's values. ``learner_task`` is ``"auto"``
+    for a learner that has both tasks, and empty if the plan cannot choose its rows, so that the encoder may decide.
+    """
+    is_declared = options.task != "auto" or options.threshold is not None
+    if is_declared or not learner_task:
         return options
 
     target = options.target
-    if options.is_categorical(target) or source[target].kind == "string":
-        task = "classification"
-    elif task == "auto":
-        # A variable's values are no evidence, because its author can make them depend on one row.
-        has_classes = target not in source.variables and _holds_classes(source[target])
-        task = "classification" if has_classes else "regression"
+    if options.is_categorical(target) or whole_table[target].kind == "string":
+        return replace(options, task="classification")
+    if learner_task != "auto":
+        return replace(options, task=learner_task)
 
-    return replace(options, task=task)
+    # A variable's values are no evidence, because its author can make them depend on one row.
+    has_classes = target not in whole_table.variables and _holds_classes(whole_table[target])
+    return replace(options, task="classification" if has_classes else "regression")
 
 
 def _holds_classes(column: Column) -> bool:
     """Return whether a column holds a few integers, apart from values that only one row has."""
     values, counts = np.unique(column.values[column.valid], return_counts=True)
-    shared = values[counts > 1]
-    return len(values) <= MAX_INFERRED_CLASSES and len(shared) > 0 and bool((shared == np.floor(shared)).all())
+    repeated_values = values[counts > 1]
+    if len(values) > MAX_INFERRED_CLASSES or len(repeated_values) == 0:
+        return False
+    return bool((repeated_values == np.floor(repeated_values)).all())
 
 
 def settle_types(
-    table: RawTable, options: TableOptions, source: Table, names: Sequence[str]
+    study_table: RawTable, options: TableOptions, whole_table: Table, names: Sequence[str]
 ) -> tuple[RawTable, TableOptions]:
-    """Return a study table and its options, such that any of its rows give these columns the types that ``source`` has."""
+    """Return a study table and its options, such that any of its rows give the columns ``names`` the whole table's types.
+
+    Raises:
+        DataError: the target also weights or splits the rows.
+    """
     if options.target in (options.weight, get_split_column(options.split_by)):
         raise DataError(
             f"under differential privacy, the target '{options.target}' cannot also weight or split the rows"
         )
 
+    # A column of text is declared categorical, because the cohort's few cells might all look like numbers.
     undeclared = [name for name in names if not options.is_categorical(name)]
-    texts = [name for name in undeclared if source[name].kind == "string"]
-    parsed = {name: to_cells(source[name]) for name in undeclared if name not in texts}
-    unparsed = [name for name in table.columns if name not in parsed and name not in source.variables]
+    text_columns = [name for name in undeclared if whole_table[name].kind == "string"]
+    options = replace(options, encode=(*options.encode, *text_columns))
 
-    options = replace(options, encode=(*options.encode, *texts), spelling=restrict_format(options.spelling, unparsed))
-    return replace(table, columns={**table.columns, **parsed}), options
+    # Numbers and dates are taken as the whole table has parsed them, so the file's format applies only to the rest.
+    parsed = {name: to_cells(whole_table[name]) for name in undeclared if name not in text_columns}
+    unparsed = [name for name in study_table.columns if name not in parsed and name not in whole_table.variables]
+    options = replace(options, spelling=restrict_format(options.spelling, unparsed))
+
+    return replace(study_table, columns={**study_table.columns, **parsed}), options
 
 
-def select_usable_rows(table: RawTable, options: TableOptions, source: Table, rows: Array) -> Array:
+def select_usable_rows(study_table: RawTable, options: TableOptions, whole_table: Table, rows: Array) -> Array:
     """Return those of the rows whose weight and split flag are valid; none if that leaves nothing to train on."""
-    if options.weight in source:
-        weights = source[options.weight].to_float64()[rows]
+    if options.weight in whole_table:
+        weights = whole_table[options.weight].to_float64()[rows]
         rows = rows[np.isfinite(weights) & (weights > 0)]
 
     if not options.split_by.startswith("column:"):
         return rows
 
-    flags = read_test_flags(table.columns[get_split_column(options.split_by)])[rows]
-    return rows[flags >= 0] if (flags == 0).any() else rows[:0]
+    split_cells = study_table.columns[get_split_column(options.split_by)]
+    flags = read_test_flags(split_cells)[rows]
+    is_training_row = flags == 0
+    has_valid_flag = flags >= 0
+    return rows[has_valid_flag] if is_training_row.any() else rows[:0]
 
 
-def make_placeholder(table: RawTable, options: TableOptions, source: Table, names: Sequence[str]) -> RawTable:
-    """Return one training row, in which each of these columns holds its first declared category, or else zero."""
-    columns: dict[str, Sequence[str]] = {name: ["1"] for name in table.columns}
+def make_placeholder(
+    study_table: RawTable, options: TableOptions, whole_table: Table, names: Sequence[str], classes: Sequence[str]
+) -> RawTable:
+    """Return one training row, in which each of the columns ``names`` holds its first declared category, or else zero.
+
+    ``classes`` are those that the binding declares. They apply to a target for which the codebook lists none.
+    """
+    # The other columns hold weights, groups or identifiers, and 1 is valid as any of those.
+    columns: dict[str, Sequence[str]] = {name: ["1"] for name in study_table.columns}
     if options.split_by.startswith("column:"):
         columns[get_split_column(options.split_by)] = ["train"]
 
     for name in names:
-        declared = options.codebook.get(name, EMPTY_ENTRY).categories
-        if name == options.target and not declared:
-            declared = get_declared_classes()
-
         if options.is_categorical(name):
-            columns[name] = [declared[0] if declared else "0"]
+            columns[name] = [_get_first_category(name, options, classes)]
         else:
-            column = source[name]
-            columns[name] = to_cells(replace(column, values=np.zeros(1, column.values.dtype), valid=np.ones(1, bool)))
+            columns[name] = _make_zero_cell(whole_table[name])
 
-    return replace(table, columns=columns, origins=table.origins.select(np.zeros(1, np.intp)))
+    first_row = np.zeros(1, np.intp)
+    return replace(study_table, columns=columns, origins=study_table.origins.select(first_row))
+
+
+def _get_first_category(name: str, options: TableOptions, classes: Sequence[str]) -> str:
+    categories = options.codebook.get(name, EMPTY_ENTRY).categories
+    if categories:
+        return categories[0]
+    return classes[0] if name == options.target and classes else "0"
+
+
+def _make_zero_cell(column: Column) -> Sequence[str]:
+    """Return one cell with the value zero, in the type of a column of numbers or dates."""
+    zero = replace(column, values=np.zeros(1, column.values.dtype), valid=np.ones(1, bool))
+    return to_cells(zero)

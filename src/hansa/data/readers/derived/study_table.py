@@ -27,46 +27,47 @@ from hansa.core.table.spelling import fold
 from hansa.core.tensor import Array
 from hansa.data.codebook import CodebookEntry
 from hansa.data.dataset import Dataset
-from hansa.data.raw import RawData, allows_unlabelled, skips_features
+from hansa.data.raw import RawData
+from hansa.data.read_context import ReadContext
 from hansa.data.readers.cells.typed import take_cells
 from hansa.data.readers.column_source import Column
 from hansa.data.readers.derived import private_cohort
 from hansa.data.readers.derived.cells import restrict_format, to_cells
 from hansa.data.readers.derived.plan_options import apply_plan_options, warn_of_misspelled_drops
-from hansa.data.readers.derived.variables import get_source_options, record_variables
+from hansa.data.readers.derived.variables import record_variables
 from hansa.data.readers.encoding.columns import MISSING_CATEGORY, parse_column
 from hansa.data.readers.encoding.provenance import Provenance
 from hansa.data.readers.raw_table import RawTable
-from hansa.data.readers.row_screening import find_valid_rows, is_screening, mark_screened
-from hansa.data.readers.table import attach_source, build_prepared, check_options, list_feature_columns, prepare
+from hansa.data.readers.row_screening import find_valid_rows, mark_screened
+from hansa.data.readers.table import attach_source, build_prepared, check_options, list_feature_columns
 from hansa.data.readers.table_evidence import attach_evidence, record_detection
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.readers.typed_table import build_typed_table, parse_formatted
-from hansa.data.skipped_rows import record_skipped_rows
 from hansa.data.train_test_split import get_split_column
 from hansa.errors import DataError
 
 
-def build_with_study(table: RawTable, options: TableOptions, name: str, held_out: int) -> Dataset:
-    """Do as :func:`hansa.data.readers.table.build` does, for options that hold a study.
+def build_with_study(
+    table: RawTable, options: TableOptions, source_options: TableOptions, name: str, held_out: int, context: ReadContext
+) -> Dataset:
+    """Do as :func:`hansa.data.readers.table.build_prepared` does, for options that hold a study.
+
+    ``source_options`` describe the table before the study applies, and have its evidence.
 
     Raises:
         DataError: a definition reads a column that the table lacks, or the study table cannot be encoded.
     """
-    # The digest of the table is taken here, so that a site's data has the same version in every study.
-    table, source_options = prepare(table, get_source_options(options), held_out)
-    if skips_features():
-        return build_prepared(table, source_options, name, held_out)
-
     check_options(table, source_options, name)
     source = build_typed_table(table, source_options, {})
 
     study = restrict_study(options.study, source)
     if study.is_vertical and not study:
-        return build_prepared(table, replace(options, study=Study(), spelling=source_options.spelling), name, held_out)
+        return build_prepared(
+            table, replace(options, study=Study(), spelling=source_options.spelling), name, held_out, context
+        )
 
     try:
-        dataset = _build_dataset(table, source, replace(options, study=study), source_options, name, held_out)
+        dataset = _build_dataset(table, source, replace(options, study=study), source_options, name, held_out, context)
         return replace(dataset, raw=replace(dataset.raw, study=options.study))
     except DataError as error:
         if str(error).startswith(name):
@@ -75,11 +76,17 @@ def build_with_study(table: RawTable, options: TableOptions, name: str, held_out
 
 
 def _build_dataset(
-    table: RawTable, source: Table, options: TableOptions, source_options: TableOptions, name: str, held_out: int
+    table: RawTable,
+    source: Table,
+    options: TableOptions,
+    source_options: TableOptions,
+    name: str,
+    held_out: int,
+    context: ReadContext,
 ) -> Dataset:
     study = options.study
     extended = add_variables(study.variables, source.hide_auxiliary())
-    target = _find_target(study, extended, options)
+    target = _find_target(study, extended, options, context)
     options = apply_plan_options(options, extended)
 
     offered = _list_features(study, extended, list_feature_columns(table, source_options), target)
@@ -87,32 +94,33 @@ def _build_dataset(
     warn_of_misspelled_drops(options.drop, features, extended)
 
     study_table = _assemble_columns(table, extended, [*features, target] if target else features, options)
-    study_options = private_cohort.settle_task(_adapt_options(options, study_table, extended, target), extended)
-    if is_screening():
+    study_options = _adapt_options(options, study_table, extended, target)
+    study_options = private_cohort.settle_task(study_options, extended, context.task)
+    if context.is_private:
         study_table, study_options = private_cohort.settle_types(
             study_table, study_options, extended, [*features, target]
         )
 
     in_cohort = np.flatnonzero(find_exclusions(study.cohort, extended) == IN_COHORT)
     provenance = Provenance.of(table, source_options, held_out)
-    rows = _screen(study_table, study_options, extended, in_cohort, provenance)
-    if target and study.options and not is_screening():
+    rows = _screen(study_table, study_options, extended, in_cohort, provenance, context)
+    if target and study.options and not context.is_private:
         rows = _select_labelled(study_table, study_options, rows, name)
     train_rows = rows[~provenance.is_test[rows]]
 
     # Under differential privacy, an error would tell whether anyone meets the criteria.
-    is_placeholder = is_screening() and not len(train_rows)
+    is_placeholder = context.is_private and not len(train_rows)
     if is_placeholder:
         rows = train_rows = np.zeros(1, np.intp)
-        cohort_table = private_cohort.make_placeholder(study_table, study_options, extended, [*features, target])
+        cohort_table = private_cohort.make_placeholder(
+            study_table, study_options, extended, [*features, target], context.classes
+        )
     else:
         _require_rows(train_rows, provenance, study)
         cohort_table = _take_rows(study_table, rows)
 
-    record_skipped_rows(len(table.origins) - held_out - len(train_rows))
-
-    cohort_table, study_options = attach_evidence(mark_screened(cohort_table), study_options)
-    dataset = build_prepared(cohort_table, study_options, name, held_out=len(rows) - len(train_rows))
+    cohort_table, study_options = attach_evidence(mark_screened(cohort_table, context), study_options)
+    dataset = build_prepared(cohort_table, study_options, name, held_out=len(rows) - len(train_rows), context=context)
     if is_placeholder:
         dataset.x[:] = np.nan  # DP-SGD gives such an example a zero gradient
 
@@ -127,11 +135,11 @@ def _build_dataset(
     return attach_source(dataset, table, replace(source_options, target=target), train_rows)
 
 
-def _find_target(study: Study, table: Table, options: TableOptions) -> str:
+def _find_target(study: Study, table: Table, options: TableOptions, context: ReadContext) -> str:
     target = study.target or options.target
     if not target and study.is_vertical:
         return ""
-    if allows_unlabelled() and (not target or table.resolve(target) not in table):
+    if context.allows_unlabelled and (not target or table.resolve(target) not in table):
         return ""
     if not target:
         raise DataError('training needs a target; set target = "NAME" at the top of the plan, or target= in the source')
@@ -230,14 +238,16 @@ def _add_missing_level(levels: tuple[str, ...]) -> tuple[str, ...]:
     return levels if MISSING_CATEGORY in levels else (*levels, MISSING_CATEGORY)
 
 
-def _screen(table: RawTable, options: TableOptions, source: Table, rows: Array, provenance: Provenance) -> Array:
+def _screen(
+    table: RawTable, options: TableOptions, source: Table, rows: Array, provenance: Provenance, context: ReadContext
+) -> Array:
     """Return those of the cohort's rows that row screening keeps, which are all of them without differential privacy."""
-    if not is_screening():
+    if not context.is_private:
         return rows
 
     is_test = provenance.is_test[rows]
     train_rows = rows[~is_test]
-    valid_rows = train_rows[find_valid_rows(_take_rows(table, train_rows), options)]
+    valid_rows = train_rows[find_valid_rows(_take_rows(table, train_rows), options, context)]
     usable_rows = private_cohort.select_usable_rows(table, options, source, valid_rows)
     return np.concatenate([usable_rows, rows[is_test]])
 

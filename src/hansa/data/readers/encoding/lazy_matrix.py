@@ -6,9 +6,7 @@ category would be many times as large as those bytes and the table together.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, Final, cast, final
 
@@ -21,23 +19,11 @@ from hansa.data.readers import limits
 from hansa.data.readers.encoding.columns import EncodedColumn
 from hansa.data.readers.encoding.matrix import build_matrix
 
-_ALLOWED: Final = ContextVar("lazy matrix", default=False)
-
-
-@contextmanager
-def allow_lazy_matrix(active: bool) -> Iterator[None]:
-    """Let a long table that is read in this context have a :class:`LazyMatrix` as its features."""
-    token = _ALLOWED.set(active)
-    try:
-        yield
-    finally:
-        _ALLOWED.reset(token)
-
 
 def may_be_lazy(blocks: Sequence[EncodedColumn]) -> bool:
-    """Return whether :func:`allow_lazy_matrix` applies to these columns, which must need no imputation or scaling."""
+    """Return whether these columns suit a :class:`LazyMatrix`: they are long, and need no imputation or scaling."""
     are_plain = all(block.fills is None and block.scale == (0.0, 1.0) and not block.clips for block in blocks)
-    return _ALLOWED.get() and bool(blocks) and len(blocks[0].values) >= limits.LONG_TABLE_ROWS and are_plain
+    return bool(blocks) and len(blocks[0].values) >= limits.LONG_TABLE_ROWS and are_plain
 
 
 @final

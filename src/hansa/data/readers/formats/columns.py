@@ -16,6 +16,7 @@ from unicodedata import normalize
 import numpy as np
 
 from hansa.config.source_strings import COMPRESSION_SUFFIXES
+from hansa.data.read_context import ReadContext
 from hansa.data.readers import limits
 from hansa.data.readers.arrow import read_frame
 from hansa.data.readers.cells.typed import TypedCells, format_duration, to_duration
@@ -54,7 +55,13 @@ def check_dense_size(path: Path, rows: int, columns: int) -> None:
 
 
 def build_table(
-    names: Sequence[str], columns: Sequence[Any], origins: RowOrigins, where: str, stem: str, options: TableOptions
+    names: Sequence[str],
+    columns: Sequence[Any],
+    origins: RowOrigins,
+    where: str,
+    stem: str,
+    options: TableOptions,
+    context: ReadContext,
 ) -> RawTable:
     """Build a table from one list or array of values per column, in which None and NaN are missing.
 
@@ -75,7 +82,7 @@ def build_table(
     if duplicates:
         raise DataError(f"{where} has two columns named '{duplicates[0]}'; rename one")
     if not len(origins) or not names:
-        return make_empty_table(names, where)
+        return make_empty_table(names, where, context)
 
     arrays = []
     typed_columns = {}
@@ -88,7 +95,7 @@ def build_table(
         else:
             arrays.append(_convert_column(pa, values, name, where, options))
 
-    table = read_frame(pa.table(arrays, names=names), options.unread, where)
+    table = read_frame(pa.table(arrays, names=names), options.unread, where, context)
     return replace(table, columns={**table.columns, **typed_columns}, origins=origins, files=(stem,))
 
 

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from hansa.data.option_values import Names, parse_count, parse_list
+from hansa.data.read_context import ReadContext
 from hansa.data.readers.detection.extra_rows import drop_extra_rows
 from hansa.data.readers.detection.layout import find_header
 from hansa.data.readers.formats.columns import build_table, format_cell, import_library
@@ -36,7 +37,13 @@ class _Row(NamedTuple):
 
 
 def read_excel(
-    path: Path, options: TableOptions, *, sheet: str | int = "", header: Names = "", skiprows: str | int = 0
+    path: Path,
+    options: TableOptions,
+    context: ReadContext,
+    *,
+    sheet: str | int = "",
+    header: Names = "",
+    skiprows: str | int = 0,
 ) -> RawTable:
     """Read one worksheet, without titles above the header, totals and notes below the table, or empty rows and columns."""
     calamine = import_library("python_calamine", f"reading the Excel workbook {path}", "site")
@@ -48,7 +55,9 @@ def read_excel(
     start = 0 if header or skipped else _find_header(rows, options)
     body = rows[start:] if header else rows[start + 1 :]
     if not body:
-        return make_empty_table((str(cell).strip() for row in rows[start:] for cell in row.cells if cell), where)
+        return make_empty_table(
+            (str(cell).strip() for row in rows[start:] for cell in row.cells if cell), where, context
+        )
 
     columns = list(zip(*(row.cells for row in body), strict=True))
     if header:
@@ -66,7 +75,7 @@ def read_excel(
     layout = FileLayout(lines_above=rows[start].number - 1)
     text_columns = {name: _format_cells(cells) for name, cells in zip(names, columns, strict=True)}
     text = RawTable(text_columns, origins, (path.stem,), layouts=[layout])
-    return _build_without_extra_rows(names, columns, text, where, options)
+    return _build_without_extra_rows(names, columns, text, where, options, context)
 
 
 def _read_sheet(
@@ -170,14 +179,21 @@ def _read_rows(worksheet: Any, skipped: int, limit: int | None = None) -> list[_
 
 
 def _build_without_extra_rows(
-    names: Sequence[str], columns: Sequence[Sequence[Any]], text: RawTable, where: str, options: TableOptions
+    names: Sequence[str],
+    columns: Sequence[Sequence[Any]],
+    text: RawTable,
+    where: str,
+    options: TableOptions,
+    context: ReadContext,
 ) -> RawTable:
     """Build the typed table of the rows that are data. Totals, units and notes would turn their columns into text."""
     kept = drop_extra_rows(text)
     rows = np.searchsorted(text.origins.number, kept.origins.number).tolist()
     values = [[cells[row] for row in rows] for cells in columns]
 
-    table = build_table(names, columns=values, origins=kept.origins, where=where, stem=text.files[0], options=options)
+    table = build_table(
+        names, columns=values, origins=kept.origins, where=where, stem=text.files[0], options=options, context=context
+    )
     return replace(table, layouts=kept.layouts)
 
 

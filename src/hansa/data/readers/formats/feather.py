@@ -6,6 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from hansa.data.read_context import ReadContext
 from hansa.data.readers import limits
 from hansa.data.readers.arrow import read_frame
 from hansa.data.readers.flattening import drop_unmapped
@@ -14,7 +15,7 @@ from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError
 
 
-def read_feather(path: Path, options: TableOptions, *, whole_index: bool = False) -> RawTable:
+def read_feather(path: Path, options: TableOptions, context: ReadContext, *, whole_index: bool = False) -> RawTable:
     """Read one file in the Feather format (version 1 or 2) or the Arrow IPC streaming format.
 
     With ``whole_index``, every named level of a pandas index is kept, also if no option names it.
@@ -37,7 +38,7 @@ def read_feather(path: Path, options: TableOptions, *, whole_index: bool = False
 
     requested = None if whole_index else {column for _, column in options.named_columns}
     unread = drop_unmapped(options, table.column_names).unread
-    return replace(read_frame(table, unread, path.name, requested), files=(path.stem,))
+    return replace(read_frame(table, unread, path.name, context, requested), files=(path.stem,))
 
 
 def _read_batches(pa: Any, file: Any, path: Path, *, is_stream: bool) -> Any:

@@ -15,6 +15,7 @@ from typing import Any, Final
 from hansa.config.file_patterns import get_root, match_tables
 from hansa.config.source_strings import find_scheme
 from hansa.core.csv_output import unescape_cell
+from hansa.data.read_context import ReadContext
 from hansa.data.readers.cells.typed import SampledCells, SkippedCellNeeded
 from hansa.data.readers.csv import CsvDialect, read_csv
 from hansa.data.readers.detection.encoding import warn_of_guess
@@ -22,9 +23,7 @@ from hansa.data.readers.detection.extra_rows import drop_extra_rows
 from hansa.data.readers.detection.names import match_columns
 from hansa.data.readers.formats.sniffing import sniff_scheme
 from hansa.data.readers.known_words import list_known_words
-from hansa.data.readers.raw_table import RawTable, get_linked_columns
-from hansa.data.readers.reuse import parse_or_reuse
-from hansa.data.readers.row_screening import is_screening
+from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table_evidence import list_named_columns
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError, find_closest
@@ -44,17 +43,23 @@ _UNSET_VALUES: Final = ("", 0, (), "auto")
 
 
 def _read_csv(
-    path: Path, options: TableOptions, layout: CsvDialect | None = None, other_tables: Sequence[RawTable] = ()
+    path: Path,
+    options: TableOptions,
+    context: ReadContext,
+    layout: CsvDialect | None = None,
+    other_tables: Sequence[RawTable] = (),
 ) -> RawTable:
     """Read a CSV file, and undo the formula guard of Hansa's own output in names, ids and categories.
 
     The guard is a leading apostrophe, which keeps a spreadsheet from running a cell as a formula. The words of
     ``other_tables`` help to guess a code page.
     """
-    known_words = list_known_words(options, other_tables)
-    read = partial(read_csv, path, layout or CsvDialect(), wanted=list_named_columns(options), known_words=known_words)
+    known_words = list_known_words(options, context, other_tables)
+    read = partial(
+        read_csv, path, layout or CsvDialect(), context, wanted=list_named_columns(options), known_words=known_words
+    )
     try:
-        table = drop_extra_rows(read(only=get_linked_columns() or ()))
+        table = drop_extra_rows(read(only=context.linked_columns or ()))
     except SkippedCellNeeded:
         table = drop_extra_rows(read())
 
@@ -122,7 +127,12 @@ def adapt_options(
 
 
 def read_files(
-    paths: Sequence[Path], options: TableOptions, scheme: str, reader_options: Mapping[str, Any], pattern: str = ""
+    paths: Sequence[Path],
+    options: TableOptions,
+    scheme: str,
+    reader_options: Mapping[str, Any],
+    context: ReadContext,
+    pattern: str = "",
 ) -> list[RawTable]:
     """Read one table per file or Parquet folder.
 
@@ -145,44 +155,47 @@ def read_files(
     tables: dict[int, RawTable] = {}
     libsvm_paths = {index: path for index, path in enumerate(paths) if formats[index] == "libsvm"}
     if libsvm_paths:
-        libsvm_tables = _read_format(list(libsvm_paths.values()), options, "libsvm", get_options("libsvm"))
+        libsvm_tables = _read_format(list(libsvm_paths.values()), options, "libsvm", get_options("libsvm"), context)
         tables.update(zip(libsvm_paths, libsvm_tables, strict=True))
 
     for index, file_format in enumerate(formats):
         if file_format != "libsvm":
-            (tables[index],) = _read_format([paths[index]], options, file_format, get_options(file_format))
+            (tables[index],) = _read_format([paths[index]], options, file_format, get_options(file_format), context)
 
     # A guess of a code page is made again with the words of the files whose encoding is certain.
     certain = [table for table in tables.values() if not table.layouts[0].encoding_doubt]
     for index, path in enumerate(paths):
         if certain and formats[index] == "csv" and tables[index].layouts[0].encoding_doubt:
-            tables[index] = _read_csv(path, options, other_tables=certain, **get_options("csv"))
+            tables[index] = _read_csv(path, options, context, other_tables=certain, **get_options("csv"))
         warn_of_guess(tables[index], path)
 
     return [tables[index] for index in range(len(paths))]
 
 
 def _read_format(
-    paths: Sequence[Path], options: TableOptions, scheme: str, reader_options: Mapping[str, Any]
+    paths: Sequence[Path], options: TableOptions, scheme: str, reader_options: Mapping[str, Any], context: ReadContext
 ) -> list[RawTable]:
     """Read files of one format, or reuse their tables if a node has parsed them before."""
+    parser_context = context.for_parser()
 
     def parse() -> list[RawTable]:
         read = _find_reader(scheme)
         if scheme == "libsvm":
-            return list(read(paths, options, **reader_options))
-        return [read(path, options, **reader_options) for path in paths]
+            return list(read(paths, options, parser_context, **reader_options))
+        return [read(path, options, parser_context, **reader_options) for path in paths]
 
     # The result of a query also depends on the database's write-ahead log, and may depend on the time.
-    if scheme == "sql":
+    if scheme == "sql" or context.cache is None:
         return parse()
 
     catalogs = [Path(reader_options["catalog"])] if reader_options.get("catalog") else []
-    settings = repr((scheme, options, reader_options, is_screening(), get_linked_columns()))
-    return parse_or_reuse([*paths, *catalogs], settings, parse)
+    key = repr((scheme, options, reader_options, parser_context))
+    return context.cache([*paths, *catalogs], key, parse)
 
 
-def read_new_rows(path: Path, options: TableOptions, formats: Mapping[str, Mapping[str, Any]]) -> RawTable:
+def read_new_rows(
+    path: Path, options: TableOptions, formats: Mapping[str, Mapping[str, Any]], context: ReadContext
+) -> RawTable:
     """Read a file for prediction, with the reader options that training used for its format."""
     scheme = detect_scheme(path, find_scheme(path.name) or "csv")
 
@@ -201,20 +214,22 @@ def read_new_rows(path: Path, options: TableOptions, formats: Mapping[str, Mappi
 
     layout = reader_options.get("layout", CsvDialect())
     if layout != CsvDialect():
-        table = _try_detected_layout(path, options, training_layout=layout)
+        table = _try_detected_layout(path, options, training_layout=layout, context=context)
         if table is not None:
             return table
 
-    return read_files([path], options, scheme, reader_options)[0]
+    return read_files([path], options, scheme, reader_options, context)[0]
 
 
-def _try_detected_layout(path: Path, options: TableOptions, training_layout: CsvDialect) -> RawTable | None:
+def _try_detected_layout(
+    path: Path, options: TableOptions, training_layout: CsvDialect, context: ReadContext
+) -> RawTable | None:
     """Read a CSV file with the layout that is detected in it; None unless that yields the model's columns.
 
     A file for prediction need not have the layout that was declared for the training file.
     """
     try:
-        table = _read_csv(path, options)
+        table = _read_csv(path, options, context)
         has_columns = options.codebook.keys() <= match_columns(table, options.codebook).columns.keys()
     except DataError:
         return None

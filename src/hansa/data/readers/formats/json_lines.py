@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Any
 
 from hansa.config.text_files import explain_syntax_error
+from hansa.data.read_context import ReadContext
 from hansa.data.readers.csv import read_decoded
 from hansa.data.readers.flattening import drop_unmapped, flatten_values
 from hansa.data.readers.formats.columns import build_table, check_dense_size, get_stem
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
-from hansa.data.readers.row_screening import is_screening
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError
 
@@ -23,7 +23,7 @@ _ROWS_PER_SIZE_CHECK = 1024
 _log = logging.getLogger(__name__)
 
 
-def read_json_lines(path: Path, options: TableOptions, *, encoding: str = "") -> RawTable:
+def read_json_lines(path: Path, options: TableOptions, context: ReadContext, *, encoding: str = "") -> RawTable:
     """Read one object per row, in which an absent key is missing.
 
     Nested objects become columns such as ``lab.sodium``, and arrays of one length become ``vector.0`` and so on.
@@ -52,13 +52,13 @@ def read_json_lines(path: Path, options: TableOptions, *, encoding: str = "") ->
             check_dense_size(path, len(row_numbers), len(columns))
 
     check_dense_size(path, len(row_numbers), len(columns))
-    if is_screening() and row_numbers:
+    if context.is_private and row_numbers:
         usual_keys, _ = key_orders.most_common(1)[0]
         columns = _keep_usual_columns(columns, usual_keys, options, path)
 
     _complete_columns(columns, len(row_numbers))
     options = drop_unmapped(options, columns)
-    names, flat_columns = flatten_values(columns.items(), options.unread, str(path))
+    names, flat_columns = flatten_values(columns.items(), options.unread, str(path), context)
 
     origins = RowOrigins.of(f"{path.name}, {unit}", row_numbers)
     return build_table(
@@ -68,6 +68,7 @@ def read_json_lines(path: Path, options: TableOptions, *, encoding: str = "") ->
         where=str(path),
         stem=get_stem(path),
         options=options,
+        context=context,
     )
 
 

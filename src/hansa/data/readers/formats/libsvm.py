@@ -12,11 +12,11 @@ from typing import Final
 import numpy as np
 
 from hansa.data.option_values import parse_count, parse_flag
+from hansa.data.read_context import ReadContext
 from hansa.data.readers.csv import read_decoded
 from hansa.data.readers.formats.columns import build_table, check_dense_size, get_stem
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
-from hansa.data.readers.row_screening import is_screening
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError
 
@@ -41,7 +41,12 @@ class _Entries:
 
 
 def read_libsvm(
-    paths: Sequence[Path], options: TableOptions, *, n_features: str | int = 0, zero_based: str | bool = "auto"
+    paths: Sequence[Path],
+    options: TableOptions,
+    context: ReadContext,
+    *,
+    n_features: str | int = 0,
+    zero_based: str | bool = "auto",
 ) -> list[RawTable]:
     """Read files as tables of one width. Index ``i`` becomes column ``fi``, so the base never shifts a feature."""
     files = [_parse(path) for path in paths]
@@ -49,12 +54,12 @@ def read_libsvm(
     declared_indices = [int(name[1:]) for name in options.codebook if re.fullmatch(r"f\d+", name)]
 
     # With differential privacy, only the options and the codebook may say which indices occur.
-    if is_screening() and not (width or declared_indices):
+    if context.is_private and not (width or declared_indices):
         raise DataError(f"{paths[0]}: with differential privacy, one row must not set the width; set n_features=")
-    known_indices = declared_indices if is_screening() else declared_indices + _list_extreme_indices(files)
+    known_indices = declared_indices if context.is_private else declared_indices + _list_extreme_indices(files)
 
     indices = _choose_indices(known_indices, width, zero_based)
-    return [_densify(path, file, indices, options) for path, file in zip(paths, files, strict=True)]
+    return [_densify(path, file, indices, options, context) for path, file in zip(paths, files, strict=True)]
 
 
 def _list_extreme_indices(files: Sequence[_Entries]) -> list[int]:
@@ -105,13 +110,13 @@ def _parse(path: Path) -> _Entries:
     return entries
 
 
-def _densify(path: Path, entries: _Entries, indices: range, options: TableOptions) -> RawTable:
+def _densify(path: Path, entries: _Entries, indices: range, options: TableOptions, context: ReadContext) -> RawTable:
     """Build a file's table, with a column for the label and for each of the ``indices``."""
     check_dense_size(path, len(entries.lines), len(indices))
     rows = np.array(entries.rows, np.intp)
     columns = np.array(entries.indices, np.intp) - indices.start
     is_in_range = (columns >= 0) & (columns < len(indices))
-    if not is_in_range.all() and not is_screening():
+    if not is_in_range.all() and not context.is_private:
         entry = int(is_in_range.argmin())
         raise DataError(
             f"{path}, line {entries.lines[rows[entry]]}: index {entries.indices[entry]} is outside {indices.start} to "
@@ -137,4 +142,5 @@ def _densify(path: Path, entries: _Entries, indices: range, options: TableOption
         where=f"{path} (libsvm)",
         stem=get_stem(path),
         options=options,
+        context=context,
     )

@@ -18,12 +18,12 @@ import numpy as np
 
 from hansa.config.file_patterns import iter_folder
 from hansa.config.source_strings import find_scheme
+from hansa.data.read_context import ReadContext
 from hansa.data.readers import limits
 from hansa.data.readers.arrow import list_unwanted_index, read_arrow, restore_range_index
 from hansa.data.readers.cells.typed import DateCells, NumberCells
 from hansa.data.readers.flattening import drop_unmapped
-from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable, get_linked_columns, make_empty_table
-from hansa.data.readers.row_screening import is_screening
+from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable, make_empty_table
 from hansa.data.readers.table_evidence import list_named_columns
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError, join_names
@@ -43,7 +43,9 @@ _TRANSACTION_LOGS: Final = {"Delta Lake": "_delta_log", "Hudi": ".hoodie", "Iceb
 """The log by which each table format is recognized. Their folders keep the parts with deleted and replaced rows."""
 
 
-def read_parquet(path: Path, options: TableOptions, *, root: Path | None = None, whole_index: bool = False) -> RawTable:
+def read_parquet(
+    path: Path, options: TableOptions, context: ReadContext, *, root: Path | None = None, whole_index: bool = False
+) -> RawTable:
     """Read a Parquet file or folder.
 
     Args:
@@ -56,8 +58,8 @@ def read_parquet(path: Path, options: TableOptions, *, root: Path | None = None,
     """
     index_levels = None if whole_index else list_named_columns(options)
     table = ParquetTable(path, root, index_levels)
-    options = replace(options, inputs=get_linked_columns() or options.inputs)
-    return table.read(drop_unmapped(options, table.names).unread)
+    options = replace(options, inputs=context.linked_columns or options.inputs)
+    return table.read(drop_unmapped(options, table.names).unread, context)
 
 
 @final
@@ -125,7 +127,7 @@ class ParquetTable:
         self.names: list[str] = [name for name in self._schema.names if name not in unwanted] + self._key_names
         limits.check_columns(path, len(self.names))
 
-    def read(self, drop: Collection[str], only: Sequence[str] = ()) -> RawTable:
+    def read(self, drop: Collection[str], context: ReadContext, only: Sequence[str] = ()) -> RawTable:
         """Read the table, leaving the columns in ``drop`` empty.
 
         Args:
@@ -133,18 +135,18 @@ class ParquetTable:
             only: the only columns to read, for a table that may not fit in memory; empty reads all.
         """
         if not self.rows:
-            return make_empty_table(self.names, str(self.path))
+            return make_empty_table(self.names, str(self.path), context)
 
         names = list(only) or self.names
         dropped = set(drop)
         with self._reporting_errors(self.path):
             loaded = self._load([name for name in names if name not in dropped])
-            self._check_int96(loaded)
+            self._check_int96(loaded, context)
             columns = [(name, loaded.pop(name, None)) for name in names]
             if not only:
                 columns += self._restore_range_index()
 
-            table = read_arrow(columns, self.rows, drop, where=str(self.path), name=self.path.name)
+            table = read_arrow(columns, self.rows, drop, context, where=str(self.path), name=self.path.name)
 
         has_suffix = self.path.is_file() or find_scheme(self.path.name)
         return replace(table, files=(self.path.stem if has_suffix else self.path.name,))
@@ -253,13 +255,13 @@ class ParquetTable:
             return DateCells(values)
         return NumberCells(values, absent if absent.any() else None)
 
-    def _check_int96(self, columns: dict[str, Any]) -> None:
+    def _check_int96(self, columns: dict[str, Any], context: ReadContext) -> None:
         """Reject Spark's timestamps outside the years 1 to 9999. Spark and PyArrow overflow there, in different ways."""
         int96_names = {chunk.path_in_schema for chunk in self._iter_chunks() if chunk.physical_type == "INT96"}
         for name in sorted(int96_names & columns.keys()):
             moments = columns[name].to_numpy()
             is_outside = (moments < np.datetime64("0001-01-01")) | (moments >= np.datetime64("10000-01-01"))
-            if is_outside.any() and is_screening():  # one row must not make the table unusable
+            if is_outside.any() and context.is_private:  # one row must not make the table unusable
                 columns[name] = self._pa.chunked_array([self._pa.array(moments, mask=is_outside | np.isnat(moments))])
             elif is_outside.any():
                 raise DataError(

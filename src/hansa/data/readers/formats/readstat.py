@@ -17,6 +17,7 @@ from typing import Any, Final, final
 import numpy as np
 
 from hansa.data.option_values import parse_flag
+from hansa.data.read_context import ReadContext
 from hansa.data.readers import limits
 from hansa.data.readers.cells.typed import format_cell
 from hansa.data.readers.detection.categories import match_names
@@ -28,7 +29,6 @@ from hansa.data.readers.formats.value_labels import apply_labels, uses_labels
 from hansa.data.readers.known_words import list_known_words
 from hansa.data.readers.raw_table import FileLayout, RawTable
 from hansa.data.readers.row_origins import RowOrigins
-from hansa.data.readers.row_screening import is_screening
 from hansa.data.readers.table_evidence import list_named_columns
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError
@@ -67,6 +67,7 @@ class _Variable:
 def read_statistics_file(
     path: Path,
     options: TableOptions,
+    context: ReadContext,
     *,
     scheme: str,
     encoding: str = "",
@@ -79,7 +80,7 @@ def read_statistics_file(
     use_labels = None if value_labels == "auto" else parse_flag("value_labels", value_labels)
 
     try:
-        columns, metadata, guess = _read_decoded(pyreadstat, path, scheme, encoding, options)
+        columns, metadata, guess = _read_decoded(pyreadstat, path, scheme, encoding, options, context)
         labels = dict(metadata.variable_value_labels)
         if catalog:
             _, catalog_metadata = pyreadstat.read_sas7bcat(catalog, encoding=encoding or None, output_format="dict")
@@ -107,14 +108,16 @@ def read_statistics_file(
             measure=metadata.variable_measure.get(name, "unknown"),
             missing_ranges=metadata.missing_ranges.get(name, ()),
         )
-        converted.append(_convert(variable, scheme, use_labels, origins, options))
+        converted.append(_convert(variable, scheme, use_labels, origins, options, context))
 
-    table = build_table(list(columns), converted, origins, where=str(path), stem=path.stem, options=options)
+    table = build_table(
+        list(columns), converted, origins, where=str(path), stem=path.stem, options=options, context=context
+    )
     return replace(table, layouts=[FileLayout(encoding=guess.codec, encoding_doubt=guess.doubt)])
 
 
 def _read_decoded(
-    pyreadstat: Any, path: Path, scheme: str, encoding: str, options: TableOptions
+    pyreadstat: Any, path: Path, scheme: str, encoding: str, options: TableOptions, context: ReadContext
 ) -> tuple[dict[str, Any], Any, Guess]:
     """Return a file's columns and metadata, and the code page that was guessed if neither it nor the options name one."""
     with path.open("rb") as file:
@@ -130,7 +133,7 @@ def _read_decoded(
         return columns, metadata, Guess()
 
     del columns
-    guess = guess_code_page([raw], list_known_words(options))
+    guess = guess_code_page([raw], list_known_words(options, context))
     return *read(guess.codec or "utf-8"), guess
 
 
@@ -184,7 +187,12 @@ def _match_catalog(metadata: Any, formats: Mapping[str, Mapping[Any, str]]) -> d
 
 
 def _convert(
-    variable: _Variable, scheme: str, use_labels: bool | None, origins: RowOrigins, options: TableOptions
+    variable: _Variable,
+    scheme: str,
+    use_labels: bool | None,
+    origins: RowOrigins,
+    options: TableOptions,
+    context: ReadContext,
 ) -> Sequence[Any]:
     """Return a column as dates, durations, labels or plain values."""
     name = variable.name
@@ -209,7 +217,7 @@ def _convert(
     # NaN is the only value that differs from itself.
     values = [None if value in missing_codes or value != value else value for value in variable.values]  # noqa: PLR0124
     if family is not None:
-        return _convert_times(variable, values, family, origins)
+        return _convert_times(variable, values, family, origins, context)
 
     # In a numeric column, the labels of tagged missing values such as .a have a letter as their code.
     labels = {
@@ -221,7 +229,7 @@ def _convert(
         return values
 
     is_confirmed = use_labels or is_text or options.is_categorical(name)
-    return apply_labels(name, values, labels, warns=not is_confirmed)
+    return apply_labels(name, values, labels, context, warns=not is_confirmed)
 
 
 def _find_missing_codes(variable: _Variable, options: TableOptions) -> set[Any]:
@@ -240,7 +248,7 @@ def _find_missing_codes(variable: _Variable, options: TableOptions) -> set[Any]:
 
 
 def _convert_times(
-    variable: _Variable, values: Sequence[Any], family: TimeFormat, origins: RowOrigins
+    variable: _Variable, values: Sequence[Any], family: TimeFormat, origins: RowOrigins, context: ReadContext
 ) -> Sequence[str]:
     """Return a column's numbers as dates or durations.
 
@@ -248,7 +256,7 @@ def _convert_times(
         DataError: a number is outside the calendar. Under DP it is missing instead, because an error would reveal it.
     """
     cells, is_out_of_range = convert_counts(np.array(values, np.float64), family)
-    if is_out_of_range.any() and not is_screening():
+    if is_out_of_range.any() and not context.is_private:
         row = int(is_out_of_range.argmax())
         number = format_cell(values[row])
         raise DataError(

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from hansa.config.source_strings import ODBC_STRING, SQLITE_URL, is_connection_string, read_variable, redact
 from hansa.config.text_files import read_text
+from hansa.data.read_context import ReadContext
 from hansa.data.readers.formats.sql_alchemy import fetch_with_sqlalchemy
 from hansa.data.readers.formats.sql_postgresql import POSTGRESQL_URL, fetch_postgresql
 from hansa.data.readers.formats.sql_result import ROWS_PER_BATCH, QueryResult
@@ -48,7 +49,7 @@ def build_query(query: str, query_file: str, table: str) -> str:
     return _read_file(query_file) if query_file else query
 
 
-def read_query(location: str, settings: Mapping[str, str], options: TableOptions) -> RawTable:
+def read_query(location: str, settings: Mapping[str, str], options: TableOptions, context: ReadContext) -> RawTable:
     """Read the rows to predict, in the database's order, from a source such as ``sql:env:DSN?table=applicants``."""
     # The source arrives as a path, in which "//" has become "/". A URL, or a query with a slash, may thus be corrupt.
     may_be_corrupt = "/" in settings.get("query", "") or re.match(r"(?!file:)[\w+]{2,}:/", location)
@@ -61,11 +62,13 @@ def read_query(location: str, settings: Mapping[str, str], options: TableOptions
     connection = resolve_connection(location)
     if is_connection_string(connection):
         name = f"sql:{redact(location)}"
-        return read_database(connection, statement, name, options, table=table, for_prediction=True)
-    return read_sqlite(Path(connection), options, query=statement, for_prediction=True)
+        return read_database(connection, statement, name, options, context, table=table, for_prediction=True)
+    return read_sqlite(Path(connection), options, context, query=statement, for_prediction=True)
 
 
-def read_sqlite(path: Path, options: TableOptions, *, query: str = "", for_prediction: bool = False) -> RawTable:
+def read_sqlite(
+    path: Path, options: TableOptions, context: ReadContext, *, query: str = "", for_prediction: bool = False
+) -> RawTable:
     """Run a query on a SQLite file; without one, read its only table. Rows for a prediction are not sorted."""
     import sqlite3  # slow to import, and few simulations need it
 
@@ -97,11 +100,18 @@ def read_sqlite(path: Path, options: TableOptions, *, query: str = "", for_predi
         reason = "only a SELECT statement is allowed" if "authoriz" in str(error) else error
         raise DataError(f"{path}: the SQLite query failed: {reason}") from None
 
-    return result.build(query, options, stem=path.stem, for_prediction=for_prediction)
+    return result.build(query, options, context, stem=path.stem, for_prediction=for_prediction)
 
 
 def read_database(
-    connection_string: str, query: str, name: str, options: TableOptions, *, table: str, for_prediction: bool = False
+    connection_string: str,
+    query: str,
+    name: str,
+    options: TableOptions,
+    context: ReadContext,
+    *,
+    table: str,
+    for_prediction: bool = False,
 ) -> RawTable:
     """Run a query on a database server.
 
@@ -125,7 +135,7 @@ def read_database(
         result = fetch_postgresql(connection_string, query, name)
     else:
         result = fetch_with_sqlalchemy(connection_string, query, table, name)
-    return result.build(query, options, stem="query", for_prediction=for_prediction)
+    return result.build(query, options, context, stem="query", for_prediction=for_prediction)
 
 
 def _read_file(path: str) -> str:

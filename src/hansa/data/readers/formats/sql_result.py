@@ -12,11 +12,11 @@ from typing import Any, Final, final
 import numpy as np
 import numpy.typing as npt
 
+from hansa.data.read_context import ReadContext
 from hansa.data.readers.flattening import drop_unmapped, flatten_values
 from hansa.data.readers.formats.columns import build_table, convert_decimal
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.row_origins import RowOrigins
-from hansa.data.readers.row_screening import is_screening
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError
 
@@ -82,7 +82,9 @@ class QueryResult:
             chunks.append(self._compact(values))
         self._rows += len(self._chunks[0][-1]) if self._chunks else 0
 
-    def build(self, query: str, options: TableOptions, *, stem: str, for_prediction: bool) -> RawTable:
+    def build(
+        self, query: str, options: TableOptions, context: ReadContext, *, stem: str, for_prediction: bool
+    ) -> RawTable:
         """Build the table, with the party name ``stem``.
 
         Without ORDER BY a database may return any order, and a seeded split would differ between runs. So the rows are
@@ -101,11 +103,13 @@ class QueryResult:
         options = drop_unmapped(options, self._names)
         for index, name in enumerate(self._names):
             if isinstance(columns[index], list) and name not in options.unread:
-                columns[index] = _replace_unreadable(columns[index], name, where, options, keeps_text=for_prediction)
+                columns[index] = _replace_unreadable(
+                    columns[index], name, where, options, context, keeps_text=for_prediction
+                )
 
-        names, columns = flatten_values(zip(self._names, columns, strict=True), options.unread, where)
+        names, columns = flatten_values(zip(self._names, columns, strict=True), options.unread, where, context)
         origins = RowOrigins.of(f"{self._name}, row", range(1, self._rows + 1))
-        return build_table(names, columns, origins, where, stem, options)
+        return build_table(names, columns, origins, where, stem, options, context)
 
     def _compact(self, values: Sequence[Any]) -> Any:
         """Return one batch of a column as an Arrow array, or as a list if Arrow would change its values."""
@@ -180,7 +184,7 @@ def make_unreadable_date(text: str) -> UnreadableValue:
 
 
 def _replace_unreadable(
-    values: list[Any], name: str, where: str, options: TableOptions, *, keeps_text: bool
+    values: list[Any], name: str, where: str, options: TableOptions, context: ReadContext, *, keeps_text: bool
 ) -> list[Any]:
     """Return a column in which each :class:`UnreadableValue` is missing or text, or raise if it may be neither.
 
@@ -193,7 +197,7 @@ def _replace_unreadable(
     for row, value in enumerate(values):
         if not isinstance(value, UnreadableValue):
             continue
-        if value.text in markers or is_screening():  # one row must not make a screened table unusable
+        if value.text in markers or context.is_private:  # one row must not make a screened table unusable
             values[row] = None
         elif keeps_text:
             values[row] = value.text

@@ -15,9 +15,9 @@ from typing import Any, Final
 
 import numpy as np
 
+from hansa.data.read_context import ReadContext
 from hansa.data.readers.cells.typed import DictionaryCells, format_cell
 from hansa.data.readers.detection.categories import fold
-from hansa.data.readers.row_screening import is_screening
 from hansa.data.readers.table_options import TableOptions
 
 _NONRESPONSE_CODE: Final = re.compile(r"-.*|9+[4-9]|(6{2,}|7{2,}|8{2,})")
@@ -88,7 +88,9 @@ def _are_anchors(codes: Sequence[float]) -> bool:
     return len(codes) == 2
 
 
-def apply_labels(name: str, codes: Sequence[Any], labels: Mapping[Any, str], *, warns: bool) -> DictionaryCells:
+def apply_labels(
+    name: str, codes: Sequence[Any], labels: Mapping[Any, str], context: ReadContext, *, warns: bool
+) -> DictionaryCells:
     """Return a column as typed labels in the order of their codes. A code without a label stands for itself.
 
     Args:
@@ -113,5 +115,5 @@ def apply_labels(name: str, codes: Sequence[Any], labels: Mapping[Any, str], *, 
     positions = np.fromiter((position_by_code.get(code, -1) for code in codes), np.intp, len(codes))
 
     # The order outlives the rows that DP skips, so under DP one row must not add a level to it.
-    ordered = [text for code, text in zip(levels, texts, strict=True) if code in labels or not is_screening()]
+    ordered = [text for code, text in zip(levels, texts, strict=True) if code in labels or not context.is_private]
     return DictionaryCells.of([*texts, ""], positions, tuple(dict.fromkeys(ordered)), is_typed=True)

@@ -16,10 +16,10 @@ import numpy as np
 
 from hansa.core.disclosure.tallies import UNIDENTIFIED
 from hansa.core.tensor import Array
+from hansa.data.read_context import ReadContext
 from hansa.data.readers.cells.arrow_strings import ArrowStrings, compute
 from hansa.data.readers.cells.typed import DictionaryCells, NumberCells
 from hansa.data.readers.persons import normalize_identifier
-from hansa.data.readers.row_screening import is_screening
 from hansa.errors import DataError
 
 _FLOAT: Final = re.compile(r"-?\d+[.,]0*|-?\d(?:[.,]\d+)?(?P<exponent>[eE]\+\d\d)")
@@ -39,14 +39,14 @@ class Keys(NamedTuple):
         return list(self.identifiers.take(np.unique(self.codes)).to_pylist())
 
 
-def report_defect(problem: str, consequence: str) -> None:
+def report_defect(problem: str, consequence: str, context: ReadContext) -> None:
     """Raise a :class:`DataError`, or under differential privacy warn of the problem and its consequence."""
-    if not is_screening():
+    if not context.is_private:
         raise DataError(problem)
     warnings.warn(f"{problem}. Under differential privacy, {consequence}", stacklevel=2)
 
 
-def read_keys(cells: Sequence[str], markers: Collection[str], place: str) -> Keys:
+def read_keys(cells: Sequence[str], markers: Collection[str], place: str, context: ReadContext) -> Keys:
     """Return the identifiers in a column, in which ``markers`` mean a missing one."""
     import pyarrow as pa
 
@@ -66,7 +66,7 @@ def read_keys(cells: Sequence[str], markers: Collection[str], place: str) -> Key
     if None in spellings:
         rounded = encoded.distinct[spellings.index(None)]
         problem = f"{place} holds {rounded}, a float that may have lost digits; export it again as integers or text"
-        report_defect(problem, "such rows belong to nobody")
+        report_defect(problem, "such rows belong to nobody", context)
 
     identifiers = [normalize_identifier(spelling or "") for spelling in spellings]
     first_spellings: dict[str, str] = {}
@@ -76,7 +76,7 @@ def read_keys(cells: Sequence[str], markers: Collection[str], place: str) -> Key
                 f"{place} holds '{first_spellings[identifier]}' and '{spelling}', which may be one person or two; use one"
                 " spelling for a person, and identifiers that differ in more than case or leading zeros"
             )
-            report_defect(problem, "they are one person")
+            report_defect(problem, "they are one person", context)
             break
 
     return Keys(place, pa.array(identifiers, pa.large_string()), encoded.codes)
@@ -126,7 +126,7 @@ def _restore_integer(text: str, limit: float) -> str | None:
     return str(int(number)) if number.is_integer() else text
 
 
-def match_keys(main: Keys, linked: Keys) -> tuple[Array, Array]:
+def match_keys(main: Keys, linked: Keys, context: ReadContext) -> tuple[Array, Array]:
     """Return the number of each row's person, in the main and in the linked table; ``UNIDENTIFIED`` for nobody."""
     import pyarrow as pa
 
@@ -145,7 +145,7 @@ def match_keys(main: Keys, linked: Keys) -> tuple[Array, Array]:
         )
         if _name_type(linked) != _name_type(main):
             raise DataError(problem)
-        report_defect(problem, "nobody has a row in that table")
+        report_defect(problem, "nobody has a row in that table", context)
     elif unmatched:
         warnings.warn(
             f"{linked.place} is empty or names nobody of the main table in {unmatched:,} of {len(linked_persons):,} rows,"

@@ -23,18 +23,20 @@ from hansa.config.source_strings import split_source
 from hansa.core.disclosure.tallies import UNIDENTIFIED
 from hansa.core.study.definitions import fold_name
 from hansa.core.table import Column, Table
+from hansa.core.table.spelling import fold
 from hansa.core.tensor import Array
 from hansa.data.option_values import parse_mapping
 from hansa.data.raw import Address
+from hansa.data.read_context import ReadContext
 from hansa.data.readers.cells.typed import NumberCells
 from hansa.data.readers.derived.mapping import apply_mapping, get_mapped_options
 from hansa.data.readers.detection.names import align_columns, match_columns
 from hansa.data.readers.formats.files import detect_scheme, expand_glob
-from hansa.data.readers.formats.table_sources import collect_raw_tables
 from hansa.data.readers.linked.keys import Keys, match_keys, read_keys, report_defect
 from hansa.data.readers.persons import list_markers
-from hansa.data.readers.raw_table import RawTable, concatenate_tables, read_as_linked
-from hansa.data.readers.row_screening import is_screening, screen_cells, screen_rows
+from hansa.data.readers.raw_source import RawSource
+from hansa.data.readers.raw_table import RawTable, concatenate_tables
+from hansa.data.readers.row_screening import screen_cells
 from hansa.data.readers.table import check_options
 from hansa.data.readers.table_digest import digest_table
 from hansa.data.readers.table_evidence import attach_evidence, list_named_columns
@@ -47,19 +49,30 @@ from hansa.errors import DataError
 class LinkedSource(Linkable):
     """One entry of the option ``tables``, as :func:`~hansa.data.linked_tables.normalize_tables` returns it.
 
-    ``person`` is the main table's person column, which is also the default for this table's. ``load`` is
-    :func:`hansa.data.load`.
+    ``person`` is the main table's person column, which is also the default for this table's. ``main_context`` is the main
+    table's, and ``read_raw`` is :func:`hansa.data.sources.read_table_source`.
     """
 
-    def __init__(self, name: str, entry: Mapping[str, Any], person: str, load: Callable[..., object]) -> None:
-        self._load = load
+    def __init__(
+        self,
+        name: str,
+        entry: Mapping[str, Any],
+        person: str,
+        main_context: ReadContext,
+        read_raw: Callable[[Any, Mapping[str, Any], ReadContext], RawSource],
+    ) -> None:
+        self._read_raw = read_raw
         self.name = name
-        self.dp_unit = "example" if is_screening() else ""  # the table may be read after that context has ended
         self._address = Address(entry["source"], entry["options"])
         self._person = str(self._address.all_options.get("person", person))
         self._mapping = parse_mapping(self._address.all_options.get("columns", ""))
         self._hashed_files: list[tuple[object, ...]] | None = None
         self.units = {f"{self.name}.{column.name}": column.unit for column in self._mapping if column.unit}
+        self._whole: tuple[RawTable, TableOptions] | None = None
+
+        # The digest is part of reading the main table. Variables read this table later, in the same way for any job.
+        self._main_context = main_context
+        self.context = ReadContext(is_private=main_context.is_private, cache=main_context.cache)
 
     def link(self, main: RawTable, options: TableOptions) -> JoinedTable:
         return JoinedTable(self, main, options)
@@ -68,7 +81,7 @@ class LinkedSource(Linkable):
     def digest(self) -> str:
         """The digest of the files' bytes, or of the cells of a database or a data frame."""
         if not self._paths:
-            return digest_table(*self._whole, held_out=0)
+            return digest_table(*self._read_whole(self._main_context), held_out=0)
 
         self._hashed_files = self._stat_files()
         digests = []
@@ -82,13 +95,13 @@ class LinkedSource(Linkable):
     def read(self, columns: Collection[str] | None) -> tuple[Table, Keys, bool]:
         """Return the typed table, its keys, and whether it has the values of all columns, and not only of ``columns``."""
         is_whole = columns is None or bool(self._mapping) or not self._can_skip_columns()
-        table, options = self._whole if is_whole else self._read_cells(columns)
+        table, options = self._read_whole(self.context) if is_whole else self._read_cells(columns, self.context)
 
         place = f"column '{options.person}' of the linked table '{self.name}'"
-        keys = read_keys(table.columns[options.person], list_markers(options), place)
+        keys = read_keys(table.columns[options.person], list_markers(options), place, self.context)
 
         # The person column stays in `drop`, which hides it.
-        table, options = attach_evidence(screen_cells(table, options), replace(options, person=""))
+        table, options = attach_evidence(screen_cells(table, options, self.context), replace(options, person=""))
         typed = build_typed_table(table, options, {})
         if not table.layouts[0].is_empty:
             return typed, keys, is_whole
@@ -103,11 +116,12 @@ class LinkedSource(Linkable):
     def _can_skip_columns(self) -> bool:
         return any(detect_scheme(path, "csv") in ("csv", "parquet") for path in self._paths)
 
-    @cached_property
-    def _whole(self) -> tuple[RawTable, TableOptions]:
-        return self._read_cells(None)
+    def _read_whole(self, context: ReadContext) -> tuple[RawTable, TableOptions]:
+        if self._whole is None:
+            self._whole = self._read_cells(None, context)
+        return self._whole
 
-    def _read_cells(self, columns: Collection[str] | None) -> tuple[RawTable, TableOptions]:
+    def _read_cells(self, columns: Collection[str] | None, context: ReadContext) -> tuple[RawTable, TableOptions]:
         source, settings = self._address
         if "person" not in self._address.all_options:
             settings = {**settings, "person": self._person}
@@ -118,16 +132,19 @@ class LinkedSource(Linkable):
             if fold_name(self._person) not in map(fold_name, mapping):
                 mapping[self._person] = {"from": self._person}
 
+        needed = () if columns is None else (self._person, *columns)
+        context = replace(context, linked_columns=tuple(sorted(set(map(fold, needed)))))
+
         try:
-            with collect_raw_tables() as collected, read_as_linked(() if columns is None else [self._person, *columns]):
-                self._load(source, **{**settings, "columns": mapping})
-            tables, options = collected.pop()
-            tables = [table for table in tables if not table.layouts[0].is_empty] or tables[:1]
+            raw = self._read_raw(source, {**settings, "columns": mapping}, context)
+            tables = [table for table in raw.tables if not table.layouts[0].is_empty] or [raw.tables[0]]
+            options = raw.options
+            del raw  # the unmapped tables can then be freed
 
             if self._mapping:
-                tables = [_map_columns(table, options) for table in tables]
+                tables = [_map_columns(table, options, context) for table in tables]
                 options = get_mapped_options(options)
-            table = concatenate_tables(align_columns(tables, list_named_columns(options)))
+            table = concatenate_tables(align_columns(tables, list_named_columns(options)), context)
             check_options(table, options, table.files[0])
         except DataError as error:
             raise DataError(f"the linked table '{self.name}': {error}") from None
@@ -154,16 +171,16 @@ class LinkedSource(Linkable):
         return [(status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns) for status in statuses]
 
 
-def _map_columns(table: RawTable, options: TableOptions) -> RawTable:
+def _map_columns(table: RawTable, options: TableOptions, context: ReadContext) -> RawTable:
     """Apply the mapping, but let a renamed key of numbers bypass it, which would turn each of them into text."""
     key = next(column for column in options.columns if fold_name(column.name) == fold_name(options.person))
     others = tuple(column for column in options.columns if column is not key)
 
     cells = match_columns(table, key.expression.columns).columns.get(key.expression.column or "")
     if not others or key.expression.column is None or not isinstance(cells, NumberCells):
-        return apply_mapping(table, options)
+        return apply_mapping(table, options, context)
 
-    mapped = apply_mapping(table, replace(options, columns=others))
+    mapped = apply_mapping(table, replace(options, columns=others), context)
     return replace(mapped, columns={**mapped.columns, key.name: cells})
 
 
@@ -194,10 +211,9 @@ class JoinedTable:
         if self._table is not None and (self._is_whole or needed == self._columns_read):
             return self._table
 
-        with screen_rows(self._source.dp_unit):
-            table, keys, is_whole = self._source.read(needed)
-            main_keys = read_keys(self._main_cells, self._main_markers, self._main_place)
-            self.main_persons, persons = match_keys(main_keys, keys)
+        table, keys, is_whole = self._source.read(needed)
+        main_keys = read_keys(self._main_cells, self._main_markers, self._main_place, self._source.context)
+        self.main_persons, persons = match_keys(main_keys, keys, self._source.context)
 
         self._place = keys.place
         self._columns_read = needed or set()
@@ -216,6 +232,5 @@ class JoinedTable:
                 f"{self._place} has duplicates, such as '{person}', but a variable without take expects one row for each"
                 " person; remove them, or set take in the plan"
             )
-            with screen_rows(self._source.dp_unit):
-                report_defect(problem, "the variable is missing for those people")
+            report_defect(problem, "the variable is missing for those people", self._source.context)
         return np.where(is_repeated, UNIDENTIFIED, persons)

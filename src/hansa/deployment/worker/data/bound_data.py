@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, final
 
@@ -16,12 +16,12 @@ from hansa.config.source_strings import TABLE_SCHEMES, redact
 from hansa.data import Dataset
 from hansa.data.forms import add_plan_study
 from hansa.data.lazy.parties import LocalDataset
-from hansa.data.raw import allow_unlabelled
-from hansa.data.readers.table_digest import digest_tables, sort_columns
+from hansa.data.read_context import ReadContext, TableCache
+from hansa.data.readers.table_digest import sort_columns
 from hansa.data.site.binding import Binding
-from hansa.data.site.preparation import PreparedSite, prepare_site, read_site
+from hansa.data.site.preparation import PreparedSite, prepare_site
+from hansa.data.site.reading import make_context, read_site
 from hansa.data.site.request import AS_BOUND, DataRequest
-from hansa.data.skipped_rows import count_skipped_rows
 from hansa.data.sources import load_one
 from hansa.deployment.wire.data_version import DataVersion, Scope, VersionCheck
 from hansa.deployment.worker.data import fingerprints, source_cache
@@ -67,6 +67,7 @@ def read_bound_data(
     *,
     secret: bytes = b"",
     keep: bool = False,
+    cache: TableCache | None = None,
 ) -> BoundData:
     """Read, verify and prepare the data of a binding.
 
@@ -74,6 +75,7 @@ def read_bound_data(
         binding, request, secret: as for :func:`~hansa.data.site.preparation.prepare_site`.
         check: how to compute the version, and which one the run is bound to.
         keep: whether to cache the sources for the next call, as in :func:`source_cache.load`.
+        cache: the node's cache of parsed tables.
 
     Raises:
         DataChangedError: the run is bound to another version, and may not continue on this one.
@@ -82,7 +84,8 @@ def read_bound_data(
     if check is not None and check.predates_0_5:
         request = request.as_before_0_5()
 
-    read = partial(_read_sources, binding.for_request(request), request, () if check is None else check.columns)
+    column_order = () if check is None else tuple(check.columns)
+    read = partial(_read_sources, binding.for_request(request), request, column_order, cache)
     cache_key = repr((binding.source, binding.options, binding.classes, binding.train, binding.public, request))
 
     with _naming_source(binding):
@@ -93,33 +96,38 @@ def read_bound_data(
             version = _make_version(binding, check, sources)
             fingerprints.require_approved(check, version, may_change=_may_change(binding, sources, request))
 
-        site = prepare_site(binding, request, secret=secret, read=lambda *_: sources.own)
+        site = prepare_site(binding, request, secret=secret, source=sources.own)
         return BoundData(site, sources.extras, version, sources.rows)
 
 
-def _read_sources(binding: Binding, request: DataRequest, order: Sequence[str]) -> _Sources:
+def _read_sources(
+    binding: Binding, request: DataRequest, column_order: tuple[str, ...], cache: TableCache | None
+) -> _Sources:
     """Read all sources of a binding, also those that this party's role does not use, so that all roles agree on the version."""
-    with digest_tables(order) as tables, count_skipped_rows() as skipped:
-        own = read_site(binding, request)
-    rows = None if isinstance(own, LocalDataset) else len(own) + skipped.count
-    if skipped.persons and isinstance(own, Dataset) and own.persons is not None:
-        rows = len(skipped.persons)
+    context = replace(make_context(binding, request), column_order=column_order, cache=cache)
+    own, report = read_site(binding, request, context)
+
+    rows = None if isinstance(own, LocalDataset) else len(own) + report.skipped_rows
+    if report.persons and isinstance(own, Dataset) and own.persons is not None:
+        rows = len(report.persons)
 
     scope: Scope
     if isinstance(own, LocalDataset):
         digests, scope = fingerprints.digest_lazy(binding.source, own)
     else:
-        digests = fingerprints.digest_dataset(binding.source, own, tables.digests)
+        digests = fingerprints.digest_dataset(binding.source, own, report.digests)
         scope = "rows"
     digests += fingerprints.digest_codebooks(binding)
 
     extras = {}
     for setting, (source, options) in _list_extras(binding).items():
-        with digest_tables(tables.columns) as extra_tables, allow_unlabelled(setting == "public"):
-            extras[setting] = load_one(source, **options)
-        digests += fingerprints.digest_dataset(source, extras[setting], extra_tables.digests)
+        extra_context = ReadContext(
+            is_private=False, allows_unlabelled=setting == "public", column_order=report.columns, cache=cache
+        )
+        extras[setting], extra_report = load_one(source, options, extra_context)
+        digests += fingerprints.digest_dataset(source, extras[setting], extra_report.digests)
 
-    return _Sources(own, extras, digests, scope, tables.columns, rows)
+    return _Sources(own, extras, digests, scope, report.columns, rows)
 
 
 def _list_extras(binding: Binding) -> dict[str, tuple[str, Mapping[str, Any]]]:

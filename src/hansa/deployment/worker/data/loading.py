@@ -22,6 +22,7 @@ from hansa.deployment.wire.data_version import DataVersion, VersionCheck
 from hansa.deployment.worker.data import fingerprints, schema_sharing, server_alignment, signatures
 from hansa.deployment.worker.data.binding import REQUEST, SPLIT_SECRET, read_serialized
 from hansa.deployment.worker.data.bound_data import read_bound_data
+from hansa.deployment.worker.data.table_cache import open_table_cache
 from hansa.errors import ConfigError, DataError, HansaError
 
 _T = TypeVar("_T")
@@ -64,7 +65,8 @@ def load(binding: Binding, many: bool, request: DataRequest = AS_BOUND, *, entri
     if not owns_data and binding.partition is None:  # a server's own test set is split neither for DP nor into folds
         request = replace(request, trains=False, dp_unit=request.dp_unit if is_at_data_owner else "")
 
-    bound = read_bound_data(binding, check, request, secret=bytes.fromhex(entries.get(SPLIT_SECRET, "")))
+    secret = bytes.fromhex(entries.get(SPLIT_SECRET, ""))
+    bound = read_bound_data(binding, check, request, secret=secret, cache=open_table_cache(entries))
     site = bound.site
     federated = site.examples
     if request.form != "table":

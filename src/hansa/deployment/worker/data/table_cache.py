@@ -9,23 +9,21 @@ comparison with the approved one all come later, and so are the same with and wi
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextvars import copy_context
 from functools import cache, partial
 from itertools import chain
 from pathlib import Path
-from typing import Any, Final, Generic, NamedTuple, TypeVar, final
+from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar, final
 
 import msgspec
 import numpy as np
 
 from hansa.core.tensor import Array
+from hansa.data.read_context import TableCache
 from hansa.data.readers.cells.typed import NumberCells
 from hansa.data.readers.raw_table import RawTable
-from hansa.data.readers.reuse import Parse, reuse_tables
 from hansa.data.readers.table_packing import (
     PackedCells,
     PackedTable,
@@ -39,6 +37,7 @@ from hansa.deployment.worker.data.cache_folder import TABLE_CACHE, DamagedEntry,
 from hansa.deployment.worker.data.read_warnings import collect_warnings
 
 T = TypeVar("T")
+Parse: TypeAlias = Callable[[], list[RawTable]]
 
 
 class _Header(msgspec.Struct, Generic[T]):
@@ -66,11 +65,11 @@ class _Snapshot(NamedTuple):
     changes: list[tuple[int, int]]
 
 
-def caching_tables(binding: Mapping[str, Any]) -> contextlib.AbstractContextManager[None]:
-    """Return a context in which the files of a serialized binding are read through the node's cache, if it has one."""
+def open_table_cache(binding: Mapping[str, Any]) -> TableCache | None:
+    """Return the node's cache for the files of a serialized binding, or None if it has none."""
     if TABLE_CACHE not in binding:
-        return reuse_tables(None)
-    return reuse_tables(partial(_read_tables, DatasetCache(**binding[TABLE_CACHE])))
+        return None
+    return partial(_read_tables, DatasetCache(**binding[TABLE_CACHE]))
 
 
 def _read_tables(store: DatasetCache, paths: Sequence[Path], settings: str, parse: Parse) -> list[RawTable]:
@@ -91,10 +90,7 @@ class _Source:
         self._paths = paths
         self._snapshot = snapshot
         self._entry = EntryId(repr([str(path) for path in paths]), snapshot.digest, settings)
-
-        # A column's text may be read after the caller's context has ended.
-        context = copy_context()
-        self._parse: Parse = lambda: context.run(parse)
+        self._parse = parse
 
     def read_tables(self) -> list[RawTable]:
         """Return the tables, from the cache or else from the reader, and repeat the reader's warnings."""

@@ -8,22 +8,31 @@ from __future__ import annotations
 import warnings
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from typing import Any, Literal, TypeAlias
 
 import numpy as np
 
-from hansa.config.source_strings import split_source
+from hansa.config.source_strings import redact, split_source
 from hansa.core.study.definitions import fold_name
 from hansa.core.study.unlisted import describe_counts
 from hansa.core.table import Column, Table
 from hansa.data import codebook as codebooks
 from hansa.data.codebook import CodebookEntry
-from hansa.data.forms import read_for_query
+from hansa.data.read_context import FOR_QUERY
 from hansa.data.readers import categorical_columns
-from hansa.data.readers.derived.mapping import UNMAPPED_REMEDY, MappedFile, collect_mapped_files
+from hansa.data.readers.building import build_dataset
+from hansa.data.readers.derived.mapping import (
+    UNMAPPED_REMEDY,
+    MappedFile,
+    get_mapped_options,
+    map_file,
+)
+from hansa.data.readers.limits import report_memory_error
+from hansa.data.readers.raw_source import RawSource
 from hansa.data.readers.value_format import ValueFormat
 from hansa.data.site.binding import Binding
-from hansa.data.sources import load_one
+from hansa.data.sources import read_table_source
 from hansa.errors import DataError, join_names, nearest
 
 Finding: TypeAlias = tuple[Literal["ok", "warning", "problem"], str]
@@ -48,14 +57,30 @@ def check_mapping(binding: Binding, codebook: Mapping[str, Any]) -> list[Finding
     other_settings = [setting for setting in query.split("&") if not setting.startswith("codebook=")]
     source = f"{scheme}:{location}?{'&'.join(other_settings)}".removesuffix("?")
 
-    with collect_mapped_files() as files, warnings.catch_warnings(action="ignore"):
-        dataset = read_for_query(source, None, lambda: load_one(source, **options))
-    table = dataset.raw.get_table()
+    with warnings.catch_warnings(action="ignore"), report_memory_error(redact(f"{scheme}:{location}")):
+        files, mapped = _map_files(read_table_source(source, options, FOR_QUERY))
+        table = build_dataset(mapped, FOR_QUERY).data.raw.get_table()
 
     findings = [finding for file in files for finding in _check_file(file)]
     if entries:
         findings += _check_against_codebook(table, entries)
     return findings
+
+
+def _map_files(raw: RawSource) -> tuple[list[MappedFile], RawSource]:
+    """Return each file's findings, and the mapped source. Unlike in a run, a value that is not listed raises no error."""
+    if not raw.options.columns:
+        return [], raw
+
+    files = [map_file(table, raw.options, FOR_QUERY) for table in raw.tables]
+    test_files = [map_file(table, raw.options, FOR_QUERY) for table in raw.test_tables]
+    mapped = replace(
+        raw,
+        tables=[file.table for file in files],
+        test_tables=[file.table for file in test_files],
+        options=get_mapped_options(raw.options),
+    )
+    return files + test_files, mapped
 
 
 def _check_file(file: MappedFile) -> Iterator[Finding]:

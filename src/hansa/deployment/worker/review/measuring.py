@@ -37,6 +37,7 @@ from hansa.deployment.worker.data.binding import (
 )
 from hansa.deployment.worker.data.bound_data import read_bound_data
 from hansa.deployment.worker.data.fingerprints import read_check
+from hansa.deployment.worker.data.table_cache import open_table_cache
 from hansa.deployment.worker.review.definition_review import review_definitions, review_vertical_definitions
 from hansa.errors import DataError
 
@@ -86,7 +87,7 @@ def measure(
         DataError: the data cannot be used; the message is one line.
         MissingExtra: the source needs a library that is not installed.
     """
-    bound = read_bound_data(binding, read_check(entries), request, keep=True)
+    bound = read_bound_data(binding, read_check(entries), request, keep=True, cache=open_table_cache(entries))
     version = bound.version or UNSET
     site = bound.site
     data = site.divided

@@ -19,8 +19,9 @@ from hansa.core.table import Table
 from hansa.core.table.run_schema import SHAREABLE
 from hansa.core.table.table import LINKED_ROWS
 from hansa.data import Dataset, codebook
-from hansa.data.forms import read_for_query
+from hansa.data.forms import adapt_to_query
 from hansa.data.lazy.deferred import DeferredDataset
+from hansa.data.read_context import ReadContext, TableCache
 from hansa.data.readers.categorical_columns import sort_categories
 from hansa.data.readers.detection.categories import fold
 from hansa.data.readers.encoding.columns import MISSING_CATEGORY
@@ -47,7 +48,9 @@ _BUILT_IN: Final = ("sklearn", "synthetic")
 _MAX_SHOWN_NAMES: Final = 50
 
 
-def describe_schema(binding: Binding, min_people: int | None = None) -> DatasetEntry:
+def describe_schema(
+    binding: Binding, min_people: int | None = None, *, cache: TableCache | None = None
+) -> DatasetEntry:
     """Return a dataset's catalogue entry, without a name. It has no columns if the source is no table.
 
     A category that the binding shares is listed if its codebook declares it, or if ``min_people`` is set and that many hold it.
@@ -55,7 +58,7 @@ def describe_schema(binding: Binding, min_people: int | None = None) -> DatasetE
     Raises:
         DataError: the table cannot be read or published.
     """
-    table = _read_table(binding)
+    table = _read_table(binding, cache)
     if table is None:
         return DatasetEntry("", classes=_limit_classes(binding.classes))
 
@@ -90,7 +93,7 @@ def explain_unconfirmed(binding: Binding) -> str:
     Raises:
         DataError: the table cannot be read.
     """
-    table = _read_table(binding)
+    table = _read_table(binding, cache=None)
     if table is None:
         return ""
 
@@ -114,14 +117,15 @@ def _quote(names: list[str]) -> str:
     return ", ".join(map(repr, names[:_MAX_SHOWN_NAMES])) + more
 
 
-def _read_table(binding: Binding) -> Table | None:
+def _read_table(binding: Binding, cache: TableCache | None) -> Table | None:
     """Return a binding's table, or None if its source is no table."""
     scheme, _, _ = split_source(binding.source)
     if scheme in LAZY:
         return None
 
     with warnings.catch_warnings(action="ignore"):  # a run that reads the data reports them
-        source = read_for_query(binding.source, None, lambda: load_party(binding.source, **binding.options))
+        context = adapt_to_query(ReadContext(is_private=False, cache=cache), binding.source, None)
+        source = load_party(binding.source, binding.options, context).data
         if isinstance(source, DeferredDataset) and source.in_memory:
             source = source.read()
         if not isinstance(source, Dataset) or not source.has_table:

@@ -1,0 +1,65 @@
+"""Reads a site's source in the context that its plan calls for."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from hansa.config.source_strings import TABLE_SCHEMES, split_source
+from hansa.data.dataset import Dataset
+from hansa.data.entry_points import calling_user_code
+from hansa.data.forms import adapt_to_query, add_partition_keys
+from hansa.data.lazy.deferred import DeferredDataset
+from hansa.data.lazy.parties import LocalDataset
+from hansa.data.raw import Address
+from hansa.data.read_context import ReadContext
+from hansa.data.read_report import Loaded, combine_reports
+from hansa.data.site.binding import Binding
+from hansa.data.site.request import DataRequest
+from hansa.data.sources import load_source, require_one_party
+
+
+def make_context(binding: Binding, request: DataRequest) -> ReadContext:
+    """Return the context in which a binding's own source is read for a request."""
+    # A partitioned source is shared, and every machine must assign the same rows, so none of them is skipped.
+    dp_unit = request.dp_unit if binding.partition is None else ""
+
+    # Only trees keep gaps, and they read one feature at a time. Other sources, partitioners and DP need an array.
+    keeps_gaps = request.handles_gaps and request.is_horizontal
+    is_table = split_source(binding.source)[0] in TABLE_SCHEMES
+    reads_columns = keeps_gaps and is_table and not request.dp_unit and binding.partition is None
+
+    context = replace(
+        ReadContext.for_unit(dp_unit),
+        classes=tuple(binding.classes),
+        keeps_gaps=keeps_gaps,
+        task="classification" if request.task and binding.classes else request.task,
+        falls_back_to_gaps=may_keep_gaps(Address(binding.source, binding.options), request),
+        allows_lazy_matrix=reads_columns,
+    )
+    return adapt_to_query(context, binding.source, binding.partition) if request.form == "table" else context
+
+
+def may_keep_gaps(address: Address, request: DataRequest) -> bool:
+    """Return whether the learner can take a table's empty cells, and neither the source nor the plan says otherwise."""
+    if not request.handles_gaps or split_source(address.source)[0] not in TABLE_SCHEMES:
+        return False
+    return "missing" not in address.all_options and "missing" not in dict(request.study.options)
+
+
+def read_site(
+    binding: Binding, request: DataRequest, context: ReadContext, *, frame: Any = None
+) -> Loaded[Dataset | LocalDataset]:
+    """Read a binding's source, or a data frame in its place, with the plan's study that the binding holds."""
+    data, report = load_source(binding.source if frame is None else frame, binding.options, context)
+    if report.skipped_features:
+        data = add_partition_keys(data, binding.partition)
+    if not isinstance(data, DeferredDataset):
+        return Loaded(require_one_party(data, binding.source), report)
+
+    # A deferred dataset is the user's own object, which may load its files only now.
+    prefers_lazy = request.lazy == "all" or (bool(request.lazy) and not data.prefers_arrays)
+    with calling_user_code(context) as later_reports:
+        lazy = data.open() if prefers_lazy and not binding.classes else None
+        opened = data.read() if lazy is None else lazy
+    return Loaded(opened, combine_reports([report, *later_reports]))
