@@ -96,7 +96,7 @@ def digest_dataset(source: str, dataset: Dataset, table_digests: Sequence[str]) 
     """Return the digests of a dataset in memory, given those of the tables that were read for it."""
     scheme, _, _ = split_source(source)
     if scheme in TABLE_SCHEMES:  # the arrays follow from the cells, the settings and the plan
-        return list(table_digests[-1:])  # a table that was read twice counts once
+        return list(table_digests)
 
     arrays: list[Array | None] = [dataset.x, dataset.y, dataset.weights, dataset.ids]
     arrays += [dataset.columns[name] for name in sorted(dataset.columns)]
