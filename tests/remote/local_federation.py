@@ -34,7 +34,7 @@ def write_tables(folder: Path) -> dict[str, dict[str, str]]:
 
 
 def use_federation(
-    folder: Path, cell: Callable[[Federation], None], approval: Any = "automatic", **policy: Any
+    folder: Path, cell: Callable[[Federation], None], approval: Any = "automatic", test: float = 0.0, **policy: Any
 ) -> None:
     async def in_notebook() -> None:
         fed = hs.connect(folder / "homes" / "hub")
@@ -47,7 +47,7 @@ def use_federation(
             (running.folder / "hub" / "address").write_text(str(running.address))
             for name, sources in write_tables(folder).items():
                 running.workers[name] = InlineWorkers(loading.load_serialized)
-                data = {key: binding.Binding(source, test=0.0, publish=True) for key, source in sources.items()}
+                data = {key: binding.Binding(source, test=test, publish=True) for key, source in sources.items()}
                 await running.start_node(
                     name, NodeSettings(data, replace(ANYTHING, approval=approval, code=("sha256:*",), **policy))
                 )

@@ -71,7 +71,7 @@ def test_a_declared_direction_precedes_the_name_in_the_search_and_its_runs(tmp_p
     saved = hs.read_run(tmp_path / "out" / f"trial-{result.best.number}")
     curve = [record.metrics["test_accuracy_gap"] for record in saved.records if "test_accuracy_gap" in record.metrics]
     assert summarize_run(saved, None).best["test_accuracy_gap"] == min(curve) < max(curve)
-    assert make_row(saved, 0.0).directions == {"accuracy_gap": "smaller"}
+    assert direction("accuracy_gap", make_row(saved, 0.0).declared) == "smaller"
     assert "lower is better" in (saved.folder / "report.html").read_text()
 
     monkeypatch.chdir(tmp_path / "out")

@@ -7,10 +7,12 @@ from dataclasses import dataclass
 from math import hypot
 from typing import Final
 
+from hansa.artifacts.metric_series import list_direction_notes
 from hansa.artifacts.records import RoundRecord
 from hansa.core.patterns.progress import read_coalition
 from hansa.core.protocol.coalitions import Training
 from hansa.core.update import Credit
+from hansa.learners.metric_direction import CREDITS_TOPIC
 
 DIAGNOSTIC: Final = (
     "These credits score single rounds. They are a diagnostic, and do not measure what the data is worth; for payouts, set"
@@ -44,7 +46,8 @@ def describe_credits(records: Sequence[RoundRecord]) -> str:
     """Return a sentence that says what kind of credits a run has."""
     valuation = find_valuation(records)
     if valuation is None:
-        return DIAGNOSTIC
+        guesses = [note for note in list_direction_notes(records) if note.startswith(CREDITS_TOPIC)]
+        return " ".join([DIAGNOSTIC, *(f"Here {note.partition(': ')[2]}." for note in guesses)])
     return f"The credits are {valuation.note.removeprefix('attribution: ')}."
 
 

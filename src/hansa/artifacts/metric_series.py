@@ -9,8 +9,8 @@ from typing import Final
 from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.strict_json import finite
 from hansa.core.patterns.progress import drop_hidden_spread
-from hansa.learners.evaluation.metric_distribution import smaller_is_better
-from hansa.learners.metrics import Better, direction
+from hansa.learners.metric_direction import DIRECTION_TOPIC
+from hansa.learners.metrics import Declarations, direction, get_sort_key
 
 RESULT_COUNTS: Final = {"common": "rows in common", "predicted": "rows predicted", "columns": "columns"}
 """The metrics with which the protocols that train no model report their result, and their labels."""
@@ -19,7 +19,7 @@ STANDARD_ERROR: Final = "_standard_error"
 _OTHER_COUNTS: Final = ("contributors", "parties", "queries", "neighbours", "expired", "at_work", "staleness_max")
 
 
-def is_quality_metric(metric: str, *, directions: Mapping[str, Better] | None = None) -> bool:
+def is_quality_metric(metric: str, *, declared: Declarations | None = None) -> bool:
     """Return whether a metric measures model quality and has a known direction (higher or lower is better).
 
     >>> is_quality_metric("test_accuracy")
@@ -29,12 +29,12 @@ def is_quality_metric(metric: str, *, directions: Mapping[str, Better] | None = 
 
     Args:
         metric: the name in the round metrics.
-        directions: those that the run's own metrics declare; see :attr:`hansa.artifacts.saved_run.SavedRun.directions`.
+        declared: what the run's own metrics declare; see :attr:`hansa.artifacts.saved_run.SavedRun.declared_metrics`.
     """
     if not metric.startswith(("train_", "test_", "party_")):
         return False
-    if directions:
-        return direction(metric, directions) is not None
+    if declared:
+        return direction(metric, declared) is not None
     return _has_direction_by_name(metric)
 
 
@@ -97,29 +97,24 @@ def list_metric_names(records: Sequence[RoundRecord]) -> list[str]:
     return list(dict.fromkeys(metric for record in records for metric in drop_hidden_spread(record.metrics)))
 
 
-def select_primary_metric(records: Sequence[RoundRecord], *, directions: Mapping[str, Better] | None = None) -> str:
+def select_primary_metric(records: Sequence[RoundRecord], *, declared: Declarations | None = None) -> str:
     """Select the primary metric, preferring central test over per-party over training metrics, and scores over losses.
 
     ROC AUC is preferred to accuracy, which is misleading under class imbalance. Returns an empty string if the records have
-    no quality metric. ``directions`` are as for :func:`is_quality_metric`.
+    no quality metric. ``declared`` is as for :func:`is_quality_metric`.
     """
     available = list_metric_names(records)
 
     def is_candidate(name: str) -> bool:
         is_summary_of_parties = name.endswith(("_mean", "_median", "_worst_decile"))
-        if not is_quality_metric(name, directions=directions) or is_summary_of_parties:
+        if not is_quality_metric(name, declared=declared) or is_summary_of_parties:
             return False
         return any(finite(record.metrics.get(name)) is not None for record in records)
-
-    def rank(name: str) -> tuple[bool, bool]:
-        """Sort scores before losses, and ROC AUC before other scores."""
-        is_loss = smaller_is_better(name, directions=directions)
-        return is_loss, not name.endswith("roc_auc")
 
     for prefix in ("test_", "party_", "train_"):
         candidates = [name for name in available if name.startswith(prefix) and is_candidate(name)]
         if candidates:
-            return min(candidates, key=rank)
+            return min(candidates, key=lambda name: get_sort_key(name, declared))
 
     return ""
 
@@ -127,3 +122,9 @@ def select_primary_metric(records: Sequence[RoundRecord], *, directions: Mapping
 def series(records: Sequence[RoundRecord], metric: str) -> list[tuple[RoundRecord, float | None]]:
     """Return the records that have a metric, each with its value; None where that is not finite."""
     return [(record, finite(record.metrics[metric])) for record in records if metric in record.metrics]
+
+
+def list_direction_notes(records: Sequence[RoundRecord]) -> list[str]:
+    """Return the distinct notes in which a run has stated a metric's direction that it did not know."""
+    notes = [note for record in records for note in record.note.split("; ")]
+    return list(dict.fromkeys(note for note in notes if note.startswith(DIRECTION_TOPIC)))

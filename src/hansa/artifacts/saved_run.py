@@ -41,7 +41,8 @@ from hansa.core.protocol import Protocol
 from hansa.core.renames.interfaces import with_standard_names
 from hansa.data.signature.signature import UNKNOWN, Signature, parse_signature
 from hansa.errors import ConfigError, PlanError, nearest
-from hansa.learners.metrics import Better
+from hansa.learners.metric_traits import MetricTraits
+from hansa.learners.metrics import Better, Metric
 from hansa.plan.exported_learner import EXPORTED, find_original_learner, restore_learner
 from hansa.privacy.lineage import make_unknown, select_data_inputs
 from hansa.privacy.statement import Statement
@@ -538,9 +539,18 @@ class SavedRun:
         return {name: better for name, better in self.table("directions").items() if better in ("larger", "smaller")}
 
     @property
+    def declared_metrics(self) -> dict[str, MetricTraits]:
+        """All that the learner's own metrics declare, by name. Only a simulation records it."""
+        declared = {name: MetricTraits(better=better) for name, better in self.directions.items()}
+        try:
+            return declared | msgspec.convert(self.table("metric_traits"), dict[str, MetricTraits])
+        except (msgspec.ValidationError, UnicodeEncodeError):  # a damaged entry must not make the run unreadable
+            return declared
+
+    @property
     def gains(self) -> Gains | None:
         """The scores of the local and the federated models on each party's own test rows; None if the run has none."""
-        return read_gains(self.table("gains"), self.records, self.directions)
+        return read_gains(self.table("gains"), self.records, self.declared_metrics)
 
     @property
     def virtual(self) -> bool:
@@ -774,3 +784,15 @@ def _suggest_runs(folder: Path) -> str:
 
     newest = sorted(mtimes, key=lambda run_dir: mtimes[run_dir], reverse=True)[:_MAX_SUGGESTIONS]
     return f"; recent runs there: {', '.join(map(str, newest))}" if newest else ""
+
+
+def serialize_declarations(metrics: Mapping[str, Metric]) -> dict[str, Any]:
+    """Return the entries of a run's status from which :attr:`SavedRun.declared_metrics` is read."""
+    entries: dict[str, Any] = {}
+    for name, metric in metrics.items():
+        traits = metric.traits
+        if traits.better is not None:
+            entries.setdefault("directions", {})[name] = traits.better
+        if traits != MetricTraits(better=traits.better):
+            entries.setdefault("metric_traits", {})[name] = msgspec.to_builtins(traits)
+    return entries

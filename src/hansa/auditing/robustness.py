@@ -31,7 +31,7 @@ from hansa.core.renames.table import ATTACK_OUTCOME
 from hansa.data import FederatedData
 from hansa.errors import ConfigError
 from hansa.learners.evaluation.metric_distribution import smaller_is_better
-from hansa.learners.metrics import list_declared_directions
+from hansa.learners.metrics import own_metrics
 from hansa.plan import Plan
 from hansa.simulation.adversaries.effect import measure_backdoor, remove_defence, select_harm_metric
 from hansa.simulation.adversaries.injection import InjectedAttacks
@@ -283,7 +283,7 @@ def _apply_defence(plan: Plan, defence: Aggregation[Any, Any]) -> Plan:
 def _select_metric(clean: Run) -> str:
     """Return the score by which an attacked simulation judges harm, or else the loss, with the prefix of its test rows."""
     metric = select_harm_metric(clean) or "test_loss"
-    if not smaller_is_better(metric, directions=list_declared_directions(clean.plan.learner)):
+    if not smaller_is_better(metric, declared=own_metrics(clean.plan.learner)):
         return metric
 
     split, _, _ = metric.partition("_")
@@ -321,5 +321,5 @@ class _Judge:
                 return None
             return is_backdoored(clean_rate, attacked_rate)
 
-        minimize = smaller_is_better(self.metric, directions=list_declared_directions(clean.plan.learner))
+        minimize = smaller_is_better(self.metric, declared=own_metrics(clean.plan.learner))
         return is_degraded(_get_score(clean, self.metric), _get_score(attacked, self.metric), minimize=minimize)

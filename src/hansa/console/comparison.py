@@ -7,12 +7,12 @@ from functools import partial
 from itertools import zip_longest
 
 from hansa.artifacts import metric_series
+from hansa.artifacts.metric_text import format_metric
 from hansa.artifacts.saved_run import SavedRun
 from hansa.console.pages import make_run_url
 from hansa.console.run_rows import display_name
 from hansa.presentation import svg_charts
 from hansa.presentation.html_blocks import captioned
-from hansa.presentation.metric_text import format_metric
 from hansa.presentation.svg_charts import Series
 from hansa.presentation.svg_plots import draw_probabilities
 from hansa.presentation.templating import render_page
@@ -126,14 +126,14 @@ def _draw_charts(runs: Sequence[SavedRun], names: Sequence[str]) -> tuple[list[s
 
 def _list_metrics(runs: Sequence[SavedRun]) -> list[str]:
     """Return the metrics that any run has, the runs' primary ones first."""
-    primary_metrics = [metric_series.select_primary_metric(run.records, directions=run.directions) for run in runs]
+    primary_metrics = [metric_series.select_primary_metric(run.records, declared=run.declared_metrics) for run in runs]
     all_metrics = [name for run in runs for name in metric_series.list_metric_names(run.records)]
     return list(dict.fromkeys([name for name in primary_metrics if name] + all_metrics))
 
 
 def _is_always_in_view(metric: str, runs: Sequence[SavedRun]) -> bool:
     """Return whether a metric is epsilon, or measures quality and is no summary over the parties."""
-    is_quality = any(metric_series.is_quality_metric(metric, directions=run.directions) for run in runs)
+    is_quality = any(metric_series.is_quality_metric(metric, declared=run.declared_metrics) for run in runs)
     is_party_summary = metric.endswith(("_mean", "_median", "_worst_decile"))
     return metric == "epsilon" or (is_quality and not is_party_summary)
 

@@ -18,6 +18,7 @@ from urllib.parse import urlencode
 
 from markupsafe import Markup
 
+from hansa.artifacts.metric_text import format_metric
 from hansa.console.run_rows import RunRow
 from hansa.console.runs.selection import (
     FACETS,
@@ -31,7 +32,6 @@ from hansa.console.runs.selection import (
 from hansa.core.privacy.strength import describe_weakness
 from hansa.errors import ConfigError
 from hansa.learners.evaluation.metric_distribution import smaller_is_better
-from hansa.presentation.metric_text import format_metric
 from hansa.presentation.svg_charts import shorten
 from hansa.presentation.templating import render, render_page
 from hansa.reporting.facts import STATUS_CLASSES
@@ -185,8 +185,8 @@ def _sorts_descending_first(key: str, rows: Sequence[RunRow]) -> bool:
     """Return whether the first click on a column sorts downwards, which puts the best or the newest run first."""
     kind, _, name = key.partition(":")
     if kind in ("final", "best"):
-        directions = {metric: better for row in rows for metric, better in row.directions.items()}
-        return not smaller_is_better(name, directions=directions)
+        declared = {metric: traits for row in rows for metric, traits in row.declared.items()}
+        return not smaller_is_better(name, declared=declared)
     return key == "began"
 
 
@@ -226,8 +226,8 @@ def _format_cell(row: RunRow, key: str) -> tuple[str, str]:
 def _format_metric(row: RunRow, name: str) -> tuple[str, str]:
     """Return a metric's final value, and its best value if that reads differently."""
     value = row.final[name]
-    final = "not finite" if value is None else format_metric(strip_split(name), value)
-    best = format_metric(strip_split(name), row.best[name]) if name in row.best else ""
+    final = "not finite" if value is None else format_metric(strip_split(name), value, row.declared)
+    best = format_metric(strip_split(name), row.best[name], row.declared) if name in row.best else ""
     return final, "" if best == final else best
 
 

@@ -12,7 +12,7 @@ from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
 from hansa.config.respell import to_standard
-from hansa.learners.metrics import Better
+from hansa.learners.metrics import Declarations
 from hansa.reporting import facts
 from hansa.reporting.experiments.run_totals import summarize_run
 
@@ -36,7 +36,7 @@ class RunRow:
         final, best: each metric's last value (None if not finite), and the best of each quality metric.
         primary: the name of its primary metric, if any.
         settings: the plan's settings by dotted name, from :func:`flatten_settings`.
-        directions: those that the run's own metrics declare, if it records them.
+        declared: what the run's own metrics declare, if it records them.
     """
 
     key: str
@@ -54,7 +54,7 @@ class RunRow:
     best: Mapping[str, float] = field(default_factory=dict)
     primary: str = ""
     settings: Mapping[str, Any] = field(default_factory=dict)
-    directions: Mapping[str, Better] = field(default_factory=dict, kw_only=True)
+    declared: Declarations = field(default_factory=dict, kw_only=True)
 
     @property
     def protocol(self) -> str:
@@ -89,13 +89,13 @@ def flatten_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def select_primary(
-    final: Mapping[str, float | None], best: Mapping[str, float], *, directions: Mapping[str, Better] | None = None
+    final: Mapping[str, float | None], best: Mapping[str, float], *, declared: Declarations | None = None
 ) -> str:
     """Return the primary metric, as the run's report selects it."""
     # The report's selection takes round records, so the quality metrics are wrapped in one whose other fields are empty.
     metrics = {name: best[name] for name in final if name in best}
     record = RoundRecord(round=0, metrics=metrics, parties={}, note="", time=0.0, seconds=0.0)
-    return metric_series.select_primary_metric([record], directions=directions)
+    return metric_series.select_primary_metric([record], declared=declared)
 
 
 def make_row(run: SavedRun, modified: float) -> RunRow:
@@ -117,8 +117,8 @@ def make_row(run: SavedRun, modified: float) -> RunRow:
         epsilon_bound=_read_claimed_epsilon(run) if started else None,
         final=summary.final,
         best=summary.best,
-        primary=select_primary(summary.final, summary.best, directions=run.directions),
-        directions=run.directions,
+        primary=select_primary(summary.final, summary.best, declared=run.declared_metrics),
+        declared=run.declared_metrics,
         settings=flatten_settings(facts.read_settings(run)),
     )
 

@@ -614,7 +614,9 @@ async def _score_local_model(learner: Learner, me: Party, state: PeerState) -> P
     """Evaluate the state's model on this peer's test data, which must not be empty."""
     result = await me.compute(learner.evaluate, state.params, me.data.test.after_round(state.round))
     test_metrics, examples = split_count(add_total_weight(result, me.data.test), me.data.test)
-    released, examples = check_metrics(me.data.output_checker, test_metrics, me.data.test, examples)
+    released, examples = check_metrics(
+        me.data.output_checker, test_metrics, me.data.test, examples, declared=own_metrics(learner)
+    )
     return PeerScores(state.round, add_notices(released, me.data), examples)
 
 

@@ -33,7 +33,7 @@ from hansa.errors import DataError
 from hansa.learners.evaluation.metric_checks import NO_METRICS, check_metrics, check_training_metrics
 from hansa.learners.evaluation.metric_distribution import add_total_weight
 from hansa.learners.evaluation.site_metrics import add_notices
-from hansa.learners.metrics import split_count
+from hansa.learners.metrics import own_metrics, split_count
 
 SCALING: Final = "scaling"
 
@@ -206,7 +206,9 @@ async def _evaluate_final_model(
     if test.total:
         metrics, examples = split_count(await me.compute(learner.evaluate, params, test), test)
 
-    released, examples = check_metrics(me.data.output_checker, add_total_weight(metrics, test), test, examples)
+    released, examples = check_metrics(
+        me.data.output_checker, add_total_weight(metrics, test), test, examples, declared=own_metrics(learner)
+    )
     return Examined(task.round, add_notices(released, me.data), examples)
 
 

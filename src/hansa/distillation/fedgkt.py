@@ -54,7 +54,7 @@ from hansa.distillation.training import Distillation, apply_round_schedule, comp
 from hansa.errors import ConfigError, DataError, QuorumNotReached
 from hansa.learners import MLP, Softmax
 from hansa.learners.evaluation.metric_checks import check_metrics, note_withheld
-from hansa.learners.metrics import values
+from hansa.learners.metrics import own_metrics, values
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest clients, and a server that is trusted with the data. In each round it receives the label of every"
@@ -342,7 +342,7 @@ def _evaluate(
         return {}
 
     test = Examples(x, y)
-    released, _ = check_metrics(checker, learner.evaluate(params, test), test, len(test))
+    released, _ = check_metrics(checker, learner.evaluate(params, test), test, len(test), declared=own_metrics(learner))
     return {f"test_{name}": value for name, value in values(released).items()}
 
 

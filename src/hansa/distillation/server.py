@@ -412,7 +412,9 @@ class _Server:
             if len(me.data.test):
                 measured = await me.compute(self.learner.evaluate, state.params, me.data.test)
                 central, count = split_count(measured, me.data.test)
-                released, _ = check_metrics(me.data.output_checker, central, me.data.test, count)
+                released, _ = check_metrics(
+                    me.data.output_checker, central, me.data.test, count, declared=own_metrics(self.learner)
+                )
                 metrics |= {f"test_{name}": value for name, value in values(released).items()}
             model_digest = sha256(state.params.tensor.stored.data.cast("B")).hexdigest()
 

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from hansa.artifacts import metric_series, model_file
+from hansa.artifacts.metric_text import format_metric
 from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
 from hansa.core.escaping import printable
@@ -20,7 +21,6 @@ from hansa.core.params import Params
 from hansa.core.patterns.progress import drop_hidden_spread
 from hansa.core.plurals import format_count
 from hansa.errors import ConfigError
-from hansa.presentation.metric_text import format_metric
 from hansa.reporting import facts
 from hansa.reporting.headline import describe_split, strip_split
 from hansa.reporting.lineage import describe_signature
@@ -122,7 +122,7 @@ def _render_results(run: SavedRun) -> list[str]:
     metrics = {
         name: finite(value)
         for name, value in drop_hidden_spread(run.metrics).items()
-        if metric_series.is_quality_metric(name, directions=run.directions)
+        if metric_series.is_quality_metric(name, declared=run.declared_metrics)
     }
 
     rows = []
@@ -131,7 +131,7 @@ def _render_results(run: SavedRun) -> list[str]:
             continue
         metric = strip_split(name)
         label = _escape_markdown(metric.replace("_", " "))
-        rows.append(f"| {label} | {describe_split(name)} | {format_metric(metric, value)} |")
+        rows.append(f"| {label} | {describe_split(name)} | {format_metric(metric, value, run.declared_metrics)} |")
     if not rows:
         return ["No test results were recorded."]
 

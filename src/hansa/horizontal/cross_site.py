@@ -358,7 +358,9 @@ async def _run_client(agreement: ScalingAgreement, me: Party, sends_count: bool)
             if sends_count:
                 metrics = add_total_weight(metrics, me.data.test)
 
-            released, count = check_metrics(me.data.output_checker, metrics, me.data.test, count)
+            released, count = check_metrics(
+                me.data.output_checker, metrics, me.data.test, count, declared=own_metrics(learner)
+            )
             if sends_count:
                 released = add_count(released, count, _COUNT)
             answer: Message = Measured(task.round, add_notices(released, me.data))

@@ -24,7 +24,8 @@ from hansa.incentives.exact_shapley import Estimate, Floats, Utility, leave_one_
 from hansa.incentives.free_riders import free_riders
 from hansa.incentives.gradient_shapley import cosines, inner_products, linear_shapley
 from hansa.incentives.gtg import gtg_shapley
-from hansa.learners.metrics import direction
+from hansa.learners.metric_direction import CREDITS_TOPIC
+from hansa.learners.metrics import describe_guess, direction
 
 _MAX_PLAYERS_FOR_EXACT: Final = 7
 """Up to this many players, the exact Shapley value needs no more evaluations than an estimate."""
@@ -55,6 +56,9 @@ def _compute_credits(
     if valuation is not None:
         late = [party for party in names if party not in valuation.parties]
         notes |= dict.fromkeys(late, "has no credit, because it missed the first round")
+
+    if attribution.metric and evaluated is not None and (guess := describe_guess(attribution.metric, evaluated.known)):
+        notes[CREDITS_TOPIC] = guess
 
     return credits, notes, valuation
 

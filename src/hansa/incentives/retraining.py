@@ -32,14 +32,11 @@ from hansa.core.protocol.coalitions import MAX_EXHAUSTIVE, Coalitions, Training
 from hansa.core.tensor import Tensor
 from hansa.errors import ConfigError, MessageError, RunError, nearest
 from hansa.incentives.coalition_values import compute_values
-from hansa.learners.metrics import Metric, direction
+from hansa.learners.metrics import Metric, describe_guess, direction, select_ranked
 
 Program: TypeAlias = Callable[[Party], Coroutine[Any, Any, Any]]
 
 _FINAL_STEP: Final = 0
-_DEFAULT_METRICS: Final = ("roc_auc", "accuracy", "r2", "c_index", "loss", "root_mean_squared_error")
-"""Without a metric in the plan, the first of these that the run reports is the score. The loss comes late, because a
-coalition that lacks a class has an arbitrarily large one."""
 
 
 class ValuationState(Message, frozen=True):
@@ -256,7 +253,8 @@ class Retraining:
                 " differential privacy, only those of the server count",
             )
 
-        metric = state.metric or self.metric or next((name for name in _DEFAULT_METRICS if name in finite), "loss")
+        ranked = select_ranked(finite, self.known_metrics) or ["loss"]
+        metric = state.metric or self.metric or ranked[0]
         if metric not in measured and not state.scores:
             raise ConfigError(f"attribution: the run has no metric {metric!r}; {nearest(metric, measured)}")
         if metric not in finite:
@@ -290,6 +288,8 @@ class Retraining:
         note = f"attribution: {kind} of {state.metric}, by retraining {coalitions} with {seeds}"
         if self.coalitions.min_size > 1:
             note += "; they are close to equal shares, even for useless data"
+        if guess := describe_guess(state.metric, self.known_metrics):
+            note += f"; {guess}"
 
         credits = compute_values(dict(zip(trainings, state.scores, strict=True)))
         return structs.replace(report, note=note, credits=credits)

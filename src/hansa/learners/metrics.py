@@ -30,20 +30,24 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial, update_wrapper
-from typing import Any, Final, Literal, TypeAlias, final
+from typing import Any, Final, Literal, TypeAlias, final, get_args
 
+import msgspec
 import numpy as np
 
 from hansa.config import registry, validation
+from hansa.config.schema import ASIDE
 from hansa.core.examples import Examples, LocalData
 from hansa.core.tensor import Array, softmax
 from hansa.errors import ConfigError, DataError, nearest
+from hansa.learners import metric_traits
 from hansa.learners.metric_calls import call_metric
-from hansa.learners.metric_direction import guess_direction
+from hansa.learners.metric_direction import get_sklearn_direction, guess_direction
+from hansa.learners.metric_traits import Format, MetricTraits
 
-Better: TypeAlias = Literal["larger", "smaller"]
+Better: TypeAlias = metric_traits.Better
 Reads: TypeAlias = Literal["predictions", "scores", "probabilities", "numbers"]
 
 AUTO_METRICS: Final = ("auto",)
@@ -60,16 +64,23 @@ WITHHELD: Final = "metrics_withheld"
 """The metric, always 1, with which a party says that its node withheld others; see :mod:`hansa.learners.evaluation.metric_checks`."""
 
 
-def _check_choice(field: str, value: object, choices: Sequence[str | None]) -> None:
+def _check_choice(setting: str, value: object, choices: Sequence[str | None]) -> None:
     if value not in choices:
         names = [choice for choice in choices if choice is not None]
-        raise ConfigError(f"Metric.{field} {value!r} is unknown; {nearest(str(value), names)}")
+        raise ConfigError(f"Metric.{setting} {value!r} is unknown; {nearest(str(value), names)}")
+
+
+_OUTSIDE_PLAN: Final = {ASIDE: True}
+"""Keeps a field out of a plan and its digest. A plan that could call a recall a mean would evade a node's rules."""
 
 
 @final
 @dataclass(frozen=True)
 class Metric:
-    """A function of targets and predictions, with the direction in which it improves.
+    """A function of targets and predictions, with the direction in which it improves and the way to show it.
+
+    A plan does not store the keyword-only arguments. Another machine finds them in its own copy of the code, if the plan
+    names the ``Metric`` as ``"package.module:name"``.
 
     >>> def cost(target, predicted):
     ...     return float(np.mean(np.where(target == 1, 5.0, 1.0) * (target != predicted)))
@@ -79,18 +90,34 @@ class Metric:
 
     Args:
         function: a function, or its import path ``"package.module:name"``. Returns a number, or NaN if undefined.
-        better: ``"larger"`` or ``"smaller"``; None infers it from the name, see :func:`direction`.
+        better: ``"larger"`` or ``"smaller"``; None follows scikit-learn's convention for that library's functions, and
+            otherwise guesses from the name; see :func:`direction`.
         reads: the function's second argument. ``"predictions"``: predicted classes, labels or values, as for most of
             ``sklearn.metrics``. ``"scores"``: as in the module's table; for a model without probabilities they only
             rank. ``"probabilities"``: the same, but they must be probabilities. ``"numbers"``: regression predictions.
         sums: returns an array of additive sufficient statistics, from which ``function`` computes the metric. This makes
             the metric across parties equal to that of their pooled examples.
+        label: its name for readers, such as ``"AUC"``.
+        long_label: its name in a sentence, if that is not ``label``.
+        format: ``"number"``; ``"fraction"`` for a number whose charts span 0 to 1; or ``"percent"`` for a fraction that
+            is printed as a percentage.
+        is_mean: whether it and its ``sums`` follow from means over all rows. Any other metric may rest on a single
+            class, so a node withholds it if a class is small.
+        is_primary: whether reports and gains prefer it to the other metrics with the same direction.
+        rank: its position, from 1, among the metrics that can stand for a model's quality. A valuation by retraining
+            defaults to the first of them, and a short summary states those that have a label.
     """
 
     function: Callable[..., Any] | str
     better: Better | None = None
     reads: Reads = "predictions"
     sums: Callable[[Array, Array], Array] | None = None
+    label: str | None = field(default=None, kw_only=True, compare=False, metadata=_OUTSIDE_PLAN)
+    long_label: str | None = field(default=None, kw_only=True, compare=False, metadata=_OUTSIDE_PLAN)
+    format: Format | None = field(default=None, kw_only=True, compare=False, metadata=_OUTSIDE_PLAN)
+    is_mean: bool | None = field(default=None, kw_only=True, compare=False, metadata=_OUTSIDE_PLAN)
+    is_primary: bool | None = field(default=None, kw_only=True, compare=False, metadata=_OUTSIDE_PLAN)
+    rank: int | None = field(default=None, kw_only=True, compare=False, metadata=_OUTSIDE_PLAN)
 
     def __post_init__(self) -> None:
         if not (callable(self.function) or (isinstance(self.function, str) and ":" in self.function)):
@@ -98,6 +125,11 @@ class Metric:
 
         _check_choice("better", self.better, ("larger", "smaller", None))
         _check_choice("reads", self.reads, ("predictions", "scores", "probabilities", "numbers"))
+        _check_choice("format", self.format, (*get_args(Format), None))
+        try:
+            msgspec.convert(msgspec.structs.asdict(self.traits), MetricTraits)
+        except msgspec.ValidationError as error:
+            raise ConfigError(f"the metric {self.name!r} has an invalid argument: {error}") from None
 
         object.__setattr__(self, "__doc__", getattr(self.function, "__doc__", None))
 
@@ -107,6 +139,24 @@ class Metric:
         if isinstance(self.function, str):
             return self.function.rpartition(":")[2].rpartition(".")[2]
         return str(getattr(self.function, "__name__", type(self.function).__name__))
+
+    @property
+    def traits(self) -> MetricTraits:
+        """What the metric declares, as plain data."""
+        if isinstance(self.function, str):
+            module = self.function.partition(":")[0]
+        else:
+            module = getattr(self.function, "__module__", "")  # a NumPy ufunc may have none
+
+        return MetricTraits(
+            better=self.better or get_sklearn_direction(module, self.name),
+            label=self.label,
+            long_label=self.long_label,
+            format=self.format,
+            is_mean=self.is_mean,
+            is_primary=self.is_primary,
+            rank=self.rank,
+        )
 
     def __call__(self, target: Array, score: Array) -> float:
         """Compute the metric.
@@ -146,6 +196,8 @@ class Metric:
 
 MetricSpec: TypeAlias = str | Metric | Callable[..., Any]
 """A metric in a learner's settings: a name, a value, or a function ``(targets, predictions) -> number``."""
+Declarations: TypeAlias = Mapping[str, Metric | MetricTraits | Better]
+"""What a learner's own metrics declare, by name: the metrics themselves, their stored traits, or only their directions."""
 
 
 def _load_declaration(metric: Metric) -> Metric:
@@ -162,10 +214,10 @@ def _load_declaration(metric: Metric) -> Metric:
 
 
 def _metric(
-    better: Better, reads: Reads = "scores", sums: Callable[[Array, Array], Array] | None = None
+    better: Better, reads: Reads = "scores", sums: Callable[[Array, Array], Array] | None = None, **traits: Any
 ) -> Callable[[Callable[..., float]], Metric]:
     """Return a decorator that turns a function into a :class:`Metric`."""
-    return lambda function: Metric(function, better, reads, sums)
+    return lambda function: Metric(function, better, reads, sums, **traits)
 
 
 def bind_weights(metrics: Mapping[str, Metric], weights: Array | None) -> Mapping[str, Metric]:
@@ -271,7 +323,7 @@ def _mean_ratio(numerators: Array, denominators: Array, defined: Array) -> float
     return float(ratios.mean()) if len(ratios) else float("nan")
 
 
-@_metric("larger")
+@_metric("larger", label="accuracy", format="percent", is_mean=True, rank=2)
 def accuracy(target: Array, score: Array, *, weights: Array | None = None) -> float:
     """Return the fraction of correctly classified examples, or of correct labels in a multilabel task."""
     if _is_multilabel(target, score):
@@ -279,7 +331,7 @@ def accuracy(target: Array, score: Array, *, weights: Array | None = None) -> fl
     return _mean(decided(score) == target, weights)
 
 
-@_metric("larger")
+@_metric("larger", format="percent", is_mean=True)
 def top5_accuracy(target: Array, score: Array) -> float:
     """Return the fraction of examples whose true class is among the five highest scores."""
     if score.ndim == 1:
@@ -288,21 +340,21 @@ def top5_accuracy(target: Array, score: Array) -> float:
     return float((top_classes == target[:, None]).any(axis=1).mean())
 
 
-@_metric("larger", sums=_class_counts)
+@_metric("larger", sums=_class_counts, format="percent")
 def balanced_accuracy(counts: Array) -> float:
     """Return the mean per-class recall."""
     tp, _, support = counts.reshape(3, -1)
     return _mean_ratio(tp, support, support > 0)
 
 
-@_metric("larger", sums=_positive_counts)
+@_metric("larger", sums=_positive_counts, format="percent")
 def precision(counts: Array) -> float:
     """Return TP / (TP + FP), or 0 if there are positives but none is predicted."""
     tp, predicted, support = counts.reshape(3, -1)
     return _mean_ratio(tp, predicted, predicted + support > 0)
 
 
-@_metric("larger", sums=_positive_counts)
+@_metric("larger", sums=_positive_counts, format="percent")
 def recall(counts: Array) -> float:
     """Return TP / (TP + FN), also called sensitivity."""
     tp, _, support = counts.reshape(3, -1)
@@ -343,7 +395,8 @@ def _macro_average(
     return float(np.mean(per_class)) if per_class else float("nan")
 
 
-@_metric("larger")
+# It leads, because accuracy misleads under class imbalance.
+@_metric("larger", label="AUC", long_label="area under the ROC curve", format="fraction", is_primary=True, rank=1)
 def roc_auc(target: Array, score: Array, *, weights: Array | None = None) -> float:
     """Return the probability that a positive example scores above a negative one; a tie counts half.
 
@@ -363,7 +416,7 @@ def roc_auc(target: Array, score: Array, *, weights: Array | None = None) -> flo
     return _macro_average(target, score, binary_metric, weights=weights)
 
 
-@_metric("larger")
+@_metric("larger", format="percent")
 def average_precision(target: Array, score: Array) -> float:
     """Return the average precision ``sum_k (R_k - R_{k-1}) P_k``, with recall R and precision P at threshold k."""
 
@@ -437,7 +490,7 @@ def recall_at_alert_rate(rate: float) -> Metric:
     percent = np.format_float_positional(100 * rate, precision=8, trim="-")
     recall_among_alerts.__name__ = f"recall_at_{percent.replace('.', '_')}_percent"
     recall_among_alerts.__doc__ = f"Return the fraction of all positives among the highest-scoring {percent}%."
-    return Metric(recall_among_alerts, "larger", "scores")
+    return Metric(recall_among_alerts, "larger", "scores", format="percent")
 
 
 recall_at_1_percent: Final = recall_at_alert_rate(0.01)
@@ -465,7 +518,7 @@ def gains(target: Array, score: Array, parts: int = 10) -> dict[str, Array]:
 # Probabilities.
 
 
-@_metric("smaller", "probabilities")
+@_metric("smaller", "probabilities", is_mean=True)
 def log_loss(target: Array, score: Array, *, weights: Array | None = None) -> float:
     """Return the mean of ``-log p(true class)``, with probabilities clipped at 2.2e-16 as in scikit-learn."""
     score = score.astype(np.float64, copy=False)
@@ -478,7 +531,7 @@ def log_loss(target: Array, score: Array, *, weights: Array | None = None) -> fl
     return -_mean(np.log(np.clip(p_true, eps, 1.0 - eps)), weights)
 
 
-@_metric("smaller", "probabilities")
+@_metric("smaller", "probabilities", is_mean=True)
 def brier(target: Array, score: Array) -> float:
     """Return the Brier score: the mean squared error of the probabilities, summed over classes if multiclass."""
     score = score.astype(np.float64, copy=False)
@@ -503,33 +556,33 @@ def _moments(target: Array, predicted: Array, *, weights: Array | None = None) -
     return np.concatenate([_weigh(term, weights).sum(axis=0) for term in terms])
 
 
-@_metric("smaller", "numbers")
+@_metric("smaller", "numbers", is_mean=True)
 def mean_squared_error(target: Array, predicted: Array, *, weights: Array | None = None) -> float:
     """Return the mean of the squared errors."""
     return _mean(np.square(_errors(target, predicted)), weights)
 
 
-@_metric("smaller", "numbers")
+@_metric("smaller", "numbers", is_mean=True)
 def mean_absolute_error(target: Array, predicted: Array, *, weights: Array | None = None) -> float:
     """Return the mean of the absolute errors."""
     return _mean(np.abs(_errors(target, predicted)), weights)
 
 
-@_metric("smaller", "numbers")
+@_metric("smaller", "numbers", is_mean=True)
 def mean_absolute_percentage_error(target: Array, predicted: Array) -> float:
     """Return the mean of ``|prediction - target| / |target|`` (MAPE), as a fraction."""
     size = np.maximum(np.abs(target), np.finfo(np.float64).eps)
     return float((np.abs(_errors(target, predicted)) / size).mean())
 
 
-@_metric("smaller", "numbers", sums=_moments)
+@_metric("smaller", "numbers", sums=_moments, is_mean=True, rank=6)
 def root_mean_squared_error(moments: Array) -> float:
     """Return the root of the mean squared error."""
     count, _, _, rss = moments.reshape(4, -1)
     return float(np.sqrt(rss / count).mean())
 
 
-@_metric("larger", "numbers", sums=_moments)
+@_metric("larger", "numbers", sums=_moments, label="R²", is_mean=True, rank=3)
 def r2(moments: Array) -> float:
     """Return the coefficient of determination, 1 - RSS / TSS; NaN for constant targets."""
     count, total, sum_squares, rss = moments.reshape(4, -1)
@@ -551,9 +604,15 @@ def of_numbers(names: Iterable[str]) -> bool:
     return any(registry.find("metrics", name).reads == "numbers" for name in names if name in built_in)
 
 
-auc = roc_auc
+def of_classes(names: Iterable[str]) -> bool:
+    """Return whether any of these is a built-in metric of classifiers."""
+    built_in = registry.BUILT_IN["metrics"]
+    return any(registry.find("metrics", name).reads != "numbers" for name in names if name in built_in)
+
+
+auc = Metric(roc_auc.function, "larger", "scores")  # unlabelled, because a script's "auc" may be that of another curve
 mse = mean_squared_error
-mae = mean_absolute_error
+mae = replace(mean_absolute_error, label="MAE", rank=7)  # regressions report it under this name by default
 rmse = root_mean_squared_error
 mape = mean_absolute_percentage_error
 cross_entropy = log_loss
@@ -565,8 +624,75 @@ MODEL_PREFIXES: Final = ("common_", "tuned_", "prior_", "local_", "neighbours_",
 """The prefixes with which personalization baselines and cross-site evaluation name the model that a metric measures."""
 
 
-def direction(name: str, known: Mapping[str, Metric | Better] | None = None) -> Better | None:
-    """Return the direction in which the named metric improves, or None if it cannot be inferred.
+_LOSSES: Final = {"loss": MetricTraits(better="smaller", is_mean=True, rank=5), "cross_entropy": cross_entropy.traits}
+"""The losses that learners compute themselves. The loss ranks late, because it is unbounded if a model lacks a class."""
+_UNDECLARED: Final = MetricTraits()
+
+
+def get_traits(name: str, declared: Declarations | None = None) -> MetricTraits:
+    """Return what the metric of exactly this name declares. The learner's own precedes a registered one.
+
+    >>> get_traits("r2").label, get_traits("width").label
+    ('R²', None)
+    """
+    registered = _get_registered_traits(name)
+    if not declared or name not in declared:
+        return registered
+
+    declaration = declared[name]
+    if isinstance(declaration, Metric):
+        declaration = declaration.traits
+    elif not isinstance(declaration, MetricTraits):
+        declaration = MetricTraits(better=declaration)
+    return declaration.with_defaults(registered)
+
+
+def _get_registered_traits(name: str) -> MetricTraits:
+    if name in _LOSSES:
+        return _LOSSES[name]
+    if name != registry.normalize_name(name) or not registry.may_find("metrics", name):
+        return _UNDECLARED
+
+    metric = registry.find("metrics", name)
+    return metric.traits if isinstance(metric, Metric) else _UNDECLARED
+
+
+def _find_stem(name: str, declared: Declarations | None) -> str:
+    """Return a metric's own name, without the prefixes and suffixes with which a run reports it."""
+    # A custom metric's own name may have one of them, so every step is a candidate.
+    candidates = [name]
+    for prefix in ("test_", "party_", "train_", "received_", "unseen_"):
+        candidates.append(candidates[-1].removeprefix(prefix))
+    for suffix in ("_worst_decile", "_median", "_mean"):
+        candidates.append(candidates[-1].removesuffix(suffix))
+    for prefix in MODEL_PREFIXES:
+        candidates.append(candidates[-1].removeprefix(prefix))
+
+    return next((candidate for candidate in candidates if declared and candidate in declared), candidates[-1])
+
+
+def find_format(name: str, declared: Declarations | None = None) -> Format:
+    """Return a reported metric's format. One that declares none is shown like the built-in metric in its name.
+
+    >>> find_format("party_recall_mean"), find_format("word_accuracy"), find_format("width")
+    ('percent', 'percent', 'number')
+    """
+    stem = _find_stem(name, declared)
+    namesakes = [built_in for built_in in registry.BUILT_IN["metrics"] if built_in in stem]
+    formats = [get_traits(stem, declared).format, *(get_traits(namesake).format for namesake in namesakes)]
+    return next((format for format in formats if format is not None), "number")
+
+
+def _is_primary(name: str, declared: Declarations | None) -> bool:
+    """Return whether a reported metric is primary. One such as ``val_roc_auc`` follows the built-in that ends its name."""
+    is_primary = get_traits(_find_stem(name, declared), declared).is_primary
+    if is_primary is not None:
+        return is_primary
+    return any(get_traits(built_in).is_primary for built_in in registry.BUILT_IN["metrics"] if name.endswith(built_in))
+
+
+def direction(name: str, known: Declarations | None = None) -> Better | None:
+    """Return the direction in which the named metric improves: as declared, or guessed from an unambiguous name, or None.
 
     >>> direction("test_perplexity"), direction("party_f1_worst_decile"), direction("neg_log_loss"), direction("width")
     ('smaller', 'larger', 'larger', None)
@@ -575,21 +701,21 @@ def direction(name: str, known: Mapping[str, Metric | Better] | None = None) -> 
         name: a metric name, optionally with a run's prefixes and suffixes (``test_*``, ``party_*_mean``, ...).
         known: the learner's custom metrics, which declare their direction, or those directions.
     """
-    stem = name.removeprefix("test_").removeprefix("party_").removeprefix("train_")
-    candidates = [name, stem]  # a custom metric's own name may have one of the prefixes or suffixes
-    for suffix in ("_worst_decile", "_median", "_mean"):
-        stem = stem.removesuffix(suffix)
-        candidates.append(stem)
-    candidates += [stem.removeprefix(prefix) for prefix in MODEL_PREFIXES]
+    stem = _find_stem(name, known)
+    return get_traits(stem, known).better or guess_direction(stem)
 
-    # The learner's own metrics come first, then the registered ones, and last a guess from the name's words.
-    known = known or {}
-    metric = next((known[candidate] for candidate in candidates if candidate in known), None)
-    if metric is None and stem in registry.names("metrics"):
-        metric = registry.find("metrics", stem)
 
-    declared = metric.better if isinstance(metric, Metric) else metric
-    return declared or guess_direction(stem)
+def describe_guess(name: str, declared: Declarations | None) -> str:
+    """Return the clause with which a run states that it guessed a metric's direction; empty if it did not.
+
+    >>> describe_guess("test_perplexity", {}), describe_guess("test_accuracy", {})
+    ('a smaller test_perplexity is taken to be better, which is a guess from its name', '')
+    """
+    stem = _find_stem(name, declared)
+    guess = guess_direction(stem)
+    if guess is None or get_traits(stem, declared).better is not None:
+        return ""
+    return f"a {guess} {name} is taken to be better, which is a guess from its name"
 
 
 def resolved(
@@ -672,30 +798,46 @@ def own_metrics(learner: object) -> dict[str, Metric]:
             metrics[spec.name] = spec
         elif isinstance(spec, str) and ":" in spec:
             named = Metric(spec)
+            if named.traits.better is not None:  # its path tells the direction, even on a server without the library
+                metrics[named.name] = named
             with contextlib.suppress(ConfigError):  # a server need not have the parties' modules
                 metrics[named.name] = _load_declaration(named)
+        elif callable(spec):
+            metric = Metric(spec)
+            if metric.traits.better is not None:  # its library's convention declares the direction
+                metrics[metric.name] = metric
 
     return metrics
 
 
-def rank_metrics(names: Iterable[str], directions: Mapping[str, Better]) -> list[str]:
-    """Return the metrics that measure quality: scores before errors, and the loss last.
+def get_sort_key(name: str, declared: Declarations | None) -> tuple[bool, bool]:
+    """Return the key that sorts scores before errors, and a primary metric before the others of its kind."""
+    return direction(name, declared) == "smaller", not _is_primary(name, declared)
 
-    ROC AUC leads, because accuracy misleads under class imbalance.
+
+def select_ranked(names: Iterable[str], declared: Declarations | None = None) -> list[str]:
+    """Return the metrics that declare a rank, in that order.
+
+    >>> select_ranked(["loss", "f1", "accuracy"])
+    ['accuracy', 'loss']
+    """
+    ranks = {name: rank for name in names if (rank := get_traits(name, declared).rank) is not None}
+    return sorted(ranks, key=lambda name: ranks[name])
+
+
+def rank_metrics(names: Iterable[str], declared: Declarations) -> list[str]:
+    """Return the metrics that measure quality: scores before errors, and the loss last.
 
     >>> rank_metrics(["loss", "mae", "width", "accuracy", "roc_auc"], {})
     ['roc_auc', 'accuracy', 'mae', 'loss']
     """
-
-    def rank(name: str) -> tuple[bool, bool, bool]:
-        return direction(name, directions) == "smaller", not name.endswith("roc_auc"), name == "loss"
-
-    return sorted((name for name in names if direction(name, directions)), key=rank)
+    quality_metrics = [name for name in names if direction(name, declared)]
+    return sorted(quality_metrics, key=lambda name: (get_sort_key(name, declared), name == "loss"))
 
 
 def list_declared_directions(learner: object) -> dict[str, Better]:
     """Return the direction of each of a learner's own metrics that declares one, by name."""
-    return {name: metric.better for name, metric in own_metrics(learner).items() if metric.better is not None}
+    return {name: better for name, metric in own_metrics(learner).items() if (better := metric.traits.better)}
 
 
 def probabilities(logits: Array) -> Array:

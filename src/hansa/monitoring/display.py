@@ -38,13 +38,13 @@ def _render_baselines(run: SavedRun) -> Markup:
     if gains:
         return headline.render_gains(gains)
 
-    metric = metric_series.select_primary_metric(run.records, directions=run.directions)
+    metric = metric_series.select_primary_metric(run.records, declared=run.declared_metrics)
     baselines = headline.get_baselines(metric, run.table("baselines"))
     points = [(record.round, value) for record, value in metric_series.series(run.records, metric)]
     if not baselines:
         return EMPTY
 
-    chart = headline.render_result_chart(metric, points, baselines, directions=run.directions)
+    chart = headline.render_result_chart(metric, points, baselines, declared=run.declared_metrics)
     caveat = paragraph("" if gains is None else gains.verdict) + paragraph(headline.qualify_baselines(baselines))
     return hero(chart) + caveat
 

@@ -346,12 +346,13 @@ class RemoteRun(RunWithoutPartyRecords):
 
         lines = [f"cause: {self.cause}"] if self.cause else []
         lines += quality.summarize_saved(self.saved)
-        replaced = quality.REPLACED_METRICS if quality.has_short_summary(self.saved) else ()
+        replaced = quality.list_replaced_metrics(self.saved.metrics) if quality.has_short_summary(self.saved) else ()
         for name, value in self.saved.metrics.items():
             if (_is_headline(name) and name not in replaced) or name in metric_series.RESULT_COUNTS:
                 label = metric_series.RESULT_COUNTS.get(name, name)
                 lines.append(f"{label:<24} {metric_series.format_value(name, value)}")
 
+        lines += metric_series.list_direction_notes(self.history)
         lines += result_table.get_answer(self.saved.status, "text").splitlines()
         if self.saved.statement:
             lines += self.saved.statement.summarize()

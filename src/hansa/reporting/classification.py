@@ -9,6 +9,7 @@ from markupsafe import Markup
 
 from hansa.artifacts.classification import Classification, read_results
 from hansa.artifacts.saved_run import SavedRun
+from hansa.learners.metrics import of_classes
 from hansa.presentation import svg_charts
 from hansa.presentation.html_blocks import captioned, paragraph
 from hansa.presentation.svg_charts import Series, number
@@ -18,9 +19,6 @@ from hansa.reporting.headline import strip_split
 from hansa.reporting.lineage import read_signature
 
 ROC_AXES: Final = ("false positive rate", "true positive rate")
-_CLASSIFIER_METRICS: Final = frozenset(
-    {"accuracy", "balanced_accuracy", "precision", "recall", "f1", "roc_auc", "auc", "pooled_roc_auc", "log_loss"}
-)
 
 
 def select_result(run: SavedRun) -> Classification | None:
@@ -108,7 +106,7 @@ def _describe_rates(result: Classification, classes: Sequence[str]) -> str:
 
 def explain_absence(run: SavedRun) -> str:
     """Return why a classifier has no ROC curve and confusion matrix; empty if it has them, or is no classifier."""
-    is_classifier = any(strip_split(name) in _CLASSIFIER_METRICS for name in run.metrics)
+    is_classifier = of_classes(strip_split(name) for name in run.metrics)
     if select_result(run) is not None or not is_classifier:
         return ""
 

@@ -22,7 +22,7 @@ from hansa.core.escaping import printable
 from hansa.core.plurals import format_count
 from hansa.errors import ConfigError
 from hansa.learners.evaluation.metric_distribution import smaller_is_better
-from hansa.learners.metrics import Better
+from hansa.learners.metrics import Declarations
 from hansa.presentation.svg_charts import shorten
 from hansa.reporting.experiments.experiment import COMPLETED, MeanStd, average, format_label
 from hansa.reporting.experiments.layout import Layout
@@ -58,7 +58,7 @@ class Comparison:
         settings: each setting that differs, with its value in each run; None where a run does not have it.
         display_settings: the same in the standard spelling; ``settings`` has the canonical one.
         privacy: sentences on the DP guarantee of each run, and of all runs together.
-        directions: those that the runs' own metrics declare.
+        declared: what the runs' own metrics declare.
         summary: the experiments, with their means as data frames, Markdown, LaTeX and figures.
         positions: for each experiment, the indices of its runs in ``rows``.
     """
@@ -68,7 +68,7 @@ class Comparison:
     settings: Mapping[str, tuple[Any, ...]]
     display_settings: Mapping[str, tuple[Any, ...]] = field(default_factory=dict, kw_only=True, compare=False)
     privacy: tuple[str, ...] = field(default=(), kw_only=True, compare=False)
-    directions: Mapping[str, Better] = field(default_factory=dict, kw_only=True, compare=False)
+    declared: Declarations = field(default_factory=dict, kw_only=True, compare=False)
     summary: ExperimentSummary = field(kw_only=True, compare=False)
     positions: Sequence[Sequence[int]] = field(kw_only=True, compare=False)
 
@@ -178,7 +178,7 @@ class Comparison:
     def _metric_lines(self, metric: str) -> list[list[str]]:
         """Return the line of a metric's final values, and one of its best values if any run was better earlier."""
         final_line = [metric, *(_format_metric(row.final, metric) for row in self.rows)]
-        if metric_series.is_quality_metric(metric, directions=self.directions):
+        if metric_series.is_quality_metric(metric, declared=self.declared):
             final_line += self._spread_cell([row.final.get(metric) for row in self.rows])
 
         was_better_earlier = any(metric in row.best and row.best[metric] != row.final.get(metric) for row in self.rows)
@@ -222,7 +222,7 @@ class Comparison:
             lines.append([f"  {setting}", *(format_label(experiment.labels[setting]) for experiment in experiments)])
 
         for metric in self._metrics():
-            if metric_series.is_quality_metric(metric, directions=self.directions):
+            if metric_series.is_quality_metric(metric, declared=self.declared):
                 lines.append([f"  {metric}", *(format_result(experiment, metric) for experiment in experiments)])
         return lines
 
@@ -263,7 +263,7 @@ class Comparison:
 
     def _target_lines(self, metric: str, value: float) -> list[list[str]]:
         """Return the lines that say when each run first met the target."""
-        sign = "<=" if smaller_is_better(metric, directions=self.directions) else ">="
+        sign = "<=" if smaller_is_better(metric, declared=self.declared) else ">="
         reached = [row.reached for row in self.rows]
         rounds = ["-" if point is None else f"{point.round:,}" for point in reached]
         seconds = ["-" if point is None else f"{point.seconds:,.1f}" for point in reached]
@@ -333,7 +333,7 @@ def compare_runs(
         canonical,
         display_settings=fill_in_defaults(standard, runs),
         privacy=describe_privacy(runs, _headings(rows)),
-        directions={name: better for run in runs for name, better in run.directions.items()},
+        declared={name: traits for run in runs for name, traits in run.declared_metrics.items()},
         summary=ExperimentSummary(experiments=groups.experiments, notes=notes),
         positions=groups.positions,
     )

@@ -15,6 +15,7 @@ from markupsafe import Markup
 from hansa.artifacts import emulation_labels, metric_series
 from hansa.artifacts.credit import describe_credits, total_credits
 from hansa.artifacts.manifest import flatten
+from hansa.artifacts.metric_text import format_metric
 from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
@@ -34,7 +35,6 @@ from hansa.presentation.html_blocks import (
     preformatted,
     table,
 )
-from hansa.presentation.metric_text import format_metric
 from hansa.presentation.svg_charts import Series, number
 from hansa.reporting import facts
 from hansa.reporting.headline import get_baselines, strip_split
@@ -94,8 +94,8 @@ def render_party_charts(run: SavedRun, only: str = "", skip: str = "") -> list[s
 def _party_chart(run: SavedRun, last: RoundRecord, metric: str) -> str:
     """Chart a metric of each party, with the worst decile marked: as bars, or as a histogram if there are many."""
     values = {party: party_metrics[metric] for party, party_metrics in last.parties.items() if metric in party_metrics}
-    minimize = smaller_is_better(metric, directions=run.directions)
-    is_quality_metric = metric_series.is_quality_metric(f"party_{metric}", directions=run.directions)
+    minimize = smaller_is_better(metric, declared=run.declared_metrics)
+    is_quality_metric = metric_series.is_quality_metric(f"party_{metric}", declared=run.declared_metrics)
 
     # The worst first; a value that is not finite counts as worse than any number.
     ordered = sorted(values, key=lambda party: _badness(values[party], minimize), reverse=True)
@@ -106,7 +106,9 @@ def _party_chart(run: SavedRun, last: RoundRecord, metric: str) -> str:
     if len(values) <= svg_charts.MAX_BARS:
         bars = {party: values[party] for party in ordered}
         title = f"{name[:1].upper()}{name[1:]} by site, round {last.round}"
-        return svg_charts.bars(title, bars, frozenset(worst), lambda value: format_metric(metric, value))
+        return svg_charts.bars(
+            title, bars, frozenset(worst), lambda value: format_metric(metric, value, run.declared_metrics)
+        )
 
     title = f"Distribution of {name} over sites, round {last.round}"
     return svg_charts.histogram(title, list(values.values()), [values[party] for party in worst], name)
@@ -128,8 +130,8 @@ def metrics(run: SavedRun) -> Markup:
         finite_points = [(record, value) for record, value in points if value is not None]
 
         best_cells = ["", ""]
-        if finite_points and metric_series.is_quality_metric(metric, directions=run.directions):
-            pick = min if smaller_is_better(metric, directions=run.directions) else max
+        if finite_points and metric_series.is_quality_metric(metric, declared=run.declared_metrics):
+            pick = min if smaller_is_better(metric, declared=run.declared_metrics) else max
             best_record, best_value = pick(finite_points, key=lambda point: point[1])
             best_cells = [number(best_value), str(best_record.round)]
 
@@ -214,7 +216,8 @@ def curves(run: SavedRun) -> Markup:
     if has_virtual_time:
         for chart, metric_by_line in groups.items():
             if any(
-                metric_series.is_quality_metric(metric, directions=run.directions) for metric in metric_by_line.values()
+                metric_series.is_quality_metric(metric, declared=run.declared_metrics)
+                for metric in metric_by_line.values()
             ):
                 charts.append(_render_curve(run, chart, metric_by_line, virtual=True))
 
@@ -239,7 +242,7 @@ def curve_groups(run: SavedRun) -> dict[str, dict[str, str]]:
         # A constant counter is skipped, unless it is a limit that is drawn in an existing chart.
         varies = len(set(values)) > 1
         joins_existing_chart = chart in groups
-        if metric_series.is_quality_metric(metric, directions=run.directions) or varies or joins_existing_chart:
+        if metric_series.is_quality_metric(metric, declared=run.declared_metrics) or varies or joins_existing_chart:
             groups.setdefault(chart, {})[line] = metric
 
     return groups
@@ -387,7 +390,9 @@ def _defaults(run: SavedRun) -> list[tuple[str, Any]]:
 
 def _render_party_metrics(run: SavedRun) -> Markup:
     # The primary metric's chart is in the section on the participants.
-    charts = render_party_charts(run, skip=metric_series.select_primary_metric(run.records, directions=run.directions))
+    charts = render_party_charts(
+        run, skip=metric_series.select_primary_metric(run.records, declared=run.declared_metrics)
+    )
     return chart_grid(map(captioned, charts))
 
 

@@ -13,12 +13,12 @@ from typing import Final
 from markupsafe import Markup
 
 from hansa.artifacts import metric_series
+from hansa.artifacts.metric_text import format_metric
 from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.saved_run import SavedRun
 from hansa.core.plurals import format_count
 from hansa.presentation import svg_charts
 from hansa.presentation.html_blocks import EMPTY, captioned, chart_grid, figures, paragraph, table
-from hansa.presentation.metric_text import format_metric
 from hansa.presentation.svg_charts import Series
 from hansa.reporting import facts
 from hansa.reporting.units import short_duration

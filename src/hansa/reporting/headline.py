@@ -11,12 +11,12 @@ from typing import Any, Final
 from markupsafe import Markup
 
 from hansa.artifacts.gains import Gains
+from hansa.artifacts.metric_text import describe_metric, format_metric, get_full_scale
 from hansa.artifacts.strict_json import finite
 from hansa.learners.evaluation.metric_distribution import smaller_is_better
-from hansa.learners.metrics import Better
+from hansa.learners.metrics import Declarations
 from hansa.presentation import svg_charts
 from hansa.presentation.html_blocks import EMPTY, captioned, chart_grid, paragraph, table
-from hansa.presentation.metric_text import describe_metric, format_metric, is_fraction
 from hansa.presentation.svg_charts import Series
 
 LOCAL_ONLY: Final = "Local only (mean over sites)"
@@ -140,7 +140,7 @@ def render_result_chart(
     baselines: Mapping[str, float],
     vertical: bool = False,
     *,
-    directions: Mapping[str, Better] | None = None,
+    declared: Declarations | None = None,
 ) -> str:
     """Render the result as SVG: a bar chart if there are baselines, otherwise a learning curve.
 
@@ -149,12 +149,12 @@ def render_result_chart(
         points: (round, value) pairs; the last finite value is the result.
         baselines: the baselines, as returned by :func:`get_baselines`.
         vertical: as for :func:`describe_split`.
-        directions: those that the run's own metrics declare.
+        declared: what the run's own metrics declare.
     """
     stem = strip_split(metric)
-    name = describe_metric(stem)
+    name = describe_metric(stem, declared)
     name = name[:1].upper() + name[1:]
-    direction = ", lower is better" if smaller_is_better(metric, directions=directions) else ""
+    direction = ", lower is better" if smaller_is_better(metric, declared=declared) else ""
     split = describe_split(metric, vertical)
 
     final = next((value for _, value in reversed(points) if value is not None), None)
@@ -168,8 +168,8 @@ def render_result_chart(
         f"{name} {split}{direction}",
         bars,
         highlight=FEDERATED,
-        format_value=lambda value: format_metric(stem, value),
-        full=1.0 if is_fraction(stem) or stem == "roc_auc" else 0.0,
+        format_value=lambda value: format_metric(stem, value, declared),
+        full=get_full_scale(stem, declared),
     )
 
 

@@ -8,10 +8,11 @@ from typing import Final
 
 from markupsafe import Markup
 
+from hansa.artifacts.metric_text import format_metric, get_full_scale, get_label
 from hansa.core.patterns.progress import drop_hidden_spread
+from hansa.learners.metrics import Declarations
 from hansa.presentation import svg_charts
 from hansa.presentation.html_blocks import EMPTY, hero, paragraph, table
-from hansa.presentation.metric_text import format_metric, is_fraction
 
 # A metric is named party_{group}{model}{metric}_{statistic}. These tables label its group and its model.
 _GROUPS: Final = {"": "", "unseen_": " (unseen)"}
@@ -25,7 +26,7 @@ _MODELS: Final = {
 }
 
 
-def render_model_comparison(metrics: Mapping[str, float]) -> Markup:
+def render_model_comparison(metrics: Mapping[str, float], *, declared: Declarations | None = None) -> Markup:
     """Render the chart and table from each metric's last value; empty if the parties compared no models.
 
     >>> render_model_comparison({"party_accuracy_mean": 0.9, "party_accuracy_worst_decile": 0.5})
@@ -57,20 +58,20 @@ def render_model_comparison(metrics: Mapping[str, float]) -> Markup:
         improved = metrics.get(f"party_{prefix}helped")
         is_global_model = prefix.endswith("common_")
         percentage = "" if improved is None or is_global_model else f"{improved:.0%}"
-        rows.append([name, format_metric(metric, mean), format_metric(metric, worst), percentage])
+        rows.append([name, format_metric(metric, mean, declared), format_metric(metric, worst, declared), percentage])
 
     unseen = ""
     if any(name.endswith(_GROUPS["unseen_"]) for name in ranges):
         unseen = "; unseen sites were held out of training"
 
-    label = metric.replace("_", " ")
+    label = get_label(metric, declared)
     title = f"{label[:1].upper()}{label[1:]}: worst decile to mean over sites"
     chart = svg_charts.ranges(
         title,
         ranges,
         highlight=_MODELS[""],
-        format_value=partial(format_metric, metric),
-        full=1.0 if is_fraction(metric) else 0.0,
+        format_value=partial(format_metric, metric, declared=declared),
+        full=get_full_scale(metric, declared),
     )
     head = ["Model", f"{label}, mean over sites", "worst decile", "sites improved over global model"]
 

@@ -187,7 +187,7 @@ def _render_exclusions(run: SavedRun) -> Markup:
 
 def _render_quality(run: SavedRun) -> Markup:
     """Render the chart of the primary metric by party; empty if the parties did not report it."""
-    metric = metric_series.select_primary_metric(run.records, directions=run.directions)
+    metric = metric_series.select_primary_metric(run.records, declared=run.declared_metrics)
     charts = render_party_charts(run, only=metric) if metric else []
     if not charts:
         return EMPTY

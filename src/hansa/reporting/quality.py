@@ -6,7 +6,7 @@ The parties' own figures lead, because nodes report them too. A central test set
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -14,20 +14,14 @@ import numpy as np
 
 from hansa._installation import join_command
 from hansa.artifacts.classification import Classification
+from hansa.artifacts.metric_text import format_metric, get_label
 from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.saved_run import SavedRun
 from hansa.core.plurals import format_count
-from hansa.learners.metrics import AUTO_METRICS, WITHHELD
-from hansa.presentation.metric_text import format_metric
+from hansa.learners.metrics import AUTO_METRICS, WITHHELD, get_traits, select_ranked
 from hansa.reporting import facts
 from hansa.reporting.classification import select_result
 
-LABELS: Final = {"roc_auc": "AUC", "r2": "R²", "c_index": "C-index", "accuracy": "accuracy", "mae": "MAE"}
-"""The metrics that a short summary states, with the most telling first."""
-REPLACED_METRICS: Final = frozenset(
-    f"{split}_{stem}" for split in ("train", "test", "party") for stem in (*LABELS, "loss", "mse", "steps", WITHHELD)
-)
-"""The metrics that a short summary does not list again."""
 _UNDER_DP: Final = (
     "Nodes report no held-out quality, because epsilon would not cover it; predict rows whose outcome you know, or bind a"
     " test set on the hub"
@@ -40,6 +34,21 @@ _Z_95: Final = 1.645
 def has_short_summary(run: SavedRun) -> bool:
     """Return whether a run's plan leaves the choice of metrics open. A plan that names its metrics gets all of them listed."""
     return facts.get_table(facts.read_settings(run), "learner").get("metrics") == list(AUTO_METRICS)
+
+
+def list_replaced_metrics(names: Iterable[str]) -> set[str]:
+    """Return the metrics that a short summary does not list: those that it states, and those of the training."""
+    replaced = set()
+    for name in names:
+        split, _, stem = name.partition("_")
+        if split in ("train", "test", "party") and (_is_stated(stem) or stem in ("loss", "mse", "steps", WITHHELD)):
+            replaced.add(name)
+    return replaced
+
+
+def _is_stated(stem: str) -> bool:
+    traits = get_traits(stem)
+    return traits.rank is not None and traits.label is not None
 
 
 def summarize_saved(run: SavedRun) -> list[str]:
@@ -111,10 +120,10 @@ def _state_figures(record: RoundRecord) -> list[str]:
 
 
 def _format_figures(metrics: Mapping[str, float], split: str) -> str:
-    values = {stem: metrics.get(f"{split}_{stem}", math.nan) for stem in LABELS}
-    return ", ".join(
-        f"{LABELS[stem]} {format_metric(stem, value)}" for stem, value in values.items() if not math.isnan(value)
-    )
+    prefix = f"{split}_"
+    values = {name.removeprefix(prefix): value for name, value in metrics.items() if name.startswith(prefix)}
+    stated = [stem for stem in select_ranked(values) if _is_stated(stem) and not math.isnan(values[stem])]
+    return ", ".join(f"{get_label(stem)} {format_metric(stem, values[stem])}" for stem in stated)
 
 
 def _count_rows(record: RoundRecord) -> float:

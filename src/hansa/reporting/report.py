@@ -12,6 +12,7 @@ sections state. In particular, ``facts.has_started`` is None if that is unknown,
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from functools import partial
@@ -22,6 +23,7 @@ from markupsafe import Markup
 
 from hansa.artifacts import emulation_labels, metric_series, result_table, saved_run
 from hansa.artifacts.gains import Gains
+from hansa.artifacts.metric_text import describe_metric, format_metric
 from hansa.artifacts.records import mean_message_sizes
 from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
@@ -30,7 +32,6 @@ from hansa.errors import ConfigError
 from hansa.learners.evaluation.metric_distribution import smaller_is_better
 from hansa.presentation import svg_charts
 from hansa.presentation.html_blocks import EMPTY, captioned, chart_grid, definition_list, figures, paragraph
-from hansa.presentation.metric_text import describe_metric, format_metric
 from hansa.presentation.svg_charts import number
 from hansa.presentation.templating import render, render_macro, render_page
 from hansa.privacy.query_text import format_study
@@ -68,6 +69,8 @@ _MIN_SAVING_RATIO: Final = 0.99
 _OVERHEAD_RATIO: Final = 1.2
 """From this multiple of the time in rounds, the total time is shown as well."""
 
+_VOWEL_SOUND = re.compile("[aeiouAEIO]|[FHLMNRSX](?![a-z])")
+"""The start of a word that takes "an", including abbreviations such as MAE and R²."""
 _Points: TypeAlias = list[tuple[int, float | None]]
 """A metric's value by round; None where it is not finite."""
 _Figure: TypeAlias = tuple[str, str, str]
@@ -112,7 +115,9 @@ def result_picture(folder: Path) -> str:
         raise ConfigError(f"{folder} has nothing to plot: {_NO_METRIC}")
 
     vertical = facts.get_kind(run).layout == "vertical"
-    return svg_charts.standalone(render_result_chart(metric, points, baselines, vertical, directions=run.directions))
+    return svg_charts.standalone(
+        render_result_chart(metric, points, baselines, vertical, declared=run.declared_metrics)
+    )
 
 
 def render_report(run: SavedRun) -> str:
@@ -128,7 +133,11 @@ def render_sections(run: SavedRun, at: str = "") -> dict[str, Markup]:
         at: the URL prefix of its files and detail sections; empty for a static page stored in the run folder.
     """
     section = partial(render_macro, "report/parts.html", "section")
-    result = _render_result(run, at) + render_attacks(run) + render_model_comparison(run.metrics)
+    result = (
+        _render_result(run, at)
+        + render_attacks(run)
+        + render_model_comparison(run.metrics, declared=run.declared_metrics)
+    )
 
     withheld = EMPTY
     methods = EMPTY
@@ -258,7 +267,7 @@ def _format_date(began: float | None) -> str:
 
 def _get_primary_metric(run: SavedRun) -> tuple[str, _Points, Mapping[str, float]]:
     """Return the primary metric, its values by round and its baseline values."""
-    metric = metric_series.select_primary_metric(run.records, directions=run.directions)
+    metric = metric_series.select_primary_metric(run.records, declared=run.declared_metrics)
     if not metric:
         return "", [], {}
 
@@ -314,7 +323,9 @@ def _render_primary_metric(run: SavedRun, at: str, gains: Gains | None, is_state
     needs_curve = len(points) > 1 and not at
     if baselines or needs_curve:
         vertical = kind.layout == "vertical"
-        charts.append(captioned(render_result_chart(metric, points, baselines, vertical, directions=run.directions)))
+        charts.append(
+            captioned(render_result_chart(metric, points, baselines, vertical, declared=run.declared_metrics))
+        )
     charts += classification.draw_classification(run)
 
     caveats = paragraph(classification.explain_absence(run), "faint")
@@ -339,20 +350,20 @@ def _render_primary_metric(run: SavedRun, at: str, gains: Gains | None, is_state
 def _render_lead(run: SavedRun, metric: str, points: _Points, baselines: Mapping[str, float]) -> Markup:
     """State the last value of the primary metric, and how it compares with the baselines."""
     stem = strip_split(metric)
-    name = describe_metric(stem)
+    name = describe_metric(stem, run.declared_metrics)
     last_round, final = points[-1]
     if final is None:
         return paragraph(f"The model has diverged: its {name} is not finite.", "lead")
 
     subject = _choose_subject(run, last_round)
-    article = "an" if name[:1] in "aeiouR" else "a"
-    value = format_metric(stem, final)
+    article = "an" if _VOWEL_SOUND.match(name) else "a"
+    value = format_metric(stem, final, run.declared_metrics)
     split = describe_split(metric, vertical=facts.get_kind(run).layout == "vertical")
     lead = render_macro("report/parts.html", "lead", f"{subject} {article} {name} of", value, split)
 
     first_round, first = points[0]
     initial = first if first_round == 0 else None
-    minimize = smaller_is_better(metric, directions=run.directions)
+    minimize = smaller_is_better(metric, declared=run.declared_metrics)
     return lead + paragraph(describe_result(final, initial, baselines, minimize))
 
 

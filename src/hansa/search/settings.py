@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, final
@@ -9,7 +10,7 @@ from typing import Any, Literal, final
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
 from hansa.errors import ConfigError
-from hansa.learners.metrics import Metric, direction
+from hansa.learners.metrics import Metric, describe_guess, direction
 from hansa.search.space import read
 
 
@@ -80,4 +81,7 @@ def resolve_mode(search: Search, known: Mapping[str, Metric]) -> Search:
             f"[search] metric: is a larger {search.metric!r} better, or a smaller? Check its spelling, and set mode to 'max'"
             " or 'min'"
         )
+
+    if guess := describe_guess(search.metric, known):
+        warnings.warn(f"[search] metric: {guess}; set mode to 'max' or 'min' to decide", stacklevel=3)
     return replace(search, mode="min" if better == "smaller" else "max")

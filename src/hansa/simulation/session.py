@@ -38,6 +38,7 @@ from hansa.artifacts.records import (
     build_round_record,
 )
 from hansa.artifacts.round_timing import RoundClock, RoundTiming
+from hansa.artifacts.saved_run import serialize_declarations
 from hansa.config import schema
 from hansa.config.schema import write
 from hansa.core.capabilities import get_capabilities
@@ -62,7 +63,7 @@ from hansa.errors import (
     RunError,
     nearest,
 )
-from hansa.learners.metrics import list_declared_directions
+from hansa.learners.metrics import own_metrics
 from hansa.learners.training.error_hints import remedy
 from hansa.monitoring.run_folder import RunFolder
 from hansa.plan import Plan
@@ -391,8 +392,7 @@ class Session:
             assert isinstance(self.manifest, Manifest)
             self.folder.write_manifest(self.manifest)
             self.folder.write_features(self.data)
-            directions = list_declared_directions(self.plan.learner)
-            self.folder.annotate({"directions": directions} if directions else {})
+            self.folder.annotate(serialize_declarations(own_metrics(self.plan.learner)))
             self.folder.annotate({"plan_data": False} if self.ignores_plan_data else {})
 
     def _settings_to_record(self) -> dict[str, Any]:
@@ -467,7 +467,7 @@ class Session:
             time=scheduler.clock,
             log=self.log,
             stale=scheduler.stale,
-            gains=read_gains({}, self.history, list_declared_directions(self.plan.learner)),
+            gains=read_gains({}, self.history, own_metrics(self.plan.learner)),
             error=error,
             states=dict(scheduler.states),
             refused=scheduler.refused,

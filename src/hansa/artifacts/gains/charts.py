@@ -8,8 +8,8 @@ from typing import Final
 
 from hansa.artifacts.gains.estimate import CONFIDENCE
 from hansa.artifacts.gains.party_scores import PartyScores, count_parties, format_gain, format_interval
+from hansa.artifacts.metric_text import format_metric, get_full_scale, get_label
 from hansa.presentation import svg_charts
-from hansa.presentation.metric_text import format_metric, is_fraction
 from hansa.presentation.svg_charts import WIDTH, Frame, Interval, number, text
 
 _MAX_BARS: Final = 200
@@ -20,7 +20,8 @@ _MAX_NAMED_BARS: Final = 6
 def draw_means(scores: PartyScores, labels: Mapping[str, str]) -> str:
     """Draw each model's mean score over the parties; ``labels`` names the models."""
     metric = scores.metric
-    name = "AUC" if metric.endswith("roc_auc") else metric.replace("_", " ")
+    declared = {metric: scores.traits}
+    name = get_label(metric, declared)
     title = f"Mean {name} on own test rows"
     if scores.better == "smaller":
         title += ", lower is better"
@@ -29,8 +30,8 @@ def draw_means(scores: PartyScores, labels: Mapping[str, str]) -> str:
         title,
         {labels[model]: scores.mean(model) for model in scores.models},
         highlight=labels[scores.outcomes[-1]],
-        format_value=partial(format_metric, metric),
-        full=1.0 if is_fraction(metric) or metric.endswith("roc_auc") else 0.0,
+        format_value=partial(format_metric, metric, declared=declared),
+        full=get_full_scale(metric, declared),
     )
 
 

@@ -12,6 +12,7 @@ from typing import Final, final
 from hansa.artifacts.gains.estimate import CONFIDENCE, Gain, estimate_gain
 from hansa.core.plurals import format_count
 from hansa.errors import ConfigError
+from hansa.learners.metric_traits import MetricTraits
 from hansa.learners.metrics import Better
 from hansa.presentation.svg_charts import is_plottable
 
@@ -34,6 +35,7 @@ class PartyScores:
         federated: those of the global model; empty if layers stay with the parties, so that there is none.
         personalized: those of the parties' personalized models; empty if there are none.
         pooled: those of a model that is trained on all parties' rows; empty if the rows cannot be pooled.
+        traits: what the metric declares, such as its label.
     """
 
     metric: str
@@ -42,6 +44,7 @@ class PartyScores:
     federated: Mapping[str, float] = field(default_factory=dict)
     personalized: Mapping[str, float] = field(default_factory=dict)
     pooled: Mapping[str, float] = field(default_factory=dict)
+    traits: MetricTraits = field(default_factory=MetricTraits, kw_only=True, compare=False)
 
     def __repr__(self) -> str:
         return f"<PartyScores of {self.metric}: {count_parties(len(self.parties))}>"

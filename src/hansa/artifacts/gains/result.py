@@ -14,7 +14,7 @@ from hansa.artifacts.gains.estimate import CONFIDENCE
 from hansa.artifacts.gains.party_scores import MODELS, PartyScores, format_gain, format_interval
 from hansa.artifacts.strict_json import finite
 from hansa.errors import ConfigError, nearest
-from hansa.learners.metrics import Better, direction
+from hansa.learners.metrics import Declarations, describe_guess, direction, get_traits
 from hansa.presentation import svg_charts
 
 Scores: TypeAlias = Mapping[str, Mapping[str, float]]
@@ -66,7 +66,7 @@ class Gains(Mapping[str, PartyScores]):
         federated: Scores | None = None,
         personalized: Scores | None = None,
         pooled: Scores | None = None,
-        better: Mapping[str, Better] | None = None,
+        better: Declarations | None = None,
         notes: Sequence[str] = (),
         labels: Mapping[str, str] | None = None,
     ) -> Gains:
@@ -106,7 +106,10 @@ class Gains(Mapping[str, PartyScores]):
             columns = {}
             for model, scores in by_model.items():
                 columns[model] = {str(party): float(scores[party].get(metric, math.nan)) for party in local}
-            metrics[metric] = PartyScores(metric, metric_direction, **columns)
+            metrics[metric] = PartyScores(metric, metric_direction, traits=get_traits(metric, better), **columns)
+
+            if guess := describe_guess(metric, better):
+                notes = [*notes, f"Here {guess}."]
 
         return Gains(metrics, tuple(notes), dict(labels or {}))
 

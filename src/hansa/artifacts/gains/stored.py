@@ -11,7 +11,7 @@ import msgspec
 from hansa.artifacts.gains.party_scores import MODELS, PartyScores
 from hansa.artifacts.gains.result import Gains, Scores
 from hansa.artifacts.records import RoundRecord
-from hansa.learners.metrics import Better, rank_metrics, values
+from hansa.learners.metrics import Better, Declarations, get_traits, rank_metrics, values
 
 _REPORTED_NOTE: Final = (
     "These are the sites that evaluated in round {round}. Each trained its local model itself, with the plan's learner"
@@ -32,20 +32,18 @@ class _StoredGains(msgspec.Struct):
     labels: dict[str, str]
 
 
-def read_gains(
-    stored: Mapping[str, Any], records: Sequence[RoundRecord], directions: Mapping[str, Better]
-) -> Gains | None:
+def read_gains(stored: Mapping[str, Any], records: Sequence[RoundRecord], declared: Declarations) -> Gains | None:
     """Return a run's gains; None if it has no local models to compare with.
 
     Args:
         stored: the result of :meth:`Gains.to_dict`. If it is empty or damaged, the gains come from the records.
         records: the run's rounds.
-        directions: those that the learner's own metrics declare.
+        declared: what the learner's own metrics declare.
     """
     try:
         parsed = msgspec.convert(stored, _StoredGains)
     except (msgspec.ValidationError, UnicodeEncodeError):  # the latter for a lone surrogate
-        return _collect_reported(records, directions)
+        return _collect_reported(records, declared)
 
     metrics = {}
     for entry in parsed.metrics:
@@ -54,7 +52,7 @@ def read_gains(
             column = entry.scores.get(model, {})
             columns[model] = {party: math.nan if value is None else value for party, value in column.items()}
 
-        scores = PartyScores(entry.metric, entry.better, **columns)
+        scores = PartyScores(entry.metric, entry.better, traits=get_traits(entry.metric, declared), **columns)
         if scores.local and scores.outcomes:
             metrics[entry.metric] = scores
     return Gains(metrics, tuple(parsed.notes), parsed.labels)
@@ -62,7 +60,7 @@ def read_gains(
 
 def compare_models(
     models: Mapping[str, Scores],
-    directions: Mapping[str, Better],
+    declared: Declarations,
     notes: Sequence[str],
     labels: Mapping[str, str] | None = None,
 ) -> Gains:
@@ -70,11 +68,11 @@ def compare_models(
 
     Args:
         models: the scores of ``local`` and of the other models, all at the same parties.
-        directions: those that the learner's own metrics declare.
+        declared: what the learner's own metrics declare.
         notes, labels: as in :class:`Gains`.
     """
     names = dict.fromkeys(name for scores in models["local"].values() for name in values(scores))
-    ranked = rank_metrics(names, directions)
+    ranked = rank_metrics(names, declared)
     if not ranked:
         return Gains(notes=("The sites cannot be compared, because they report no metric with a known direction.",))
 
@@ -84,13 +82,13 @@ def compare_models(
         federated=models.get("federated"),
         personalized=models.get("personalized"),
         pooled=models.get("pooled"),
-        better=directions,
+        better=declared,
         notes=notes,
         labels=labels,
     )
 
 
-def _collect_reported(records: Sequence[RoundRecord], directions: Mapping[str, Better]) -> Gains | None:
+def _collect_reported(records: Sequence[RoundRecord], declared: Declarations) -> Gains | None:
     """Return the gains from the last federated evaluation, if the parties evaluated local models in it."""
     record = next((record for record in reversed(records) if record.parties), None)
     if record is None:
@@ -114,4 +112,4 @@ def _collect_reported(records: Sequence[RoundRecord], directions: Mapping[str, B
         models |= {"federated": common, "personalized": reports}
     elif any(tuned.values()):
         models["personalized"] = tuned
-    return compare_models(models, directions, [_REPORTED_NOTE.format(round=record.round)])
+    return compare_models(models, declared, [_REPORTED_NOTE.format(round=record.round)])

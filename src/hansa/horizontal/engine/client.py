@@ -84,7 +84,7 @@ from hansa.horizontal.engine.single_client import can_send_model, is_model_reque
 from hansa.learners.evaluation.metric_checks import NO_METRICS, check_metrics, check_training_metrics, release_notices
 from hansa.learners.evaluation.metric_distribution import add_total_weight
 from hansa.learners.evaluation.site_metrics import add_notices
-from hansa.learners.metrics import split_count
+from hansa.learners.metrics import own_metrics, split_count
 
 
 class TrainTask(Message, frozen=True):
@@ -732,7 +732,9 @@ async def compute_scores(
             metrics |= await evaluate_baselines(comparison, learner, me, task)
 
     metrics = add_total_weight(metrics, me.data.test)
-    released, examples = check_metrics(me.data.output_checker, metrics, me.data.test, examples)
+    released, examples = check_metrics(
+        me.data.output_checker, metrics, me.data.test, examples, declared=own_metrics(learner)
+    )
     return Scores(task.round, released, examples)
 
 

@@ -14,7 +14,8 @@ from hansa.config.settings import coerce_fields
 from hansa.core.params import Params
 from hansa.errors import ConfigError, nearest
 from hansa.learners.evaluation.metric_distribution import smaller_is_better
-from hansa.learners.metrics import Metric, direction
+from hansa.learners.metric_direction import is_ambiguous
+from hansa.learners.metrics import Metric, describe_guess, direction
 
 _USUAL_METRICS: Final = ("test_loss", "party_loss", "party_accuracy", "received_accuracy", "received_loss")
 
@@ -91,7 +92,13 @@ class EarlyStopping:
         Args:
             reported: the metrics that the run reports regularly.
             known: the metrics that the learner's settings define, by name.
+
+        Raises:
+            ConfigError: the metric's name suggests both directions, and nothing else tells.
         """
+        if is_ambiguous(self.metric):
+            self._require_direction(known)
+
         metric = self.metric
         if not self.ends and not metric.startswith("received_"):
             available = [name for name in (self.metric, *_USUAL_METRICS) if name in reported]
@@ -125,6 +132,9 @@ class EarlyStopping:
                 f"EarlyStopping: this run does not report '{self.metric}', so it would never stop; {why or hint}"
             )
 
+        self._require_direction(known)
+
+    def _require_direction(self, known: Mapping[str, Metric]) -> None:
         if self.mode == "auto" and direction(self.metric, known) is None:
             raise ConfigError(
                 f"EarlyStopping: is a larger '{self.metric}' better, or a smaller? Set mode to 'max' or 'min'"
@@ -152,3 +162,19 @@ class EarlyStopping:
     def _better(self, best: Best, value: float, other: float) -> bool:
         falls = self.falls if best.falls is None else best.falls
         return value < other if falls else value > other
+
+
+def describe_assumed_direction(rule: EarlyStopping, best: Best, known: Mapping[str, Metric]) -> str:
+    """Return a note if neither the rule nor the metric declares the direction that selects the best model; else empty."""
+    metric = best.metric or rule.metric
+    if metric == rule.metric and rule.mode != "auto":
+        return ""
+
+    if direction(metric, known) is None:
+        assumption = f"a larger {metric} is taken to be better"
+    else:
+        assumption = describe_guess(metric, known)
+
+    if not assumption:
+        return ""
+    return f"{assumption}. That selects the best model, so set stop.metric and stop.mode if it is wrong"

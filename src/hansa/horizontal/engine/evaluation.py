@@ -29,7 +29,7 @@ from hansa.core.tensor import Tensor
 from hansa.core.terms import PartyCount
 from hansa.core.update import Credit
 from hansa.errors import ConfigError, RunError, nearest
-from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
+from hansa.horizontal.engine.early_stopping import Best, EarlyStopping, describe_assumed_direction
 from hansa.horizontal.engine.encoded_buffers import describe_encoded_buffers
 from hansa.horizontal.engine.finishing import finish_scripts
 from hansa.horizontal.engine.local_baselines import PersonalizationBaselines, share_warm_start
@@ -40,6 +40,7 @@ from hansa.horizontal.engine.scoring import Scores as Scores  # noqa: PLC0414 - 
 from hansa.learners.evaluation.metric_checks import check_metrics, note_withheld
 from hansa.learners.evaluation.metric_distribution import pool_sums
 from hansa.learners.evaluation.pooled_roc import attach_counts, pool_counts
+from hansa.learners.metric_direction import DIRECTION_TOPIC
 from hansa.learners.metrics import Metric, own_metrics, split_count, values
 
 if TYPE_CHECKING:
@@ -328,7 +329,8 @@ async def report(
         if tested:
             measured = await me.compute(learner.evaluate, params, me.data.test)
             central, count = split_count(measured, me.data.test)
-            released, _ = check_metrics(me.data.output_checker, central, me.data.test, count)  # if a node is the server
+            checker = me.data.output_checker  # the server has one if it is a node
+            released, _ = check_metrics(checker, central, me.data.test, count, declared=metric_defs)
             metrics |= {f"test_{name}": value for name, value in values(released).items()}
         elif has_test_set and is_initial:
             local_part = "layers of the model" if partial else "the running statistics"
@@ -383,6 +385,10 @@ async def report(
         new_best = _update_best(settings, metric_defs, best, round, monitored, received, last)
         if last or rule.reached(new_best):
             notes |= run_notes
+
+    is_first_score = best.value is None and new_best.value is not None
+    if is_first_score and (assumption := describe_assumed_direction(rule, new_best, metric_defs)):
+        notes[DIRECTION_TOPIC] = assumption
 
     if last or rule.reached(new_best):
         if new_best.value is not None:

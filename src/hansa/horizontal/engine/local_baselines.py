@@ -29,7 +29,7 @@ from hansa.errors import ConfigError
 from hansa.horizontal.engine.logit_adjustment import find_output_bias, shift_logits, to_output_offsets
 from hansa.horizontal.engine.scoring import EvaluateTask
 from hansa.learners.evaluation.metric_checks import check_metrics
-from hansa.learners.metrics import WITHHELD, Metric, direction, split_count, values
+from hansa.learners.metrics import WITHHELD, Metric, direction, own_metrics, split_count, values
 from hansa.learners.training.local_models import train_alone
 
 StandardBaseline = Literal["global", "finetuned", "prior", "local", "knn_per"]
@@ -183,7 +183,9 @@ async def evaluate_baselines(
             measured, count = split_count(scores, me.data.test)
 
         # A baseline is reported without its sufficient statistics, but they show what its metrics rest on.
-        released, _ = check_metrics(me.data.output_checker, measured, me.data.test, count)
+        released, _ = check_metrics(
+            me.data.output_checker, measured, me.data.test, count, declared=own_metrics(learner)
+        )
         metrics |= {
             metric if metric == WITHHELD else f"{get_label(name)}_{metric}": value
             for metric, value in values(released).items()

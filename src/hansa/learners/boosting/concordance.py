@@ -63,4 +63,4 @@ def _rank(values: Array) -> Array:
     return ranks
 
 
-c_index = Metric(compute_c_index, "larger", "numbers")
+c_index = Metric(compute_c_index, "larger", "numbers", label="C-index", rank=4)

@@ -11,6 +11,7 @@ A party that withholds or changes anything adds the metric :data:`~hansa.learner
 
 These rules do not prevent differencing: the metrics of two models that differ on one row reveal that row's target. They
 also take the number of examples that a script reports on trust, and cannot tell what its own metrics rest on.
+Likewise, they trust a ``Metric`` in code that the node allows to say whether it is a mean.
 """
 
 from __future__ import annotations
@@ -34,19 +35,12 @@ from hansa.core.update import Update
 from hansa.learners.evaluation import calibration
 from hansa.learners.evaluation.metric_distribution import TOTAL_WEIGHT, list_sums
 from hansa.learners.evaluation.pooled_roc import split_counts
-from hansa.learners.metrics import MODEL_PREFIXES, WITHHELD, values
+from hansa.learners.metrics import MODEL_PREFIXES, WITHHELD, Declarations, get_traits, values
 
 NO_METRICS: Final = Released({})
 NOTICE_PREFIX: Final = "notice:"
 """Starts the name of a setting or flag that is sent in a message for metrics."""
 
-_MEANS_OVER_ALL_ROWS: Final = frozenset(
-    (
-        *("loss", "accuracy", "top5_accuracy", "log_loss", "cross_entropy", "brier", "r2"),
-        *("mean_squared_error", "mean_absolute_error", "mean_absolute_percentage_error", "root_mean_squared_error"),
-        *("mse", "mae", "mape", "rmse"),
-    )
-)
 _POOLED_ROC: Final = "pooled_roc_auc"
 _NOTE: Final = (
     "min_rows: some metrics would rest on too few rows, so their nodes withheld or coarsened them; the reported ones"
@@ -55,7 +49,12 @@ _NOTE: Final = (
 
 
 def check_metrics(
-    checker: OutputChecker | None, metrics: Mapping[str, float], examples: Examples, count: int
+    checker: OutputChecker | None,
+    metrics: Mapping[str, float],
+    examples: Examples,
+    count: int,
+    *,
+    declared: Declarations | None = None,
 ) -> tuple[Released, int]:
     """Return the metrics that may leave a party, and the number of examples to report with them.
 
@@ -64,6 +63,7 @@ def check_metrics(
         metrics: the metrics, with their sufficient statistics.
         examples: the examples on which they were measured.
         count: their number, which for lazy data only the learner knows.
+        declared: the learner's own metrics.
     """
     if checker is None or not checker.checks_training or not values(metrics):
         return Released(dict(metrics)), count
@@ -77,8 +77,8 @@ def check_metrics(
     is_changed = False
     for name, value in values(metrics).items():
         sums = np.array(list_sums(name, metrics))
-        is_mean = _get_stem(name) in _MEANS_OVER_ALL_ROWS
-        if is_mean:
+        own_name = name if declared and name in declared else _get_stem(name)
+        if get_traits(own_name, declared).is_mean:
             safe_sums: Array | None = sums
         else:
             safe_sums = None if has_small_class else _check_sums(name, sums, min_count)

@@ -11,7 +11,7 @@ import numpy as np
 from hansa.config import registry
 from hansa.core.examples import Examples
 from hansa.core.tensor import Array
-from hansa.learners.metrics import WITHHELD, Better, Metric, direction, values
+from hansa.learners.metrics import WITHHELD, Better, Declarations, Metric, direction, values
 
 TOTAL_WEIGHT: Final = "examples:weight"
 """The key of a party's total sample weight. Like every sufficient statistic, it is not reported as a metric."""
@@ -147,10 +147,10 @@ def _pool_metric(
     return pooled if math.isfinite(pooled) else None
 
 
-def smaller_is_better(metric: str, *, directions: Mapping[str, Better] | None = None) -> bool:
-    """Return whether lower values of the named metric are better, as for a loss. Declared ``directions`` precede its name.
+def smaller_is_better(metric: str, *, declared: Declarations | None = None) -> bool:
+    """Return whether lower values of the named metric are better, as for a loss. What is ``declared`` precedes its name.
 
     >>> smaller_is_better("test_loss"), smaller_is_better("party_perplexity"), smaller_is_better("accuracy")
     (True, True, False)
     """
-    return direction(metric, directions) == "smaller"
+    return direction(metric, declared) == "smaller"

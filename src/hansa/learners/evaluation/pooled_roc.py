@@ -26,7 +26,7 @@ from hansa.core.protocol import Progress
 from hansa.core.tensor import Array
 from hansa.errors import DataError
 from hansa.learners.evaluation.metric_distribution import list_sums
-from hansa.learners.metrics import WITHHELD, Metric, decided
+from hansa.learners.metrics import WITHHELD, Metric, decided, roc_auc
 
 BINS: Final = 128
 MAX_CLASSES: Final = 15
@@ -106,7 +106,16 @@ def _pooled_roc_auc(counts: Array) -> float:
 
 
 _pooled_roc_auc.__name__ = "pooled_roc_auc"
-pooled_roc_auc: Final = Metric(_pooled_roc_auc, "larger", "probabilities", count_scores)
+pooled_roc_auc: Final = Metric(
+    _pooled_roc_auc,
+    "larger",
+    "probabilities",
+    count_scores,
+    label=roc_auc.label,
+    long_label=roc_auc.long_label,
+    format="fraction",
+    is_primary=True,
+)
 
 
 def pool_counts(parties: Iterable[Mapping[str, float]]) -> list[float]:

@@ -28,7 +28,7 @@ from hansa.core.learner.script_reports import RunsScripts
 from hansa.core.params import Params
 from hansa.core.protocol import Protocol
 from hansa.core.rng import Key
-from hansa.learners.metrics import direction, list_declared_directions, rank_metrics, values
+from hansa.learners.metrics import direction, own_metrics, rank_metrics, values
 
 if typing.TYPE_CHECKING:
     from hansa.data.federated import Origin
@@ -130,10 +130,10 @@ def select_round(curve: Mapping[int, Mapping[str, float]], learner: Learner) -> 
     if math.isclose(last.get("loss", 0.0), best.get("loss", 0.0), rel_tol=_LOSS_TOLERANCE):
         return last_round
 
-    directions = list_declared_directions(learner)
-    for metric in rank_metrics(best, directions):
+    declared = own_metrics(learner)
+    for metric in rank_metrics(best, declared):
         improvement = best[metric] - last.get(metric, math.nan)
-        if direction(metric, directions) == "smaller":
+        if direction(metric, declared) == "smaller":
             improvement = -improvement
         if math.isfinite(improvement):
             return best_round if improvement > 0 else last_round

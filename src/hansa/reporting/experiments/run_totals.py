@@ -101,15 +101,15 @@ def summarize_run(run: SavedRun, target: tuple[str, float] | None) -> Row:
 
 def _find_final_and_best(run: SavedRun) -> tuple[dict[str, float | None], dict[str, float]]:
     """Return a run's :attr:`Row.final` and :attr:`Row.best`."""
-    directions = run.directions
+    declared = run.declared_metrics
     final: dict[str, float | None] = {}
     best: dict[str, float] = {}
     for record in run.records:
         for metric, raw in record.metrics.items():
             value = finite(raw)
             final[metric] = value
-            if value is not None and metric_series.is_quality_metric(metric, directions=directions):
-                better = min if smaller_is_better(metric, directions=directions) else max
+            if value is not None and metric_series.is_quality_metric(metric, declared=declared):
+                better = min if smaller_is_better(metric, declared=declared) else max
                 best[metric] = better(best.get(metric, value), value)
 
     return final, best
@@ -117,7 +117,7 @@ def _find_final_and_best(run: SavedRun) -> tuple[dict[str, float | None], dict[s
 
 def _find_target_round(run: SavedRun, metric: str, goal: float) -> TimeToTarget | None:
     """Return the first round in which a metric was at least as good as ``goal``; None if there is none."""
-    minimize = smaller_is_better(metric, directions=run.directions)
+    minimize = smaller_is_better(metric, declared=run.declared_metrics)
     seconds = 0.0
     for record in run.records:
         seconds += record.seconds

@@ -208,7 +208,7 @@ class ExperimentSummary:
 
 def _select_main_metric(runs: Sequence[SavedRun]) -> str:
     """Return the runs' main metric, if possible one that all of them have. A decentralized run, for one, has no central test."""
-    directions = {name: better for run in runs for name, better in run.directions.items()}
+    declared = {name: traits for run in runs for name, traits in run.declared_metrics.items()}
     records = [record for run in runs for record in run.records]
 
     shared_names = set(metric_series.list_metric_names(records))
@@ -221,8 +221,8 @@ def _select_main_metric(runs: Sequence[SavedRun]) -> str:
         names = [name for name in record.metrics if name in shared_names and not name.startswith("train_")]
         shared_records.append(replace(record, metrics={name: record.metrics[name] for name in names}))
 
-    shared_metric = metric_series.select_primary_metric(shared_records, directions=directions)
-    return shared_metric or metric_series.select_primary_metric(records, directions=directions) or "rounds"
+    shared_metric = metric_series.select_primary_metric(shared_records, declared=declared)
+    return shared_metric or metric_series.select_primary_metric(records, declared=declared) or "rounds"
 
 
 def find_axis(x: str, settings: Sequence[str]) -> str:

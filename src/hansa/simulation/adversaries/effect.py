@@ -23,7 +23,7 @@ from hansa.core.learner import SupportsPredict, uses_dp_sgd
 from hansa.data import FederatedData
 from hansa.errors import ConfigError, HansaError
 from hansa.learners.evaluation.metric_distribution import smaller_is_better
-from hansa.learners.metrics import list_declared_directions
+from hansa.learners.metrics import own_metrics
 from hansa.plan import Plan
 from hansa.plan.defaults import make_plain_mean
 from hansa.simulation.adversaries.coalitions import Coalition, get_attack_name
@@ -172,7 +172,7 @@ def remove_defence(plan: Plan) -> Plan:
 
 def select_harm_metric(clean: Run) -> str:
     """Return the test metric by which an attack's harm is judged, given a run without attacks; empty if there is none."""
-    metric = select_primary_metric(clean.history, directions=list_declared_directions(clean.plan.learner))
+    metric = select_primary_metric(clean.history, declared=own_metrics(clean.plan.learner))
     return "" if metric.startswith("train_") else metric  # the attackers report training metrics themselves
 
 
@@ -182,10 +182,10 @@ def _compare_quality(clean: Run, attacked: Run) -> tuple[bool | None, str]:
     if not metric:
         return None, "the run has no test metric"
 
-    directions = list_declared_directions(clean.plan.learner)
+    declared = own_metrics(clean.plan.learner)
     before = clean.metrics[metric]
     after = attacked.metrics.get(metric, math.nan)
-    is_harmed = is_degraded(before, after, minimize=smaller_is_better(metric, directions=directions))
+    is_harmed = is_degraded(before, after, minimize=smaller_is_better(metric, declared=declared))
     return is_harmed, f"{metric} is {after:.3f} with the attack and {before:.3f} without"
 
 

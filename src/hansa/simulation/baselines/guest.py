@@ -58,7 +58,7 @@ def train_guest_alone(
     note = f"Only the guest has labels. Its own model trains on the rows that the sites have in common, {noise}."
     gains = compare_models(
         {"local": {guest: alone}, "federated": {guest: select_test_metrics(run.metrics)}},
-        directions={},
+        declared={},
         notes=[note],
         labels={"local": "Guest's features only"},
     )

@@ -29,7 +29,7 @@ from hansa.core.site import uses_site
 from hansa.data import FederatedData
 from hansa.data.lazy.parties import LocalParties, pool_local
 from hansa.errors import ConfigError
-from hansa.learners.metrics import list_declared_directions
+from hansa.learners.metrics import own_metrics
 from hansa.learners.training.local_models import (
     MIN_ROWS_TO_VALIDATE,
     VALIDATION_FRACTION,
@@ -270,7 +270,7 @@ def _compare(
     if run.attack_effect is not None:
         notes.append("The comparison includes the corrupt sites. Local and pooled models train on unpoisoned rows.")
     notes += _describe_training(run.plan, data, [local[index] for index in federation.parties])
-    return compare_models(by_name, list_declared_directions(run.plan.learner), notes)
+    return compare_models(by_name, own_metrics(run.plan.learner), notes)
 
 
 def _describe_training(plan: Plan, data: FederatedData, local: Sequence[Trained]) -> list[str]:
