@@ -9,7 +9,7 @@ import pytest
 
 from hansa.core.protocol import Excused
 from hansa.deployment.wire.worker_messages import Began, Body, Delivery, Ended, Failed, Kept, Sent, Step, Stepped
-from hansa.deployment.worker import pipe
+from hansa.deployment.worker import pipe, report_buffer
 from hansa.errors import MessageError
 
 STEPS = [Began(0.0, True, b"secret"), Stepped(Step("took", 1.0, 7))]
@@ -19,11 +19,11 @@ EXCUSED = Sent("north", Body(Excused.tag, 1, b"1"), 1.0, b"trail")
 
 def collect_frames(turns, monkeypatch, delay=3600.0, **options):
     """Add each list of reports in an event-loop iteration of its own, and return the decoded frames."""
-    monkeypatch.setattr(pipe, "MAX_STEP_DELAY", delay)
+    monkeypatch.setattr(report_buffer, "MAX_STEP_DELAY", delay)
     frames = []
 
     async def report():
-        buffer = pipe.ReportBuffer(SimpleNamespace(write=frames.append), **options)
+        buffer = report_buffer.ReportBuffer(SimpleNamespace(write=frames.append), **options)
         for reports in turns:
             for message in reports:
                 buffer.add(message)

@@ -1,9 +1,12 @@
 """Length-prefixed framing between an owner process and its worker. The prefix is a little-endian uint64.
 
-A frame is a message, or one of two forms of plain MessagePack, which cost less and serve the messages of every round:
+A frame has one of four forms. The two in plain MessagePack cost less than Hansa's codec, so they serve every round.
 
-- ``HNSR`` and an array of (class index, fields) pairs: several of a worker's reports.
-- ``HNSD`` and the fields of a delivery to the worker.
+- Any message in Hansa's codec, in either direction.
+- ``HNSD`` and the fields of a delivery in MessagePack, to the worker.
+- ``HNSR`` and a MessagePack array of (class index, fields) pairs, from the worker. These are its *reports* of what the
+  party's program has done.
+- No bytes at all, which is :data:`RESET`.
 """
 
 from __future__ import annotations
@@ -15,18 +18,14 @@ from typing import Final, TypeAlias, final
 import msgspec
 
 from hansa.core.message import Message, decode, encode
-from hansa.core.protocol import Excused
-from hansa.deployment.wire.packets import PIECE_BYTES
-from hansa.deployment.wire.worker_messages import FROM_WORKER, TO_WORKER, Began, Delivery, Ended, Kept, Sent, Stepped
+from hansa.deployment.wire.worker_messages import FROM_WORKER, TO_WORKER, Delivery
 from hansa.errors import MalformedMessage, OversizedMessage
 
 MAX_FRAME_BYTES: Final = 1 << 28
 """Maximum frame size, 256 MiB, sized for a setup's messages. A party's large messages go through the spool."""
-MAX_STEP_DELAY: Final = 0.05
-"""Seconds for which a worker may hold back a report for which nobody waits."""
 RESET: Final = b""
 """The frame that asks a reusable worker to forget its run, and with which the worker confirms that it has."""
-_MAX_BUFFERED_BYTES: Final = 1 << 18
+
 _LENGTH = struct.Struct("<Q")
 _REPORTS_MAGIC: Final = b"HNSR"
 _DELIVERY_MAGIC: Final = b"HNSD"
@@ -41,8 +40,8 @@ _DELIVERY_DECODER: Final = msgspec.msgpack.Decoder(Delivery)
 class CoalescingWriter:
     """Joins the frames of one event-loop iteration into one write.
 
-    A write wakes the worker, which often takes over the writer's core. Messages that arrive together, such as the end of
-    one secure sum and the request for the next, would otherwise cost a switch to the worker and back for each.
+    A write wakes the worker, which often takes over the writer's core. Messages that arrive together would otherwise
+    cost a switch to the worker and back for each.
     """
 
     def __init__(self, writer: asyncio.StreamWriter) -> None:
@@ -97,6 +96,17 @@ def write_delivery(writer: Writer, delivery: Delivery) -> None:
     _write_frame(writer, _DELIVERY_MAGIC + _ENCODER.encode(delivery))
 
 
+def encode_report(report: Message) -> msgspec.Raw:
+    """Encode one of a worker's reports for :func:`write_reports`."""
+    class_index = _INDICES[type(report)]
+    return msgspec.Raw(_ENCODER.encode((class_index, report)))
+
+
+def write_reports(writer: Writer, reports: list[msgspec.Raw]) -> None:
+    """Send encoded reports to the owner process, in one frame."""
+    _write_frame(writer, _REPORTS_MAGIC + _ENCODER.encode(reports))
+
+
 def write_reset(writer: Writer) -> None:
     """Send :data:`RESET`."""
     _write_frame(writer, RESET)
@@ -114,6 +124,7 @@ def decode_from_owner(frame: bytes) -> Message:
     """
     if not frame.startswith(_DELIVERY_MAGIC):
         return decode(frame, TO_WORKER, own=True)
+
     try:
         return _DELIVERY_DECODER.decode(memoryview(frame)[len(_DELIVERY_MAGIC) :])
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -128,71 +139,9 @@ def decode_reports(frame: bytes) -> list[Message]:
     """
     if not frame.startswith(_REPORTS_MAGIC):
         return [decode(frame, FROM_WORKER)]
+
     try:
         pairs = _PAIRS_DECODER.decode(memoryview(frame)[len(_REPORTS_MAGIC) :])
         return [msgspec.msgpack.decode(fields, type=FROM_WORKER[index]) for index, fields in pairs]
     except (msgspec.DecodeError, IndexError, UnicodeDecodeError, RecursionError, TypeError, ValueError) as error:
         raise MalformedMessage(f"malformed reports: {error}") from None
-
-
-@final
-class ReportBuffer:
-    """Coalesces a worker's reports, in order, so that its owner wakes and commits once for all of them.
-
-    Reports are written when the program next waits. Steps alone wait for another report, or for :data:`MAX_STEP_DELAY`:
-    nothing outside the worker depends on them yet, so losing them equals a crash just before them.
-
-    The end of a secure sum waits in the same way. The server's ``Excused`` then shares a commit and a packet with its next
-    request, and the end of a client's program shares a commit with its next answer.
-
-    Args:
-        writer: the pipe to the owner process.
-        is_reusable: whether the run's workers may serve further runs. Only an idle worker can, so ``Excused`` is then written
-            at once, ahead of the end of the run.
-    """
-
-    def __init__(self, writer: asyncio.StreamWriter, *, is_reusable: bool = False) -> None:
-        self._writer = writer
-        self._is_reusable = is_reusable
-        self._loop = asyncio.get_running_loop()
-        self._reports: list[msgspec.Raw] = []
-        self._size = 0
-        self._flush_scheduled = False
-        self._timer: asyncio.TimerHandle | None = None
-
-    def add(self, report: Message) -> None:
-        """Queue a report."""
-        encoded = msgspec.Raw(_ENCODER.encode((_INDICES[type(report)], report)))
-        self._reports.append(encoded)
-        self._size += len(encoded)
-
-        if self._size >= _MAX_BUFFERED_BYTES:
-            self.flush()
-        elif self._flush_scheduled:
-            return
-        elif not self._can_wait(report):
-            self._flush_scheduled = True
-            self._loop.call_soon(self.flush)
-        elif self._timer is None:
-            self._timer = self._loop.call_later(MAX_STEP_DELAY, self.flush)
-
-    def _can_wait(self, report: Message) -> bool:
-        if isinstance(report, Sent):
-            return report.body.tag == Excused.tag and not self._is_reusable
-        if isinstance(report, Ended):
-            return report.result is None and report.saved is None
-        if isinstance(report, Kept):
-            return report.value.size <= PIECE_BYTES  # a larger value is stored after its message may have left
-        return isinstance(report, Began | Stepped)
-
-    def flush(self) -> None:
-        """Write the queued reports."""
-        if self._timer is not None:
-            self._timer.cancel()
-        if self._reports:
-            _write_frame(self._writer, _REPORTS_MAGIC + _ENCODER.encode(self._reports))
-
-        self._reports = []
-        self._size = 0
-        self._flush_scheduled = False
-        self._timer = None

@@ -42,6 +42,7 @@ from hansa.deployment.worker.data.connections import CONNECTIONS
 from hansa.deployment.worker.description import describe
 from hansa.deployment.worker.party import DeployedParty, Runtime
 from hansa.deployment.worker.preloading import preload, preload_paths
+from hansa.deployment.worker.report_buffer import ReportBuffer
 from hansa.deployment.worker.setup import EMPTY, Load, measure_binding, prepare, unusable
 from hansa.errors import ConfigError, MessageError
 
@@ -128,7 +129,7 @@ async def _serve(link: socket.socket, load: Load) -> None:
 
 async def _run_party(setup: Setup, load: Load, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     """Run a setup's party. This returns only after a reset, when nothing of the run is active any more."""
-    reports = pipe.ReportBuffer(writer, is_reusable=bool(setup.reusable))
+    reports = ReportBuffer(writer, is_reusable=bool(setup.reusable))
     try:
         _apply_limits(setup)
         compute_thread = _ComputeThread(setup.threads)
