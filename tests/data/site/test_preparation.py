@@ -93,7 +93,9 @@ def test_a_run_that_was_split_by_row_resumes_with_its_rows(tmp_path):
 def test_a_node_keeps_the_rows_and_columns_of_an_earlier_release(source):
     binding = Binding(f"{source}?target=sick", person="mrn")
     request = DataRequest.of(replace(FEDAVG, data=DataSpec("csv:pilot.csv?target=sick&drop=dose")))
-    now, before = (read_bound_data(binding, VersionCheck("00", "", predates_0_5=old), request) for old in (False, True))
+    now, before = (
+        read_bound_data(binding, VersionCheck("00", "", keeps_former_preparation=old), request) for old in (False, True)
+    )
 
     assert now.site.examples.features == ("patient", "rare")
     assert before.site.examples.features == ("patient", "dose", "rare")

@@ -79,10 +79,6 @@ class DataRequest:
             return replace(request, fallbacks=get_stated_options(plan))
         return replace(request, study=plan.study.with_options(resolve_options(plan)), split=get_split_settings(plan))
 
-    def as_before_0_5(self) -> DataRequest:
-        """Return the request of a run that an earlier release began, which must keep its rows and columns."""
-        return replace(self, fallbacks={}, is_horizontal=False, keeps_persons_together=False, task="")
-
 
 def _find_task(learner: Learner) -> str:
     """Return the task that a learner's loss implies; ``"auto"`` if it adapts to the target, or is the user's own."""

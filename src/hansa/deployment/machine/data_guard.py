@@ -81,8 +81,8 @@ class DataGuard:
         order = tuple(columns) if bound is None else bound.version.columns
 
         # Only a release without data versions has reviewed a run's data without binding one.
-        predates_0_5 = bool(columns or shape) if bound is None else bound.version.predates_0_5
-        check = VersionCheck(key, _digest_settings(binding), order, shape=shape, predates_0_5=predates_0_5)
+        is_former = bool(columns or shape) if bound is None else bound.version.keeps_former_preparation
+        check = VersionCheck(key, _digest_settings(binding), order, shape=shape, keeps_former_preparation=is_former)
         return {VERSION_CHECK: msgspec.to_builtins(check)}
 
     def require_version(self, spec: RunSpec) -> dict[str, Any]:

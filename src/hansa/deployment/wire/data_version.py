@@ -37,7 +37,8 @@ class DataVersion(msgspec.Struct, frozen=True):
         scope: how much of the content the fingerprint covers.
         settings: a digest of the binding's settings, which no run outlasts a change of.
         columns: the order in which a table's columns were used; empty for other data.
-        predates_0_5: whether the rows were prepared as before 0.5.0, which is so for a stored version without this field.
+        keeps_former_preparation: whether the rows were prepared as before 0.5.0, which is so for a stored
+            version without this field.
     """
 
     fingerprint: str
@@ -45,7 +46,7 @@ class DataVersion(msgspec.Struct, frozen=True):
     scope: Scope
     settings: str
     columns: tuple[str, ...] = ()
-    predates_0_5: bool = True
+    keeps_former_preparation: bool = msgspec.field(default=True, name="predates_0_5")
 
     def __str__(self) -> str:
         return f"{self.fingerprint} ({self.label})" if self.label else self.fingerprint
@@ -72,7 +73,8 @@ class VersionCheck(msgspec.Struct, frozen=True):
         columns: the order in which the run has used the table's columns so far.
         approved: the version that the run is bound to; None accepts any.
         shape: the shape that this node has reported for the run; None if it has reported none.
-        predates_0_5: whether an earlier release began the run, whose rows and columns must then stay as they were.
+        keeps_former_preparation: whether an earlier release began the run, whose rows and columns must then
+            stay as they were.
     """
 
     key: str
@@ -80,4 +82,4 @@ class VersionCheck(msgspec.Struct, frozen=True):
     columns: tuple[str, ...] = ()
     approved: DataVersion | None = None
     shape: DataShape | None = None
-    predates_0_5: bool = False
+    keeps_former_preparation: bool = msgspec.field(default=False, name="predates_0_5")

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, final
 
+from hansa._compat.data_requests import restore_former_preparation
 from hansa.config.source_strings import TABLE_SCHEMES, redact
 from hansa.data import Dataset
 from hansa.data.forms import add_plan_study
@@ -81,8 +82,8 @@ def read_bound_data(
         DataChangedError: the run is bound to another version, and may not continue on this one.
         DataError: the data cannot be used; the message is one line.
     """
-    if check is not None and check.predates_0_5:
-        request = request.as_before_0_5()
+    if check is not None and check.keeps_former_preparation:
+        request = restore_former_preparation(request)
 
     column_order = () if check is None else tuple(check.columns)
     read = partial(_read_sources, binding.for_request(request), request, column_order, cache)

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 import numpy as np
 from msgspec import structs
 
+from hansa._compat.data_requests import restore_former_preparation
 from hansa.core.examples import Shard, make_empty_like
 from hansa.data import Dataset, FederatedData
 from hansa.data.forms import convert_form
@@ -155,7 +156,7 @@ def read_as_in_run(table: Mapping[str, Any], read: Callable[[Mapping[str, Any]],
     try:
         return read(table)
     except DataError:  # the signature that the run has recorded tells the two preparations apart
-        return read({**table, REQUEST: table[REQUEST].as_before_0_5()})
+        return read({**table, REQUEST: restore_former_preparation(table[REQUEST])})
 
 
 def population(table: Mapping[str, Any]) -> tuple[FederatedData, str]:
