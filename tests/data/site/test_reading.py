@@ -89,13 +89,14 @@ def test_file_that_a_python_source_loads_is_screened_and_counted(tmp_path, file,
         call_back(**options)
 
 
-def test_skipped_row_of_a_python_source_counts_towards_its_version(tmp_path):
+def test_table_that_a_python_source_loads_counts_towards_its_version(tmp_path):
     path = write_table(tmp_path / "a.csv", gaps=1)
     binding = Binding(f"python:{__name__}:call_back", options={"path": str(path), "through": "load"})
     before = read_bound_data(binding, VersionCheck("00", ""), UNDER_DP)
 
-    path.write_text(path.read_text().replace("0,,0", "0,,1"))
+    # The arrays do not show a column's name, so only the table's digest can change the fingerprint.
+    path.write_text(path.read_text().replace("dose", "weight"))
     after = read_bound_data(binding, VersionCheck("00", ""), UNDER_DP)
 
     np.testing.assert_array_equal(after.site.divided.x, before.site.divided.x)
-    assert after.version != before.version
+    assert after.version.fingerprint != before.version.fingerprint
