@@ -1,6 +1,7 @@
 """The core does the README's job in a copy of the source without the five optional parts, and names a part that it lacks."""
 
 import contextlib
+import importlib
 import os
 import re
 import shutil
@@ -16,6 +17,7 @@ from safetensors.numpy import load_file
 
 import hansa
 from hansa._parts import PARTS
+from hansa.config.services import Service
 
 pytestmark = pytest.mark.slow
 
@@ -154,9 +156,10 @@ def test_core_alone_trains_the_same_model_in_simulation_and_on_nodes(complete, c
         requests.Session() as browser,
     ):
         browser.trust_env = False
-        page = browser.get(url, timeout=60)
-        assert "deployed" in page.text
-        assert "AUC" in browser.get(requests.compat.urljoin(url, "/runs/deployed"), timeout=60).text
+        origin, _, secret = url.partition("/login#")
+        browser.post(f"{origin}/login", data=secret, headers={"Origin": origin}, timeout=TIMEOUT).raise_for_status()
+        assert "deployed" in browser.get(origin, timeout=TIMEOUT).text
+        assert "AUC" in browser.get(f"{origin}/runs/deployed", timeout=TIMEOUT).text
 
 
 def test_submitter_learns_which_node_lacks_a_part(complete, core, tmp_path):
@@ -165,7 +168,8 @@ def test_submitter_learns_which_node_lacks_a_part(complete, core, tmp_path):
     with start_federation(complete, [complete, core, complete], tmp_path) as ada:
         output = complete.hansa(f"submit query.toml --data rows --fetch --home {ada}", succeeds=False)
 
-    assert re.search(f"north.*{ANALYTICS}", output), output
+    assert "north refused" in output
+    assert ANALYTICS in output
 
 
 @pytest.mark.parametrize(
@@ -198,8 +202,8 @@ def test_command_names_its_missing_part(core, line, part):
         ("from hansa.learners import Torch", ML),
         ("from hansa import analytics", ANALYTICS),
         ("import hansa.vertical.psi", VERTICAL),
-        ("from hansa import tune", RESEARCH),
-        ("from hansa import Fleet", FLEETS),
+        ("from hansa import grid", RESEARCH),
+        ("from hansa import device", FLEETS),
     ],
 )
 def test_import_names_its_missing_part(core, statement, part):
@@ -221,3 +225,17 @@ for module in pkgutil.walk_packages(hansa.__path__, "hansa."):
 """
     output = core.python("-c", program)
     assert "optional part" not in output, output
+
+
+def test_every_service_is_provided_by_a_part():
+    services = set()
+    for file in (SOURCE / "hansa").rglob("*.py"):
+        if "hansa.config.services import" in file.read_text(encoding="utf-8"):
+            module = importlib.import_module(".".join(file.relative_to(SOURCE).with_suffix("").parts))
+            services.update(value for value in vars(module).values() if isinstance(value, Service))
+
+    assert services
+    prefixes = tuple(f"{module}." for part in PARTS for module in part.modules)
+    for service in services:
+        assert f"{service.provider}.".startswith(prefixes)
+        assert service.load() is not None

@@ -63,7 +63,11 @@ PARTS: Final = (
             "hansa.analytics",
             "hansa.cross_validation",
         ),
-        adapters=("hansa.remote.queries",),
+        adapters=(
+            "hansa._compat.queries.footprints",
+            "hansa._compat.queries.table_one",
+            "hansa.remote.queries",
+        ),
     ),
     Part(
         name="vertical learning",
