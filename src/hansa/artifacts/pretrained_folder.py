@@ -6,7 +6,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from hansa.artifacts.saved_run import WRITE_PRETRAINED
+from hansa.core.introspection import implements
 from hansa.core.learner import Learner, SupportsNativeModel, has_local_statistics
+from hansa.core.learner.optional import HasModelSetting
 from hansa.core.learner.script_reports import RunsScripts
 from hansa.core.params import Params
 from hansa.core.protocol import Protocol
@@ -60,7 +62,8 @@ def _save_native_model(
         raise MissingExtra("save_pretrained", "lora") from error
 
     restore = with_standard_names(learner).to_native
-    save_pretrained(getattr(learner, "model", None), restore, params, folder, merge, classes)
+    model = learner.model if implements(learner, HasModelSetting) else None
+    save_pretrained(model, restore, params, folder, merge, classes)
 
 
 WRITE_PRETRAINED.provide(write)

@@ -47,6 +47,10 @@ class Component(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         reveals: a sentence on what a query's sums reveal beyond its result. The field ``names`` stands for the analyses.
         is_model: whether a query fits the coefficients of a formula, and gives its answer its own name as the kind.
         has_own_groups: whether a query interprets ``by`` itself, and is not repeated in each group.
+        bounds_persons: whether a learner's DP-SGD bounds the contribution of each person, and not only of each row.
+        has_known_batches: whether a learner batches lazy data as its settings or the party's loader say.
+        checked_settings: the settings whose import paths a learner validates itself, so that a policy need not list them.
+        takes_arguments: whether a learner passes its setting ``args`` to the user's code as a command line.
     """
 
     path: str
@@ -62,6 +66,10 @@ class Component(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     reveals: str = ""
     is_model: bool = False
     has_own_groups: bool = False
+    bounds_persons: bool = False
+    has_known_batches: bool = False
+    checked_settings: tuple[str, ...] = ()
+    takes_arguments: bool = False
 
 
 def _read_group(group: str) -> tuple[dict[str, Component], dict[str, str]]:

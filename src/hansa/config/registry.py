@@ -24,8 +24,8 @@ from importlib.metadata import EntryPoint, entry_points
 from types import ModuleType
 from typing import Any, Final, get_args
 
-from hansa.config import spellings
-from hansa.config.built_in_entries import ENTRIES, UNLISTED, Group
+from hansa.config import built_in_entries, spellings
+from hansa.config.built_in_entries import ENTRIES, UNLISTED, Component, Group
 from hansa.errors import ConfigError, nearest
 
 GROUPS: Final[tuple[str, ...]] = get_args(Group)
@@ -200,6 +200,11 @@ def standard_name(group: str, name: str) -> str:
         if former == normalized:
             return standard
     return name
+
+
+def find_learner_entry(name: str) -> Component | None:
+    """Return what is known of a built-in learner without importing its library; None for any other name."""
+    return built_in_entries.COMPONENTS["learners"].get(standard_name("learners", name))
 
 
 def suggest(group: str, name: str) -> str:

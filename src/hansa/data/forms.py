@@ -30,7 +30,14 @@ import numpy.typing as npt
 from msgspec import structs
 
 from hansa.config.source_strings import TABLE_SCHEMES, add_scheme
-from hansa.core.capabilities import OPTIONS, DataDescription, check_components, get_stage_facts, list_requirements
+from hansa.core.capabilities import (
+    OPTIONS,
+    DataDescription,
+    check_components,
+    get_learner_facts,
+    get_stage_facts,
+    list_requirements,
+)
 from hansa.core.examples import Examples, Shard
 from hansa.core.learner import Learner, SupportsGradients, SupportsPredict
 from hansa.core.pipeline import stages
@@ -67,7 +74,7 @@ def choose_form(plan: Plan) -> Form:
     if names_table and plan.protocol.scaling_request.standardizes:  # float32 would round a column with a large offset
         return "float64"
 
-    if facts.reads_float64 or ("learner" in plan.protocol.uses and getattr(plan.learner, "reads_float64", False)):
+    if facts.reads_float64 or ("learner" in plan.protocol.uses and get_learner_facts(plan.learner).reads_float64):
         return "float64"
     return "features"
 

@@ -26,7 +26,9 @@ from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import TRAINING_OPTIONS, Feature, Requirements, check_components
 from hansa.core.encoded_tensors import omit_buffers
 from hansa.core.frozen_tensors import FrozenTensors
+from hansa.core.introspection import implements
 from hansa.core.learner import Learner, get_full_model, uses_dp_sgd
+from hansa.core.learner.optional import SupportsScaling
 from hansa.core.message import Message, check_scalar_count
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast
@@ -155,7 +157,7 @@ class Distilling(Protocol):
 
     @property
     def agrees_on_scaling(self) -> bool:
-        return all(hasattr(learner, "applies_scaling") for learner in self.method.learners.values())
+        return all(implements(learner, SupportsScaling) for learner in self.method.learners.values())
 
     def terms(self) -> Terms:
         return Terms(self.method.rounds, self.deadline, cohort=None, quorum=self.quorum)

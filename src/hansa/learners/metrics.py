@@ -39,6 +39,7 @@ import numpy as np
 
 from hansa.config import registry, validation
 from hansa.config.schema import ASIDE
+from hansa.core.capabilities import get_learner_facts
 from hansa.core.examples import Examples, LocalData
 from hansa.core.tensor import Array, softmax
 from hansa.errors import ConfigError, DataError, nearest
@@ -793,7 +794,7 @@ def _is_applicable(metric: Metric, is_regression: bool, has_probabilities: bool)
 def own_metrics(learner: object) -> dict[str, Metric]:
     """Return the :class:`Metric` objects that a learner's settings hold or name, by their names in the results."""
     metrics = {}
-    for spec in getattr(learner, "metrics", None) or ():
+    for spec in get_learner_facts(learner).metrics or ():
         if isinstance(spec, Metric):
             metrics[spec.name] = spec
         elif isinstance(spec, str) and ":" in spec:

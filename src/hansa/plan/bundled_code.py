@@ -5,11 +5,13 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from hansa.config.bundles.folder import collect_bundle
 from hansa.config.bundles.format import DIGEST, Bundle, Code
 from hansa.config.services import Service
+from hansa.core.capabilities import get_learner_facts
+from hansa.core.introspection import implements
 from hansa.core.learner import Learner
 
 _USER_CODE: Final = re.compile(r"(?!(hansa|sklearn|torch|hf|sha256)[.:])[A-Za-z_][\w.]*:[A-Za-z_][\w.]*|.+\.py")
@@ -60,15 +62,29 @@ def names_user_code(setting: Any) -> bool:
     return isinstance(setting, str) and _USER_CODE.fullmatch(setting) is not None
 
 
+class SupportsBundles(Protocol):
+    """A learner that can run the code of a bundle itself."""
+
+    def with_code(self, code: Code | None) -> Learner:
+        """Return the learner that is bound to this bundle, or with None to no bundle."""
+        ...
+
+
+def get_written_learner(learner: Learner) -> Learner | Mapping[str, Any]:
+    """Return the learner as the user wrote it: for the stand-in of a bundle's learner, that is its table."""
+    table = get_learner_facts(learner).bundled_table
+    return learner if table is None else table
+
+
 def bind_learner(learner: Any, code: Code | None) -> Any:
     """Return the learner that runs ``code``. With None, a learner that was bound to a bundle is released from it.
 
     Raises:
         ConfigError: the learner cannot run from a bundle.
     """
-    if code is not None and not hasattr(learner, "with_code"):
+    if code is not None and not implements(learner, SupportsBundles):
         learner = wrap_learner(learner, code)
-    return learner.with_code(code) if hasattr(learner, "with_code") else learner
+    return learner.with_code(code) if implements(learner, SupportsBundles) else learner
 
 
 def wrap_learner(learner: Learner | Mapping[str, Any], code: Code) -> Any:

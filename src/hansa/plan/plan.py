@@ -21,10 +21,12 @@ from hansa.config.settings import coerce_fields
 from hansa.config.spellings import Spelling
 from hansa.config.toml import read_toml_text, tables_of, to_toml
 from hansa.config.validation import choice
-from hansa.core.capabilities import check_components, get_client_weights, list_requirements
+from hansa.core.capabilities import check_components, get_client_weights, get_learner_facts, list_requirements
 from hansa.core.held_out import HeldOut
 from hansa.core.initial_model import files_of
+from hansa.core.introspection import implements
 from hansa.core.learner import Learner, uses_dp_sgd
+from hansa.core.learner.optional import SupportsTargetScaling
 from hansa.core.model.roles import TensorSpec, list_tensors
 from hansa.core.params import Params
 from hansa.core.pipeline import Pipeline, stages
@@ -36,7 +38,7 @@ from hansa.core.study import STUDY_KEYS, Study, parse_study
 from hansa.core.update import Update
 from hansa.errors import ConfigError, PlanError
 from hansa.plan import checks, digests
-from hansa.plan.bundled_code import bind_learner, names_user_code, resolve_code
+from hansa.plan.bundled_code import bind_learner, get_written_learner, names_user_code, resolve_code
 from hansa.plan.data_spec import DataSpec
 from hansa.plan.defaults import NoLearner, add_implied_clip, make_plain_mean
 from hansa.plan.editions import apply_edition
@@ -201,7 +203,7 @@ class Plan:
             return self._check_adapted_parts()
         except ConfigError as error:
             # The stand-in for a bundle's model, which holds only its table, supports less than the model itself would.
-            is_bundled_model = self.code and hasattr(self.learner, "table")
+            is_bundled_model = self.code and get_learner_facts(self.learner).bundled_table is not None
             if isinstance(error, PlanError) and not is_bundled_model:
                 raise
 
@@ -282,14 +284,14 @@ class Plan:
         """Return whether the plan has a learner whose settings name the user's own code."""
         if "learner" not in self.protocol.uses:
             return False
-        return names_user_code(schema.write(getattr(self.learner, "table", self.learner)))
+        return names_user_code(schema.write(get_written_learner(self.learner)))
 
     def _adapt_parts(self) -> None:
         """Change the protocol and the aggregation as the privacy budget, the constructions and the weights require."""
         self._set(**self.protocol.fill_defaults(self.aggregation, self.privacy), learner=adapt_to_outcome(self))
 
         # A budget for whole clients adds its own clipping, whose norm scales the noise.
-        is_standardized = bool(self.preparation) and hasattr(self.learner, "rescale_outputs")
+        is_standardized = bool(self.preparation) and implements(self.learner, SupportsTargetScaling)
         has_client_budget = getattr(self.privacy, "unit", "") == "client"
         parts = add_implied_clip(self.protocol, stages(self.aggregation), is_standardized and not has_client_budget)
         if len(parts) > len(stages(self.aggregation)):
@@ -343,7 +345,7 @@ class Plan:
         if files_of(self.inputs) and not starts_from_model:
             errors.append("[inputs] names a model file, but no party in this protocol starts from a model")
 
-        if getattr(self.learner, "skip_secagg_mod", False) and not self.aggregation.is_secure:
+        if get_learner_facts(self.learner).skips_own_masking and not self.aggregation.is_secure:
             errors.append(
                 "skip_secagg_mod would reveal the updates that the app's mod hides; aggregate with secure_sum, or remove"
                 " both the setting and the mod"
@@ -435,13 +437,13 @@ class Plan:
     @property
     def sends_histograms(self) -> bool:
         """Whether the parties report their test scores as histograms, for the metric ``pooled_roc_auc``."""
-        metrics = getattr(self.learner, "metrics", None) or ()
+        metrics = get_learner_facts(self.learner).metrics or ()
         return any(str(getattr(metric, "name", metric)).endswith("pooled_roc_auc") for metric in metrics)
 
     @property
     def sends_calibration(self) -> bool:
         """Whether the parties report their test rows and events by predicted risk, for the metric ``calibration_error``."""
-        return "calibration_error" in (getattr(self.learner, "metrics", None) or ())
+        return "calibration_error" in (get_learner_facts(self.learner).metrics or ())
 
     @property
     def held_out(self) -> HeldOut | None:
@@ -590,7 +592,7 @@ def plain(plan: Plan, defaults: bool = False) -> dict[str, Any]:
     table["protocol"] = schema.write(plan.protocol, defaults)
     if "learner" in plan.protocol.uses:
         # A bundle's learner is not built on this machine, and holds the table that it was given.
-        learner = getattr(plan.learner, "table", plan.learner) if plan.code else plan.learner
+        learner = get_written_learner(plan.learner) if plan.code else plan.learner
         table["learner"] = schema.write(learner, defaults)
 
     if "aggregation" in plan.protocol.uses or plan.aggregation != make_plain_mean():

@@ -12,6 +12,7 @@ import numpy as np
 
 from hansa.artifacts import model_file
 from hansa.config import schema
+from hansa.core.capabilities import get_learner_facts
 from hansa.core.editions import LATEST_EDITION
 from hansa.core.examples import Examples
 from hansa.core.initial_model import GRAPHS, UNTRAINED
@@ -38,16 +39,6 @@ from hansa.plan.fleet_services import TRY_EXPORT, WRITE_EXPORT, TrialExport
 from hansa.simulation.inputs import align_to_earlier
 from hansa.simulation.plan_data import load_data, prepare_data
 
-_TRAINING_SETTINGS: Final = (
-    "optimizer",
-    "batch_size",
-    "epochs",
-    "steps",
-    "drop_last",
-    "max_grad_norm",
-    "layer_lr_scales",
-    "unfreeze_at_round",
-)
 _MODEL_INPUTS: Final = ("model", "layers")
 _MAX_NAME_BYTES: Final = 32_000
 """Every task carries the names of the features and of the classes, and no cache holds a task. Longer lists are left out."""
@@ -195,7 +186,7 @@ def write_export(
     constants, tied_weights = _split_unshared(plan.learner, full_model)
     for warning in list_warnings(export):
         notify(f"warning: {warning}")
-    if getattr(plan.learner, "metrics", None):
+    if get_learner_facts(plan.learner).metrics:
         notify(
             "warning: devices and the hub measure only the loss and the accuracy, and not the learner's other metrics"
         )
@@ -228,7 +219,19 @@ def write_export(
 
 def _read_settings(learner: Learner, export: FleetExport) -> dict[str, Any]:
     """Return the settings that the stand-in takes over from a learner."""
-    settings = {name: getattr(learner, name) for name in _TRAINING_SETTINGS if hasattr(learner, name)}
+    facts = get_learner_facts(learner)
+    declared = {
+        "optimizer": facts.optimizer,
+        "batch_size": facts.batch_size,
+        "epochs": facts.epochs,
+        "steps": facts.steps,
+        "drop_last": facts.drop_last,
+        "max_grad_norm": facts.max_grad_norm,
+        "layer_lr_scales": facts.layer_lr_scales,
+        "unfreeze_at_round": facts.unfreeze_at_round,
+    }
+    settings = {name: value for name, value in declared.items() if value is not None}
+
     if isinstance(learner, SupportsOutputScale):
         interface = export.graphs.interface
         x = np.zeros((interface.rows, *interface.x.shape), interface.x.dtype)

@@ -18,6 +18,7 @@ from hansa.config.plan_files import replace_files_by_digest
 from hansa.config.respell import to_canonical
 from hansa.config.settings import shown
 from hansa.config.toml import tables_of
+from hansa.core.capabilities import get_learner_facts
 from hansa.core.pipeline import stages
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.placement import Deployment, Placement
@@ -370,7 +371,7 @@ def _builds_model_here(plan: Plan, build_model: bool) -> bool:
     """Return whether the submitter builds the initial model: on request, or because the server may not."""
     if plan.protocol.builds_model:
         return False
-    return build_model or not getattr(plan.learner, "server_builds", True)
+    return build_model or get_learner_facts(plan.learner).needs_initial_model
 
 
 def _format_for_hub(source: PlanSource, inputs: Mapping[str, str] | None) -> str:
@@ -407,5 +408,5 @@ def _needs_bundle_model(plan: Plan) -> bool:
         return False
 
     # Only a wrapped learner converts a model file; a script or a Flower app takes it as it is.
-    needs_conversion = "model" in plan.files and hasattr(plan.learner, "table")
+    needs_conversion = "model" in plan.files and get_learner_facts(plan.learner).bundled_table is not None
     return "model" not in plan.inputs or needs_conversion

@@ -13,6 +13,7 @@ from typing import Any, Final
 from hansa.config.plan_files import resolve_option_paths, resolve_source_paths
 from hansa.config.source_strings import TABLE_SCHEMES, split_source
 from hansa.core import fitted_steps
+from hansa.core.capabilities import get_learner_facts
 from hansa.core.disclosure.checker import NEW_NODE_CHECKER
 from hansa.core.examples import Examples, Shard, require_independent_rows
 from hansa.core.protocol import get_protocol_facts
@@ -456,8 +457,7 @@ def require_stable_preprocessing(plan: Plan, data: FederatedData) -> None:
 
     trains = "learner" in plan.protocol.uses
 
-    # A learner whose ``classes`` setting is unset takes their number from the labels.
-    counts_classes = trains and not getattr(plan.learner, "classes", True)
+    counts_classes = trains and get_learner_facts(plan.learner).infers_classes
 
     step = find_dependence(data, plan.dp_unit, trains=trains, counts_classes=counts_classes)
     try:

@@ -48,6 +48,7 @@ def adapt_learner_facts(learner: object) -> LearnerFacts:
         expects_classes=hasattr(learner, "classes") and not hasattr(learner, "loss"),
         infers_classes=isinstance(classes, int | Sequence | None) and not classes,
         infers_loss=getattr(learner, "infers_loss", False),
+        reads_float64=getattr(learner, "reads_float64", False),
         tree_params=getattr(learner, "params", {}) if grows_trees else {},
         needs_initial_model=not getattr(learner, "server_builds", True),
         skips_own_masking=getattr(learner, "skip_secagg_mod", False),

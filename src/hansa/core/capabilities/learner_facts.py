@@ -21,6 +21,7 @@ class LearnerFacts:
         expects_classes: whether it has no setting for the loss, and takes a table's target as classes.
         infers_classes: whether it takes the number of classes from the labels, which DP does not cover.
         infers_loss: whether a plan may replace the loss of its trees by the one for the plan's outcome.
+        reads_float64: whether it takes a table's features in float64, and not rounded to float32.
         tree_params: the parameters that it passes to a library of boosted trees.
         needs_initial_model: whether the submitter must build the initial model, because the server may not.
         skips_own_masking: whether it turns off the secure aggregation in the user's code, so that the plan must provide one.
@@ -39,6 +40,7 @@ class LearnerFacts:
     expects_classes: bool = False
     infers_classes: bool = False
     infers_loss: bool = False
+    reads_float64: bool = False
     tree_params: Mapping[str, Any] = field(default_factory=dict)
 
     needs_initial_model: bool = False

@@ -28,6 +28,7 @@ from hansa.core.capabilities import get_stage_facts
 from hansa.core.examples import Examples
 from hansa.core.extra_tensors import Payload, SentExtra, WithExtras
 from hansa.core.learner import Learner, LocalWork, has_local_statistics, uses_dp_sgd
+from hansa.core.learner.optional import keeps_statistics
 from hansa.core.learner.script_reports import ENDING, Ending, RunsScripts
 from hansa.core.message import Message
 from hansa.core.model.roles import has_local_tensors
@@ -176,7 +177,7 @@ def make_client_role(
         local = ClientRound(server_state.round, server_state.params, {}, {}, data=examples)
         return fine_tune(algorithm, learner, local, rng)
 
-    has_personal_model = algorithm.may_personalize or getattr(learner, "keeps_statistics", False)
+    has_personal_model = algorithm.may_personalize or keeps_statistics(learner)
     return Role(
         _Client(algorithm, learner, aggregation, allowance, broadcast, comparison, origin, agreement),
         sent_by("server", kinds=(*invitations, *aggregation.answers)),

@@ -34,6 +34,7 @@ from hansa.core.capabilities import (
 from hansa.core.encoded_tensors import omit_buffers
 from hansa.core.frozen_tensors import FrozenTensors
 from hansa.core.learner import Learner, get_full_model, uses_dp_sgd
+from hansa.core.learner.optional import keeps_statistics
 from hansa.core.learner.script_reports import RunsScripts
 from hansa.core.params import Layout, Params
 from hansa.core.party import Party, require_fits
@@ -299,7 +300,7 @@ class Synchronous(ValuesClients):
 
         check_components(self, learner)
         algorithm = add_local_tensors(self.algorithm(learner), learner)
-        if algorithm.may_personalize or not algorithm.sends_model or getattr(learner, "keeps_statistics", False):
+        if algorithm.may_personalize or not algorithm.sends_model or keeps_statistics(learner):
             raise ConfigError(
                 "attribution: retraining scores one global model, but here each site has its own; use FedAvg, and no local tensors"
             )

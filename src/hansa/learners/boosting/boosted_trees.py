@@ -173,7 +173,11 @@ class BoostedTrees:
     def facts(self) -> LearnerFacts:
         """Return the settings that others need to know."""
         return LearnerFacts(
-            loss=self.loss, metrics=self.metrics, infers_classes=not self.classes, infers_loss=self.infers_loss
+            reads_float64=self.reads_float64,
+            loss=self.loss,
+            metrics=self.metrics,
+            infers_classes=not self.classes,
+            infers_loss=self.infers_loss,
         )
 
     def init(self, rng: Key, example: Examples) -> Params:

@@ -144,7 +144,7 @@ class LibraryTrees(GrowsTrees):
 
     def facts(self) -> LearnerFacts:
         """Return the settings that others need to know."""
-        return LearnerFacts(metrics=self.metrics, tree_params=self.params)
+        return LearnerFacts(reads_float64=self.reads_float64, metrics=self.metrics, tree_params=self.params)
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return a model without trees."""

@@ -26,7 +26,7 @@ from hansa.client.session import get_session
 from hansa.config import registry, schema
 from hansa.config.bundles.format import Bundle, Code
 from hansa.config.respell import to_canonical
-from hansa.core.capabilities import BASIC_FEATURES, Capabilities, Feature, check_work, get_capabilities
+from hansa.core.capabilities import BASIC_FEATURES, Capabilities, Feature, LearnerFacts, check_work, get_capabilities
 from hansa.core.encoded_tensors import decode_tensors
 from hansa.core.examples import Examples, LocalData
 from hansa.core.initial_model import serialize_layout
@@ -43,6 +43,7 @@ from hansa.core.learner import (
     check_weights,
     uses_dp_sgd,
 )
+from hansa.core.learner.optional import keeps_statistics
 from hansa.core.model.roles import has_local_tensors
 from hansa.core.params import Layout, Params
 from hansa.core.renames.classes import keep_former_names
@@ -156,6 +157,10 @@ class Bundled:
             limited_by="code",
             data_options=("weight", "missing", "event"),
         )
+
+    def facts(self) -> LearnerFacts:
+        """Return the settings that others need to know."""
+        return LearnerFacts(bundled_table=self.table)
 
     def check_weights(self) -> None:
         """Accept sample weights; the wrapped learner checks them when it trains."""
@@ -384,7 +389,7 @@ def _build_learner(table: Mapping[str, Any], provides: Callable[[str], bool]) ->
             "DP-SGD gives no guarantee with a code bundle, whose code sees every example; use client-level DP, or"
             " install the model at the nodes"
         )
-    if isinstance(learner, TreeLearner) or has_local_tensors(learner) or getattr(learner, "keeps_statistics", False):
+    if isinstance(learner, TreeLearner) or has_local_tensors(learner) or keeps_statistics(learner):
         raise ConfigError("a code bundle supports neither trees nor tensors that stay local; use the learner script")
 
     optimizer = get_capabilities(learner).optimizer

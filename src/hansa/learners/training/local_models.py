@@ -59,8 +59,9 @@ def remove_dp_sgd(learner: Learner) -> Learner:
 
     # The built-in learners store the setting under its former name.
     private_learner: Any = learner
+    settings = dataclasses.fields(private_learner) if dataclasses.is_dataclass(type(learner)) else ()
     for name in ("private", "dp_sgd"):
-        if name in getattr(learner, "__dataclass_fields__", {}):
+        if any(setting.name == name for setting in settings):
             plain_learner: Learner = dataclasses.replace(private_learner, **{name: None})
             return plain_learner
     return learner

@@ -13,6 +13,7 @@ from types import ModuleType
 from typing import Final
 
 from hansa.config.services import Service
+from hansa.core.capabilities import get_learner_facts
 from hansa.errors import MissingPart
 
 CHECK_TORCH_FORK: Final[Service[Callable[[ModuleType], bool]]] = Service("hansa.simulation.workers.torch_fork_check")
@@ -29,8 +30,7 @@ def explain_unsafe_fork(learner: object) -> str:
     if torch is None:
         return ""
 
-    for part in (learner, getattr(learner, "head", None)):
-        device = str(getattr(part, "device", "cpu"))
+    for device in map(str, get_learner_facts(learner).list_devices()):
         if device == "auto":
             uses_accelerator = torch.cuda.is_available()
         else:

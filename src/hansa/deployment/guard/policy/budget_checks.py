@@ -7,7 +7,6 @@ holds under one neighbouring *relation*: a unit, example or client, and an adjac
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
 
 from hansa.config import registry
 from hansa.core.privacy.claim import format_scope
@@ -19,14 +18,11 @@ from hansa.privacy import phrases
 from hansa.privacy.renyi_filter import RELATIONS, Expense, compose_deltas, find_relation, lifetime, list_charges
 from hansa.privacy.statement import Statement
 
-_LEARNERS_BY_PERSON: Final = ("linear", "softmax", "mlp", "pretrained", "torch", "torch_loop")
-"""These learners' DP-SGD bounds each person's contribution."""
-
 
 def bounds_persons(plan: PlanSummary, statement: Statement | None) -> bool:
     """Return whether a plan's DP claims hold for all rows of a person. One for a whole site always does."""
-    learners = [registry.standard_name("learners", name) for name in (plan.learner, *plan.own_learners) if name]
-    by_learner = all(name in _LEARNERS_BY_PERSON for name in learners)
+    learners = [registry.find_learner_entry(name) for name in (plan.learner, *plan.own_learners) if name]
+    by_learner = all(learner is not None and learner.bounds_persons for learner in learners)
     by_protocol = plan.safeguards is not None and plan.safeguards.noise_bounds_persons
 
     row_claims = [claim for claim in statement.dp if claim.unit != "client"] if statement else []
@@ -36,7 +32,7 @@ def bounds_persons(plan: PlanSummary, statement: Statement | None) -> bool:
 def require_bounded_persons(policy: Policy, plan: PlanSummary, statement: Statement | None, data: str) -> None:
     """Raise ``PolicyRefused`` if a dataset that names its persons has a budget, and the plan's noise covers only a row."""
     if policy.limit_of(data) is not None and not bounds_persons(plan, statement):
-        remedy = f"use a built-in protocol, and for DP-SGD one of the learners {', '.join(_LEARNERS_BY_PERSON)}"
+        remedy = "use a built-in protocol, and for DP-SGD one of the learners linear, softmax, mlp, pretrained, torch, torch_loop"
         refuse(policy, "max_epsilon", f"is a budget per person, but the plan's noise covers only one row; {remedy}")
 
 

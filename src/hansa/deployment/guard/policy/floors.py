@@ -178,7 +178,9 @@ def find_lazy_violation(floors: Floors, plan: PlanSummary, smallest_batch: int |
     minimum = floors.min_batch_size
     if not plan.learner or minimum == 1:
         return ""
-    if plan.own_learners or registry.standard_name("learners", plan.learner) not in ("torch", "torch_loop"):
+
+    learner = registry.find_learner_entry(plan.learner)
+    if plan.own_learners or learner is None or not learner.has_known_batches:
         return f"= {minimum} cannot be enforced on lazy data that this learner batches itself; use torch or torch_loop"
 
     if smallest_batch is None:
