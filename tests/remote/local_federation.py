@@ -36,6 +36,8 @@ def write_tables(folder: Path) -> dict[str, dict[str, str]]:
 def use_federation(
     folder: Path, cell: Callable[[Federation], None], approval: Any = "automatic", test: float = 0.0, **policy: Any
 ) -> None:
+    policy.setdefault("code", ("sha256:*",))
+
     async def in_notebook() -> None:
         fed = hs.connect(folder / "homes" / "hub")
         while not all(node.datasets for node in fed.nodes()):  # noqa: ASYNC110
@@ -48,9 +50,7 @@ def use_federation(
             for name, sources in write_tables(folder).items():
                 running.workers[name] = InlineWorkers(loading.load_serialized)
                 data = {key: binding.Binding(source, test=test, publish=True) for key, source in sources.items()}
-                await running.start_node(
-                    name, NodeSettings(data, replace(ANYTHING, approval=approval, code=("sha256:*",), **policy))
-                )
+                await running.start_node(name, NodeSettings(data, replace(ANYTHING, approval=approval, **policy)))
             await asyncio.to_thread(asyncio.run, in_notebook())
 
     drive(scenario(), 300)
