@@ -70,14 +70,16 @@ def test_data_version_and_sketches_do_not_depend_on_the_plan():
     source = hs.data.load(make_tables()).partition(hs.data.ByColumn("file"))
 
     def review(plan):
-        _, read = load_source(
-            make_tables(), {"study": plan.study}, ReadContext(is_private=False, for_query=True, column_order=())
-        )
-        assert read.digests
+        context = ReadContext(is_private=False, for_query=True, column_order=())
+        digests = [
+            load_source(frame, {"study": plan.study}, context).report.digests for frame in make_tables().values()
+        ]
+        assert all(digests)
+
         shard = prepare_data(plan, source).shard(0)
         own, of_earlier = sketch_plan(plan, shard, request, "version")
         assert of_earlier.sketches
-        return read.digests, own.table, of_earlier
+        return digests, own.table, of_earlier
 
     assert review(make_query()) == review(make_query(("age",), ()))
 

@@ -56,7 +56,7 @@ def return_to_user(loaded: Loaded[Data]) -> Data:
 
 
 def make_entry_point(name: str, read: Callable[..., Loaded[Data]]) -> Callable[..., Data]:
-    """Return the public function ``name(rest, **options)`` of a reader ``read(rest, context, **options)``."""
+    """Return the public function ``name(rest, **options)`` of a dataset's reader ``read(rest, context, **options)``."""
 
     @wraps(read)
     def entry_point(rest: str, **options: Any) -> Data:
@@ -64,6 +64,6 @@ def make_entry_point(name: str, read: Callable[..., Loaded[Data]]) -> Callable[.
 
     # Option validation and `hansa list` read the signature.
     location, _, *options = inspect.signature(read).parameters.values()
-    vars(entry_point)["__signature__"] = inspect.Signature([location, *options])
+    vars(entry_point)["__signature__"] = inspect.Signature([location, *options], return_annotation="Dataset")
     entry_point.__name__ = entry_point.__qualname__ = name
     return entry_point

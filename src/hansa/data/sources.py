@@ -45,9 +45,10 @@ from hansa.data.readers.building import build_dataset
 from hansa.data.readers.csv import get_stem
 from hansa.data.readers.formats import table_sources
 from hansa.data.readers.formats.files import expand_glob, name_files, require_file
+from hansa.data.readers.formats.reading import read_raw_tables
 from hansa.data.readers.formats.table_sources import csv, parquet
 from hansa.data.readers.limits import check_decompressed_size, report_memory_error
-from hansa.data.readers.raw_source import RawSource, TableSource, read_raw_tables
+from hansa.data.readers.raw_source import RawSource, TableSource
 from hansa.data.readers.row_screening import screen_arrays
 from hansa.data.readers.torch_and_hf import convert_foreign, from_splits, is_foreign, load_foreign
 from hansa.data.train_test_split import get_split_column

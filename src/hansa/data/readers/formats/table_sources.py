@@ -17,7 +17,8 @@ from hansa.data.option_values import Names, parse_count, parse_list
 from hansa.data.readers.arrow import is_frame
 from hansa.data.readers.building import build_dataset
 from hansa.data.readers.csv import CsvDialect
-from hansa.data.readers.raw_source import Database, TableSource, read_raw_tables
+from hansa.data.readers.formats.reading import read_raw_tables
+from hansa.data.readers.raw_source import Database, TableSource
 from hansa.data.readers.shared_options import parse_table_options, takes_table_options
 from hansa.errors import DataError
 
