@@ -35,7 +35,8 @@ from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.construction import MATURITY_LABELS, Construction
 from hansa.core.privacy.events import Mechanism
 from hansa.core.privacy.threat_model import Situation
-from hansa.core.protocol import OBSERVER, Aggregation, Progress, Role, get_protocol_facts
+from hansa.core.protocol import OBSERVER, Aggregation, Progress, Protocol, Role, get_protocol_facts
+from hansa.core.query_facts.lookup import get_query_facts
 from hansa.core.tensor import Tensor
 from hansa.core.terms import Terms
 from hansa.plan import Plan, plain
@@ -464,7 +465,10 @@ def _list_warnings(plan: Plan, pipeline: Sequence[Any], terms: Terms) -> tuple[s
     if plan.protocol.coalitions is not None:
         warnings.append(describe_coalitions(plan))
     for component in (plan.protocol, *_list_query_components(plan)):
-        warnings.extend(getattr(component, "privacy_warnings", ()))
+        if isinstance(component, Protocol):
+            warnings.extend(component.privacy_warnings)
+        else:
+            warnings.extend(get_query_facts(component).privacy_warnings)
     for stage in pipeline:
         warnings.extend(get_stage_facts(stage).privacy_warnings)
     warnings.extend(list_accuracy_warnings(plan.aggregation))

@@ -91,7 +91,8 @@ def load_role_data(plan: Plan) -> FederatedData | Mapping[str, FederatedData]:
 def is_plan_data(plan: Plan, data: object) -> bool:
     """Return whether ``data``, of one role or by role, was loaded from the plan's ``[data]`` table."""
     parts = data.values() if isinstance(data, Mapping) else [data]
-    return all(getattr(part, "spec", None) == plan.data for part in parts)
+    specs = [part.spec if isinstance(part, FederatedData) else None for part in parts]
+    return all(spec == plan.data for spec in specs)
 
 
 def load_data(plan: Plan, scratch: Path | None = None) -> FederatedData:

@@ -55,6 +55,7 @@ def derive_query_facts(query: object) -> QueryFacts:
         is_linear_model=list_covariates is not None and _read_name(query, "family") == "linear",
         may_cluster=hasattr(query, "cluster"),
         has_robust_setting=hasattr(query, "robust"),
+        privacy_warnings=_read_names(query, "privacy_warnings"),
         is_pairwise=bool(getattr(query, "is_pairwise", False)),
         counts_only_missing=bool(getattr(query, "counts_only_missing", False)),
     )

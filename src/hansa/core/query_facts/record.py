@@ -32,6 +32,7 @@ class QueryFacts:
         has_robust_setting: whether setting ``robust=True`` gives sandwich standard errors, which propensity weights need.
         is_pairwise: whether the answer has a value for each pair of ``listed_columns``, from the rows that have both.
         counts_only_missing: whether the answer says nothing about values, so that it may cover a column of a single site.
+        privacy_warnings: the sentences that a user should read before running or approving it.
     """
 
     analysed_columns: tuple[str, ...] = ()
@@ -48,6 +49,7 @@ class QueryFacts:
     has_robust_setting: bool = False
     is_pairwise: bool = False
     counts_only_missing: bool = False
+    privacy_warnings: tuple[str, ...] = ()
 
 
 def drop_unset(*names: str | None) -> tuple[str, ...]:

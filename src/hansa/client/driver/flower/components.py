@@ -14,14 +14,16 @@ _HARMLESS: Final = frozenset({"__init__", "__repr__", "summary"})
 """The methods that a subclass can override without changing its strategy."""
 
 
-def list_custom(*parts: Any) -> list[str]:
+def list_custom(*flower_objects: Any) -> list[str]:
     """Return the names of those server components that are not Flower's own, or have a replaced method."""
     names = []
-    for part in parts:
-        if part is None or _is_flower_function(part):
+    for flower_object in flower_objects:
+        if flower_object is None or _is_flower_function(flower_object):
             continue
-        if not type(part).__module__.startswith("flwr.") or _list_overrides(part, type(part)):
-            names.append(getattr(part, "__name__", type(part).__name__))
+        if not type(flower_object).__module__.startswith("flwr.") or _list_overrides(
+            flower_object, type(flower_object)
+        ):
+            names.append(getattr(flower_object, "__name__", type(flower_object).__name__))
     return names
 
 

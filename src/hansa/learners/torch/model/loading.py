@@ -197,7 +197,7 @@ def _has_lazy_tensors(module: nn.Module) -> bool:
     if any(isinstance(p, nn.UninitializedParameter) for p in module.parameters()):
         return True
 
-    observers = [part for part in module.modules() if hasattr(part, "calculate_qparams")]
+    observers = [layer for layer in module.modules() if hasattr(layer, "calculate_qparams")]
     return any(not buffer.numel() for observer in observers for buffer in observer.buffers())
 
 

@@ -41,7 +41,7 @@ _OMITTED: Final = frozenset(
 
 def has_adapters(model: nn.Module) -> bool:
     """Return whether ``peft`` has adapted a part of the model."""
-    return any(hasattr(part, "peft_config") for part in model.modules())
+    return any(hasattr(module, "peft_config") for module in model.modules())
 
 
 def record_config(trained: Any, model: nn.Module) -> bytes:
