@@ -826,14 +826,14 @@ def select_ranked(names: Iterable[str], declared: Declarations | None = None) ->
     return sorted(ranks, key=lambda name: ranks[name])
 
 
-def rank_metrics(names: Iterable[str], declared: Declarations) -> list[str]:
+def rank_metrics(names: Iterable[str], directions: Declarations) -> list[str]:
     """Return the metrics that measure quality: scores before errors, and the loss last.
 
     >>> rank_metrics(["loss", "mae", "width", "accuracy", "roc_auc"], {})
     ['roc_auc', 'accuracy', 'mae', 'loss']
     """
-    quality_metrics = [name for name in names if direction(name, declared)]
-    return sorted(quality_metrics, key=lambda name: (get_sort_key(name, declared), name == "loss"))
+    quality_metrics = [name for name in names if direction(name, directions)]
+    return sorted(quality_metrics, key=lambda name: (get_sort_key(name, directions), name == "loss"))
 
 
 def list_declared_directions(learner: object) -> dict[str, Better]:

@@ -15,7 +15,6 @@ from typing import Final
 
 from msgspec import structs
 
-from hansa.core.capabilities import get_stage_facts
 from hansa.core.learner import Learner, SupportsDP, example_release, uses_dp_sgd
 from hansa.core.pipeline import Pipeline, stages
 from hansa.core.privacy import events
@@ -188,7 +187,7 @@ def _account_clients(event: events.Event, delta: float, clip_norm: float | None,
         mechanism=_name_mechanism(release),
         epsilon=None,
         delta=delta,
-        noise_multiplier=get_stage_facts(noise).noise_multiplier,
+        noise_multiplier=getattr(noise, "multiplier", None),
         clip_norm=clip_norm,
         rounds=rounds,
         sampling=sampling,

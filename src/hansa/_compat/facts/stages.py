@@ -31,7 +31,6 @@ def adapt_stage_facts(stage: object) -> StageFacts:
         constructions=getattr(stage, "constructions", None),
         privacy_warnings=getattr(stage, "privacy_warnings", ()),
         rejects_noise=getattr(stage, "noise_hint", ""),
-        noise_multiplier=getattr(stage, "multiplier", None),
         estimation_rounds=getattr(stage, "estimation_rounds", 0),
         compute_noise_variance=getattr(stage, "compute_noise_variance", None),
         make_plaintext_input=getattr(stage, "make_plaintext_input", None),

@@ -94,7 +94,7 @@ def _ignored_a_setting_before(plan: Plan) -> bool:
         return bool(protocol.distillation.optimizer.describe().schedule_unit == "rounds")
     if protocol.terms().held_out:  # boosting trained on its held-out clients
         return True
-    if name == "feature_selection":  # it was fitted on the test rows too
+    if name == "column_selection":  # it was fitted on the test rows too
         return True
     if getattr(getattr(protocol, "align", protocol), "split", None) is not None:
         return True

@@ -52,7 +52,7 @@ def adapt_peers(party: object) -> Peers:
 def read_peers(setup: Setup) -> Peers:
     """Return the peers in a worker's setup, which may come from an owner process that knows only the flags."""
     if not setup.peers_protocol:
-        return read_flags(bool(setup.peers_are_current), bool(setup.former_peers_flag))
+        return read_flags(bool(setup.peers_are_current), bool(setup.peers_have_0_5))
     return Peers(setup.peers_protocol, frozenset() if setup.peers_are_current else frozenset({_FEATURE_OF_0_4}))
 
 

@@ -72,9 +72,7 @@ class DistributedNoise(Codec[Bounded, Discretized]):
         check_multiplier(self.called, self.noise_multiplier)
 
     def facts(self) -> StageFacts:
-        return replace(
-            super().facts(), noise_multiplier=self.noise_multiplier, compute_noise_variance=self.compute_noise_variance
-        )
+        return replace(super().facts(), compute_noise_variance=self.compute_noise_variance)
 
     @abstractmethod
     def share(self, key: bytes, size: int, variance: float) -> npt.NDArray[np.int64]:

@@ -18,7 +18,6 @@ from typing import ClassVar, Final, final
 import numpy as np
 
 from hansa.aggregation.dp.gaussian import check_multiplier, require_bounded
-from hansa.core.capabilities import StageFacts
 from hansa.core.pipeline import ServerStage, StageContext
 from hansa.core.privacy import events
 from hansa.core.privacy.events import Correlation
@@ -102,9 +101,6 @@ class DPFTRL(ServerStage[Mean[Bounded] | Mean[Encoded[Bounded]], Noised]):
         next_state = {name: Tensor(array) for name, array in noise_state.items()}
         next_state[_ROUND] = Tensor(np.array([current_round]))
         return Noised(replace(value, delta=delta, scalars={})), next_state
-
-    def facts(self) -> StageFacts:
-        return replace(super().facts(), noise_multiplier=self.noise_multiplier)
 
 
 def dp_ftrl(

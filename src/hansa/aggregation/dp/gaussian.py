@@ -51,9 +51,7 @@ class Gaussian(ServerStage[Mean[Bounded] | Mean[Encoded[Bounded]], Noised]):
         check_multiplier("gaussian", self.noise_multiplier)
 
     def facts(self) -> StageFacts:
-        return replace(
-            super().facts(), noise_multiplier=self.noise_multiplier, compute_noise_variance=self.compute_noise_variance
-        )
+        return replace(super().facts(), compute_noise_variance=self.compute_noise_variance)
 
     def guarantee(self) -> events.GaussianEvent:
         """Return the privacy event of one release, before amplification by sampling."""

@@ -91,9 +91,7 @@ class LocalGaussian(LocalMechanism):
         check_multiplier(self.called, self.noise_multiplier)
 
     def facts(self) -> StageFacts:
-        return replace(
-            super().facts(), noise_multiplier=self.noise_multiplier, compute_noise_variance=self.compute_noise_variance
-        )
+        return replace(super().facts(), compute_noise_variance=self.compute_noise_variance)
 
     def guarantee(self) -> events.LocalDPEvent:
         """Return the privacy event of one client's contribution."""

@@ -32,18 +32,18 @@ class _StoredGains(msgspec.Struct):
     labels: dict[str, str]
 
 
-def read_gains(stored: Mapping[str, Any], records: Sequence[RoundRecord], declared: Declarations) -> Gains | None:
+def read_gains(stored: Mapping[str, Any], records: Sequence[RoundRecord], directions: Declarations) -> Gains | None:
     """Return a run's gains; None if it has no local models to compare with.
 
     Args:
         stored: the result of :meth:`Gains.to_dict`. If it is empty or damaged, the gains come from the records.
         records: the run's rounds.
-        declared: what the learner's own metrics declare.
+        directions: what the learner's own metrics declare.
     """
     try:
         parsed = msgspec.convert(stored, _StoredGains)
     except (msgspec.ValidationError, UnicodeEncodeError):  # the latter for a lone surrogate
-        return _collect_reported(records, declared)
+        return _collect_reported(records, directions)
 
     metrics = {}
     for entry in parsed.metrics:
@@ -52,7 +52,7 @@ def read_gains(stored: Mapping[str, Any], records: Sequence[RoundRecord], declar
             column = entry.scores.get(model, {})
             columns[model] = {party: math.nan if value is None else value for party, value in column.items()}
 
-        scores = PartyScores(entry.metric, entry.better, traits=get_traits(entry.metric, declared), **columns)
+        scores = PartyScores(entry.metric, entry.better, traits=get_traits(entry.metric, directions), **columns)
         if scores.local and scores.outcomes:
             metrics[entry.metric] = scores
     return Gains(metrics, tuple(parsed.notes), parsed.labels)

@@ -39,7 +39,6 @@ class StageFacts:
             from the registry, and any other stage that protects something counts as undeclared.
         privacy_warnings: the sentences that a user should read before running it.
         rejects_noise: why an aggregation takes neither distributed nor central noise, as a clause.
-        noise_multiplier: the ratio of its noise's standard deviation to the clip norm, which a DP claim states.
         estimation_rounds: the privacy budget, in rounds, that it spends on estimating the clip norm.
         compute_noise_variance: maps ``size``, ``parties`` and ``honest`` to the variance that it adds to an element of the sum
             of ``parties`` vectors of length ``size``, for the clip norm 1. At least ``honest`` of the parties do not collude.
@@ -70,7 +69,6 @@ class StageFacts:
     constructions: Sequence[Construction] | None = None
     privacy_warnings: Sequence[str] = ()
     rejects_noise: str = ""
-    noise_multiplier: float | None = None
     estimation_rounds: float = 0
     compute_noise_variance: Callable[[int, int, int], float] | None = None
     make_plaintext_input: Callable[..., Message] | None = None
