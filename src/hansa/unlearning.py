@@ -42,7 +42,7 @@ from hansa.plan import Plan
 from hansa.simulation.engine.network import Devices, FaultPlan
 from hansa.simulation.inputs import align_to_earlier, list_input_files, read_earlier_run, resolve_inputs
 from hansa.simulation.parties import Earlier, assign_for_plan, resolve_for_data
-from hansa.simulation.plan_data import is_plan_data, load_data, read_shared_examples
+from hansa.simulation.plan_data import is_plan_data, load_data, match_stored_run, read_shared_examples
 from hansa.simulation.recording.build import Determinants, find_mismatches, has_other_size
 from hansa.simulation.recording.influence import trace_influence
 from hansa.simulation.removed_parties import WithoutParty as WithoutParty  # noqa: PLC0414
@@ -159,7 +159,7 @@ def unlearn_party(
     out = Path(out)
     old_run = read_run(folder)
     recorded = old_run.manifest
-    plan = _read_plan(old_run, plan)
+    plan = match_stored_run(_read_plan(old_run, plan), recorded)
     _require_repeatable(old_run, plan, inputs)
 
     whole_data, _ = split_off_removed(load_data(plan) if data is None else data)

@@ -1,12 +1,20 @@
-"""How releases up to 0.4.0 prepared a party's data."""
+"""How earlier releases prepared a party's data."""
 
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any, TypeAlias
 
-from hansa.data.site.request import DataRequest
+DataRequest: TypeAlias = Any
+"""A :class:`~hansa.data.site.request.DataRequest`. Its module imports this one."""
+
+
+def restore_request_of_0_5(request: DataRequest) -> DataRequest:
+    """Return the request of a run that 0.5.0 began, without the fields that have changed examples or splits since."""
+    return replace(request)
 
 
 def restore_former_preparation(request: DataRequest) -> DataRequest:
-    """Return the request of a run that an earlier release began, which must keep its rows and columns."""
+    """Return the request of a run that a release up to 0.4.0 began, which must keep its rows and columns."""
+    request = restore_request_of_0_5(request)
     return replace(request, fallbacks={}, is_horizontal=False, keeps_persons_together=False, task="")

@@ -100,6 +100,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         python: the Python version. Digests of bytecode cannot be compared between two versions.
         portable: the digests of source text that then stand in for those of ``code``.
         checkpoint_key: identifies the checkpoints of this run.
+        keeps_former_request: whether the rows were prepared as before 0.6.0, which is so for a manifest without this field.
     """
 
     plan: dict[str, Any] = {}
@@ -114,6 +115,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     python: str = ""
     portable: dict[str, str] = {}
     checkpoint_key: str = ""
+    keeps_former_request: bool = msgspec.field(default=True, name="predates_0_6")
 
     def __repr__(self) -> str:
         unverified = f", unverified: {', '.join(self.unverified)}" if self.unverified else ""

@@ -116,6 +116,8 @@ class Plan:
             value for each setting that has its class's default, and this field is then empty.
         adapted_parts: each part that a plan may adapt, such as an aggregation that gains noise, as it was passed
             and as it is now. The plan fills this in itself; see :meth:`get_original`.
+        keeps_former_request: whether the plan continues a simulation that began before 0.6.0, whose rows must stay as they
+            were. The simulator sets it, and it is not part of the agreed configuration.
 
     Attributes:
         study: ``cohort``, ``variables``, ``target``, ``features`` and ``optional_columns``, parsed.
@@ -146,6 +148,7 @@ class Plan:
     defaults: str = field(default="", kw_only=True)
     purpose: str = field(default="", kw_only=True)
     adapted_parts: Mapping[str, tuple[Any, Any]] = field(default_factory=dict, kw_only=True, compare=False, repr=False)
+    keeps_former_request: bool = field(default=False, kw_only=True, compare=False, repr=False)
     study: Study = field(default=Study(), init=False, repr=False)
 
     def __post_init__(self) -> None:

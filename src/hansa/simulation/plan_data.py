@@ -6,10 +6,12 @@ import warnings
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack
+from copy import copy
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
+from hansa.artifacts.manifest import Manifest
 from hansa.config.plan_files import resolve_option_paths, resolve_source_paths
 from hansa.config.source_strings import TABLE_SCHEMES, split_source
 from hansa.core import fitted_steps
@@ -86,6 +88,16 @@ def load_role_data(plan: Plan) -> FederatedData | Mapping[str, FederatedData]:
         loaded[role].spec = plan.data
 
     return loaded
+
+
+def match_stored_run(plan: Plan, stored: Manifest) -> Plan:
+    """Return the plan that prepares its data as the ``stored`` run did."""
+    if stored.keeps_former_request == plan.keeps_former_request:
+        return plan
+
+    matched = copy(plan)  # `replace` would adapt and check all parts again
+    object.__setattr__(matched, "keeps_former_request", stored.keeps_former_request)
+    return matched
 
 
 def is_plan_data(plan: Plan, data: object) -> bool:

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, final
 
+from hansa._compat.data_requests import restore_request_of_0_5
 from hansa.core.capabilities import get_learner_facts
 from hansa.core.held_out import HeldOut
 from hansa.core.learner import Learner, TreeLearner
@@ -57,6 +58,11 @@ class DataRequest:
     @staticmethod
     def of(plan: Plan) -> DataRequest:
         """Return a plan's request."""
+        request = DataRequest._of_new_run(plan)
+        return restore_request_of_0_5(request) if plan.keeps_former_request else request
+
+    @staticmethod
+    def _of_new_run(plan: Plan) -> DataRequest:
         protocol_keeps_gaps = get_protocol_facts(plan.protocol).handles_gaps and plan.preparation.get("missing") == AUTO
         request = DataRequest(
             study=plan.study,

@@ -82,7 +82,14 @@ class DataGuard:
 
         # Only a release without data versions has reviewed a run's data without binding one.
         is_former = bool(columns or shape) if bound is None else bound.version.keeps_former_preparation
-        check = VersionCheck(key, _digest_settings(binding), order, shape=shape, keeps_former_preparation=is_former)
+        check = VersionCheck(
+            key,
+            _digest_settings(binding),
+            order,
+            shape=shape,
+            keeps_former_preparation=is_former,
+            keeps_former_request=is_former if bound is None else bound.version.keeps_former_request,
+        )
         return {VERSION_CHECK: msgspec.to_builtins(check)}
 
     def require_version(self, spec: RunSpec) -> dict[str, Any]:

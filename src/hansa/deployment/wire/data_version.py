@@ -39,6 +39,7 @@ class DataVersion(msgspec.Struct, frozen=True):
         columns: the order in which a table's columns were used; empty for other data.
         keeps_former_preparation: whether the rows were prepared as before 0.5.0, which is so for a stored
             version without this field.
+        keeps_former_request: the same for 0.6.0.
     """
 
     fingerprint: str
@@ -47,6 +48,7 @@ class DataVersion(msgspec.Struct, frozen=True):
     settings: str
     columns: tuple[str, ...] = ()
     keeps_former_preparation: bool = msgspec.field(default=True, name="predates_0_5")
+    keeps_former_request: bool = msgspec.field(default=True, name="predates_0_6")
 
     def __str__(self) -> str:
         return f"{self.fingerprint} ({self.label})" if self.label else self.fingerprint
@@ -73,8 +75,9 @@ class VersionCheck(msgspec.Struct, frozen=True):
         columns: the order in which the run has used the table's columns so far.
         approved: the version that the run is bound to; None accepts any.
         shape: the shape that this node has reported for the run; None if it has reported none.
-        keeps_former_preparation: whether an earlier release began the run, whose rows and columns must then
+        keeps_former_preparation: whether a release before 0.5.0 began the run, whose rows and columns must then
             stay as they were.
+        keeps_former_request: the same for 0.6.0.
     """
 
     key: str
@@ -83,3 +86,4 @@ class VersionCheck(msgspec.Struct, frozen=True):
     approved: DataVersion | None = None
     shape: DataShape | None = None
     keeps_former_preparation: bool = msgspec.field(default=False, name="predates_0_5")
+    keeps_former_request: bool = msgspec.field(default=False, name="predates_0_6")

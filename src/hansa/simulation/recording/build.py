@@ -93,6 +93,7 @@ class Determinants:
 
         code = self._digest_code()
         return Manifest(
+            keeps_former_request=self.plan.keeps_former_request,
             plan=to_plain(table),
             simulation=self._describe_settings(),
             inputs=inputs,

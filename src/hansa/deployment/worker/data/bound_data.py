@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, final
 
-from hansa._compat.data_requests import restore_former_preparation
+from hansa._compat.data_requests import restore_former_preparation, restore_request_of_0_5
 from hansa.config.source_strings import TABLE_SCHEMES, redact
 from hansa.data import Dataset
 from hansa.data.forms import add_plan_study
@@ -84,6 +84,8 @@ def read_bound_data(
     """
     if check is not None and check.keeps_former_preparation:
         request = restore_former_preparation(request)
+    elif check is not None and check.keeps_former_request:
+        request = restore_request_of_0_5(request)
 
     column_order = () if check is None else tuple(check.columns)
     read = partial(_read_sources, binding.for_request(request), request, column_order, cache)

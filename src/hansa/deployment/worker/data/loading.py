@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, TypeVar
 
 import numpy as np
 from msgspec import structs
 
-from hansa._compat.data_requests import restore_former_preparation
+from hansa._compat.data_requests import restore_former_preparation, restore_request_of_0_5
 from hansa.core.examples import Shard, make_empty_like
 from hansa.data import Dataset, FederatedData
 from hansa.data.forms import convert_form
@@ -153,10 +154,12 @@ def _build_server_shard(data: FederatedData, train_source: Dataset | None) -> Sh
 
 def read_as_in_run(table: Mapping[str, Any], read: Callable[[Mapping[str, Any]], _T]) -> _T:
     """Call ``read`` with a serialized binding, to get the data of a finished run that an earlier release may have begun."""
-    try:
+    # The signature that the run has recorded tells the preparations apart.
+    with suppress(DataError):
         return read(table)
-    except DataError:  # the signature that the run has recorded tells the two preparations apart
-        return read({**table, REQUEST: restore_former_preparation(table[REQUEST])})
+    with suppress(DataError):
+        return read({**table, REQUEST: restore_request_of_0_5(table[REQUEST])})
+    return read({**table, REQUEST: restore_former_preparation(table[REQUEST])})
 
 
 def population(table: Mapping[str, Any]) -> tuple[FederatedData, str]:
