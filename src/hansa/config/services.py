@@ -41,6 +41,9 @@ class Service(Generic[T]):
         Raises:
             MissingPart: this installation lacks the provider's part.
         """
-        import_module(self.provider)
+        # A node's allowlist does not cover this import, so it must not reach another package.
+        submodule = self.provider.removeprefix("hansa.")
+        import_module(f"hansa.{submodule}")
+
         assert self._implementation is not None, f"{self.provider} does not provide its service"
         return self._implementation

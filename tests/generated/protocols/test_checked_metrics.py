@@ -88,7 +88,7 @@ def test_no_metric_leaves_unchecked(name, folder, monkeypatch):
 @pytest.mark.parametrize(
     ("check", "skip", "leak"),
     [
-        ("client.check_metrics", lambda checker, metrics, examples, count: (metrics, count), ("Scores", "loss")),
+        ("client.check_metrics", lambda checker, metrics, examples, count, **_: (metrics, count), ("Scores", "loss")),
         ("client.check_training_metrics", lambda checker, update, *_: update, ("Contribution", "loss")),
     ],
 )
