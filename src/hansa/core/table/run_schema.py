@@ -102,7 +102,8 @@ class ColumnSchema(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit
         scale: that entry; nil if there is none, or if it is undisclosed.
         unit, decimal, thousands: the unit and the separators with which the numbers are written; empty if unknown.
         na_values: the strings that the site's options declare to be missing values.
-        is_absent: set if the site lacks this optional column, so that the other sites decide its type.
+        is_absent: set if the site lacks this optional column, so that the other sites decide its type; in the run's
+            schema, if any site does.
     """
 
     levels: Vocabulary | None = None

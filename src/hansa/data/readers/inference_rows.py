@@ -6,6 +6,7 @@ A dataset's *recipe* describes this preprocessing. It is plain data, so that it 
 ``columns``         the table columns used as features, in order
 ``reading``         the parsing options, with a code for each column
 ``variables``       the plan's variables among them, as SQL; see :mod:`~hansa.data.readers.derived.variables`
+``optional``        the columns that a site lacked in training, and that new rows may therefore lack too
 ``declared_fills``  the columns whose ``fill`` comes from a codebook, not from the rows
 ``imputes_partly``  true if the sites imputed with their own means, so that only some columns have a ``fill``
 ``complete``        the numeric columns that are known to have had no empty cell in training
@@ -35,19 +36,21 @@ import numpy as np
 import numpy.typing as npt
 
 from hansa.config import schema
+from hansa.core.table.spelling import fold
 from hansa.core.tensor import Array
 from hansa.data.codebook import EMPTY_ENTRY
 from hansa.data.entry_points import get_caller_context
 from hansa.data.read_context import ReadContext
 from hansa.data.readers.arrow import read_frame
 from hansa.data.readers.csv import CsvDialect
+from hansa.data.readers.derived.optional_columns import add_empty_columns
 from hansa.data.readers.derived.variables import derive_new_rows, list_input_columns
 from hansa.data.readers.encoding.recipe import parse_new_rows
 from hansa.data.readers.formats.files import detect_scheme, read_new_rows
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table_evidence import recall_formats
 from hansa.data.readers.table_options import TableOptions
-from hansa.errors import DataError, nearest
+from hansa.errors import DataError, join_names, nearest
 
 T = TypeVar("T")
 
@@ -137,9 +140,9 @@ def read(
         # Typed columns do not use the number format of the training CSV.
         options = replace(options, spelling=replace(options.spelling, decimal=".", thousands=""))
 
-    with_variables = table
+    with_variables = table if strict else _add_optional_columns(table, recipe, name)
     if "variables" in recipe:
-        with_variables, options = derive_new_rows(table, recipe, options, name)
+        with_variables, options = derive_new_rows(with_variables, recipe, options, name)
 
     parsed = parse_new_rows(with_variables, options, recipe["columns"], name)
     rows = parsed.find_usable_rows()
@@ -160,6 +163,18 @@ def read(
     if not float64:
         x = x.astype(np.float32)
     return table, x, rows
+
+
+def _add_optional_columns(table: RawTable, recipe: Mapping[str, Any], name: str) -> RawTable:
+    """Let a site that trained without a column also predict without it. It may be misspelled, hence the warning."""
+    present = set(map(fold, table.columns))
+    absent = [column for column in recipe.get("optional", ()) if fold(column) not in present]
+    if not absent:
+        return table
+
+    listing = join_names([repr(column) for column in absent])
+    warnings.warn(f"{name} lacks {listing}, which the model reads as missing, as for a site in training", stacklevel=2)
+    return add_empty_columns(table, absent)
 
 
 def _read_table(

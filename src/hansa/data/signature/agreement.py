@@ -97,7 +97,10 @@ class _Merger:
             subject = f"column {_quote([name])}" if name else f"feature column {index + 1}"
             by_site = {site: site_columns[index] for site, site_columns in ordered.items()}
             earlier_column = None if self._earlier is None else self._earlier.columns[index]
-            columns.append(self._merge_column(subject, by_site, earlier_column, encoding))
+            merged = self._merge_column(subject, by_site, earlier_column, encoding)
+            if any(column.is_absent for column in by_site.values()):
+                merged = structs.replace(merged, is_absent=True)
+            columns.append(merged)
 
         if any(column.levels is not None for column in columns):
             for site in self._sites:

@@ -47,6 +47,10 @@ def build_signature(schema: RunSchema) -> Signature:
         recipe["variables"] = {"definitions": definitions, "categorical": list(schema.variables.categorical)}
 
     file_columns = _list_file_columns(schema)
+    optional = [name for name, column in file_columns.items() if column.is_absent]
+    if optional:
+        recipe["optional"] = optional
+
     formats = {name: _describe_format(column) for name, column in file_columns.items() if _describe_format(column)}
     if formats:
         recipe["detected"] = {"parties": {"columns": formats}}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -22,7 +23,11 @@ def add_absent_columns(table: RawTable, options: TableOptions) -> RawTable:
     reserved = [column for option, column in options.named_columns if option not in _DESCRIPTIVE_OPTIONS]
     taken = set(map(fold, [*table.columns, *reserved]))
     absent = [name for name in options.study.optional_columns if fold(name) not in taken]
+    return add_empty_columns(table, absent)
 
+
+def add_empty_columns(table: RawTable, absent: Sequence[str]) -> RawTable:
+    """Return a table with these further columns, which are missing in every row."""
     empty_cells = DictionaryCells.of([""], np.zeros(len(table.origins), np.intp))
     layouts = [replace(layout, absent_columns=frozenset(map(fold, absent))) for layout in table.layouts]
     return replace(table, columns={**table.columns, **dict.fromkeys(absent, empty_cells)}, layouts=layouts)
