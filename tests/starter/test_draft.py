@@ -36,7 +36,7 @@ COLUMNS = {
     "uric_acid": (RNG.random(ROWS), "keep"),
     "phone": (RNG.choice(["yes", "no"], ROWS), "keep"),
     "member": (ROW % 2, "keep"),
-    "admitted": (pd.date_range("2020-01-01", periods=ROWS).strftime("%Y-%m-%d"), "keep"),
+    "admitted": (pd.date_range("2020-01-01", periods=ROWS).strftime("%Y-%m-%d"), "time"),
     "sodium": (np.where(ROW < 100, np.nan, RNG.random(ROWS)), "keep"),
     "ward": ([None] * 100 + ["secret a", "secret b"] * 100, "encode"),
     "children": (["1", "2"] * 100 + ["1", "many"] * 50, "encode"),
@@ -60,8 +60,8 @@ def write_sites(**columns):
     return frames
 
 
-def draft(source="sites/*.csv", target="outcome"):
-    return draft_from_tables(source, target, Path())
+def draft(source="sites/*.csv", target="outcome", **settings):
+    return draft_from_tables(source, target, Path(), **settings)
 
 
 def shorten(plan):
@@ -73,7 +73,7 @@ def shorten(plan):
 def test_choice_for_a_column(name):
     values, action = COLUMNS[name]
     write_sites(**{name: values})
-    assert draft().choices[name].action == action
+    assert draft().inputs.choices[name].action == action
 
 
 @pytest.mark.parametrize("rows", [30, 300, 30_000])
@@ -88,11 +88,10 @@ def test_untidy_tables_train_and_no_value_enters_the_plan():
     frames = write_sites(**{name: values for name, (values, _) in COLUMNS.items()})
     frames["west"].assign(extra=1.5).to_csv("sites/west.csv", index=False)
 
-    with pytest.warns(UserWarning, match="several rows"):
-        assert "secret" not in draft().to_toml(private=True)
+    assert "secret" not in draft().to_toml() + draft(private=True).to_toml()
     plan = hs.starter_plan("sites/*.csv", "outcome")
     assert plan.preparation["split_by"] == "group:patient_id"
-    assert "extra" in plan.preparation["drop"]
+    assert "extra" not in plan.features
 
     run = hs.simulate(shorten(plan)).raise_if_failed()
     assert np.mean(run.predict("sites/south.csv") == frames["south"]["outcome"]) > 0.9
@@ -105,6 +104,11 @@ def test_untidy_tables_train_and_no_value_enters_the_plan():
         (DOSE, "regression"),
         (ROW // 10, "regression"),  # each site alone would see ten classes
         (RNG.poisson(5, ROWS), "regression"),
+        *((RNG.poisson(mean, ROWS), "regression") for mean in (0.2, 0.5, 1, 2)),
+        (RNG.geometric(0.6, ROWS), "regression"),
+        (ROW % 10, "classification"),
+        (RNG.choice(3, ROWS, p=[0.6, 0.3, 0.1]), "classification"),
+        (RNG.choice([0, 1, 9], ROWS, p=[0.6, 0.3, 0.1]), "classification"),
     ],
 )
 def test_task(values, task):
@@ -137,6 +141,12 @@ def test_first_row_is_not_taken_for_the_header(target):
         draft("north.csv", target)
 
     assert draft("north.csv?header=who,dose,arm,outcome").preparation["drop"] == ["who"]
+
+
+@pytest.mark.parametrize("others", [{"age": ROW % 70}, {"sex": ["f", "m"] * 150, "seat": ["front", "rear"] * 150}])
+def test_columns_may_hold_their_own_names(others):
+    table = pd.DataFrame({"airbag": ["airbag", "none"] * 150, "dead": ["alive", "dead", "alive"] * 100, **others})
+    assert hs.starter_plan(table, "dead").features == ("airbag", *others)
 
 
 def test_options_of_the_source_are_kept():
@@ -183,7 +193,8 @@ def test_catalogue_is_enough():
 
     nodes = [publish("north", grade="number", bmi="number"), publish("south", grade="string")]
     tables = tomllib.loads(draft_from_catalogue(nodes, "rows", "outcome").to_toml())
-    assert tables["preparation"] == {"task": "classification", "drop": ["bmi", "loan_id", "email"], "encode": ["grade"]}
+    assert tables["preparation"] == {"task": "classification", "drop": ["loan_id", "email"], "encode": ["grade"]}
+    assert tables["features"] == ["grade", "age"]
     assert "data" not in tables
 
     with pytest.warns(UserWarning, match="task"):
@@ -195,7 +206,7 @@ def test_catalogue_is_enough():
 @pytest.mark.slow
 def test_private_plan_runs_once_its_codebook_is_filled_in():
     write_sites()
-    text = draft().to_toml(private=True).replace('\n# "', '\n"').replace("MIN, MAX", "-4, 4")
+    text = draft(private=True).to_toml().replace('\n# "', '\n"').replace("MIN, MAX", "-4, 4")
     Path("plan.toml").write_text(text.replace('"...", "..."', '"secret ill", "secret well"'))
 
     plan = hs.Plan.load("plan.toml")

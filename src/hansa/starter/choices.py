@@ -1,100 +1,89 @@
-"""The choice of the task, and of what becomes of each column."""
+"""The choice of what becomes of each column."""
 
 from __future__ import annotations
 
+import re
 import warnings
-from collections.abc import Mapping
+from collections.abc import Sequence
 from typing import Final, Literal, NamedTuple
 
-from hansa.core.plurals import format_count
 from hansa.data.conversion import find_case_collision
-from hansa.data.readers.categorical_columns import FEW_CATEGORIES, MAX_CATEGORIES
+from hansa.data.readers.categorical_columns import FEW_CATEGORIES
 from hansa.data.readers.column_types import is_numeric_text
-from hansa.data.readers.detection.identifiers import CONTACT, KEY, PERSON_KEY, are_unique, is_integer_key, is_named
-from hansa.data.readers.encoding.target import MAX_INFERRED_CLASSES
+from hansa.data.readers.detection.identifiers import (
+    CONTACT,
+    KEY,
+    PERSON_KEY,
+    are_unique,
+    find_personal_columns,
+    find_repeated_keys,
+    find_site_columns,
+    is_integer_key,
+    is_named,
+)
 from hansa.data.readers.value_format import ValueFormat
-from hansa.errors import DataError
+from hansa.errors import join_names
+from hansa.starter.codes import has_too_many_levels, list_frequent_codes
 from hansa.starter.site_columns import SiteColumn
 
-MIN_PEOPLE: Final = 5
-"""A new node names no class or category that fewer people hold."""
+_LETTERED_CODE: Final = re.compile(r"[A-Za-z]+\d[\w.]*")
 
 
 class Choice(NamedTuple):
-    """What a plan does with a column, and why. The reason quotes no cell."""
+    """What a plan does with a column, and why. The reason quotes no cell.
 
-    action: Literal["keep", "encode", "drop", "group"]
-    reason: str = ""
-
-
-def choose_task(target: SiteColumn) -> str:
-    """Return the task for a target; ``"auto"`` for numbers of which only the type is known.
-
-    Raises:
-        DataError: the column cannot be predicted.
+    A column that splits the rows, by ``group`` or by ``time``, is no feature. ``codes`` are the only categories to keep.
     """
-    counts = target.counts
-    if target.error and (not counts or len(counts) > MAX_INFERRED_CLASSES):
-        raise DataError(target.error)
-    if not target.kinds or len(counts) == 1:
-        raise DataError(f"target '{target.name}' has fewer than two values; choose another, or add a site's table")
 
-    if "string" in target.kinds:
-        if _has_too_many_levels(target):
-            raise DataError(f"target '{target.name}' has {len(counts):,} texts, too many for classes; choose another")
-        if target.error:
-            warnings.warn(target.error, stacklevel=2)
-        return "classification"
+    action: Literal["keep", "encode", "drop", "group", "time"]
+    reason: str = ""
+    codes: tuple[str, ...] = ()
 
-    if not counts:
-        return "auto"
-    if target.kinds != {"integer"} or len(counts) > MAX_INFERRED_CLASSES:
-        return "regression"
-
-    # Many values with a thin tail are counts or scores.
-    has_tail = len(counts) > MAX_INFERRED_CLASSES // 2 and min(counts.values()) < MIN_PEOPLE
-    return "regression" if has_tail else "classification"
+    @property
+    def is_feature(self) -> bool:
+        """Whether the model predicts from the column."""
+        return self.action in ("keep", "encode")
 
 
-def warn_of_rare_classes(target: SiteColumn) -> None:
-    """Warn of the classes that no site holds often enough to name them."""
-    rare = [name for name in target.counts if all(counts[name] < MIN_PEOPLE for counts in target.site_counts)]
-    if rare:
-        warnings.warn(
-            f"'{target.name}' has {format_count(len(rare), 'class', 'classes')} with fewer than {MIN_PEOPLE} rows at every"
-            " site, which nodes will not name; list all classes as its categories under [codebook], or merge the rare"
-            " ones under [variables]",
-            stacklevel=2,
-        )
+IDENTIFIER: Final = Choice("drop", "identifier")
 
 
-def choose_uses(columns: Mapping[str, SiteColumn], sites: int) -> dict[str, Choice]:
-    """Return the choice for each column, by its name."""
-    choices = {column.name: _choose_use(column, sites) for column in columns.values()}
+def find_person_keys(columns: Sequence[SiteColumn], target: SiteColumn) -> list[SiteColumn]:
+    """Return the columns that identify people who have several rows, with the one to split by first."""
+    shared = {column.name: column for column in columns if len(column.parts) == len(target.parts)}
 
     # A split has one group column. The coarsest, such as the household, keeps the finer ones together too.
-    persons = [column for column in columns.values() if choices[column.name].action == "group"]
-    persons.sort(key=lambda column: len(column.counts) or -len(column.name))
-    return choices | {column.name: Choice("drop", "identifier") for column in persons[1:]}
+    named = [name for name, column in shared.items() if column.kinds and _is_repeated_person(column)]
+    named.sort(key=lambda name: len(shared[name].counts) or -len(name))
+
+    cells = {column.name: column.parts for column in (*shared.values(), target)}
+    recognized = find_repeated_keys(cells, target=target.name)
+    return [shared[name] for name in dict.fromkeys([*named, *recognized])]
 
 
-def _choose_use(column: SiteColumn, sites: int) -> Choice:
+def choose_use(column: SiteColumn, sites: int, person: SiteColumn | None) -> Choice:
+    """Decide on a column that is not among :func:`find_person_keys`."""
     kinds = column.kinds
-    if len(column.parts) < sites:
-        return Choice("drop", "not at every site")
+    if len(column.parts) == 1 < sites:  # its sums would be those of one site, despite the secure sum
+        return Choice("drop", f"only at {join_names(list(column.by_site))}")
     if not kinds:
         return Choice("drop", "empty")
-    if _is_repeated_person(column):
-        return Choice("group", "a person's rows stay together")
-    if _is_identifier(column):
-        return Choice("drop", "identifier")
+
+    cells = {column.name: column.parts}
+    if find_site_columns(cells):
+        return Choice("drop", "names the site" if sites > 1 else "constant, so it may name the site")
+    if _is_identifier(column) or _is_repeated_person(column):
+        return IDENTIFIER
+    if person is not None and find_personal_columns(cells, [person.by_site[site] for site in column.by_site]):
+        return IDENTIFIER
 
     if kinds == {"date"}:
         return Choice("keep", "dates, as days since 1970")
     if "date" in kinds:
-        return Choice("drop", "dates at only some sites")
+        dated = [site for site, part in column.by_site.items() if part.kind == "date"]
+        return Choice("drop", f"dates only at {join_names(dated)}")
     if "string" in kinds or (kinds == {"integer"} and is_named(KEY, column.name)):
-        return _choose_for_levels(column)
+        return _choose_for_levels(column, person)
     return Choice("keep")
 
 
@@ -121,19 +110,24 @@ def _is_identifier(column: SiteColumn) -> bool:
     return column.kinds == {"integer"} and is_integer_key(column.name, column.values)
 
 
-def _choose_for_levels(column: SiteColumn) -> Choice:
+def _choose_for_levels(column: SiteColumn, person: SiteColumn | None) -> Choice:
     """Decide on a column that holds text or codes at one site at least."""
     counts = column.counts
     numbers = sum(is_numeric_text(level, ValueFormat()) for level in counts)
     is_mostly_numbers = "string" in column.kinds and 2 * numbers > len(counts)
     is_mixed = bool(column.error) or (is_mostly_numbers and len(column.kinds) > 1)
 
-    # As categories, measurements with a stray word among them would lose their order.
-    if is_mixed and not 0 < len(counts) <= FEW_CATEGORIES:
-        cause = column.error or f"column '{column.name}' holds numbers at some sites, and text at others"
+    # As categories, measurements with a stray word among them would lose their order. Codes such as 428 and V45 have none.
+    are_codes = is_mixed and sum(bool(_LETTERED_CODE.fullmatch(level)) for level in counts) > FEW_CATEGORIES
+    if is_mixed and not are_codes and not 0 < len(counts) <= FEW_CATEGORIES:
+        with_text = join_names([site for site, part in column.by_site.items() if part.kind == "string"])
+        cause = column.error or f"column '{column.name}' holds text at {with_text}, and numbers at the other sites"
         warnings.warn(f"{cause}. The plan leaves the column out", stacklevel=2)
         return Choice("drop", "not of one type")
-    if _has_too_many_levels(column):
+    if has_too_many_levels(column):
+        codes = list_frequent_codes(column, person)
+        if codes:
+            return Choice("encode", f"the frequent ones of {len(counts):,} codes, which the plan lists", tuple(codes))
         return Choice("drop", "names, keys or free text")
 
     if column.kinds == {"integer"}:
@@ -147,10 +141,3 @@ def _choose_for_levels(column: SiteColumn) -> Choice:
         if find_case_collision(part.categories):
             return Choice("encode", "levels differ only in case")
     return Choice("keep")
-
-
-def _has_too_many_levels(column: SiteColumn) -> bool:
-    """Return whether a column has more levels than a site would encode, or most of its rows have a rare one."""
-    counts = column.counts
-    rare_rows = sum(count for count in counts.values() if count < MIN_PEOPLE)
-    return len(counts) > MAX_CATEGORIES or (len(counts) > FEW_CATEGORIES and 2 * rare_rows > counts.total())

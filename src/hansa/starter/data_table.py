@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl
@@ -20,9 +20,9 @@ STAND_IN_SITES: Final = 3
 
 
 class Located(NamedTuple):
-    """Each site's source, the plan's ``[data]`` table, and the modelling options that the user's source had."""
+    """Each site's source by its name, the plan's ``[data]`` table, and the modelling options that the user's source had."""
 
-    sources: Sequence[Any]
+    sources: Mapping[str, Any]
     data: dict[str, Any]
     options: dict[str, str]
 
@@ -60,7 +60,8 @@ def locate_tables(given: Sequence[str], folder: Path) -> Located:
     elif len(paths) <= 1 and "party" not in dict(parse_qsl(reading)):
         data |= {"partition": "iid", "parties": STAND_IN_SITES}
 
-    return Located([f"{start}{path}{suffix}" for path in paths] or [data["source"]], data, options)
+    sources = {name: f"{start}{path}{suffix}" for name, path in zip(_name_sites(paths), paths, strict=True)}
+    return Located(sources or {"site-1": data["source"]}, data, options)
 
 
 def _relate(path: str, folder: Path) -> str:

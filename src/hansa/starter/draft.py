@@ -1,6 +1,7 @@
 """The text of a starter plan, and a summary of its choices.
 
-A plan is sent to every site, so it holds the names of columns but no value of a row: no level, class or range.
+A plan is sent to every site, so it holds the names of columns but no class, range or rare value. Its only values of rows
+are the frequent codes of :mod:`hansa.starter.codes`, and a private plan does not even have those.
 """
 
 from __future__ import annotations
@@ -17,13 +18,14 @@ from hansa.config.toml import inline, to_toml
 from hansa.core.editions import LATEST_EDITION
 from hansa.core.plurals import format_count
 from hansa.core.table.spelling import fold
-from hansa.data.option_values import parse_list
-from hansa.data.train_test_split import get_split_column
+from hansa.data.readers.categorical_columns import sort_categories
+from hansa.data.readers.detection.categories import align_vocabularies
 from hansa.errors import DataError, join_names, nearest
 from hansa.plan.plan import Plan, parse
-from hansa.starter.choices import Choice, choose_task, choose_uses, warn_of_rare_classes
 from hansa.starter.data_table import STAND_IN_SITES, Located, locate_tables
-from hansa.starter.site_columns import SiteColumn, list_published_columns, read_columns
+from hansa.starter.inputs import Inputs, choose_inputs
+from hansa.starter.site_columns import SiteColumn, list_published_columns, read_columns, warn_of_other_spellings
+from hansa.starter.task import choose_task, warn_of_rare_classes
 
 if TYPE_CHECKING:
     from hansa.deployment.wire.catalogue import NodeEntry
@@ -48,8 +50,8 @@ _PRIVACY: Final = """\
 epsilon = 3.0             # the budget of the whole run
 unit = "example"          # protects a person's row, not a whole site
 """
-_VERBS: Final = {"drop": "Left out", "encode": "Categorical", "group": "Split by", "keep": "Kept"}
-_MAX_LISTED: Final = 8
+_MAX_CLASSES: Final = 12
+_MAX_LINE_CHARS: Final = 120
 
 
 @dataclass(frozen=True)
@@ -58,59 +60,58 @@ class Draft:
 
     Args:
         target: the column to predict.
-        columns: the other columns.
-        choices: what becomes of each of those.
+        inputs: what becomes of the other columns.
         preparation, data: the plan's tables; ``data`` is empty if the submitter has no file.
+        private: whether the plan has differential privacy.
+        codebook: the entries that the user gave.
     """
 
     target: SiteColumn
-    columns: Sequence[SiteColumn]
-    choices: Mapping[str, Choice]
+    inputs: Inputs
     preparation: Mapping[str, Any]
     data: Mapping[str, Any]
+    private: bool
+    codebook: Mapping[str, Any]
 
-    @property
-    def features(self) -> list[SiteColumn]:
-        """The columns from which the model predicts."""
-        return [column for column in self.columns if self.choices[column.name].action in ("keep", "encode")]
-
-    def to_toml(self, *, private: bool = False, codebook: Mapping[str, Any] | None = None) -> str:
+    def to_toml(self) -> str:
         """Return the plan's text. A private plan without a codebook lists the entries to fill in."""
         name = _name_after(self.target.name)
         purpose = f"Train a model that predicts {self.target.name[:200]}."
-        blocks = [
-            to_toml({"defaults": LATEST_EDITION, "name": name, "purpose": purpose, "target": self.target.name}),
-            _METHOD.format(
-                linear="linear" if self.preparation["task"] == "regression" else "softmax",
-                stopping="" if private else _STOPPING,  # under DP, the sites report no metrics
-            ),
-            to_toml({"preparation": self.preparation}),
-        ]
+        head = to_toml({"defaults": LATEST_EDITION, "name": name, "purpose": purpose, "target": self.target.name})
+        head += _format_names("features", self.inputs.features)
+        if self.inputs.optional:
+            head += _format_names("optional_columns", list(self.inputs.optional))
 
+        method = _METHOD.format(
+            linear="linear" if self.preparation["task"] == "regression" else "softmax",
+            stopping="" if self.private else _STOPPING,  # under DP, the sites report no metrics
+        )
+        blocks = [head, method, to_toml({"preparation": self.preparation})]
+        if self.inputs.variables:
+            blocks.append(to_toml({"variables": self.inputs.variables}))
         if self.data:
             header = "[data]                    # for hansa simulate; at a node, the owner names the file"
             blocks.append(to_toml({"data": self.data}).replace("[data]", header, 1))
-        if private:
+        if self.private:
             blocks.append(_PRIVACY)
-        if private and self.preparation.get("split_by", "").startswith("group"):
-            warnings.warn(
-                "epsilon covers one row, so a person with several rows is protected less; keep one row per person",
-                stacklevel=2,
-            )
-        if codebook:
-            blocks.append(to_toml({"codebook": codebook}))
-        elif private:
+
+        codebook = {**self.inputs.codebook, **self.codebook}
+        if self.private and not self.codebook:
             blocks.append(self._outline_codebook())
+        elif codebook:
+            blocks.append(to_toml({"codebook": codebook}))
         return "\n".join(blocks)
 
     def _outline_codebook(self) -> str:
         lines = ["[codebook]                # complete and uncomment these from public knowledge, not from the rows"]
-        for column in (self.target, *self.features):
+        for column in (self.target, *self.inputs.kept):
             has_classes = column is self.target and self.preparation["task"] == "classification"
             has_levels = has_classes or "string" in column.kinds or column.name in self.preparation.get("encode", ())
             entry = '{ categories = ["...", "..."] }' if has_levels else "{ range = [MIN, MAX] }"
             unit = "  # in days since 1970" if "date" in column.kinds else ""
             lines.append(f"# {inline(column.name)} = {entry}{unit}")
+
+        lines += [f"{inline(name)} = {inline(entry)}" for name, entry in self.inputs.codebook.items()]
         return "\n".join(lines) + "\n"
 
     def summarize(self) -> list[str]:
@@ -122,12 +123,22 @@ class Draft:
             read += f"; a simulation divides it among {STAND_IN_SITES} parties, and a submitted run uses all sites"
 
         task = self.preparation["task"]
-        lines = [read, f"Predicts {self.target.name} ({task}) from {format_count(len(self.features), 'column')}"]
-        for choice in sorted(set(self.choices.values())):
-            if choice.reason:
-                names = [name for name, other in self.choices.items() if other == choice]
-                lines.append(f"{_VERBS[choice.action]}: {join_names(names, _MAX_LISTED)} ({choice.reason})")
-        return lines
+        columns = format_count(len(self.inputs.features), "column")
+        lines = [read, f"Predicts {self.target.name} ({task}) from {columns}"]
+        if task == "classification" and rows and "threshold" not in self.preparation:
+            classes = sort_categories(align_vocabularies(self.target.site_counts).values())
+            lines.append(f"Classes: {join_names(classes, _MAX_CLASSES)}")
+        return [*lines, *self.inputs.summarize()]
+
+
+def _format_names(setting: str, names: Sequence[str]) -> str:
+    """Return the TOML of a list of columns. A long one has a line for each, so that one is easy to remove."""
+    line = f"{setting} = {inline(names)}\n"
+    if len(line) <= _MAX_LINE_CHARS:
+        return line
+
+    entries = "".join(f"    {inline(name)},\n" for name in names)
+    return f"{setting} = [\n{entries}]\n"
 
 
 def _name_after(target: str) -> str:
@@ -147,7 +158,8 @@ def starter_plan(
 ) -> Plan:
     """Return the plan that ``hansa init --data`` writes: boosted trees behind a secure sum, at all sites.
 
-    Its ``preparation`` shows the task that was recognized, and the columns that are left out, such as identifiers.
+    Its ``features`` list what the model predicts from. Its ``preparation`` shows the task that was recognized, the split,
+    and the columns that are left out, such as identifiers.
 
     Args:
         data: the sites' tables, or just one of them: a source such as ``"sites/*.csv"``, a list of paths, a data frame,
@@ -159,12 +171,14 @@ def starter_plan(
     Raises:
         ConfigError: a table cannot be read, or has no such target or no feature.
     """
-    text = draft_from_tables(data, target, Path()).to_toml(private=private, codebook=codebook)
+    text = draft_from_tables(data, target, Path(), private=private, codebook=codebook).to_toml()
     plan, _ = parse(text, {}, "the starter plan", Path())
     return plan
 
 
-def draft_from_tables(data: Any, target: str, folder: Path) -> Draft:
+def draft_from_tables(
+    data: Any, target: str, folder: Path, *, private: bool = False, codebook: Mapping[str, Any] | None = None
+) -> Draft:
     """Draft a plan that is to be written into ``folder``; see :func:`starter_plan`."""
     tables = list(data.values()) if isinstance(data, Mapping) else data if isinstance(data, list | tuple) else [data]
     if not tables:
@@ -173,25 +187,32 @@ def draft_from_tables(data: Any, target: str, folder: Path) -> Draft:
     if isinstance(tables[0], str | Path):
         located = locate_tables([str(table) for table in tables], folder)
     else:
-        located = Located(tables, {}, {})
+        names = map(str, data) if isinstance(data, Mapping) else (f"site-{index + 1}" for index in range(len(tables)))
+        located = Located(dict(zip(names, tables, strict=True)), {}, {})
 
     stated_target = located.options.pop("target", "")
     target = target or stated_target
-    return _draft(read_columns(located.sources, target), target, located)
+    return _draft(read_columns(located.sources, target), target, located, private=private, codebook=codebook or {})
 
 
-def draft_from_catalogue(nodes: Sequence[NodeEntry], name: str, target: str) -> Draft:
+def draft_from_catalogue(nodes: Sequence[NodeEntry], name: str, target: str, *, private: bool = False) -> Draft:
     """Draft a plan from the names and types of the columns that the nodes publish of a dataset."""
-    datasets = [dataset for node in nodes for dataset in node.datasets if dataset.name == name and dataset.columns]
+    datasets = {
+        node.name: dataset for node in nodes for dataset in node.datasets if dataset.name == name and dataset.columns
+    }
     if not datasets:
         raise DataError(
             f"{name!r} is no file, and no node publishes the columns of such a dataset to you; an owner does so with"
             f" publish = true in [data.{name}] of node.toml, and confirms their names as hansa doctor shows"
         )
-    return _draft(list_published_columns(datasets), target or datasets[0].target, Located(datasets, {}, {}))
+
+    target = target or next(iter(datasets.values())).target
+    return _draft(list_published_columns(datasets), target, Located(datasets, {}, {}), private=private, codebook={})
 
 
-def _draft(columns: dict[str, SiteColumn], target_name: str, located: Located) -> Draft:
+def _draft(
+    columns: dict[str, SiteColumn], target_name: str, located: Located, *, private: bool, codebook: Mapping[str, Any]
+) -> Draft:
     """Make the choices that the options of the user's source leave open."""
     sites = len(located.sources)
     shared = [column.name for column in columns.values() if len(column.parts) >= sites]
@@ -212,30 +233,15 @@ def _draft(columns: dict[str, SiteColumn], target_name: str, located: Located) -
             stacklevel=2,
         )
 
-    reserved = [get_split_column(stated.get("split_by", "random")), *parse_list(stated.get("drop", ""))]
-    for name in (*reserved, *(stated.get(option, "") for option in ("weight", "event", "exposure"))):
-        columns.pop(fold(name), None)
+    warn_of_other_spellings(list(columns.values()))
+    inputs = choose_inputs(columns, target, stated, private=private, described=codebook.keys())
+    if not inputs.features:
+        raise DataError(". ".join(["no column is left to predict from", *inputs.summarize()]))
 
-    choices = choose_uses(columns, sites) | dict.fromkeys(parse_list(stated.get("encode", "")), Choice("encode"))
-    choices |= dict.fromkeys(parse_list(stated.get("drop", "")), Choice("drop"))
-
-    preparation: dict[str, Any] = {"task": task, **stated, "drop": [], "encode": []}
-    for name, choice in choices.items():
-        if choice.action == "group" and "split_by" in stated:
-            choices[name] = Choice("drop", "identifier")
-            preparation["drop"].append(name)
-        elif choice.action == "group":
-            preparation["split_by"] = f"group:{name}"
-        elif choice.action != "keep":
-            preparation[choice.action].append(name)
-
-    preparation = {option: value for option, value in preparation.items() if value}
     data = dict(located.data)
-    split, _, person = preparation.get("split_by", "").partition(":")
+    split, _, person = inputs.split_by.partition(":")
     if split == "group" and "partition" in data:  # a person's rows must also stay at one simulated party
         data["partition"] = {"name": "by_column", "column": person}
 
-    draft = Draft(target, list(columns.values()), choices, preparation, data)
-    if not draft.features:
-        raise DataError(". ".join(["no column is left to predict from", *draft.summarize()[2:]]))
-    return draft
+    preparation = {"task": task, **stated, **inputs.preparation}
+    return Draft(target, inputs, preparation, data, private, codebook)

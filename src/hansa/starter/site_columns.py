@@ -5,7 +5,9 @@ Each table is read by itself, as its node would read it, so that differences bet
 
 from __future__ import annotations
 
-from collections import Counter
+import re
+import warnings
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -17,8 +19,9 @@ from hansa.core.table.column import Column, ColumnKind
 from hansa.core.table.spelling import fold
 from hansa.core.tensor import Array
 from hansa.data.read_context import FOR_QUERY
+from hansa.data.readers.value_format import MISSING, NUMERIC_MISSING
 from hansa.data.sources import load_source
-from hansa.errors import DataError
+from hansa.errors import DataError, join_names
 
 if TYPE_CHECKING:
     from hansa.deployment.wire.catalogue import DatasetEntry
@@ -32,13 +35,18 @@ class SiteColumn:
 
     Args:
         name: its name at the first site that has it.
-        parts: its cells at each site that has it. They have no rows if only the catalogue is known.
+        by_site: its cells at each site that has it. They have no rows if only the catalogue is known.
         error: why some site cannot parse it as one type; that site's part then holds strings. This may quote a cell.
     """
 
     name: str
-    parts: list[Column] = field(default_factory=list)
+    by_site: dict[str, Column] = field(default_factory=dict)
     error: str = ""
+
+    @property
+    def parts(self) -> list[Column]:
+        """Its cells at each site that has it."""
+        return list(self.by_site.values())
 
     @property
     def kinds(self) -> set[str]:
@@ -61,14 +69,14 @@ class SiteColumn:
         return sum(self.site_counts, Counter())
 
 
-def read_columns(sources: Sequence[Any], target: str) -> dict[str, SiteColumn]:
+def read_columns(sources: Mapping[str, Any], target: str) -> dict[str, SiteColumn]:
     """Read one source string or data frame per site, and return the columns by their folded names.
 
     Raises:
         DataError: a table cannot be read, or lacks the target or a header.
     """
     columns: dict[str, SiteColumn] = {}
-    for source in sources:
+    for site, source in sources.items():
         table = load_source(source, {"target": target}, FOR_QUERY).data.raw.get_table()
 
         failed = []
@@ -78,7 +86,7 @@ def read_columns(sources: Sequence[Any], target: str) -> dict[str, SiteColumn]:
 
             column = columns.setdefault(fold(name), SiteColumn(name))
             try:
-                column.parts.append(table[name])
+                column.by_site[site] = table[name]
             except DataError as error:
                 column.error = str(error)
                 failed.append(name)
@@ -86,7 +94,7 @@ def read_columns(sources: Sequence[Any], target: str) -> dict[str, SiteColumn]:
         if failed:
             table = load_source(source, {"target": target, "encode": failed}, FOR_QUERY).data.raw.get_table()
             for name in failed:
-                columns[fold(name)].parts.append(table[name])
+                columns[fold(name)].by_site[site] = table[name]
 
     if fold(target) in columns:
         _require_header(columns[fold(target)], list(columns.values()))
@@ -96,7 +104,12 @@ def read_columns(sources: Sequence[Any], target: str) -> dict[str, SiteColumn]:
 def _require_header(target: SiteColumn, columns: Sequence[SiteColumn]) -> None:
     """Check that the first row was not taken for the header, because the plan would disclose it as names of columns."""
     are_positions = [column.name for column in columns] == [str(position) for position in range(len(columns))]
-    if _has_cell_as_name(target) and not are_positions and sum(map(_has_cell_as_name, columns)) > 1:
+    if are_positions or not _has_cell_as_name(target) or any(map(_has_word_above_numbers, columns)):
+        return
+
+    # A column "dead" may hold the word "dead". Without a header, though, most columns of categories repeat their name.
+    repeated_names = sum(map(_has_cell_as_name, columns))
+    if repeated_names > max(1, sum(map(_has_name_beside_levels, columns))):
         raise DataError(
             f"'{target.name}' looks like a value of its column, so the table seems to have no header; add one, or name"
             " the columns as in 'sites/*.csv?header=age,sex,outcome'"
@@ -109,10 +122,39 @@ def _has_cell_as_name(column: SiteColumn) -> bool:
     return not any(map(str.isalpha, column.name))
 
 
-def list_published_columns(datasets: Sequence[DatasetEntry]) -> dict[str, SiteColumn]:
+def _has_word_above_numbers(column: SiteColumn) -> bool:
+    is_word = column.name[:1].isalpha() and not any(map(str.isdigit, column.name))
+    is_marker = column.name in MISSING | NUMERIC_MISSING
+    return is_word and not is_marker and bool(column.kinds) and "string" not in column.kinds
+
+
+def _has_name_beside_levels(column: SiteColumn) -> bool:
+    """Return whether all of a column's texts repeat, and its name is none of them."""
+    return column.kinds == {"string"} and column.name not in column.counts and min(column.counts.values()) > 1
+
+
+def warn_of_other_spellings(columns: Sequence[SiteColumn]) -> None:
+    """Warn of the names that differ between sites only in how their words are joined, such as ``pi ratio`` and ``pi_ratio``."""
+    by_letters = defaultdict[str, list[SiteColumn]](list)
+    for column in columns:
+        by_letters[re.sub(r"[\W_]+", "", fold(column.name))].append(column)
+
+    for spellings in by_letters.values():
+        usual = max(spellings, key=lambda column: len(column.by_site))
+        for column in spellings:
+            if usual.by_site.keys().isdisjoint(column.by_site):
+                warnings.warn(
+                    f"column '{column.name}' at {join_names(list(column.by_site))} is probably '{usual.name}' at"
+                    f" {join_names(list(usual.by_site))}, but a plan takes them for two columns; rename it in the file"
+                    " or in the node's column mapping, and write the plan again",
+                    stacklevel=2,
+                )
+
+
+def list_published_columns(datasets: Mapping[str, DatasetEntry]) -> dict[str, SiteColumn]:
     """Return the columns of the nodes' published datasets by their folded names."""
     columns: dict[str, SiteColumn] = {}
-    for dataset in datasets:
+    for site, dataset in datasets.items():
         for entry in dataset.columns:
             if entry.role not in ("feature", "target"):
                 continue
@@ -120,7 +162,7 @@ def list_published_columns(datasets: Sequence[DatasetEntry]) -> dict[str, SiteCo
             has_classes = entry.role == "target" and (dataset.classes or entry.categories)
             kind = "string" if has_classes else _PUBLISHED_KINDS.get(entry.type, "string")
             column = columns.setdefault(fold(entry.name), SiteColumn(entry.name))
-            column.parts.append(Column(kind, np.zeros(0, np.int64), np.zeros(0, bool)))
+            column.by_site[site] = Column(kind, np.zeros(0, np.int64), np.zeros(0, bool))
             if entry.type == "unknown":
                 column.error = f"a node cannot parse column '{entry.name}'; hansa doctor shows its owner why"
 

@@ -119,7 +119,7 @@ def init(
 ) -> None:
     """Create a starter plan, for your own tables or an example.
 
-    With --data, the plan trains boosted trees at all sites, behind a secure sum. It holds no value of any row.
+    With --data, the plan trains boosted trees at all sites, behind a secure sum. It holds no rare value of any row.
     """
     tables = data or []
     if data or target or expanded:
@@ -131,9 +131,9 @@ def init(
     if (tables or template is not None) and file.suffix.lower() != ".toml":
         file = file / _PLAN_NAME
 
-    draft = _draft_plan(tables, target, file.parent, home) if tables else None
+    draft = _draft_plan(tables, target, file.parent, home, private=private) if tables else None
     if draft is not None:
-        files = {file: draft.to_toml(private=private)}
+        files = {file: draft.to_toml()}
     elif template is not None:
         files = _read_project(template, file)
     else:
@@ -151,7 +151,9 @@ def init(
 
     names = [str(path) for path in files]
     if json:
-        chosen = {} if draft is None else {"target": draft.target.name, "preparation": draft.preparation}
+        chosen: dict[str, object] = {}
+        if draft is not None:
+            chosen = {"target": draft.target.name, "features": draft.inputs.features, "preparation": draft.preparation}
         emit({"plan": str(file), "files": names, **chosen})
     elif draft is None:
         show(f"Wrote {', '.join(names)}")
@@ -182,19 +184,19 @@ def _separate_arguments(arguments: list[Path], tables: list[str]) -> tuple[Path,
     return plans[0] if plans else Path(_PLAN_NAME), tables
 
 
-def _draft_plan(tables: list[str], target: str, folder: Path, home: Path | None) -> Draft:
+def _draft_plan(tables: list[str], target: str, folder: Path, home: Path | None, *, private: bool) -> Draft:
     """Draft a plan from files, or from the catalogue if ``tables`` is a name that no file has."""
     from hansa.starter.draft import draft_from_catalogue, draft_from_tables
 
     name = tables[0]
     is_local = Path(name).is_file() or (home is None and Path(name).exists())
     if is_local or not re.fullmatch(r"[\w-]+", name):
-        return draft_from_tables(tables, target, folder)
+        return draft_from_tables(tables, target, folder, private=private)
 
     home_dir = home_of(home, "hansa init --data NAME")
     from hansa.deployment import client
 
-    return draft_from_catalogue(client.list_nodes(client.credentials_at(home_dir)), name, target)
+    return draft_from_catalogue(client.list_nodes(client.credentials_at(home_dir)), name, target, private=private)
 
 
 def _read_project(template: str, plan: Path) -> dict[Path, str]:

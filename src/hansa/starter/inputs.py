@@ -1,0 +1,220 @@
+"""The features of a starter plan, the variables that it derives, and the rows that it holds out."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from hansa.core.study.definitions import MAX_NAME_CHARS
+from hansa.core.study.study import MAX_OPTIONAL_COLUMNS, MAX_VARIABLES
+from hansa.core.table.spelling import fold
+from hansa.data.option_values import parse_list
+from hansa.errors import join_names
+from hansa.starter.choices import IDENTIFIER, Choice, choose_use, find_person_keys
+from hansa.starter.site_columns import SiteColumn
+from hansa.starter.times import PART_RANGES, Clock, find_clocks, find_row_order
+
+_VERBS: Final = {"drop": "Left out", "encode": "Categorical", "group": "Split by", "keep": "Kept"}
+_MAX_LISTED: Final = 8
+
+
+@dataclass
+class Inputs:
+    """What a plan makes of the columns other than its target.
+
+    Args:
+        sites: the sites' names.
+        columns, choices: the columns, and what becomes of each, by name.
+        split_by: the plan's option; empty for a random split.
+        split_reason: why the latest rows are held out, or why they are not although the rows are in the order of time.
+        variables: the SQL of the derived features.
+        codebook: the entries that the user need not supply.
+    """
+
+    sites: Sequence[str]
+    columns: Mapping[str, SiteColumn]
+    choices: dict[str, Choice] = field(default_factory=dict)
+    split_by: str = ""
+    split_reason: str = ""
+    variables: dict[str, str] = field(default_factory=dict)
+    codebook: dict[str, Any] = field(default_factory=dict)
+
+    @property
+    def kept(self) -> list[SiteColumn]:
+        """The columns that are features themselves."""
+        return [
+            column for name, column in self.columns.items() if name in self.choices and self.choices[name].is_feature
+        ]
+
+    @property
+    def features(self) -> list[str]:
+        """The columns and variables from which the model predicts."""
+        return [*(column.name for column in self.kept), *self.variables]
+
+    @property
+    def optional(self) -> dict[str, list[str]]:
+        """The features that some sites lack, each with those sites."""
+        lacking = {column.name: [site for site in self.sites if site not in column.by_site] for column in self.kept}
+        return {name: sites for name, sites in lacking.items() if sites}
+
+    @property
+    def preparation(self) -> dict[str, Any]:
+        """The options for the plan's ``[preparation]`` table."""
+        # A site that lacks a dropped column would suspect a misspelling, and the list of features excludes it anyway.
+        partial = {name for name, column in self.columns.items() if len(column.parts) < len(self.sites)}
+        options = {
+            "drop": [name for name, choice in self.choices.items() if choice.action == "drop" and name not in partial],
+            "encode": [name for name, choice in self.choices.items() if choice.action == "encode"],
+            "split_by": self.split_by,
+        }
+        return {option: value for option, value in options.items() if value}
+
+    def summarize(self) -> list[str]:
+        """Return one line for each kind of choice."""
+        groups = defaultdict[tuple[str, str], list[str]](list)
+        for name, choice in sorted(self.choices.items(), key=lambda item: item[1]):
+            if choice.reason:
+                groups[_VERBS[choice.action], choice.reason].append(name)
+        for name, sites in self.optional.items():
+            groups["Optional", f"missing at {join_names(sites)}"].append(name)
+
+        lines = [f"{verb}: {join_names(names, _MAX_LISTED)} ({reason})" for (verb, reason), names in groups.items()]
+        if self.variables:
+            lines.append(f"Derived: {join_names(list(self.variables), _MAX_LISTED)}")
+        if self.split_reason:
+            lines.append(self.split_reason)
+        return lines
+
+
+def choose_inputs(
+    columns: Mapping[str, SiteColumn],
+    target: SiteColumn,
+    stated: Mapping[str, str],
+    *,
+    private: bool,
+    described: Collection[str],
+) -> Inputs:
+    """Choose the features and the split.
+
+    Args:
+        columns: all columns but the target, by their folded names.
+        target: the column to predict, which every site has.
+        stated: the modelling options of the user's source, which take precedence.
+        private: whether the plan has differential privacy.
+        described: the columns in the user's codebook.
+    """
+    by_name = {column.name: column for column in columns.values()}
+    inputs = Inputs(list(target.by_site), by_name, split_by=stated.get("split_by", ""))
+    _choose_uses(inputs, columns, target, stated)
+    _settle_codebook(inputs, set(map(fold, described)), private=private)
+    for name in list(inputs.optional)[MAX_OPTIONAL_COLUMNS:]:
+        inputs.choices[name] = Choice("drop", "not at every site")
+
+    readable = [by_name[name] for name, choice in inputs.choices.items() if choice.action in ("keep", "time")]
+    clocks = find_clocks([column for column in readable if len(column.parts) == len(inputs.sites)])
+    order = find_row_order(clocks)
+    if order is not None and "split_by" not in stated:
+        _hold_out_latest(inputs, order, private=private)
+
+    taken = {*columns, fold(target.name)}
+    for clock in clocks:
+        _derive_calendar(inputs, clock, taken, private=private)
+    return inputs
+
+
+def _choose_uses(
+    inputs: Inputs, columns: Mapping[str, SiteColumn], target: SiteColumn, stated: Mapping[str, str]
+) -> None:
+    """Decide on each column, and split by the person if there is one."""
+    split, _, split_name = inputs.split_by.partition(":")
+    dropped = parse_list(stated.get("drop", ""))
+    roles = [stated.get(option, "") for option in ("weight", "event", "exposure")]
+    reserved = set(map(fold, [split_name, *dropped, *roles]))
+    undecided = [column for key, column in columns.items() if key not in reserved]
+
+    keys = find_person_keys(undecided, target)
+    person = keys[0] if keys else None
+    split_column = columns.get(fold(split_name))
+    if split == "group" and split_column is not None and len(split_column.parts) == len(inputs.sites):
+        person = split_column
+
+    key_names = {key.name for key in keys}
+    for column in undecided:
+        is_key = column.name in key_names
+        inputs.choices[column.name] = IDENTIFIER if is_key else choose_use(column, len(inputs.sites), person)
+
+    if split == "time" and split_column is not None:
+        inputs.choices[split_column.name] = Choice("time")
+    if person is not None and not split:
+        inputs.choices[person.name] = Choice("group", "a person's rows stay together")
+        inputs.split_by = f"group:{person.name}"
+
+    spellings = {key: column.name for key, column in columns.items()}
+    for name in parse_list(stated.get("encode", "")):
+        inputs.choices[spellings.get(fold(name), name)] = Choice("encode")
+    for name in dropped:
+        inputs.choices[spellings.get(fold(name), name)] = Choice("drop")
+
+
+def _settle_codebook(inputs: Inputs, described: Collection[str], *, private: bool) -> None:
+    """List the frequent codes, and leave out the columns that a private plan could not encode."""
+    optional = inputs.optional
+    for name, choice in inputs.choices.items():
+        if fold(name) in described:
+            continue
+
+        if choice.codes and private:  # no noise would cover which codes are frequent
+            inputs.choices[name] = Choice("drop", "too many codes without a public list")
+        elif choice.codes:
+            inputs.codebook[name] = {"categories": list(choice.codes)}
+        elif name in optional and private and described:
+            inputs.choices[name] = Choice("drop", "not at every site")
+
+
+def _hold_out_latest(inputs: Inputs, order: Clock, *, private: bool) -> None:
+    """Split by time if that is possible, and record why or why not."""
+    finding = f"the rows are ordered by {join_names(order.columns)}"
+    split_by = order.choose_split()
+
+    # The plan's group is also the person whom the nodes' thresholds count, so time must not take its place.
+    obstacle = ""
+    if inputs.split_by:
+        obstacle = "whole people are held out"
+    elif private:
+        obstacle = "differential privacy needs a random split"
+    elif not split_by:
+        obstacle = "no one column has the time of every row"
+
+    if obstacle:
+        inputs.split_reason = f"Not split by time: {finding}, but {obstacle}, so later rows may score worse"
+        return
+
+    inputs.split_by = split_by
+    inputs.split_reason = f"Held out: the latest rows ({finding}, so a random split would overrate the model)"
+    if len(order.columns) == 1:
+        inputs.choices[order.columns[0]] = Choice("time")
+
+
+def _derive_calendar(inputs: Inputs, clock: Clock, taken: set[str], *, private: bool) -> None:
+    """Add the parts of the calendar as variables, under names that are not ``taken``, since those would hide a column."""
+    source = clock.columns[0]
+    if not all(map(str.isprintable, clock.columns)):  # SQL cannot name such a column
+        return
+
+    # Where the time itself is no feature, the year and the month still let the model follow a trend.
+    parts = clock.derive_parts(with_year=not private and not inputs.choices[source].is_feature)
+    if len(inputs.variables) + len(parts) > MAX_VARIABLES:
+        return
+
+    prefix = source[: MAX_NAME_CHARS // 2] if len(clock.columns) == 1 else "date"
+    for part, sql in parts.items():
+        name = f"{prefix}_{part}"
+        while fold(name) in taken:
+            name += "_"
+        taken.add(fold(name))
+
+        inputs.variables[name] = sql
+        if private:
+            inputs.codebook[name] = {"range": list(PART_RANGES[part])}

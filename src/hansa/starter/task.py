@@ -1,0 +1,76 @@
+"""The choice between classification and regression."""
+
+from __future__ import annotations
+
+import warnings
+
+import numpy as np
+
+from hansa.core.plurals import format_count
+from hansa.data.readers.encoding.target import MAX_INFERRED_CLASSES
+from hansa.errors import DataError
+from hansa.starter.codes import MIN_PEOPLE, has_too_many_levels
+from hansa.starter.site_columns import SiteColumn
+
+
+def choose_task(target: SiteColumn) -> str:
+    """Return the task for a target; ``"auto"`` for numbers of which only the type is known.
+
+    Raises:
+        DataError: the column cannot be predicted.
+    """
+    counts = target.counts
+    if target.error and (not counts or len(counts) > MAX_INFERRED_CLASSES):
+        raise DataError(target.error)
+    if not target.kinds or len(counts) == 1:
+        raise DataError(f"target '{target.name}' has fewer than two values; choose another, or add a site's table")
+
+    if "string" in target.kinds:
+        if has_too_many_levels(target):
+            raise DataError(f"target '{target.name}' has {len(counts):,} texts, too many for classes; choose another")
+        if target.error:
+            warnings.warn(target.error, stacklevel=2)
+        return "classification"
+
+    if not counts:
+        return "auto"
+    if target.kinds != {"integer"} or len(counts) > MAX_INFERRED_CLASSES:
+        return "regression"
+
+    # Many values with a thin tail are counts or scores.
+    has_tail = len(counts) > MAX_INFERRED_CLASSES // 2 and min(counts.values()) < MIN_PEOPLE
+    return "regression" if has_tail or _is_count(target) else "classification"
+
+
+def _is_count(target: SiteColumn) -> bool:
+    """Return whether a few integers are distributed as a count is: from 0 or 1 upwards, with one peak and a thin tail."""
+    # Two outcomes that the sites number differently also give three or four values.
+    if max(map(len, target.site_counts)) < 3:
+        return False
+
+    values, rows = np.unique(np.concatenate(target.values), return_counts=True)
+    if values[:3].tolist() not in ([0, 1, 2], [1, 2, 3]):
+        return False
+
+    # Grades and numbered classes mostly start at 1, so such values must be more to pass for a count.
+    if values[0] == 1 and len(values) < 5:
+        return False
+
+    # A difference of two Poisson frequencies has their sum as its variance.
+    changes = np.diff(rows) / np.sqrt(rows[1:] + rows[:-1])
+    peak = int(rows.argmax())
+    has_one_peak = (changes[:peak] > -2).all() and (changes[peak:] < 2).all()
+    tail_share = 0.1 if len(values) > 3 else 0.05
+    return bool(has_one_peak and rows[-1] < tail_share * rows[peak])
+
+
+def warn_of_rare_classes(target: SiteColumn) -> None:
+    """Warn of the classes that no site holds often enough to name them."""
+    rare = [name for name in target.counts if all(counts[name] < MIN_PEOPLE for counts in target.site_counts)]
+    if rare:
+        warnings.warn(
+            f"'{target.name}' has {format_count(len(rare), 'class', 'classes')} with fewer than {MIN_PEOPLE} rows at every"
+            " site, which nodes will not name; list all classes as its categories under [codebook], or merge the rare"
+            ' ones under [variables]. If the values are amounts, set task = "regression" instead',
+            stacklevel=2,
+        )
