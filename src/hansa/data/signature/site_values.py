@@ -1,0 +1,144 @@
+"""What the comparison of sites knows of one site: from its columns, from its examples, or from its shared schema."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, final
+
+import numpy as np
+
+from hansa.core.examples import Examples, LocalData, Shard
+from hansa.core.table import Column
+from hansa.core.table.run_schema import RunSchema
+from hansa.core.tensor import Array
+from hansa.data.readers.detection.record import get_formats
+from hansa.data.signature.affine import Affine, ColumnCode, list_columns
+from hansa.data.signature.alignment import decode_categories
+
+_MAX_ROWS: Final = 10_000
+"""The size of the sample of a larger table."""
+
+
+@final
+@dataclass(frozen=True, kw_only=True)
+class SiteValues:
+    """A site's values, as far as they are known.
+
+    Args:
+        target: the name of the target; empty if it is undisclosed.
+        classes: its classes, with an empty name for each undisclosed one.
+        levels: the same for each categorical feature.
+        numbers: a sample of the finite values of each numeric column.
+        columns: the columns that a mapping of the site's table must keep.
+    """
+
+    target: str = ""
+    classes: Sequence[str] = ()
+    levels: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    numbers: Mapping[str, Array] = field(default_factory=dict)
+    columns: Sequence[str] = ()
+
+    @staticmethod
+    def of_columns(
+        columns: Mapping[str, Column], target: str, *, categorical: Sequence[str], unused: Sequence[str] = ()
+    ) -> SiteValues:
+        """Describe a typed table.
+
+        Args:
+            columns: all of its columns.
+            target: the name of the target among them.
+            categorical: the columns whose numbers are categories, with the target if it has classes.
+            unused: the columns that are not to be compared.
+        """
+        levels = {}
+        numbers = {}
+        for name, column in columns.items():
+            if name in unused:
+                continue
+
+            values = column.values[column.valid]
+            if column.kind == "string":
+                levels[name] = [column.categories[code] for code in np.unique(values)]
+            elif name in categorical:
+                levels[name] = [f"{value:.15g}" for value in np.unique(values).tolist()]
+            elif column.kind in ("integer", "real"):
+                numbers[name] = _keep_finite(values[_draw_rows(len(values))])
+
+        classes = levels.pop(target, [])
+        return SiteValues(target=target, classes=classes, levels=levels, numbers=numbers, columns=list(columns))
+
+    @staticmethod
+    def of_schema(schema: RunSchema, columns: Sequence[str]) -> SiteValues:
+        """Describe a site by what it has disclosed, which includes no numbers."""
+        named = zip(schema.names.names, schema.columns, strict=True)
+        return SiteValues(
+            target=schema.target,
+            classes=() if schema.classes is None else schema.classes.names,
+            levels={name: column.levels.names for name, column in named if name and column.levels is not None},
+            columns=columns,
+        )
+
+    @staticmethod
+    def of_shard(shard: Shard, target: str) -> SiteValues:
+        """Describe the examples that were encoded from a table."""
+        levels = {}
+        for column, block in _read_columns(shard, are_categorical=True):
+            levels[column.name] = [column.categories[code] for code in np.unique(decode_categories(block, column))]
+
+        labels = np.union1d(shard.train.y, shard.test.y).tolist() if shard.classes else []
+        return SiteValues(
+            target=target,
+            classes=[shard.classes[label] for label in labels],
+            levels=levels,
+            numbers=sample_numbers(shard, target),
+            columns=[target, *(shard.recipe or {}).get("columns", ())],
+        )
+
+
+def sample_numbers(shard: Shard, target: str) -> dict[str, Array]:
+    """Return training values of each numeric column, in the table's own unit; nothing if the data is no table."""
+    numbers = {column.name: _keep_finite(block) for column, block in _read_columns(shard, are_categorical=False)}
+
+    if _is_table(shard) and not shard.classes and shard.train.y.ndim == 1:
+        numbers[target] = _keep_finite(shard.train.y[_draw_rows(len(shard.train))])
+    return numbers
+
+
+def _is_table(shard: Shard) -> bool:
+    return "reading" in (shard.recipe or {}) and not isinstance(shard.train, LocalData) and len(shard.train) > 0
+
+
+def _read_columns(shard: Shard, *, are_categorical: bool) -> Iterator[tuple[ColumnCode, Array]]:
+    """Yield the categorical or the numeric columns, each with its unscaled features in a sample of the training rows."""
+    recipe = shard.recipe or {}
+    if not _is_table(shard) or "parties" in recipe:  # a shard does not know which party's scales it has
+        return
+
+    affine = Affine.of(recipe)
+    dates = {name for name, column_format in get_formats(recipe).items() if column_format.dates}
+    table, _ = shard.train.base
+    rows = _draw_base_rows(shard.train)
+
+    for column in list_columns(recipe):
+        if bool(column.categories) != are_categorical or column.name in dates:
+            continue
+
+        features = slice(column.start, column.start + column.width)
+        mean = affine.mean[features]
+        block = table[:, features][rows] * affine.deviation[features] + mean
+        block[np.abs(block) < 1e-6 * np.abs(mean)] = 0  # scaling has rounded the zeros
+        yield column, block
+
+
+def _draw_base_rows(examples: Examples) -> Array:
+    positions = _draw_rows(len(examples))
+    return positions if examples.rows is None else examples.rows[positions]
+
+
+def _draw_rows(count: int) -> Array:
+    return np.linspace(0, count, min(count, _MAX_ROWS), endpoint=False).astype(np.intp)
+
+
+def _keep_finite(values: Array) -> Array:
+    return values[np.isfinite(values)].astype(np.float64)
