@@ -148,7 +148,7 @@ class PrivacyBudget(Budget):
         own_noise = get_protocol_facts(protocol).noise
         if own_noise is not None and own_noise.with_budget is not None:
             if self.unit != "example":
-                raise ConfigError("privacy: trees protect each person's rows, not a whole party; set unit = 'example'")
+                raise ConfigError("privacy: trees protect single records, not a whole party; set unit = 'example'")
             target = plan.target or get_stated_options(plan).get("target", "")
             return {"protocol": own_noise.with_budget(self.epsilon, self.delta, plan.codebook, target)}
         if self.unit == "example" and own_noise is not None:  # a query, which has no learner

@@ -76,7 +76,7 @@ optimizer = {{ name = "sgd", learning_rate = 2.0 }}
 
 [privacy]                         # adds clipping and calibrated noise: hansa explain {name}
 epsilon = 3.0                     # the budget of the whole run
-unit = "example"                  # protects a person; "client" protects a whole site, and needs dozens of them
+unit = "example"                  # protects a record; "client" protects a whole site, and needs dozens of them
 
 [data]
 source = "sklearn:digits"

@@ -53,7 +53,8 @@ def _describe_dataset(settings: NodeSettings, name: str) -> list[tuple[str, str]
         submitters = [each for each in grant.submitters if grant in settings.policy.list_grants(name, each)]
         if submitters:
             who = ", ".join("any submitter" if each == "*" else each for each in submitters)
-            facts.append((f"Open to {who}", f"Approval is {grant.approval}. {describe_promise(grant, name)}"))
+            promise = describe_promise(grant, name, has_person=bool(binding.source_options.get("person")))
+            facts.append((f"Open to {who}", f"Approval is {grant.approval}. {promise}"))
     if not grants:
         facts.append(("Open to", "nobody"))
 

@@ -142,6 +142,7 @@ class RiskFacts(msgspec.Struct, frozen=True):
         shows_small_counts: whether the server is trusted with the pooled counts that an answer hides.
         related_version: the version of the data in the related run; empty if there is none, or it is not known.
         confinement: what the plan's code bundle can reach on this node; empty if it has none.
+        has_person: whether the binding names the persons, which a plan's group column only presumes to do.
         bounds_persons: whether the plan's noise covers all rows of a person.
     """
 
@@ -151,6 +152,7 @@ class RiskFacts(msgspec.Struct, frozen=True):
     related_version: str
     confinement: str = ""
     bounds_persons: bool = False
+    has_person: bool = True
 
 
 class RunFacts(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -239,12 +241,14 @@ def collect_facts(
 
     related = find_related(offer, plan, runs)
     related_data = runs.data_versions.get(related.run) if related else None
+    has_person = data is not None and bool(settings.data[offer.data].source_options.get("person"))
     risks = RiskFacts(
-        promise=describe_promise(policy, offer.data) if owns_data else "",
+        promise=describe_promise(policy, offer.data, has_person=has_person) if owns_data else "",
         has_open_sums=owns_data and has_open_sums(plan),
         shows_small_counts=policy.disclosure.scope != "site",
         related_version=str(related_data.version) if related_data else "",
         confinement=settings.bundles.describe_confinement() if plan.bundle else "",
+        has_person=has_person,
         bounds_persons=bounds_persons(summary, plan.statement),
     )
 

@@ -7,7 +7,8 @@ to be one, because a finely measured amount is unique too.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+import warnings
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, TypeAlias
 
@@ -46,6 +47,10 @@ _TIME: Final = re.compile(r"(.* )?(time|timestamp|date|year|month|week|day|hour|
 _MIN_UNIQUE_SHARE: Final = 0.95
 """An export may repeat a few rows, so a key need not be quite unique."""
 _MIN_KEY_DIGITS: Final = 8
+_MAX_ROWS: Final = 50_000
+_MAX_CELLS: Final = 1_000_000
+_MAX_COLUMNS: Final = 40
+"""A node examines the start of a large table, since it does so for every run. Keys usually come first."""
 
 SiteColumns: TypeAlias = Mapping[str, Sequence[Column]]
 """Each column's cells at every site, by its name. All columns list the same sites in the same order."""
@@ -162,8 +167,8 @@ def _is_repeated_key(groupings: Mapping[int, Grouping], others: Sequence[Sequenc
     if attributes and len(sites) > 1:
         is_site_specific = not all(_agree_across_sites(groupings, attribute) for attribute in attributes)
         return is_site_specific and (is_text or all(are_serial(part) or part[0] <= 1 for part in values))
-    if attributes:
-        return True
+    if attributes:  # a short code may well determine one other column
+        return has_key_form or is_in_runs or len(attributes) > 1
 
     # A table may also be sorted by the day of the month or by the week.
     counts_from_one = not is_text and all(part[0] <= 1 and part[-1] <= len(part) for part in values)
@@ -266,30 +271,79 @@ def find_site_columns(columns: SiteColumns) -> list[str]:
     return found
 
 
-def describe_identifiers(table: Table) -> str:
-    """Return a warning for the owner of a table that offers likely identifiers of people; empty if it offers none."""
+def describe_identifiers(table: Table, *, read: Collection[str] | None = None, counted: str = "") -> str:
+    """Return a warning for the owner of a table that offers likely identifiers of people; empty if it offers none.
+
+    Args:
+        table: the columns that the binding offers.
+        read: those that a run reads; None for all. Any other matters only if it shows that people have several rows.
+        counted: the key by which the run counts people, if the binding names none.
+    """
+    columns = _read_columns(table)
+    keys = _list_person_keys(table, columns)
+
+    personal = list(keys)
+    if table.persons is not None:
+        personal += find_personal_columns(columns, [Column.from_numbers(table.persons[:_MAX_ROWS])])
+    elif keys:
+        personal += find_personal_columns(columns, columns[keys[0]])
+
     # Once the persons are named, a further key is most likely that of a row.
-    patterns = [PERSON_KEY, CONTACT]
-    has_persons = table.persons is not None
-    if not has_persons:
-        patterns += [KEY, _POSSIBLE_KEY]
+    has_persons = table.persons is not None or bool(counted)
+    for name, (column,) in columns.items():
+        if (not has_persons or _is_named_personal(name)) and _identifies_people(name, column):
+            personal.append(name)
 
-    # Parsing every column of a wide table would be slow, and a key with an unknown name usually comes first.
-    identifiers = []
-    for index, name in enumerate(table.names):
-        is_candidate = any(is_named(pattern, name) for pattern in patterns) or (index == 0 and not has_persons)
-        if is_candidate and name != table.target:
-            with suppress(DataError):  # no plan can read such a column either
-                if _identifies_people(name, table[name]):
-                    identifiers.append(repr(name))
-
+    uncounted = [] if has_persons else keys
+    identifiers = [
+        repr(name)
+        for name in columns
+        if name in personal and name != table.target and (read is None or name in read or name in uncounted)
+    ]
     if not identifiers:
         return ""
 
     remedy = "list each under drop in the binding's options"
-    if not has_persons:
+    if uncounted:
+        remedy = f"{uncounted[0]!r} repeats, and thresholds and epsilon count rows until you set person in the binding"
+    elif not has_persons:
         remedy = f"set person in the binding, so that thresholds and epsilon count people, or {remedy}"
     return f"{join_names(identifiers)} may identify people; {remedy}"
+
+
+def is_person_key(table: Table, name: str) -> bool:
+    """Return whether a column is a repeated key of people, and no other such key has rows in several of its groups."""
+    columns = _read_columns(table)
+    keys = _list_person_keys(table, columns)
+    return name in keys and all(Grouping(columns[key][0]).determines(columns[name][0]) for key in keys)
+
+
+def _read_columns(table: Table) -> SiteColumns:
+    """Parse the columns that may be identifiers, or be evidence of one."""
+    rows = np.arange(min(len(table), _MAX_ROWS))
+    width = min(_MAX_COLUMNS, 1 + _MAX_CELLS // max(len(table), 1))
+
+    columns = {}
+    for index, name in enumerate(table.names):
+        if index < width or _is_named_personal(name) or is_named(KEY, name) or is_named(_POSSIBLE_KEY, name):
+            # The run may not read this column, so its faults are no news for the owner.
+            with suppress(DataError), warnings.catch_warnings(action="ignore"):
+                columns[name] = [table[name].take(rows)]
+    return columns
+
+
+def _is_named_personal(name: str) -> bool:
+    return is_named(PERSON_KEY, name) or is_named(CONTACT, name)
+
+
+def _list_person_keys(table: Table, columns: SiteColumns) -> list[str]:
+    """Return the repeated keys of one site's table, by their names or by their values."""
+    named = [
+        name
+        for name, (column,) in columns.items()
+        if is_named(PERSON_KEY, name) and _identifies_people(name, column) and Grouping(column).repeats
+    ]
+    return list(dict.fromkeys([*named, *find_repeated_keys(columns, target=table.target)]))
 
 
 def _identifies_people(name: str, column: Column) -> bool:

@@ -126,9 +126,14 @@ def look_issued(site_values: Sequence[Array]) -> bool:
             return False
         return any(map(are_serial, [*site_values, pooled])) or have_key_width(pooled)
 
-    sample = [str(value) for value in pooled[:_MAX_SAMPLE]]
+    return are_long_codes(pooled) or all(map(_are_numbered, site_values))
+
+
+def are_long_codes(texts: Array) -> bool:
+    """Return whether most texts have more digits or characters than the codes of a classification need."""
+    sample = [str(value) for value in texts[:_MAX_SAMPLE]]
     is_long_code = [sum(map(str.isdigit, text)) >= 5 or _is_token(text) for text in sample]
-    return bool(np.mean(is_long_code) >= 0.8) or all(map(_are_numbered, site_values))
+    return bool(np.mean(is_long_code) >= 0.8)
 
 
 def have_key_width(numbers: Array) -> bool:
@@ -143,7 +148,8 @@ def have_key_width(numbers: Array) -> bool:
     # Shorter keys, and those that have lost their leading zeros, fill the range of their digits evenly.
     limit = 10 ** len(str(high))
     start = limit // 10 if low >= limit // 10 else 0
-    return high >= 10**4 and len(numbers) >= MIN_EVIDENCE and are_spread_evenly(numbers, start, limit)
+    min_count = 2 * MIN_EVIDENCE if high < 10**5 else MIN_EVIDENCE  # a few incomes can look even too
+    return high >= 10**4 and len(numbers) >= min_count and are_spread_evenly(numbers, start, limit)
 
 
 def are_spread_evenly(numbers: Array, start: int, limit: int) -> bool:

@@ -17,18 +17,20 @@ def has_open_sums(described: Described) -> bool:
     return statement.shows_updates or described.summary.group_size == 1
 
 
-def describe_promise(policy: Policy, data: str) -> str:
+def describe_promise(policy: Policy, data: str, *, has_person: bool = False) -> str:
     """Return what a policy promises for a dataset. It follows from the settings, since each overrides the profile.
 
     The checks of training depend on the learner and the kind of data, and none reads an update. So only queries are promised.
+    A budget holds per person only if the binding names one (``has_person``), because each plan may group by another column.
 
     >>> describe_promise(Policy(profile="trusted"), "hearts")
     'Trusted: built-in exact queries hide counts below 5. Contracts and the audit log cover the rest.'
     """
     budget = policy.limit_of(data)
     if budget is not None:
-        is_per_person = policy.profile == "private" or policy.epsilon_unit == "example"
-        unit = " per person" if is_per_person else ""  # otherwise its first run may make the whole site the unit
+        unit = ""  # the dataset's first run may make the whole site the unit
+        if policy.profile == "private" or policy.epsilon_unit == "example":
+            unit = " per person" if has_person else " per row. If people have several rows, set person in the binding"
         return f"Private: all runs on this dataset together spend at most epsilon = {budget:g}{unit}."
     if policy.min_rows <= 1:
         return "Unchecked: min_rows = 1 allows results that rest on one person."

@@ -464,7 +464,7 @@ class Policy:
         if self.profile not in ("", "trusted", "checked", "private"):
             yield f'profile must be "trusted", "checked" or "private", not {self.profile!r}'
         if self.profile == "private" and self.epsilon_unit == "client":
-            yield 'profile = "private" keeps its budget per person; remove epsilon_unit'
+            yield 'profile = "private" keeps its budget per row or person; remove epsilon_unit'
         if self.profile == "private" and (not self.max_epsilon or None in map(self.limit_of, self.data)):
             yield 'profile = "private" needs a budget for every dataset, such as max_epsilon = { "*" = 8.0 }'
 

@@ -36,7 +36,8 @@ def check_policy(settings: NodeSettings) -> Iterator[Diagnostic]:
 
         for data in settings.data:
             if is_listed(data, variant.data):
-                yield Diagnostic("ok", "profile", f"{data}: {describe_promise(variant, data)}")
+                has_person = bool(settings.data[data].source_options.get("person"))
+                yield Diagnostic("ok", "profile", f"{data}: {describe_promise(variant, data, has_person=has_person)}")
 
     for data in settings.data:
         if not any(is_listed(data, variant.data) for variant in policy.variants):
