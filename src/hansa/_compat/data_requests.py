@@ -5,12 +5,19 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any, TypeAlias
 
+from hansa.plan.role_options import MISSING_FALLBACK
+
 DataRequest: TypeAlias = Any
 """A :class:`~hansa.data.site.request.DataRequest`. Its module imports this one."""
 
 
 def restore_request_of_0_5(request: DataRequest) -> DataRequest:
     """Return the request of a run that 0.5.0 began, without the fields that have changed examples or splits since."""
+    # A vertical party took no options from the plan, except that SecureBoost kept the gaps of a table.
+    if request.study.is_vertical:
+        options = tuple(entry for entry in request.study.options if entry[0] == MISSING_FALLBACK)
+        request = replace(request, study=replace(request.study, options=options))
+
     return replace(request)
 
 

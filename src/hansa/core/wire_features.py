@@ -59,6 +59,8 @@ class WireFeature(Enum):
     FLEET_OPTIONS = 4, "a fleet with verify_norms, prefix or server_noise"
     COALITIONS = 4, "training on coalitions of parties"
 
+    ROLE_OPTIONS = 5, "a vertical plan with modelling options other than ids and target"
+
     # What a run uses if all of its machines have it, and otherwise does without.
     PLAN_IN_ENVELOPES = 2, "the plan's digest in encrypted envelopes"
     LAYER_GROUPS = 2, "layer groups"

@@ -54,6 +54,7 @@ from hansa.data.vertical import Columns
 from hansa.errors import ConfigError, DataError, nearest
 from hansa.plan import Plan
 from hansa.plan.queries import list_driver_queries, only_queries
+from hansa.plan.role_options import MISSING_FALLBACK
 
 Form: TypeAlias = Literal["features", "float64", "table", "source"]
 
@@ -293,9 +294,11 @@ def prepare_for(data: FederatedData, study: Study, context: ReadContext) -> Fede
     if study in (Study(), data.origin.study):
         return data
     if study.is_vertical and isinstance(data, Columns):
-        columns = Columns(
-            {name: _prepare_party(data.table(index), study, context) for index, name in enumerate(data.names)}
-        )
+        tables = {name: _prepare_party(data.table(index), study, context) for index, name in enumerate(data.names)}
+        if all(table is data.table(index) for index, table in enumerate(tables.values())):
+            return data
+
+        columns = Columns(tables)
         columns.spec = data.spec
         return columns
 
@@ -314,13 +317,23 @@ def prepare_for(data: FederatedData, study: Study, context: ReadContext) -> Fede
 
 def _prepare_party(dataset: Dataset, study: Study, context: ReadContext) -> Dataset:
     """Do as :func:`prepare_for` does, for one party of a vertical plan."""
-    is_unaffected = not dataset.raw.study and not restrict_study(study, dataset.raw.find_table())
-    if is_unaffected or dataset.raw.study == study:
+    raw = dataset.raw
+    can_read_again = raw.read_again is not None and dataset.has_table
+
+    # Arrays have their ids and targets already, and the fallback concerns only a table that has yielded no features.
+    settled = {"ids", "target"} if raw.source is None else set()
+    if not (raw.error and can_read_again):
+        settled.add(MISSING_FALLBACK)
+    pending = [name for name, value in study.options if name not in settled and (name, value) not in raw.study.options]
+
+    is_unaffected = not raw.study and not restrict_study(study, raw.find_table())
+    if not pending and (is_unaffected or raw.study.digest == study.digest):
         return dataset
 
-    if dataset.raw.read_again is None or not dataset.has_table:
+    if dataset.raw.read_again is None or not can_read_again:
+        subject = f"the plan's option {pending[0]} needs" if pending else "a study cohort and variables need"
         raise DataError(
-            f"{dataset.name}: a study cohort and variables need the source's table, which these data lack; use a table source,"
+            f"{dataset.name}: {subject} the source's table, which these data lack; use a table source,"
             " such as csv: or a data frame"
         )
 

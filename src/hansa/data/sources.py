@@ -43,6 +43,7 @@ from hansa.data.readers import sklearn_datasets
 from hansa.data.readers.arrow import is_frame
 from hansa.data.readers.building import build_dataset
 from hansa.data.readers.csv import get_stem
+from hansa.data.readers.derived.party_options import merge_party_options
 from hansa.data.readers.formats import table_sources
 from hansa.data.readers.formats.files import expand_glob, name_files, require_file
 from hansa.data.readers.formats.reading import read_raw_tables
@@ -103,8 +104,7 @@ def load_source(source: object, options: Mapping[str, Any], context: ReadContext
     parsed = _parse_source(source, options)
     with report_memory_error(parsed.name):
         if parsed.scheme in TABLE_SCHEMES:
-            table_source = _describe_table(parsed, context)
-            dataset, report = build_dataset(read_raw_tables(table_source, context), context)
+            dataset, report = _load_table(parsed, context)
             return Loaded(_remember_source(dataset, source, options), report)
 
         if parsed.scheme == "npz":
@@ -187,6 +187,19 @@ def _parse_source(source: object, options: Mapping[str, Any]) -> _ParsedSource:
     function: Source = registry.find("sources", scheme)
     _require_options(f"source '{scheme}'", function, merged_options)
     return _ParsedSource(scheme, rest, merged_options, redact(f"{scheme}:{rest}"))
+
+
+def _load_table(parsed: _ParsedSource, context: ReadContext) -> Loaded[Dataset]:
+    """Read a table source and build its dataset, with the options that a vertical study has for this party."""
+    study = parsed.options.get("study")
+    if not isinstance(study, Study) or not study.is_vertical:
+        return build_dataset(read_raw_tables(_describe_table(parsed, context), context), context)
+
+    options, planned = merge_party_options(parsed.options, study, parsed.name)
+    source = _describe_table(parsed._replace(options=options), context)
+    source = replace(source, options=replace(source.options, planned=planned))
+    dataset, report = build_dataset(read_raw_tables(source, context), context)
+    return Loaded(replace(dataset, raw=replace(dataset.raw, study=study)), report)
 
 
 def _describe_table(parsed: _ParsedSource, context: ReadContext) -> TableSource:

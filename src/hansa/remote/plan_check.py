@@ -233,7 +233,7 @@ def _check_tables(plan: Plan, tables: Sequence[tuple[_DataOwner, DatasetEntry]])
     is_vertical = type(plan.protocol).__module__.startswith("hansa.vertical.")
     if is_vertical:
         for owner, dataset in tables:
-            for message in _check_vertical(plan, owner.role, dataset):
+            for message in _check_vertical(plan, owner.role, owner.node.name, dataset):
                 yield _Fault(owner, message, is_certain=True)
         return
 
@@ -293,17 +293,18 @@ def _lists_all_columns(owner: _DataOwner, dataset: DatasetEntry) -> bool:
     return owner.node.complete or not dataset.hides_columns
 
 
-def _check_vertical(plan: Plan, role: str, dataset: DatasetEntry) -> Iterator[str]:
+def _check_vertical(plan: Plan, role: str, party: str, dataset: DatasetEntry) -> Iterator[str]:
     """Yield the faults of a dataset in vertical FL, where rows need IDs and only the guest holds labels."""
-    if not dataset.ids:
-        yield f"{dataset.name!r} has no ID column, on which vertical FL aligns rows; its owner must set the option ids"
+    stated = dict(DataRequest.of(plan, role, party).study.options)
+    if not dataset.ids and not stated.get("ids"):
+        yield f"{dataset.name!r} has no ID column, on which vertical FL aligns rows; set the option ids in [data.roles]"
 
     is_correlation = isinstance(plan.protocol, registry.find("protocols", "joint_correlation"))
     needs_no_labels = get_protocol_facts(plan.protocol).reads_source or is_correlation
     if needs_no_labels:
         return
 
-    if role == "guest" and not dataset.target:
+    if role == "guest" and not dataset.target and not stated.get("target"):
         yield f"{dataset.name!r} has no target column, but the guest must hold the labels; choose another guest"
     if (
         role == "host"

@@ -27,7 +27,7 @@ from hansa.data.training_check import needs_check, neutralize_features
 from hansa.errors import DataError, PlanError
 from hansa.plan import Plan
 from hansa.plan.plan import avoid_retraining
-from hansa.simulation.plan_data import BY_PERSON, prepare_data
+from hansa.simulation.plan_data import BY_PERSON, prepare_data, prepare_roles
 
 
 class Earlier(Protocol):
@@ -186,6 +186,7 @@ def assign_for_plan(
 ) -> dict[str, FederatedData]:
     """Assign the data to a plan's roles, with the train/test split of the plan, or of the ``stored`` run that it repeats."""
     role_data = assign_to_roles(plan.protocol.roles(plan.learner, plan.aggregation), data)
+    role_data = prepare_roles(plan, role_data)
     splits_by_row = stored is not None and not any(
         record.settings.get("split_by") == BY_PERSON for record in stored.data.values()
     )

@@ -21,7 +21,7 @@ from hansa.core.examples import Examples, Shard, require_independent_rows
 from hansa.core.protocol import get_protocol_facts
 from hansa.core.study import Study
 from hansa.core.study.definitions import fold_name
-from hansa.core.table import Reading
+from hansa.core.table import Reading, Table
 from hansa.core.table.reading import classify_numeric_columns
 from hansa.data import ByColumn, Columns, Dataset, FederatedData, from_parties
 from hansa.data.codebook import add_plan_codebook
@@ -81,7 +81,7 @@ def load_role_data(plan: Plan) -> FederatedData | Mapping[str, FederatedData]:
         # A role with a single source has one party, which bears the role's name.
         sources_by_party = {role: sources} if isinstance(sources, str) else sources
         tables = {
-            party: read_source(plan, source, plan.data.options, WITHOUT_DP, read=load_one).data
+            party: read_source(plan, source, plan.data.options, WITHOUT_DP, read=load_one, role=role).data
             for party, source in sources_by_party.items()
         }
         loaded[role] = Columns(tables)
@@ -303,22 +303,41 @@ def apply_study(plan: Plan, data: FederatedData) -> FederatedData:
     data = prepare_sites(plan, data)
     data = prepare_for(data, _choose_study(plan, data), WITHOUT_DP)
     _require_optional_columns(plan, data)
+    if is_vertical(plan.protocol):  # `prepare_roles` has checked the options, since it sees all parties
+        return data
 
     unchanged = {"standardize": "none", "missing": "error"}  # these suit any data
     stated = [option for option, value in plan.preparation.items() if value not in (AUTO, unchanged.get(option))]
     if stated and not data.origin.study.options:
         raise DataError(f"[preparation] {stated[0]} needs a table source, such as csv: or a data frame; remove it")
 
-    # One site may lack a column that the others drop, but a name that none has is a mistake.
+    if data.origin.tables is not None:
+        _require_prepared_columns(plan, map(data.origin.tables, range(min(len(data), MAX_SITES))))
+    return data
+
+
+def prepare_roles(plan: Plan, role_data: Mapping[str, FederatedData]) -> dict[str, FederatedData]:
+    """Return the data of a vertical plan's roles, each with its modelling options, and any other data unchanged."""
+    prepared = dict(role_data)
+    tables = []
+    for role, data in role_data.items():
+        if isinstance(data, Columns) and is_vertical(plan.protocol):
+            prepared[role] = prepare_for(data, DataRequest.of(plan, role).study, WITHOUT_DP)
+            tables += [data.table(party).raw for party in range(len(data))]
+
+    if tables:
+        _require_prepared_columns(plan, (raw.get_table() for raw in tables if raw.has_table))
+    return prepared
+
+
+def _require_prepared_columns(plan: Plan, tables: Iterable[Table]) -> None:
+    """Reject a name in ``[preparation]`` that no site has. One site may lack a column that the others drop."""
     names = [name for option in ("drop", "encode") for name in list_names(plan.preparation.get(option, ()))]
-    if names and data.origin.tables is not None:
-        tables = map(data.origin.tables, range(min(len(data), MAX_SITES)))
+    if names:
         columns = {fold_name(column): column for table in tables for column in (*table.names, *table.omitted)}
         for name in names:
             if fold_name(name) not in columns and plan.study.find_variable(name) is None:
                 raise DataError(f"[preparation] no site has the column '{name}'; {nearest(name, columns.values())}")
-
-    return data
 
 
 def _choose_study(plan: Plan, data: FederatedData) -> Study:
@@ -513,11 +532,13 @@ def read_source(
     context: ReadContext,
     scratch: Path | None = None,
     read: Callable[[str, Mapping[str, Any], ReadContext], Loaded[Any]] = load_source,
+    *,
+    role: str = "",
 ) -> Loaded[Any]:
     """Read a data source, resolving relative paths against the plan's folder."""
     source, options = _resolve_paths(plan, Address(source, options))
     options = add_plan_codebook(source, options, plan.codebook)
-    request = DataRequest.of(plan)
+    request = DataRequest.of(plan, role)
     options = add_plan_study(source, options, request.study)
 
     if scratch is not None:

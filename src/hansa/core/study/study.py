@@ -51,7 +51,9 @@ class Study:
     def with_options(self, options: Mapping[str, Any]) -> Study:
         """Return the study with further modelling options. A ``target`` among them applies if the study has none."""
         merged = dict(self.options) | dict(options)
-        target = str(merged.pop("target", ""))
+
+        # A vertical party's target is no definition that all parties share, so it stays an option.
+        target = "" if self.is_vertical else str(merged.pop("target", ""))
         pairs = [(name, tuple(value) if isinstance(value, list) else value) for name, value in sorted(merged.items())]
         return replace(self, target=self.target or target, options=tuple(pairs))
 

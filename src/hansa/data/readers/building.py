@@ -12,13 +12,15 @@ from hansa.data.dataset import Dataset
 from hansa.data.read_context import ReadContext
 from hansa.data.read_report import Loaded, ReadReport
 from hansa.data.readers.derived.mapping import apply_mapping, get_mapped_options
+from hansa.data.readers.derived.party_options import add_planned_columns
+from hansa.data.readers.derived.plan_options import warn_of_misspelled_drops
 from hansa.data.readers.derived.study_table import build_with_study
 from hansa.data.readers.derived.variables import get_source_options
 from hansa.data.readers.detection.names import align_columns
 from hansa.data.readers.raw_source import RawSource
 from hansa.data.readers.raw_table import RawTable, concatenate_tables, describe_different_columns
 from hansa.data.readers.row_screening import hash_source_persons, screen_cells, screen_table
-from hansa.data.readers.table import build_prepared, prepare
+from hansa.data.readers.table import build_prepared, list_feature_columns, prepare
 from hansa.data.readers.table_digest import order_and_digest
 from hansa.data.readers.table_evidence import list_named_columns
 from hansa.data.readers.table_options import TableOptions
@@ -65,6 +67,13 @@ def _transform_tables(raw: RawSource, transform: Callable[[RawTable], RawTable])
 
 def _list_encodings(options: TableOptions, context: ReadContext) -> list[_Encoding]:
     """Return the encodings that a context allows, in the order of preference. Most contexts allow only one."""
+    fallback = options.planned.missing_fallback
+    if fallback:
+        # Only a study table leaves out the rows without a target, and it costs more, so it comes last.
+        with_gaps = replace(options, missing=fallback)
+        study = replace(options.study, is_vertical=True).with_options({"missing": fallback})
+        return [_Encoding(each, context) for each in (options, with_gaps, replace(with_gaps, study=study))]
+
     purposes = [context]
     if context.for_query and context.prefers_features:
         purposes.insert(0, replace(context, for_query=False))
@@ -88,7 +97,8 @@ def _try_encoding(raw: RawSource, encoding: _Encoding) -> Loaded[Dataset] | None
 
     # A table with ids records its error, and does not raise it.
     has_recorded_error = loaded.data.raw.source is not None and bool(loaded.data.raw.error)
-    return None if has_recorded_error and encoding.context.falls_back_to_gaps else loaded
+    may_fall_back = encoding.context.falls_back_to_gaps or encoding.options.planned.missing_fallback
+    return None if has_recorded_error and may_fall_back else loaded
 
 
 def _screen(raw: RawSource, encoding: _Encoding) -> tuple[RawSource, ReadReport]:
@@ -130,6 +140,12 @@ def _join_and_encode(raw: RawSource, encoding: _Encoding, report: ReadReport) ->
     if context.column_order is not None:
         table, columns, digest = order_and_digest(table, source_options, test_rows, context.column_order)
         report = replace(report, columns=columns, digests=(digest,))
+
+    if options.planned.drop or options.planned.encode:
+        columns = tuple(table.columns)
+        options = add_planned_columns(options, columns)
+        table, source_options = prepare(table, add_planned_columns(source_options, columns))
+        warn_of_misspelled_drops(options.planned.drop, list_feature_columns(table, source_options), columns)
 
     if options.study == Study() or context.for_query:
         dataset = build_prepared(table, source_options, raw.name, test_rows, context)

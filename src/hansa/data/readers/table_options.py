@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import final
+from typing import NamedTuple, final
 
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.schema import ASIDE
@@ -16,6 +16,14 @@ from hansa.data.codebook import CodebookEntry
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.value_format import ValueFormat
 from hansa.data.train_test_split import get_split_column
+
+
+class PlannedOptions(NamedTuple):
+    """A vertical plan's columns to drop and to encode, and its value of ``missing`` for a table that has gaps."""
+
+    drop: tuple[str, ...] = ()
+    encode: tuple[str, ...] = ()
+    missing_fallback: str = ""
 
 
 class Linkable(ABC):
@@ -63,6 +71,7 @@ class TableOptions:
         columns: the site's column mapping; see :mod:`hansa.data.readers.derived.mapping`.
         study: a plan's cohort and variables; see :mod:`hansa.data.readers.derived.study_table`.
         tables: the linked tables; see :mod:`hansa.data.readers.linked.source`.
+        planned: what a vertical plan adds once the table is read; see :mod:`hansa.data.readers.derived.party_options`.
         inputs: the columns that expressions read, by which a reader recognizes the header and the sheet.
     """
 
@@ -90,6 +99,7 @@ class TableOptions:
     study: Study = field(default=Study(), kw_only=True, metadata={ASIDE: True})
     inputs: tuple[str, ...] = field(default=(), kw_only=True, metadata={ASIDE: True})
     tables: tuple[Linkable, ...] = field(default=(), kw_only=True, repr=False, compare=False, metadata={ASIDE: True})
+    planned: PlannedOptions = field(default=PlannedOptions(), kw_only=True, repr=False, metadata={ASIDE: True})
     encoded: frozenset[str] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:

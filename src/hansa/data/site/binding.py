@@ -247,7 +247,9 @@ class Binding:
     def for_study(self, study: Study) -> Binding:
         """Return the binding with a study among its source's options."""
         # The binding's classes belong to its own target.
-        classes = () if study.replaces_target(self.target) else self.classes
+        party_target = str(dict(study.options).get("target", self.target))
+        is_replaced = study.replaces_target(self.target) or fold(party_target) != fold(self.target)
+        classes = () if is_replaced else self.classes
         return replace(self, options=add_plan_study(self.source, self.options, study), classes=classes, study=study)
 
     def shares(self, kind: Shareable) -> bool:

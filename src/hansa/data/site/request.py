@@ -15,8 +15,16 @@ from hansa.core.study import Study
 from hansa.data.forms import Form, choose_form
 from hansa.data.lazy.choice import reads_lazily
 from hansa.plan import Plan
-from hansa.plan.preparation import AUTO, get_split_settings, get_stated_options, prepares_examples, resolve_options
+from hansa.plan.preparation import (
+    AUTO,
+    get_split_settings,
+    get_stated_options,
+    is_vertical,
+    prepares_examples,
+    resolve_options,
+)
 from hansa.plan.queries import trains_and_queries
+from hansa.plan.role_options import MISSING_FALLBACK, find_party_options
 
 
 @final
@@ -36,7 +44,7 @@ class DataRequest:
         trains: whether the plan trains a learner. Only then do the DP unit and ``held_out`` change the split.
         held_out: the fold or the site that replaces the test rows.
         is_horizontal: whether a table with ids is split at its site. Vertical FL splits the intersection instead.
-        handles_gaps: whether the learner, or a vertical protocol, needs no imputation.
+        handles_gaps: whether the learner needs no imputation.
         keeps_persons_together: whether the split does so.
         task: the learner's task, or ``"auto"`` if it has both, for a plan with DP that chooses its rows; otherwise empty.
     """
@@ -56,14 +64,22 @@ class DataRequest:
     task: str = ""
 
     @staticmethod
-    def of(plan: Plan) -> DataRequest:
-        """Return a plan's request."""
+    def of(plan: Plan, role: str = "", party: str = "") -> DataRequest:
+        """Return a plan's request.
+
+        Args:
+            plan: the plan.
+            role: in a vertical plan, the role whose settings of ``[preparation]`` apply.
+            party: the party whose options in ``[data.roles]`` apply too. A simulation names none, because it reads
+                that very source, or the data that its caller passes instead.
+        """
         request = DataRequest._of_new_run(plan)
+        if role and is_vertical(plan.protocol):
+            request = replace(request, study=_make_party_study(plan, role, party))
         return restore_request_of_0_5(request) if plan.keeps_former_request else request
 
     @staticmethod
     def _of_new_run(plan: Plan) -> DataRequest:
-        protocol_keeps_gaps = get_protocol_facts(plan.protocol).handles_gaps and plan.preparation.get("missing") == AUTO
         request = DataRequest(
             study=plan.study,
             form=choose_form(plan),
@@ -72,7 +88,7 @@ class DataRequest:
             trains="learner" in plan.protocol.uses,
             held_out=plan.held_out,
             is_horizontal=prepares_examples(plan.protocol),
-            handles_gaps=isinstance(plan.learner, TreeLearner) or protocol_keeps_gaps,
+            handles_gaps=isinstance(plan.learner, TreeLearner),
         )
         if reads_lazily(plan):
             request = replace(request, lazy="all" if reads_lazily(plan, prefers_arrays=True) else "unless in memory")
@@ -84,6 +100,19 @@ class DataRequest:
         if not plan.preparation:
             return replace(request, fallbacks=get_stated_options(plan))
         return replace(request, study=plan.study.with_options(resolve_options(plan)), split=get_split_settings(plan))
+
+
+def _make_party_study(plan: Plan, role: str, party: str) -> Study:
+    """Return a vertical plan's study with the modelling options of one party."""
+    data = vars(plan.data) if party and plan.data is not None else {}
+    options = find_party_options(data, plan.preparation, role, party)
+
+    # PSI reads no features, and a prediction treats gaps as its model says.
+    facts = get_protocol_facts(plan.protocol)
+    if plan.preparation.get("missing") == AUTO and not facts.reads_source:
+        options[MISSING_FALLBACK] = "keep" if facts.handles_gaps else "mean"
+
+    return replace(plan.study, is_vertical=True).with_options(options) if options else plan.study
 
 
 def _find_task(learner: Learner) -> str:

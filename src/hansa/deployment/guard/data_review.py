@@ -21,7 +21,7 @@ from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.guard.audit_fields import describe_data_use, describe_sharing
 from hansa.deployment.guard.data_floors import require_floors
 from hansa.deployment.guard.ledger.query_history import QueryHistory
-from hansa.deployment.guard.offer_checks import select_policy
+from hansa.deployment.guard.offer_checks import find_data_owner, select_policy
 from hansa.deployment.guard.policy import Policy, importable
 from hansa.deployment.guard.policy.definition_checks import find_threshold, follows_plan_source
 from hansa.deployment.machine.data_guard import DataGuard, audit_change
@@ -43,6 +43,7 @@ from hansa.deployment.worker.data.binding import (
     DECLARED_LEVELS_ONLY,
     DECLARED_ONLY,
     ENCODING_ONLY,
+    PARTY,
     PLAN,
     make_signature_entries,
 )
@@ -62,6 +63,7 @@ class DataReviewer:
         home: the node's home, which holds the model signatures of earlier runs.
         data_guard: has the key of the data's version.
         query_history: has the sketches of earlier queries.
+        name: the node's name.
     """
 
     def __init__(
@@ -75,7 +77,9 @@ class DataReviewer:
         home: Path,
         data_guard: DataGuard,
         query_history: QueryHistory,
+        name: str,
     ) -> None:
+        self._name = name
         self._query_history = query_history
         self._data_guard = data_guard
         self._settings = settings
@@ -179,6 +183,9 @@ class DataReviewer:
         # The columns keep the order of the first review, also if a release without data versions made that.
         columns = described.data_use.columns if described.data_use else ()
         binding |= self._data_guard.make_entries(offer.run, offer.data, settings.data[offer.data], columns=columns)
+
+        party = find_data_owner(offer, described, self._name)
+        binding[PARTY] = [described.cast.get(party, ""), party]
         binding[PLAN] = [offer.plan, list(importable(policy))]
         return binding
 

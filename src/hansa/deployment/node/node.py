@@ -320,6 +320,7 @@ class Node:
         )
         self.supervisor.data_guard = data_guard
         reviewer = DataReviewer(
+            name=self.name,
             data_guard=data_guard,
             query_history=self.budgets.query_history,
             settings=lambda: self.settings,

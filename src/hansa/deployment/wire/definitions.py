@@ -29,7 +29,7 @@ class Definition(msgspec.Struct, frozen=True):
         columns: the stored columns that it reads, directly or through variables.
     """
 
-    kind: Literal["criterion", "variable", "formula"]
+    kind: Literal["criterion", "variable", "formula", "option"]
     name: str
     text: str
     columns: tuple[str, ...]

@@ -10,6 +10,8 @@ from hansa.core.pipeline import stages
 from hansa.core.protocol.lookup import get_protocol_facts
 from hansa.core.wire_features import WireFeature, find_min_protocol
 from hansa.plan import Plan
+from hansa.plan.preparation import AUTO, is_vertical
+from hansa.plan.role_options import list_source_options
 
 
 def find_wire_needs(plan: Plan) -> tuple[int, tuple[str, ...]]:
@@ -33,6 +35,7 @@ def _list_used_features(plan: Plan) -> Iterator[WireFeature]:
         WireFeature.HELD_OUT_DATA: plan.held_out is not None,
         WireFeature.CALIBRATION: plan.sends_calibration,
         WireFeature.LINKED_TABLES: any(variable.link for variable in plan.study.variables),
+        WireFeature.ROLE_OPTIONS: _has_role_options(plan),
         WireFeature.COALITIONS: protocol.coalitions is not None,
     }
     yield from (feature for feature in is_used if is_used[feature])
@@ -41,3 +44,15 @@ def _list_used_features(plan: Plan) -> Iterator[WireFeature]:
     if "aggregation" in protocol.uses:
         for stage in stages(plan.aggregation):
             yield from get_stage_facts(stage).wire_features
+
+
+def _has_role_options(plan: Plan) -> bool:
+    """Return whether a vertical plan has options that an older node would ignore. Such a node binds its ids and target."""
+    if not is_vertical(plan.protocol):
+        return False
+
+    stated = {option for option, value in plan.preparation.items() if value != AUTO}
+    if plan.data is not None:
+        for role in plan.data.roles:
+            stated.update(*list_source_options(vars(plan.data), role).values())
+    return not stated <= {"ids", "target"}

@@ -86,10 +86,13 @@ class PartyPreprocessor(msgspec.Struct, frozen=True, omit_defaults=True):
             return standardized
 
 
-def fit_preprocessor(shard: Shard, test_rows: Array | None = None) -> PartyPreprocessor | None:
+def fit_preprocessor(
+    shard: Shard, test_rows: Array | None = None, *, bins_gaps: bool = False
+) -> PartyPreprocessor | None:
     """Return the preprocessor of a party's training data; None unless the data is a table or matrix of features.
 
     ``test_rows`` are the indices of the held-out rows, which do not count in the means that ``missing=mean`` imputes.
+    ``bins_gaps`` says that the model has read the features of :func:`restore_gaps`.
     """
     dataset: Dataset | None = shard.dataset
     if dataset is None or dataset.x.ndim != 2:
@@ -109,7 +112,11 @@ def fit_preprocessor(shard: Shard, test_rows: Array | None = None) -> PartyPrepr
         x, _ = dataset.raw.restore_offsets(dataset.x)
         standardization = _fit_standardization(x, dataset.x)
 
-    fitted_recipe = {**recipe, "reading": _add_fills(recipe, columns, x)}
+    reading = _add_fills(recipe, columns, x)
+    if bins_gaps and _was_imputed_by_default(dataset):
+        reading["missing"] = "keep"
+
+    fitted_recipe = {**recipe, "reading": reading}
     if test_rows is not None and len(test_rows):
         other_rows = np.delete(np.arange(len(x)), test_rows)
         means = {}
@@ -150,6 +157,25 @@ def impute_without(shard: Shard, test_rows: Array) -> Array:
         refilled[is_imputed, feature] = preprocessor.finish(np.array([[encoded]]), [feature])[0, 0]
 
     return refilled
+
+
+def restore_gaps(shard: Shard, x: Array) -> Array:
+    """Return a party's features ``x`` with NaN wherever ``missing = "auto"`` has imputed a mean.
+
+    A table is read before it is known whether the plan's feature selection has a bin for missing values.
+    """
+    if shard.dataset is None or not _was_imputed_by_default(shard.dataset):
+        return x
+
+    restored: Array = x.copy()
+    for feature, is_imputed in shard.dataset.raw.imputed.items():
+        restored[is_imputed, feature] = np.nan
+    return restored
+
+
+def _was_imputed_by_default(dataset: Dataset) -> bool:
+    source = dataset.raw.source
+    return source is not None and source.options.missing == source.options.planned.missing_fallback == "mean"
 
 
 def _list_source_columns(dataset: Dataset, recipe: Recipe) -> list[str]:

@@ -94,7 +94,9 @@ class TrainedOn(msgspec.Struct, frozen=True, omit_defaults=True):
             schema,
             hosts=list(me.roster["host"]),
             classes=list(me.data.classes),
-            preprocessor=fit_preprocessor(me.data, None if train is None else train.later_rows),
+            preprocessor=fit_preprocessor(
+                me.data, None if train is None else train.later_rows, bins_gaps=schema.is_woe_encoded
+            ),
         )
 
     @classmethod

@@ -287,6 +287,7 @@ class InformationValue(Protocol):
     def facts(self) -> ProtocolFacts:
         return ProtocolFacts(
             reads_float64=self.reads_float64,
+            handles_gaps=True,
             key_level=("security_level", self.security_level),
             vertical=VerticalFacts(
                 label_epsilon=self.label_epsilon, alignment=self.align, review_ids=self.align.review_ids

@@ -202,6 +202,7 @@ class FeatureSelection(Protocol):
     def facts(self) -> ProtocolFacts:
         return ProtocolFacts(
             reads_float64=self.reads_float64,
+            handles_gaps=self.woe_encode,
             key_level=("security_level", self.security_level),
             vertical=VerticalFacts(
                 label_epsilon=self.label_epsilon, alignment=self.align, review_ids=self.align.review_ids

@@ -12,7 +12,7 @@ from hansa.core.protocol import sent_by
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError
 from hansa.vertical.engine.aligned_rows import Aligned, Alignment
-from hansa.vertical.engine.preprocessing import impute_without
+from hansa.vertical.engine.preprocessing import impute_without, restore_gaps
 from hansa.vertical.engine.training_schema import get_selection
 from hansa.vertical.psi import protocol as intersection
 from hansa.vertical.psi import shared_split
@@ -88,6 +88,8 @@ def _select_features(me: Party, x: Array) -> Examples:
     table = me.data.train
     selected = get_selection(me)
     if selected is not None:
+        if selected.read.is_woe_encoded:
+            x = restore_gaps(me.data, x)
         x = selected.read.chosen(me, x)  # encoded as they were for the selection
     if x is table.x:
         return table

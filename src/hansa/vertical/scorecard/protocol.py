@@ -143,6 +143,7 @@ class Scorecard(Protocol):
     def facts(self) -> ProtocolFacts:
         return ProtocolFacts(
             reads_float64=self.reads_float64,
+            handles_gaps=True,
             vertical=VerticalFacts(uses_labels=False),
         )
 

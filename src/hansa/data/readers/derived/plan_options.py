@@ -69,9 +69,9 @@ def _find_stored_column(option: str, name: str, table: Table, reserved: Sequence
     return column
 
 
-def warn_of_misspelled_drops(dropped: Sequence[str], features: Sequence[str], table: Table) -> None:
+def warn_of_misspelled_drops(dropped: Sequence[str], features: Sequence[str], columns: Sequence[str]) -> None:
     """Warn of a dropped name that resembles a feature. Its absence is no error, because only other sites may have it."""
-    known = set(map(fold, [*table.names, *table.omitted]))
+    known = set(map(fold, columns))
     for name in dropped:
         closest = None if fold(name) in known else find_closest(name, features)
         if closest:

@@ -61,7 +61,7 @@ def build_with_study(
     source = build_typed_table(table, source_options, {})
 
     study = restrict_study(options.study, source)
-    if study.is_vertical and not study:
+    if study.is_vertical and not study and not study.options:
         return build_prepared(
             table, replace(options, study=Study(), spelling=source_options.spelling), name, held_out, context
         )
@@ -91,7 +91,7 @@ def _build_dataset(
 
     offered = _list_features(study, extended, list_feature_columns(table, source_options), target)
     features = [name for name in offered if name not in (*options.drop, *_list_other_roles(options))]
-    warn_of_misspelled_drops(options.drop, features, extended)
+    warn_of_misspelled_drops(options.drop, features, [*extended.names, *extended.omitted])
 
     study_table = _assemble_columns(table, extended, [*features, target] if target else features, options)
     study_options = _adapt_options(options, study_table, extended, target)

@@ -71,13 +71,17 @@ def _describe_items(items: tuple[Definition, ...], findings: DefinitionFindings 
     remaining = findings.rows_read if findings else 0
     for index, item in enumerate(items):
         points = [f"reads {', '.join(map(escape, item.columns)) or 'no column'}"]
-        if findings is not None and item.kind != "formula" and findings.rows[index] == NOT_APPLIED:
+        if findings is not None and item.kind in ("criterion", "variable") and findings.rows[index] == NOT_APPLIED:
             points.append("not applied at this site, which does not offer these columns")
         elif findings is not None and item.kind == "criterion":
             points.append(f"keeps {findings.rows[index]:,} of {format_count(remaining, 'row')}")
             remaining = findings.rows[index]
         elif findings is not None and item.kind == "variable":
             points.append(f"has a value in {findings.rows[index]:,} of {format_count(remaining, 'row')}")
+        elif (item.kind, item.name) == ("option", "ids"):
+            points.append(
+                "a party that holds or guesses a row's values in these columns learns that this table has them"
+            )
 
         label = f"{item.kind.capitalize()} '{escape(item.name)}'"
         yield Item(label, names=(escape(item.text),), points=tuple(points))

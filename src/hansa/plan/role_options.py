@@ -1,0 +1,121 @@
+"""The modelling options of each party of a vertical plan.
+
+The parties hold different columns, so each has its own source in ``[data.roles]``. A node takes that source's modelling
+options, and never its location. ``[preparation]`` adds the options that all parties share.
+
+The functions here take plain data, because a node judges these options in a process that builds no plan.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+from urllib.parse import parse_qsl
+
+from hansa.config.source_strings import TABLE_SCHEMES, add_scheme, split_source
+from hansa.core.table.spelling import fold
+from hansa.errors import ConfigError
+from hansa.plan.preparation import AUTO, ENCODING_OPTIONS, OPTIONS, OUTCOME_OPTIONS, list_names
+
+ROLE_OPTIONS: Final = ("ids", "target", "person", *OPTIONS)
+"""The options of a role's source that its node applies."""
+COLUMN_LISTS: Final = ("drop", "encode")
+"""The options whose columns add up, and which may name a column that a party lacks."""
+MISSING_FALLBACK: Final = "missing_fallback"
+"""The option that ``missing = "auto"`` becomes: the value of ``missing`` for a table with gaps whose source sets none."""
+_GUEST_OPTIONS: Final = (*OUTCOME_OPTIONS, "weight", "split_by")
+"""The settings of ``[preparation]`` that only the guest applies, because it holds the labels and decides the split."""
+
+
+def list_source_options(data: Mapping[str, Any], role: str) -> dict[str, dict[str, Any]]:
+    """Return the modelling options in each source of a role, by party. ``data`` is the plan's ``[data]`` table."""
+    sources = data.get("roles", {}).get(role, {})
+    sources_by_party = {role: sources} if isinstance(sources, str) else sources
+
+    options_by_party = {}
+    for party, source in sources_by_party.items():
+        scheme, _, query = split_source(add_scheme(source))
+        options = {**dict(parse_qsl(query)), **data.get("options", {})} if scheme in TABLE_SCHEMES else {}
+        options_by_party[party] = {option: value for option, value in options.items() if option in ROLE_OPTIONS}
+    return options_by_party
+
+
+def find_party_options(
+    data: Mapping[str, Any], preparation: Mapping[str, Any], role: str, party: str
+) -> dict[str, Any]:
+    """Return the modelling options that a plan's ``[data]`` and ``[preparation]`` state for a party.
+
+    >>> data = {"roles": {"host": {"shop": "csv:shop.csv?ids=id&decimal=,"}}}
+    >>> find_party_options(data, {"missing": "mean", "weight": "survey"}, "host", "shop")
+    {'ids': 'id', 'missing': 'mean'}
+
+    Raises:
+        ConfigError: the role's sources have different options, and none bears the party's name.
+    """
+    by_party = list_source_options(data, role)
+    stated = by_party.get(party, next(iter(by_party.values()), {}))
+    if party not in by_party and any(options != stated for options in by_party.values()):
+        raise ConfigError(
+            f"[data.roles] {role} has different options for {', '.join(by_party)}, and none for '{party}'; name each"
+            " source after its node"
+        )
+
+    shared = {
+        option: value
+        for option, value in preparation.items()
+        if value != AUTO and (role == "guest" or option not in _GUEST_OPTIONS)
+    }
+    return override_options(stated, shared)
+
+
+def list_option_columns(option: str, value: Any) -> list[str]:
+    """Return the columns to which an option gives a role other than that of a feature."""
+    if option == "ids":
+        return list_names(value)
+    if option == "split_by":
+        _, _, column = str(value).partition(":")
+        return [column] if column else []
+
+    names_column = option in ("target", "person", "party", "weight", "event", "exposure")
+    return [str(value)] if names_column and value != "" else []
+
+
+def find_changes(own: Mapping[str, Any], stated: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the stated options that a source's own do not already have."""
+
+    def normalize(value: Any) -> list[str]:
+        return [fold(name) for name in list_names(value)]
+
+    return {option: value for option, value in stated.items() if normalize(value) != normalize(own.get(option, ""))}
+
+
+def select_definitions(changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options that match, choose, weight or label rows, which an owner approves as definitions."""
+    # The other parties see which rows `missing=drop` removes from the intersection.
+    return {
+        option: value
+        for option, value in changes.items()
+        if option not in ENCODING_OPTIONS or (option, value) == ("missing", "drop")
+    }
+
+
+def override_options(own: Mapping[str, Any], stated: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a source's options with the stated ones in their place. A column that loses its role becomes no feature.
+
+    >>> override_options({"target": "cost", "threshold": 100, "drop": "name"}, {"target": "default"})
+    {'target': 'default', 'drop': ['name', 'cost']}
+    """
+    merged = dict(own)
+    if own.get("target") and "target" in find_changes(own, stated):  # these describe the source's own target
+        merged = {option: value for option, value in own.items() if option not in OUTCOME_OPTIONS}
+    merged |= find_changes(merged, stated)
+
+    for option in COLUMN_LISTS:
+        if option in stated:
+            merged[option] = [*list_names(own.get(option, ())), *list_names(stated[option])]
+
+    in_use = {fold(column) for entry in merged.items() for column in list_option_columns(*entry)}
+    released = [column for entry in own.items() for column in list_option_columns(*entry) if fold(column) not in in_use]
+    if released:
+        merged["drop"] = [*list_names(merged.get("drop", ())), *released]
+    return merged
