@@ -25,11 +25,14 @@ def get_party_options(described: Described, party: str) -> dict[str, Any]:
     Raises:
         ConfigError: the plan leaves open which of a role's sources is this party's.
     """
-    if "guest" not in described.roles or described.statement is None or party not in described.cast:
+    if described.statement is None or party not in described.cast:
         return {}
 
     settings = described.statement.settings
-    return find_party_options(settings.get("data") or {}, settings.get("preparation", {}), described.cast[party], party)
+    data = settings.get("data") or {}
+    if "guest" not in described.roles and not data.get("roles"):
+        return {}
+    return find_party_options(data, settings.get("preparation", {}), described.cast[party], party)
 
 
 def format_option(option: str, value: Any) -> str:
