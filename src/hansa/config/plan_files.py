@@ -218,6 +218,11 @@ def resolve_lazy_options(
     return {key: _resolve_lazy_option(scheme, key, value, folder, search_cwd) for key, value in options.items()}
 
 
+def looks_like_path(key: str, value: object) -> bool:
+    """Return whether an option of the user's own code may name a file or a folder."""
+    return isinstance(value, str) and bool("/" in value or os.path.isabs(value) or _PATH_OPTION.search(key))
+
+
 def _resolve_lazy_option(scheme: str, key: str, value: Any, folder: Path, search_cwd: bool) -> Any:
     """Return an option's value as an absolute path if it is a path by the rules of :func:`resolve_lazy_options`."""
     if not isinstance(value, str) or not value or os.path.isabs(value):
@@ -226,7 +231,7 @@ def _resolve_lazy_option(scheme: str, key: str, value: Any, folder: Path, search
     is_location = key == "path" and scheme in LAZY_PATHS and "://" not in value
     is_certainly_path = is_location or value.startswith(("./", "../"))
     is_file_option = scheme in ("folder", "text") and key in ("test", "tokenizer")
-    may_be_path = is_certainly_path or is_file_option or "/" in value or _PATH_OPTION.search(key)
+    may_be_path = is_certainly_path or is_file_option or looks_like_path(key, value)
     if not may_be_path:
         return value
 

@@ -124,6 +124,7 @@ class FederatedData(ABC):
             :mod:`hansa.data.readers.inference_rows`.
         origin: how the data was derived from its source.
         spec: the plan's ``[data]`` table from which it was loaded; None if it was built in Python.
+        preparation: as in :class:`~hansa.data.signature.signature.Signature`.
         read_table: for lazy data that is a small table, reads it as arrays, which have a recipe; otherwise None.
     """
 
@@ -136,6 +137,7 @@ class FederatedData(ABC):
     recipe: Mapping[str, Any] = MappingProxyType({})
     origin: Origin = Origin()
     spec: object = None
+    preparation: Mapping[str, str] = {}
     read_table: Callable[[], FederatedData] | None = None
 
     def __len__(self) -> int:

@@ -154,13 +154,13 @@ def _make_self_contained(credentials: Credentials, folder: Path) -> list[Path]:
     except HansaError:  # an older hub, or a member who may not list the data
         return []
 
-    if not signature.recipe:
+    if not signature.recipe and not signature.preparation:
         return []
 
     # A fetch imports no code that the plan names. Without the learner, the file still predicts as part of its folder.
     metadata = model_file.serialize_signature(signature)
     with suppress(HansaError), registry.importing_only(()):
-        if is_self_contained(saved.parse_plan(), model_file.read(path)):
+        if signature.recipe and is_self_contained(saved.parse_plan(), model_file.read(path)):
             metadata |= model_file.serialize_learner(tables_of(saved.plan))
 
     for model in (path, folder / model_file.BEST):

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from unicodedata import normalize as normalize_unicode
 
+from hansa.config.source_options import describe_recipe
 from hansa.core.examples import LocalData
 from hansa.data import conversion
 from hansa.data.codebook import get_categories
@@ -103,6 +104,16 @@ def read_folder(
     for_training = user_transform or replace(preprocessing, augment=augmentations)
     for_testing = user_test_transform or user_transform or preprocessing
 
+    recipe = {
+        "size": size,
+        "channels": channels,
+        "normalize": normalize,
+        "mean": mean,
+        "std": std,
+        "transform": transform,
+        "test_transform": test_transform,
+    }
+
     folders = _find_sets(Path(rest), test)
     train_files = _list_images(folders.train, images.is_readable, strict)
     test_files = None if folders.test is None else _list_images(folders.test, images.is_readable, strict)
@@ -133,6 +144,7 @@ def read_folder(
             with_classes=with_classes,
             unaugmented=open_images(train_files, class_names, for_testing),
             identity=_hash_names(train_files),
+            preparation=describe_recipe("folder", recipe),
         )
 
     dataset = with_classes(declared_classes or folder_classes)

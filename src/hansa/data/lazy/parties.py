@@ -58,6 +58,7 @@ class LocalDataset:
         identity: describes the source for the lineage fingerprint, without reading an example.
         loader: the user's function that opens the data, if there is one. A run's manifest covers its code.
         selection: the part of another dataset that this one is; None if it is whole.
+        preparation: as in :class:`~hansa.data.signature.signature.Signature`.
     """
 
     train: LocalData
@@ -70,6 +71,7 @@ class LocalDataset:
     identity: str = field(default="", kw_only=True)
     loader: Callable[..., Any] | None = field(default=None, kw_only=True)
     selection: SelectedRows | None = field(default=None, kw_only=True)
+    preparation: Mapping[str, str] = field(default_factory=dict, kw_only=True)
 
     def __len__(self) -> int:
         return len(self.train)
@@ -197,6 +199,8 @@ class LocalParties(FederatedData):
         self.names = tuple(parties)
         self.classes = self._parties[0].classes
         self.features = ()
+        if all(data.preparation == self._parties[0].preparation for data in self._parties):
+            self.preparation = self._parties[0].preparation
         identities = sorted({data.identity for data in self._parties})
         self.origin = Origin(
             inferred_classes=self._parties[0].inferred_classes, identities=identities, partition=partition

@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 from unicodedata import normalize
 
 from hansa.config.file_patterns import match_tables
+from hansa.config.source_options import describe_recipe
 from hansa.core.examples import LocalData
 from hansa.data import conversion
 from hansa.data.codebook import get_categories
@@ -133,6 +134,7 @@ def read_text(
             classes=class_names if has_classes else (),
             with_classes=with_classes,
             identity=train_split.digest,
+            preparation=describe_recipe("text", {"tokenizer": tokenizer, "max_length": max_length}),
         )
 
     dataset = with_classes(declared_classes or inferred_classes)

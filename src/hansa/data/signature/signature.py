@@ -30,6 +30,7 @@ class Signature(msgspec.Struct, frozen=True, omit_defaults=True):
         codes: as :attr:`hansa.data.FederatedData.codes`.
         digest: see :func:`hansa.data.signature.digests.digest_encoding`; empty if unknown.
         withheld: why the preprocessor is missing although the model needs one; otherwise empty.
+        preparation: the scheme and the options with which a source turns an image or a text into an input; empty if unknown.
     """
 
     classes: list[Any]
@@ -40,6 +41,7 @@ class Signature(msgspec.Struct, frozen=True, omit_defaults=True):
     codes: list[str] = []
     digest: str = ""
     withheld: str = ""
+    preparation: dict[str, str] = {}
 
     def to_dict(self) -> dict[str, Any]:
         """Return the signature as JSON-compatible data."""
@@ -72,7 +74,9 @@ def describe(data: FederatedData) -> Signature:
     classes = list(data.classes)
     features = list(data.features)
     if isinstance(example, LocalData):
-        return Signature(classes=classes, shape=list(example.shape), features=features, recipe={})
+        return Signature(
+            classes=classes, shape=list(example.shape), features=features, recipe={}, preparation=dict(data.preparation)
+        )
 
     digest = digest_encoding(digest_names(features, classes), digest_codes(data.codes), data.standardize)
     dtype = np.dtype(example.x.dtype).name

@@ -19,6 +19,7 @@ from hansa.deployment.guard.driver_runs import require_valid_coordinator
 from hansa.deployment.guard.policy import Policy, RunRequest, check_peers, list_obstacles
 from hansa.deployment.guard.policy.budget_checks import require_bounded_persons
 from hansa.deployment.guard.policy.refusal import collect_into, refuse_if_any
+from hansa.deployment.guard.source_checks import list_source_obstacles
 from hansa.deployment.identity.coordinator_names import to_policy_name
 from hansa.deployment.identity.names import HUB, party_name
 from hansa.deployment.machine.settings import NodeSettings
@@ -183,8 +184,13 @@ def require_allowed(policy: Policy, offer: Offer, plan: Described, roster: Offer
     refuse_if_any(list_policy_obstacles(policy, offer, plan, roster, me))
 
 
-def list_offer_obstacles(settings: NodeSettings, offer: Offer, plan: Described, me: str) -> list[Obstacle]:
-    """Return the obstacles that follow from the settings of the node ``me`` alone, as far as the submitter may know them."""
+def list_offer_obstacles(
+    settings: NodeSettings, offer: Offer, plan: Described, me: str, *, keeps_rows: bool = False
+) -> list[Obstacle]:
+    """Return the obstacles that follow from the settings of the node ``me`` alone, as far as the submitter may know them.
+
+    With ``keeps_rows``, the run goes on with the examples of an earlier release, whatever the plan's source says.
+    """
     obstacles = list_policy_obstacles(settings.policy, offer, plan, roster=offer, me=me)
     if not settings.policy.grants(offer.data, offer.submitter):
         return obstacles
@@ -195,6 +201,9 @@ def list_offer_obstacles(settings: NodeSettings, offer: Offer, plan: Described, 
         require_bundle_allowed(settings, offer, plan)
     if find_data_owner(offer, plan, me):
         obstacles += _find_missing_bindings(settings, offer, plan)
+        if offer.data in settings.data and not keeps_rows:
+            policy = select_policy(settings, offer, plan)
+            obstacles += list_source_obstacles(policy, settings.data[offer.data], plan, me)
 
         if offer.data in settings.data and settings.data[offer.data].source_options.get("person"):
             with collect_into(obstacles):

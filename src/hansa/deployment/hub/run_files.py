@@ -183,7 +183,8 @@ def _describe_signature(plan: Described, shape: DataShape, schema: RunSchema | N
     from hansa.data.signature.signature import Signature
 
     if shape.is_lazy:
-        return Signature([], list(shape.features), [], {}).to_dict()
+        preparation = plan.stated_source.recipe if plan.stated_source else {}
+        return Signature([], list(shape.features), [], {}, preparation=preparation).to_dict()
 
     obstacle = "" if schema is None else explain_undisclosed(schema)
     if schema is not None and not obstacle:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
+from msgspec import UNSET
+
 from hansa import plan as plans
 from hansa.config import registry
 from hansa.core.protocol import OWNER, Role
@@ -18,6 +20,7 @@ from hansa.deployment.wire.worker_messages import (
 )
 from hansa.deployment.worker.result import name_result
 from hansa.errors import HansaError
+from hansa.plan.stated_source import find_stated_source
 from hansa.privacy.extra_tensors import find_payload
 from hansa.privacy.statement import disclosed, statement
 
@@ -41,6 +44,7 @@ def describe(text: str, code: Collection[str] = ()) -> Described | Unusable:
             privacy_statement = statement(plan)
             payload = find_payload(roles)
             canonical = plan.to_toml()
+            stated_source = find_stated_source(plan)
             codebook.read(plan.codebook)  # raises if the codebook is invalid
     except Exception as error:
         return make_unusable("plan", error)
@@ -55,6 +59,7 @@ def describe(text: str, code: Collection[str] = ()) -> Described | Unusable:
         inputs={name: where.removeprefix("run:") for name, where in plan.inputs.items()},
         statement=privacy_statement,
         codebook={column: dict(code) for column, code in plan.codebook.items()},
+        stated_source=stated_source or UNSET,
     )
 
 

@@ -176,7 +176,9 @@ def _measure_for_training(site: PreparedSite, entries: Mapping[str, Any]) -> Mea
         if request.dp_unit:  # the shape is that of a single example, which no noise covers
             shape = structs.replace(shape, features=())
         rows = len(train) if train.has_size else None
-        return Measured(shape, train_rows=rows, lazy=True, smallest_batch=_find_smallest_batch(train))
+        return Measured(
+            shape, train_rows=rows, cohort_people=rows or 0, lazy=True, smallest_batch=_find_smallest_batch(train)
+        )
 
     train_rows = len(train)
     rows = train_rows + len(shard.test)
@@ -266,7 +268,7 @@ def count_rows(shard: Shard) -> RowCounts:
     train = shard.train
     if isinstance(train, LocalData):
         rows = len(train) if train.has_size else None
-        return RowCounts(rows, lazy=True, smallest_batch=_find_smallest_batch(train))
+        return RowCounts(rows, cohort_people=rows or 0, lazy=True, smallest_batch=_find_smallest_batch(train))
 
     people, most_rows = _count_people(shard)
     cohort_people = people or len(train) + len(shard.test)
