@@ -110,7 +110,7 @@ class Examiner:
         """Return all that the node's settings have against an offer, as far as its submitter may know it."""
         settings = self._settings()
         bound = self._runs.data_versions.get(offer.run)
-        keeps_rows = bound is not None and bound.version.keeps_former_request
+        keeps_rows = bound is not None and bound.keeps_former_request
         obstacles = list_offer_obstacles(settings, offer, described, self._name, keeps_rows=keeps_rows)
         if not settings.policy.grants(offer.data, offer.submitter):
             return obstacles

@@ -88,7 +88,7 @@ class DataGuard:
             order,
             shape=shape,
             keeps_former_preparation=is_former,
-            keeps_former_request=is_former if bound is None else bound.version.keeps_former_request,
+            keeps_former_request=is_former if bound is None else bound.keeps_former_request,
         )
         return {VERSION_CHECK: msgspec.to_builtins(check)}
 

@@ -39,7 +39,6 @@ class DataVersion(msgspec.Struct, frozen=True):
         columns: the order in which a table's columns were used; empty for other data.
         keeps_former_preparation: whether the rows were prepared as before 0.5.0, which is so for a stored
             version without this field.
-        keeps_former_request: the same for 0.6.0.
     """
 
     fingerprint: str
@@ -48,7 +47,6 @@ class DataVersion(msgspec.Struct, frozen=True):
     settings: str
     columns: tuple[str, ...] = ()
     keeps_former_preparation: bool = msgspec.field(default=True, name="predates_0_5")
-    keeps_former_request: bool = msgspec.field(default=True, name="predates_0_6")
 
     def __str__(self) -> str:
         return f"{self.fingerprint} ({self.label})" if self.label else self.fingerprint

@@ -19,11 +19,13 @@ class BoundVersion(msgspec.Struct, frozen=True):
         attempt: the attempt that is bound to it. A later one reviews the data again.
         version: the version.
         previous: the version that the run had before, as text; empty if its data has never changed.
+        keeps_former_request: whether the run began before 0.6.0, which is so for a record without this field.
     """
 
     attempt: int
     version: DataVersion
     previous: str = ""
+    keeps_former_request: bool = msgspec.field(default=True, name="predates_0_6")
 
 
 @final
@@ -57,10 +59,11 @@ class DataVersionTable:
         else:
             previous = str(earlier.version)
 
+        is_former = version.keeps_former_preparation if earlier is None else earlier.keeps_former_request
         self._db.write(
             "INSERT INTO data_versions VALUES (?, ?) ON CONFLICT (run) DO UPDATE SET bound = excluded.bound",
             run,
-            msgspec.json.encode(BoundVersion(attempt, version, previous)),
+            msgspec.json.encode(BoundVersion(attempt, version, previous, keeps_former_request=is_former)),
         )
 
     def keep_report(self, run: str, node: str, report: ReportedData) -> None:

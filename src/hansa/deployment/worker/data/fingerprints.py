@@ -53,15 +53,7 @@ def make_version(
     """Return the version of data whose parts have the digests in ``content``."""
     message = json.dumps([check.settings, label, list(content)]).encode()
     fingerprint = hmac.digest(bytes.fromhex(check.key), message, "sha256").hex()[:_FINGERPRINT_DIGITS]
-    return DataVersion(
-        fingerprint,
-        label,
-        scope,
-        check.settings,
-        tuple(columns),
-        keeps_former_preparation=check.keeps_former_preparation,
-        keeps_former_request=check.keeps_former_request,
-    )
+    return DataVersion(fingerprint, label, scope, check.settings, tuple(columns), check.keeps_former_preparation)
 
 
 def is_approved(check: VersionCheck, version: DataVersion) -> bool:
