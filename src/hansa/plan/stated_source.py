@@ -52,6 +52,13 @@ class StatedSource(msgspec.Struct, frozen=True):
         uses = {get_use(self.scheme, option, value) for option, value in self.options.items()}
         return self.trains and self.scheme not in TABLE_SCHEMES and bool(uses - {Use.MATCHED})
 
+    def without_selecting(self) -> StatedSource:
+        """Return the source without the options that choose, weight or label rows."""
+        options = {
+            key: value for key, value in self.options.items() if get_use(self.scheme, key, value) is not Use.SELECTS
+        }
+        return msgspec.structs.replace(self, options=options)
+
 
 def name_code(source: str) -> str:
     """Return the function or the scheme that receives a source's options; empty if Hansa reads the source itself."""

@@ -29,7 +29,7 @@ from hansa.deployment.wire.catalogue import ColumnType, DatasetEntry, NodeEntry
 from hansa.deployment.wire.events import join_names
 from hansa.errors import HansaError, nearest
 from hansa.plan import Plan
-from hansa.plan.preparation import ENCODING_OPTIONS
+from hansa.plan.preparation import get_split_settings
 from hansa.plan.queries import has_queries, only_queries
 from hansa.remote.study_columns import apply_request, list_missing_columns
 
@@ -109,17 +109,15 @@ def check_plan(plan: Plan | None, request: Submit, nodes: Sequence[NodeEntry], *
 
 
 def _warn_of_source_options(plan: Plan) -> Iterator[str]:
-    """Warn of the modelling options in the source of a plan without ``[preparation]`` that a node may not apply."""
-    options = DataRequest.of(plan).fallbacks
-    doubtful = [f"{name}={value}" for name, value in options.items() if name not in ("target", *ENCODING_OPTIONS)]
-    if options.get("standardize") == "global":
-        doubtful.append("standardize=global")
+    """Warn of the settings of a plan's ``[data]`` that nodes may neither apply nor refuse."""
+    source = DataRequest.of(plan).source
+    if source is None:
+        return
 
-    if doubtful:
-        yield (
-            f"nodes may not apply {', '.join(doubtful)} from the plan's [data], unlike its simulation; with"
-            f' defaults = "{LATEST_EDITION}" they do'
-        )
+    if source.code and source.options:
+        yield f"the options {', '.join(source.options)} in the plan's [data] hold only at nodes that bind {source.code}"
+    if not plan.preparation and "test" in get_split_settings(plan):
+        yield f'nodes take the test fraction from their bindings; with defaults = "{LATEST_EDITION}" they take it from the plan'
 
 
 def _list_named_machines(request: Submit) -> list[str]:

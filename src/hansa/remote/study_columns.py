@@ -28,8 +28,9 @@ def list_missing_columns(study: Study, dataset: DatasetEntry) -> Iterator[str]:
 def apply_request(request: DataRequest, dataset: DatasetEntry) -> DatasetEntry:
     """Return a dataset's entry with the plan's variables, whose types are unknown, and with its target and features."""
     study = request.study
-    options = {**request.fallbacks, **dict(study.options)}
-    dropped = set(map(fold_name, list_names(options.get("drop", ()))))
+    stated = {} if request.source is None else request.source.options
+    options = {**stated, **dict(study.options)}
+    dropped = {fold_name(name) for option in ("drop", "ids", "party") for name in list_names(options.get(option, ()))}
     encoded = set(map(fold_name, list_names(options.get("encode", ()))))
 
     columns = {fold_name(column.name): column for column in dataset.columns}

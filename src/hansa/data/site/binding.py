@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, final
 
+from hansa._compat.data_requests import select_fallbacks
 from hansa.config import schema
 from hansa.config.source_strings import TABLE_SCHEMES, add_scheme, redact
 from hansa.core.study import Study
@@ -17,9 +18,10 @@ from hansa.data.dataset import Partitioner, check_test_fraction
 from hansa.data.forms import add_plan_study
 from hansa.data.option_values import parse_mapping
 from hansa.data.raw import Address
+from hansa.data.site.plan_source import override_options, select_applicable
 from hansa.data.site.request import DataRequest
 from hansa.errors import DataError
-from hansa.plan.preparation import OUTCOME_OPTIONS, list_names
+from hansa.plan.preparation import list_names
 
 
 @final
@@ -226,23 +228,21 @@ class Binding:
 
     def for_request(self, request: DataRequest) -> Binding:
         """Return the binding as a run with this request reads it."""
-        if self.source.partition(":")[0] not in TABLE_SCHEMES:
+        own = Address(self.source, self.options)
+        if self.source.partition(":")[0] in TABLE_SCHEMES:
+            if request.source is None:
+                options = select_fallbacks(request.fallbacks, own.all_options)
+            else:
+                options = select_applicable(request.source, own)
+            if "drop" in options:
+                options["drop"] = [*dict(request.study.options).get("drop", ()), *list_names(options["drop"])]
+            return replace(self.for_study(request.study.with_options(options)), **request.split)
+
+        if request.source is None:
             return replace(self, study=request.study)
 
-        study = request.study.with_options(self._select_fallbacks(request.fallbacks))
-        return replace(self.for_study(study), **request.split)
-
-    def _select_fallbacks(self, fallbacks: Mapping[str, Any]) -> dict[str, Any]:
-        """Return those of a plan's source options that say something which the binding does not."""
-        own = self.source_options
-        selected = {option: value for option, value in fallbacks.items() if option not in own}
-        if not set(list_names(fallbacks.get("drop", ()))) <= set(list_names(own.get("drop", ()))):
-            selected["drop"] = fallbacks["drop"]
-
-        has_other_target = self.target and fold(self.target) != fold(str(fallbacks.get("target", self.target)))
-        if has_other_target:
-            return {option: value for option, value in selected.items() if option not in OUTCOME_OPTIONS}
-        return selected
+        merged = override_options(own, select_applicable(request.source, own), request.allowed_code)
+        return replace(self, source=merged.source, options=merged.options, study=request.study, **request.split)
 
     def for_study(self, study: Study) -> Binding:
         """Return the binding with a study among its source's options."""

@@ -30,7 +30,6 @@ from hansa.data.forms import Tables, add_table, convert_form, prepare_for, requi
 from hansa.data.lazy.parties import LocalDataset, federate
 from hansa.data.neighbours import find_dependence, require_independent_clients, split_for_unit
 from hansa.data.partitioners import IID
-from hansa.data.read_context import WITHOUT_DP
 from hansa.data.site.binding import Binding
 from hansa.data.site.reading import make_context, read_site
 from hansa.data.site.request import DataRequest
@@ -129,8 +128,9 @@ def prepare_site(
         DataError: the plan cannot use the data.
     """
     binding = binding.for_request(request)
+    context = make_context(binding, request)
     if source is None:
-        source = read_site(binding, request, make_context(binding, request), frame=frame).data
+        source = read_site(binding, request, context, frame=frame).data
 
     if isinstance(source, LocalDataset):
         divided = _partition_lazily(source, binding)
@@ -140,7 +140,7 @@ def prepare_site(
     # These reject data from which the run would get other rows or columns than the plan defines.
     require_form(divided, request.form)
     if request.form != "table":
-        prepare_for(divided, binding.study, WITHOUT_DP)
+        prepare_for(divided, binding.study, context)
     elif binding.study:
         select_study(convert_form(divided, "table"), binding.study)
 

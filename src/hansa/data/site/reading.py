@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from hansa.config.source_strings import TABLE_SCHEMES, split_source
+from hansa.core.study import Study
 from hansa.data.dataset import Dataset
 from hansa.data.entry_points import calling_user_code
 from hansa.data.forms import adapt_to_query, add_partition_keys
@@ -17,6 +18,8 @@ from hansa.data.read_report import Loaded, combine_reports
 from hansa.data.site.binding import Binding
 from hansa.data.site.request import DataRequest
 from hansa.data.sources import load_source, require_one_party
+from hansa.errors import DataError
+from hansa.plan.stated_source import StatedSource, name_code
 
 
 def make_context(binding: Binding, request: DataRequest) -> ReadContext:
@@ -55,7 +58,10 @@ def read_site(
     if report.skipped_features:
         data = add_partition_keys(data, binding.partition)
     if not isinstance(data, DeferredDataset):
-        return Loaded(require_one_party(data, binding.source), report)
+        data = require_one_party(data, binding.source)
+        if request.source is not None and name_code(binding.source):
+            data = _apply_study(data, binding.study, request.source, context)
+        return Loaded(data, report)
 
     # A deferred dataset is the user's own object, which may load its files only now.
     prefers_lazy = request.lazy == "all" or (bool(request.lazy) and not data.prefers_arrays)
@@ -63,3 +69,29 @@ def read_site(
         lazy = data.open() if prefers_lazy and not binding.classes else None
         opened = data.read() if lazy is None else lazy
     return Loaded(opened, combine_reports([report, *later_reports]))
+
+
+def _apply_study(
+    data: Dataset | LocalDataset, study: Study, stated: StatedSource, context: ReadContext
+) -> Dataset | LocalDataset:
+    """Apply a plan's study to the table that an owner's own code has returned, as a simulation does.
+
+    Raises:
+        DataError: the plan prepares a table, but the data is none, or already has a study.
+    """
+    if not isinstance(data, Dataset) or not data.has_table or data.raw.read_again is None:
+        for option in stated.in_study:
+            if stated.options.get(option, "none") not in ("none", "error"):  # these suit any data
+                raise DataError(f"the plan's option {option} needs a table, but {data.name} is none; bind a table")
+        return data
+
+    # Reading the table again would replace the owner's study, and uncover the rows that it excludes.
+    if data.raw.study and study:
+        raise DataError(
+            f"{data.name} has its own study, so the plan's cannot apply; load only the offered rows instead"
+        )
+    if data.raw.study or study == Study():
+        return data
+
+    prepared: Dataset = data.raw.read_again(study, context)
+    return prepared

@@ -25,6 +25,7 @@ from hansa.plan.preparation import (
 )
 from hansa.plan.queries import trains_and_queries
 from hansa.plan.role_options import MISSING_FALLBACK, find_party_options
+from hansa.plan.stated_source import StatedSource, find_stated_source
 
 
 @final
@@ -34,8 +35,10 @@ class DataRequest:
 
     Args:
         study: the plan's cohort, variables, target and features, with its modelling options.
-        fallbacks: the modelling options in the source of a plan without ``[preparation]``. Such a plan has always left them
-            to the bindings, so each applies only where the binding has none.
+        fallbacks: the modelling options in the source of a plan without ``[preparation]``. They take the place of
+            ``source`` in a run that 0.5.0 began.
+        source: the options of the source of a plan that trains horizontally; otherwise None.
+        allowed_code: the code and the models that those options may load on this machine.
         split: the plan's ``test`` fraction and ``seed``, where they replace the binding's.
         form: the form of :mod:`hansa.data.forms` that the plan reads.
         with_table: whether the plan's driver also queries the typed table.
@@ -51,6 +54,8 @@ class DataRequest:
 
     study: Study = field(default=Study())
     fallbacks: Mapping[str, Any] = field(default_factory=dict)
+    source: StatedSource | None = None
+    allowed_code: tuple[str, ...] = ()
     split: Mapping[str, Any] = field(default_factory=dict)
     form: Form = "features"
     with_table: bool = False
@@ -95,6 +100,8 @@ class DataRequest:
 
         if not request.is_horizontal:
             return request
+
+        request = replace(request, source=find_stated_source(plan))
         if plan.dp_unit and (plan.study.cohort or plan.study.variables or plan.preparation):
             request = replace(request, task=_find_task(plan.learner))
         if not plan.preparation:
