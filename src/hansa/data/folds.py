@@ -21,7 +21,7 @@ from hansa.data.imputation import compute_training_mean, replace_fills
 from hansa.data.memory_mapped import Stored
 from hansa.data.raw import RawData
 from hansa.data.standardization import build_recipe, standardize_features
-from hansa.data.train_test_split import assign_group_folds, mask_test_rows
+from hansa.data.train_test_split import assign_folds, mask_test_rows
 from hansa.errors import DataError, nearest
 
 
@@ -128,20 +128,13 @@ def _order_rows(data: Packed, held_out: HeldOut) -> tuple[Array, Array]:
 def _assign_folds(data: Packed, rows: Array, folds: int, key: Key) -> Array:
     """Return the fold of each of a party's shuffled rows: by whole groups or persons, or else stratified by class."""
     groups = data.origin.persons if data.origin.groups is None else data.origin.groups
-    if groups is not None:
-        # Each group is named after its first row, because a person's number depends on the other parties in the table.
-        _, first_rows, inverse = np.unique(groups[rows], return_index=True, return_inverse=True)
-        return assign_group_folds(first_rows[inverse], "", folds, key)
-
     order = np.arange(len(rows))
     if data.classes and data.y.ndim == 1:
         order = np.argsort(data.y[rows], kind="stable")
 
-    # The rows are dealt out in turn. A random first fold keeps the folds even over many small parties.
+    # A random first fold keeps the folds even over many small parties.
     first_fold = int(key.child("first").generator().integers(folds))
-    assigned = np.empty(len(rows), np.int64)
-    assigned[order] = (first_fold + np.arange(len(rows))) % folds
-    return assigned
+    return assign_folds(order, None if groups is None else groups[rows], folds, key, first_fold=first_fold)
 
 
 def _fit_preprocessing(

@@ -161,6 +161,30 @@ def split_party_rows(
     return ordered_rows, train_sizes
 
 
+def assign_folds(order: Array, groups: Array | None, folds: int, key: Key, *, first_fold: int = 0) -> IntArray:
+    """Return the fold of each of a party's shuffled rows: by whole groups or persons, or else dealt out in turn.
+
+    Args:
+        order: the order in which the rows are dealt out. Sorting it by class stratifies the folds.
+        groups: each row's group or person; None if the rows are independent.
+        folds, key: the number of folds, and what determines the random order of the groups.
+        first_fold: the fold of the row that is dealt first.
+    """
+    if groups is not None:
+        # A person's own number depends on the other parties in the table.
+        return assign_group_folds(name_by_first_row(groups), "", folds, key)
+
+    assigned = np.empty(len(order), np.int64)
+    assigned[order] = (first_fold + np.arange(len(order))) % folds
+    return assigned
+
+
+def name_by_first_row(groups: Array) -> Array:
+    """Return for each row the index of the first row of its group, which does not depend on the group's own name."""
+    _, first_rows, inverse = np.unique(groups, return_index=True, return_inverse=True)
+    return first_rows[inverse]
+
+
 def assign_group_folds(groups: Array, column: str, folds: int, key: Key) -> IntArray:
     """Return each row's fold, such that the rows of a group share a fold and the folds have about as many rows.
 

@@ -252,3 +252,31 @@ def test_split_survives_interruptions() -> None:
     data = {role: hs.data.Columns({role: table}) for role, table in load().items()}
     laws.resumes_identically(plan, data)
     laws.never_deadlocks(plan, data, examples=3)
+
+
+def load_families(parties, guest_split="random"):
+    """Return tables in which some parties name the family as each row's person."""
+    options = {party: {"person" if party in parties else "drop": "family"} for party in ("guest", "host")}
+    guest = TABLE[["id", "income", "default", "family", "day"]]
+    return {
+        "guest": hs.data.load(guest, ids="id", target="default", split_by=guest_split, **options["guest"]),
+        "host": hs.data.load(TABLE[["id", "bill", "family"]][::-1], ids="id", **options["host"]),
+    }
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("parties", [["guest"], ["host"], ["guest", "host"]])
+def test_splits_and_folds_hold_out_whole_persons(parties):
+    data = load_families(parties)
+    folds = [list_test_ids(run(PSI(split=Split(folds=3, fold=fold)), data)) for fold in range(3)]
+    assert sorted(np.concatenate(folds)) == list(range(ROWS))
+
+    for ids in [*folds, list_test_ids(run(SPLIT_LEARNING, data))]:
+        assert set(TABLE.family[ids].value_counts()) == {4}
+
+
+@pytest.mark.slow
+def test_split_by_precedes_another_partys_persons():
+    with pytest.warns(UserWarning, match="some persons of 'host' have training rows too"):
+        finished = run(PSI(split=Split()), load_families(["host"], "time:day"))
+    assert list_test_ids(finished) == TABLE.id[TABLE.day >= 48].tolist()

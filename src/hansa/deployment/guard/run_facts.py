@@ -9,8 +9,9 @@ import msgspec
 
 from hansa.config.source_strings import redact, split_source
 from hansa.data.site.binding import Binding
+from hansa.deployment.guard.definitions.role_options import format_option, get_party_options
 from hansa.deployment.guard.ledger.freezing import describe_gaps
-from hansa.deployment.guard.offer_checks import select_policy
+from hansa.deployment.guard.offer_checks import find_data_owner, select_policy
 from hansa.deployment.guard.policy.budget_checks import bounds_persons
 from hansa.deployment.guard.policy.comparison import WeakerSetting, list_weaker_settings
 from hansa.deployment.guard.policy.profiles import describe_promise, has_open_sums
@@ -24,6 +25,9 @@ from hansa.deployment.wire.definitions import DefinitionFindings, Definitions
 from hansa.deployment.wire.packets import Offer
 from hansa.deployment.wire.plan_summary import PlanSummary
 from hansa.deployment.wire.worker_messages import DataUse, Described
+from hansa.errors import ConfigError
+from hansa.plan.preparation import list_names
+from hansa.plan.role_options import override_options
 
 MAX_NAMES: Final = 200
 """Maximum number of columns, and of machines per role, that are named. The rest are counted."""
@@ -66,6 +70,7 @@ class DataFacts(msgspec.Struct, frozen=True):
         warnings: the values that the plan would clip, blank or leave out, and other doubts about the data.
         people, most_rows: the number of people, and a bound on the rows of one; 0 without a ``person`` column.
         shared: the names of columns, categories and classes that an acceptance discloses, as lines.
+        planned: the modelling options that a vertical plan states for this node, as lines.
     """
 
     source: str
@@ -84,6 +89,7 @@ class DataFacts(msgspec.Struct, frozen=True):
     people: int = 0
     most_rows: int = 0
     shared: tuple[str, ...] = ()
+    planned: tuple[str, ...] = ()
 
 
 class BudgetFacts(msgspec.Struct, frozen=True):
@@ -234,6 +240,7 @@ def collect_facts(
     if owns_data and offer.data in settings.data:
         data = _describe_binding(settings.data[offer.data], plan.data_use or DataUse(), runs.review(run.run))
         data = _add_version(data, runs.review(run.run), runs.data_versions.get(run.run))
+        data = _add_party_options(data, plan, find_data_owner(offer, plan, node))
         budget = _describe_budget(budgets, offer, summary, settings.policy.limit_of(offer.data))
 
     policy = select_policy(settings, offer, plan)
@@ -277,6 +284,19 @@ def collect_facts(
         requires_release=policy.release == "manual" and owns_data,
         risks=risks,
     )
+
+
+def _add_party_options(data: DataFacts, plan: Described, party: str) -> DataFacts:
+    """Return a dataset's facts with the options that a vertical plan states for its party, in place of the binding's."""
+    try:
+        stated = get_party_options(plan, party)
+    except ConfigError:  # the node has refused the run for this reason
+        return data
+
+    merged = override_options(data.options, stated)
+    columns = {option: ", ".join(list_names(merged[option])) for option in _COLUMN_OPTIONS if merged.get(option)}
+    planned = tuple(format_option(option, value) for option, value in stated.items())
+    return msgspec.structs.replace(data, options=columns, planned=planned) if stated else data
 
 
 def _describe_definitions(offer: Offer, definitions: Definitions | None, runs: NodeRunTable) -> DefinitionFacts | None:

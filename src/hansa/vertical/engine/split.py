@@ -13,10 +13,18 @@ import numpy as np
 
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
+from hansa.core.disclosure.tallies import UNIDENTIFIED
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
-from hansa.data.dataset import Dataset
-from hansa.data.train_test_split import assign_group_folds, get_split_column, split_party_rows
+from hansa.data.dataset import Dataset, get_person_hashes
+from hansa.data.train_test_split import (
+    assign_folds,
+    assign_group_folds,
+    get_split_column,
+    name_by_first_row,
+    split_at_random,
+    split_party_rows,
+)
 from hansa.errors import ConfigError, DataError
 from hansa.vertical.engine.aligned_rows import SplitRecord, count_train_rows
 
@@ -32,7 +40,8 @@ class Split:
     """How the aligned rows are split into training and test rows, as in ``align = { split = { stratify = true } }``.
 
     A run without these settings takes those of the alignment or the feature selection that its plan names. The option
-    ``split_by`` of a party's source chooses the test rows by time, by group or by a column instead of at random.
+    ``split_by`` of a party's source chooses the test rows by time, by group or by a column instead of at random. A random
+    split keeps the rows of each ``person`` together, and is then not stratified.
 
     A training with ``test = 0`` uses all rows, except those that a column marks as test rows. The guest draws a
     stratified split from a hash of its labels and all its ids, so a host cannot tell a row's class from it. Each fold
@@ -117,7 +126,7 @@ def choose_at_random(split: Split, n_rows: int) -> Array:
     """
     order = np.arange(n_rows)
     if split.seed:
-        order = Key.root(split.seed).child("vertical split").permutation(n_rows)
+        order = _derive_key(split).permutation(n_rows)
     return _hold_out(split, order)
 
 
@@ -165,7 +174,7 @@ def choose_by_source(split: Split, table: Dataset, rows: Array) -> Array:
             " remove them, or remove split_by="
         )
 
-    key = Key.root(split.seed).child("vertical split")
+    key = _derive_key(split)
     if split.folds is not None:
         column = get_split_column(table.split_by)
         is_in_fold: Array = assign_group_folds(table.columns[column][rows], column, split.folds, key) == split.fold
@@ -176,13 +185,43 @@ def choose_by_source(split: Split, table: Dataset, rows: Array) -> Array:
     return np.isin(rows, ordered_rows[n_train:])
 
 
+def find_repeated_persons(table: Dataset | None, rows: Array) -> Array | None:
+    """Return a number for the person of each of a table's aligned ``rows``; None unless somebody has several.
+
+    The other parties see the split, so the numbers come from the shared order and not from the hidden identifiers.
+    """
+    hashes = None if table is None else get_person_hashes(table)
+    if hashes is None:
+        return None
+
+    is_identified = hashes[rows] != UNIDENTIFIED
+    persons = name_by_first_row(hashes[rows]).astype(hashes.dtype) + 1
+    persons[~is_identified] = UNIDENTIFIED
+    return None if len(np.unique(persons)) == len(persons) else persons
+
+
+def choose_persons(split: Split, persons: Array) -> Array:
+    """Return the mask of test rows that are those of whole persons, as a site of a horizontal run chooses them."""
+    rows = np.arange(len(persons))
+    if split.folds is not None:
+        is_in_fold: Array = assign_folds(rows, persons, split.folds, _derive_key(split)) == split.fold
+        return is_in_fold
+
+    ordered_rows, (n_train,) = split_at_random(rows, np.array([0, len(rows)]), persons, split.test, split.seed)
+    return np.isin(rows, ordered_rows[n_train:])
+
+
+def _derive_key(split: Split) -> Key:
+    return Key.root(split.seed).child("vertical split")
+
+
 def _hold_out(split: Split, order: Array) -> Array:
     """Return the mask of the last rows of ``order`` or, with folds, of every k-th row."""
     is_test = np.zeros(len(order), np.bool_)
     if split.folds is None:
         is_test[order[count_train_rows(len(order), split.test) :]] = True
     else:
-        is_test[order[split.fold :: split.folds]] = True
+        is_test[assign_folds(order, None, split.folds, _derive_key(split)) == split.fold] = True
     return is_test
 
 

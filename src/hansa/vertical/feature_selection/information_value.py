@@ -223,6 +223,7 @@ class InformationValue(Protocol):
     """
 
     uses = frozenset()
+    handles_gaps: ClassVar[bool] = True
     reads_float64: ClassVar[bool] = True
 
     bins: int = 11
@@ -287,7 +288,7 @@ class InformationValue(Protocol):
     def facts(self) -> ProtocolFacts:
         return ProtocolFacts(
             reads_float64=self.reads_float64,
-            handles_gaps=True,
+            handles_gaps=self.handles_gaps,
             key_level=("security_level", self.security_level),
             vertical=VerticalFacts(
                 label_epsilon=self.label_epsilon, alignment=self.align, review_ids=self.align.review_ids

@@ -1,6 +1,6 @@
 """The last step of the alignment: the parties confirm that they have the same rows, and agree on the test rows.
 
-    host -> guest   the digest of the aligned ids, and the host's test rows if its source has ``split_by``
+    host -> guest   the digest of the aligned ids, and the host's test rows if its source has ``split_by`` or ``person``
     guest -> host   the same digest, and the test rows unless they are the last rows of the shared order
 
 The guest decides, because only it has the labels for a stratified split, and the record of the rows that a feature
@@ -22,7 +22,14 @@ from hansa.core.tensor import Array, Tensor
 from hansa.errors import ConfigError, DataError, MessageError
 from hansa.vertical.engine.aligned_rows import Alignment
 from hansa.vertical.engine.receive import expect
-from hansa.vertical.engine.split import Split, choose_at_random, choose_by_source, choose_stratified
+from hansa.vertical.engine.split import (
+    Split,
+    choose_at_random,
+    choose_by_source,
+    choose_persons,
+    choose_stratified,
+    find_repeated_persons,
+)
 from hansa.vertical.engine.training_schema import get_selection
 
 
@@ -41,13 +48,20 @@ class SplitRows(SameRows, frozen=True):
     tag = "hansa.split-rows/1"
     discloses = (
         "which aligned rows are held out: with split_by, the latest rows or whole groups; with stratify, rows that have"
-        " the class shares of the intersection"
+        " the class shares of the intersection; with person, whole persons"
     )
 
     is_test: Tensor
 
 
-GUEST: Final = sent_by("host", kinds=(SameRows, SplitRows))
+class PersonRows(SplitRows, frozen=True):
+    """A host's test rows that keep its persons together. They apply unless another party has chosen the test rows."""
+
+    tag = "hansa.person-rows/1"
+    discloses = "a random set of the aligned rows that holds all or none of each person's"
+
+
+GUEST: Final = sent_by("host", kinds=(SameRows, SplitRows, PersonRows))
 """The messages that the guest receives in this module."""
 HOST: Final = sent_by("guest", kinds=(SameRows, SplitRows))
 """The messages that a host receives in this module."""
@@ -95,20 +109,40 @@ async def agree_on_split(
     if table is not None and table.split_by != "random":
         is_test = choose_by_source(settings, table, alignment.rows.array)
 
+    holds_out_rows = (test is not None or requested is not None) and settings.test > 0
+    persons = find_repeated_persons(table, alignment.rows.array) if holds_out_rows else None
+    by_person = None if persons is None else choose_persons(settings, persons)
+
     guest = me.roster["guest"][0]
     if me.name == guest:
-        is_test = await _merge_with_hosts(me, alignment, is_test, deadline)
+        is_test, by_person = await _merge_with_hosts(me, alignment, is_test, by_person, deadline)
+        if is_test is None and by_person is not None:
+            is_test = by_person
+            if settings.stratify:
+                await _warn(me, "Split.stratify has no effect, because the split keeps each person's rows together")
         if is_test is None and requested is not None:
             is_test = _choose_by_settings(me, alignment, settings)
         if test is not None:
             is_test = await _exclude_seen_rows(me, alignment, settings, is_test)
         await broadcast(me, me.roster["host"], _describe_rows(alignment, is_test))
     else:
-        await me.send(guest, _describe_rows(alignment, is_test))
-        is_test = await _receive_test_rows(me, guest, alignment, deadline)
+        if by_person is None:
+            await me.send(guest, _describe_rows(alignment, is_test))
+        else:
+            await me.send(guest, PersonRows(alignment.order, Tensor(by_person)))
+
+        decision = await _receive_test_rows(me, guest, alignment, deadline)
+        is_test = None if decision is None else decision.is_test.array
 
     if is_test is None:
         return structs.replace(alignment, is_test=None, split=None)
+
+    if persons is not None and np.isin(persons[is_test], persons[~is_test]).any():
+        warnings.warn(
+            f"another site has chosen the test rows, and some persons of '{me.name}' have training rows too, so the test"
+            " metrics may be too good; to avoid that, set split_by=group:COLUMN at this site only",
+            stacklevel=2,
+        )
 
     _check_training_size(is_test, settings, min_rows)
     return structs.replace(alignment, is_test=Tensor(is_test), split=settings.to_record())
@@ -128,8 +162,8 @@ def _describe_rows(alignment: Alignment, is_test: Array | None) -> SameRows:
     return SameRows(alignment.order) if is_test is None else SplitRows(alignment.order, Tensor(is_test))
 
 
-async def _receive_test_rows(me: Party, peer: str, alignment: Alignment, deadline: float) -> Array | None:
-    """Check that a peer has the same aligned rows, and return its mask of the test rows, if it sent one."""
+async def _receive_test_rows(me: Party, peer: str, alignment: Alignment, deadline: float) -> SplitRows | None:
+    """Check that a peer has the same aligned rows, and return its message if that has a mask of the test rows."""
     _, message = await expect(me, SameRows, [peer], deadline)
     if message.order != alignment.order:
         raise DataError(
@@ -142,16 +176,28 @@ async def _receive_test_rows(me: Party, peer: str, alignment: Alignment, deadlin
     is_test = message.is_test.array
     if is_test.dtype != np.bool_ or is_test.shape != (alignment.common,):
         raise MessageError(f"malformed split from '{peer}': expected one boolean for each of {alignment.common} rows")
-    return is_test
+    return message
 
 
-async def _merge_with_hosts(me: Party, alignment: Alignment, is_test: Array | None, deadline: float) -> Array | None:
-    """Return the test rows that any party's ``split_by`` chose, given the guest's ``is_test``; None if no party has one."""
+async def _merge_with_hosts(
+    me: Party, alignment: Alignment, is_test: Array | None, by_person: Array | None, deadline: float
+) -> tuple[Array | None, Array | None]:
+    """Return the test rows that any party's ``split_by`` chose, and those of the first party with repeated persons.
+
+    ``is_test`` and ``by_person`` are the guest's own. Each result is None if no party has such rows.
+    """
     chooser = me.name
     for host in me.roster["host"]:
-        is_test_at_host = await _receive_test_rows(me, host, alignment, deadline)
-        if is_test_at_host is None:
+        message = await _receive_test_rows(me, host, alignment, deadline)
+        if message is None:
             continue
+
+        is_test_at_host = message.is_test.array
+        if isinstance(message, PersonRows):
+            if by_person is None:
+                by_person = is_test_at_host
+            continue
+
         if is_test is not None and not np.array_equal(is_test, is_test_at_host):
             raise DataError(
                 f"the options split_by= of '{chooser}' and '{host}' hold out different rows; set it at one site only"
@@ -160,7 +206,7 @@ async def _merge_with_hosts(me: Party, alignment: Alignment, is_test: Array | No
         is_test = is_test_at_host
         chooser = host
 
-    return is_test
+    return is_test, by_person
 
 
 def _choose_by_settings(me: Party, alignment: Alignment, split: Split) -> Array:

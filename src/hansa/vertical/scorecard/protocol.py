@@ -116,6 +116,7 @@ class Scorecard(Protocol):
     """
 
     uses = frozenset()
+    handles_gaps = True
     reads_float64 = True
 
     points: float = 600.0
@@ -143,7 +144,7 @@ class Scorecard(Protocol):
     def facts(self) -> ProtocolFacts:
         return ProtocolFacts(
             reads_float64=self.reads_float64,
-            handles_gaps=True,
+            handles_gaps=self.handles_gaps,
             vertical=VerticalFacts(uses_labels=False),
         )
 
