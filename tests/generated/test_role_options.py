@@ -42,7 +42,7 @@ CASES = {
     "task": {"task": "regression"},
     "threshold": {"target": "cost", "threshold": 3},
     "event": {"target": "cost", "event": "default"},
-    "event_value": {"target": "cost", "event": "region", "event_value": "north"},
+    "event_value": {"target": "cost", "event": "grade", "event_value": "2"},
     "exposure": {"target": "grade", "exposure": "cost"},
     "split_by": {"split_by": "group:family"},
     "weight": {"weight": "cost"},
@@ -238,7 +238,8 @@ def submit(folder, plan, policy, guest=None, host=None):
 @pytest.mark.slow
 def test_nodes_that_bind_only_files_reach_the_metrics_of_the_simulation(tmp_path):
     guest = {"weight": "cost", "drop": "grade"}
-    plan = write_plan(tmp_path, {"name": "split_learning", "epochs": 2}, guest, CASES["person"], True, defaults="0.6")
+    protocol = {"name": "secureboost", "security_level": "toy", "trees": {"rounds": 2, "max_depth": 2}}
+    plan = write_plan(tmp_path, protocol, guest, CASES["person"], True, defaults="0.6")
     view, metrics, shown = submit(tmp_path, plan, replace(ANYTHING, expressions="any"))
 
     assert view.status == "completed", view.cause

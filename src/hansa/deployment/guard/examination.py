@@ -12,6 +12,7 @@ from typing import final
 from msgspec.structs import replace
 
 from hansa.config.extras import require_model_libraries
+from hansa.deployment.guard.definitions.role_options import add_option_definitions
 from hansa.deployment.guard.driver_runs import select_local_code
 from hansa.deployment.guard.hub_attestation import AttestedHub
 from hansa.deployment.guard.offer_checks import (
@@ -85,13 +86,19 @@ class Examiner:
         self._runs.keep_described(offer.run, self._add_lineage(offer, described))
         require_consistent(offer, described, self._name)
 
+        party = find_data_owner(offer, described, self._name)
+        with_options = add_option_definitions(described, party, self._settings().data.get(offer.data))
+        if with_options is not described:
+            described = with_options
+            self._runs.keep_described(offer.run, self._add_lineage(offer, described))
+
         if versions.excludes_some_peers(described):
             # An older hub would admit older nodes to the same run.
             outdated = versions.explain_outdated(described, await self._hub_version(), "the hub", self._name)
             if outdated:
                 raise VersionMismatch(outdated)
 
-        owns_data = bool(find_data_owner(offer, described, self._name))
+        owns_data = bool(party)
         self._budgets.update_accounts()
         refuse_if_any(await self._list_obstacles(offer, described))
 

@@ -174,6 +174,9 @@ def restore_gaps(shard: Shard, x: Array) -> Array:
 
 
 def _was_imputed_by_default(dataset: Dataset) -> bool:
+    if dataset.standardize != "none":  # the feature selection has then imputed the means too
+        return False
+
     source = dataset.raw.source
     return source is not None and source.options.missing == source.options.planned.missing_fallback == "mean"
 

@@ -38,6 +38,9 @@ def merge_party_options(own: Mapping[str, Any], study: Study, name: str) -> tupl
 
     own_lists = {option: own[option] for option in COLUMN_LISTS if option in own}
     merged = override_options({option: own[option] for option in own if option not in own_lists}, stated)
+    if fallback and merged.get("standardize", "none") != "none":  # the moments need every value
+        fallback = "mean"
+
     planned = PlannedOptions(
         drop=tuple(list_names(merged.pop("drop", ()))),
         encode=tuple(list_names(merged.pop("encode", ()))),

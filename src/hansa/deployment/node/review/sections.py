@@ -208,7 +208,9 @@ def _describe_data(request: PendingRun, statement: Statement, facts: RunFacts) -
         if option in _OPTIONS and reads_option(option, is_query=facts.is_query, is_vertical=facts.is_vertical):
             items.append(Item(_OPTIONS[option], names=(columns,)))
     preparation = [f"{key} = {inline(value)}" for key, value in statement.settings.get("preparation", {}).items()]
-    if preparation and statement.model:
+    if data.planned:
+        items.append(Item("Preparation", names=tuple(map(escape, data.planned))))
+    elif preparation and statement.model:
         items.append(Item("Preparation", names=tuple(map(escape, preparation))))
     if data.shared and not data.problem:
         receivers = "The hub, the submitter and the other sites learn these once you approve."
