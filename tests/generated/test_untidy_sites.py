@@ -2,21 +2,28 @@
 
 Each case draws, from its own seed, how every site orders, spells and formats its export, and which categories and classes it
 lacks. The sites train on all their rows in one batch, so that the order of rows, which a node draws itself, has no effect.
+
+The second half changes one thing at a time in one site's export, and follows ``hansa init`` and ``hansa simulate``.
 """
 
 from __future__ import annotations
 
+import contextlib
 import random
+import warnings
 from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlencode
 
 import numpy as np
+import pandas as pd
 import pytest
 
 import hansa as hs
+from hansa.cli import main
 from hansa.deployment.worker.data.binding import Binding
 from hansa.export import export
+from tests.data.signature.loans import write_loans
 from tests.deployment.federation import drive
 from tests.deployment.table_sites import fetch_run, start_sites
 
@@ -111,7 +118,10 @@ def train_at_nodes(folder: Path, options: dict[str, str]) -> tuple[Path, list[st
 def simulate(folder: Path, options: dict[str, str]) -> hs.Run:
     dataset = hs.data.load(f"csv:{folder / 'sites'}/*.csv?{urlencode(options)}", codebook=CODEBOOK)
     parties = dataset.partition(hs.data.ByColumn("file"), test=0.0)
-    return hs.simulate(make_plan(), parties, folder=folder / "simulated").raise_if_failed()
+    with warnings.catch_warnings():
+        # The wards and outcomes are drawn, so a site may share none with the others.
+        warnings.filterwarnings("ignore", "site.*(column 'ward' holds|codes the outcome)|.*such codes stop a run")
+        return hs.simulate(make_plan(), parties, folder=folder / "simulated").raise_if_failed()
 
 
 def normalize(names: list[str]) -> list[str]:
@@ -161,3 +171,78 @@ def test_nodes_train_the_simulated_model_and_the_submitter_can_use_it(tmp_path: 
     (logits,) = session.run(["output"], {graph_input.name: model.transform(raw_table, scale=False).astype(dtype)})
     exponentials = np.exp(logits)
     np.testing.assert_allclose(exponentials / exponentials.sum(axis=1, keepdims=True), expected, atol=1e-4)
+
+
+def recode(column, no, yes):
+    codes = {"no": no, "yes": yes, "female": no, "male": yes}
+    return lambda table: table.assign(**{column: table[column].map(codes)})
+
+
+def translate(no, yes):
+    return lambda table: recode("owner", no, yes)(recode("denied", no, yes)(table))
+
+
+# Each way has the change to the table of the site west, and the options with which its file is written.
+HARMLESS = {
+    "column order": (lambda table: table[table.columns[::-1]], {}),
+    "header case": (lambda table: table.rename(columns=str.upper), {}),
+    "Yes": (translate("No", "Yes"), {}),
+    "1": (translate(0, 1), {}),
+    "TRUE": (translate("FALSE", "TRUE"), {}),
+    "workbook": (pd.DataFrame.copy, {"sheet_name": "loans"}),
+    "decimal comma": (pd.DataFrame.copy, {"sep": ";", "decimal": ","}),
+    "Russian yes": (translate("Нет", "Да"), {}),
+    "Russian true": (translate("ЛОЖЬ", "ИСТИНА"), {}),
+    "Chinese yes": (translate("否", "是"), {}),
+    "cp1251": (translate("ЛОЖЬ", "ИСТИНА"), {"encoding": "cp1251"}),
+    "GBK": (translate("否", "是"), {"encoding": "gbk"}),
+    "further column": (lambda table: table.assign(fee=table.income % 7), {}),
+}
+# Each way has the change, and the column that a message must name.
+HARMFUL = {
+    "outcome 1 and 2": (recode("denied", 1, 2), "denied"),
+    "M and F": (recode("sex", "F", "M"), "sex"),
+    "levels 1 and 2": (recode("sex", 2, 1), "sex"),
+    "percentages": (lambda table: table.assign(pi_ratio=table.pi_ratio * 100), "pi_ratio"),
+    "-999": (lambda table: table.assign(income=table.income.mask(table.index % 12 == 0, -999)), "income"),
+    "absent column": (lambda table: table.drop(columns="income"), "income"),
+    "space in a name": (lambda table: table.rename(columns={"pi_ratio": "pi ratio"}), "ratio"),
+}
+
+
+def run_command(words):
+    with pytest.raises(SystemExit) as ending:
+        main(words)
+    return ending.value.code
+
+
+def start_and_simulate(folder, capsys, change, file_options):
+    """Return what both commands print, and the probabilities for one site's rows if they have trained a model."""
+    files = write_loans(folder, change, **file_options)
+    small = ["--set", "protocol.rounds=3", "--set", "learner.max_depth=3"]
+
+    with contextlib.chdir(folder), warnings.catch_warnings(action="always"):
+        code = run_command(["init", "--data", "sites/*", "--target", "denied"])
+        code = code or run_command(["simulate", "plan.toml", "--out", "run", *small])
+
+    output = "".join(capsys.readouterr())
+    return output, None if code else list(hs.read_run(folder / "run").predict_proba(files["north"]).values())
+
+
+@pytest.mark.parametrize("way", HARMLESS)
+def test_harmless_difference_gives_the_clean_result(tmp_path, capsys, way):
+    _, expected = start_and_simulate(tmp_path / "clean", capsys, pd.DataFrame.copy, {})
+    output, probabilities = start_and_simulate(tmp_path / "untidy", capsys, *HARMLESS[way])
+
+    assert "Classes: no, yes" in output, output
+    assert "site 'west'" not in output
+    np.testing.assert_allclose(probabilities, expected, atol=1e-9)
+
+
+@pytest.mark.parametrize("way", HARMFUL)
+def test_harmful_difference_is_named_with_its_site_and_column(tmp_path, capsys, way):
+    change, column = HARMFUL[way]
+    output, probabilities = start_and_simulate(tmp_path, capsys, change, {})
+
+    assert any("west" in line and column in line for line in output.splitlines()), output
+    assert column != "denied" or probabilities is None

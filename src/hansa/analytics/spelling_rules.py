@@ -17,7 +17,7 @@ from typing import Final
 import numpy as np
 
 from hansa.core.table import Column
-from hansa.core.table.spelling import fold_category, parse_boolean
+from hansa.core.table.spelling import fold_category, is_whole_word, parse_boolean
 from hansa.core.tensor import Array
 
 
@@ -89,7 +89,7 @@ def _find_facts(categories: Collection[str]) -> list[bool]:
     """Return the facts that :func:`_decide` needs. Each holds for several sites as soon as it holds for one."""
     truths = [parse_boolean(text) for text in categories]
     has_other_words = None in truths
-    has_boolean_word = not has_other_words and any(len(text) > 1 for text in categories)
+    has_boolean_word = not has_other_words and any(map(is_whole_word, categories))
     tells_truths_apart = not has_other_words and len(set(truths)) < len(categories)
     tells_spellings_apart = len(set(map(fold_category, categories))) < len(categories)
     return [has_other_words, has_boolean_word, tells_truths_apart, tells_spellings_apart]

@@ -16,6 +16,7 @@ from typing import Final
 import numpy as np
 
 from hansa.analytics.query import Sums
+from hansa.analytics.spelling_rules import SpellingRule, make_key
 from hansa.analytics.table import Table
 from hansa.analytics.vectors import Shapes
 from hansa.core.table.spelling import BOOLEAN_WORDS, fold_category
@@ -98,7 +99,8 @@ def choose_spelling(key: str, total: Sums, index: int, column: int = 0) -> str:
         text = np.rint(mean_bytes).astype(np.uint8).tobytes().rstrip(b"\0").decode(errors="ignore")
 
         # If sites have different spellings of one style, their mean is no spelling, and the key stands in for it.
-        is_one_spelling = np.allclose(mean_bytes, np.rint(mean_bytes)) and fold_category(text) == fold_category(key)
+        fits_key = fold_category(key) in (fold_category(text), make_key(text, SpellingRule.BOOLEAN))
+        is_one_spelling = np.allclose(mean_bytes, np.rint(mean_bytes)) and fits_key
         spellings[style] = text if is_one_spelling else key
 
     precedence = total[PRECEDENCE][column]

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, TypeVar, final
 from hansa.core.message import Message
 from hansa.core.site import LOG_FOLDER
 from hansa.core.wire_features import WireFeature
-from hansa.errors import ConfigError, NotAuthorized, VersionMismatch
+from hansa.errors import ConfigError, HansaError, NotAuthorized, VersionMismatch
 
 if TYPE_CHECKING:
     from hansa.console.audit_files import AuditFiles
@@ -234,6 +234,18 @@ class Member:
         if self._is_guest or self.kind != "node":
             return None
         return load_node(self._home / "node.toml")
+
+    def list_data_warnings(self, run: str) -> tuple[str, ...]:
+        """Return the warnings about a node's data in a run; none unless this is the own console of a running node."""
+        from hansa.deployment.node import owner_socket
+        from hansa.deployment.node.owner_messages import DataWarnings, ShowDataWarnings
+
+        if self._is_guest or self.kind != "node":
+            return ()
+        try:
+            return owner_socket.ask(self._home, ShowDataWarnings(run), DataWarnings).warnings
+        except HansaError:  # the rest of a run's page comes from the hub, and needs no running node
+            return ()
 
     def list_refused(self) -> tuple[RefusedRun, ...]:
         """Return the requests that the node has recently refused. Raises as :meth:`list_requests` does."""

@@ -84,3 +84,7 @@ class MemberView:
         if self._member is None:
             raise ConfigError("this console serves a local folder; start it with --home to show a federation")
         return self._member
+
+    def list_data_warnings(self, run: str) -> tuple[str, ...]:
+        """Return the warnings about the data of this user's own node in a run."""
+        return () if self._member is None else self._member.list_data_warnings(run)

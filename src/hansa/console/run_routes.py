@@ -61,7 +61,8 @@ def _show_run(context: Context) -> str:
     run = snapshot.run
     owner = str(run.table("settings").get("owner") or "")
     controls = render_run_controls(context, run.folder.name, str(run.status.get("status")), owner)
-    return run_page.render_run(context.top, snapshot, controls)
+    warnings = context.view.list_data_warnings(run.folder.name)
+    return run_page.render_run(context.top, snapshot, controls, warnings=warnings)
 
 
 async def _stream_events(context: Context) -> Response:

@@ -113,6 +113,8 @@ class WireFeature(Enum):
     RELEASED_LOGS = 4, "passing on a log"
     FLEET_RELEASES = 4, "releasing a model to a fleet"
 
+    TRUTH_WORDS = 5, "matching Russian and Chinese truth words"
+
     def __init__(self, protocol: int, label: str) -> None:
         self.protocol = protocol
         self.label = label

@@ -20,6 +20,7 @@ from hansa.core.examples import Examples, Shard
 from hansa.core.held_out import HeldOut
 from hansa.core.study import Study
 from hansa.core.table import Table
+from hansa.core.table.run_schema import Differences
 from hansa.data.raw import Address, RawData
 from hansa.data.read_context import ReadContext
 from hansa.data.train_test_split import mask_test_rows
@@ -80,6 +81,7 @@ class Origin:
         addresses: if each party has a table of its own, where that is.
         prepared_for: if those tables were prepared as at nodes, the plan's request and codebook, and the sites' ``min_rows``.
         notes: in that case, sentences on what nodes would leave out or need to be told.
+        differences: in that case, where the sites seem to mean different things.
     """
 
     test: float = 0.0
@@ -108,6 +110,7 @@ class Origin:
     addresses: Mapping[str, Address] = field(default_factory=dict, kw_only=True)
     prepared_for: tuple[Any, Mapping[str, Any], int] | None = field(default=None, kw_only=True)
     notes: tuple[str, ...] = field(default=(), kw_only=True)
+    differences: Differences | None = field(default=None, kw_only=True)
 
 
 class FederatedData(ABC):

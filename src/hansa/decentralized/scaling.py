@@ -10,6 +10,7 @@ import numpy as np
 from hansa.aggregation import mean
 from hansa.aggregation.statistics.agreed_scaling import ScalingAgreement, SiteMoments, can_scale
 from hansa.core.learner import Learner
+from hansa.core.model.scaling import Scaling
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast
 from hansa.core.protocol import Protocol
@@ -31,6 +32,8 @@ async def make_scaled_model(protocol: Protocol, learner: Learner, me: Party, rng
 
     total = await _add_moments(agreement, me) if protocol.scaling_request.reads_rows else np.zeros(0)
     scaled, _ = agreement.attach(me, params, total[None], me.data.train)
+    if scaled.layout.scaling:
+        me.compare_with_pooled(Scaling.of(scaled))
     return scaled
 
 

@@ -40,6 +40,8 @@ class Deployment:
             defaults to the submitter's machine.
         join_timeout: seconds that the nodes have to answer; 0 uses the hub's limit.
         roles: placements of individual roles. A single-party role that owns data has no default and must be listed.
+        require_same_classes: whether sites that seem to code the outcome differently stop the run, also in a simulation.
+            Edition 0.6 of the defaults sets it.
 
     Raises:
         ConfigError: ``min_parties`` or ``join_timeout`` is out of range.
@@ -51,6 +53,7 @@ class Deployment:
     server: str = "hub"
     join_timeout: float = 0.0
     roles: Mapping[str, Placement] = field(default_factory=dict)
+    require_same_classes: bool = field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         if self.min_parties < 0:

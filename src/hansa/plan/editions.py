@@ -22,7 +22,7 @@ from hansa.core.privacy.events import is_mechanism
 from hansa.core.protocol import Protocol, get_protocol_facts
 from hansa.core.terms import PartyShare
 from hansa.errors import PlanError
-from hansa.plan.preparation import AUTO, may_read_table
+from hansa.plan.preparation import AUTO, may_read_table, prepares_examples
 
 
 class Default(NamedTuple):
@@ -48,11 +48,13 @@ class Edition(NamedTuple):
     """The defaults of a plan's ``[preparation]`` table, and of its components. Of two for one setting, the later applies.
 
     ``budgets`` has the ``[privacy]`` table of a plan that leaves its DP to the protocol, by the protocol's name.
+    ``require_same_classes`` is the plan's setting of that name.
     """
 
     preparation: Mapping[str, Any]
     components: tuple[Default, ...]
     budgets: Mapping[str, Mapping[str, Any]] = {}
+    require_same_classes: bool = False
 
 
 def _reads_table(fields: Mapping[str, Any]) -> bool:
@@ -196,6 +198,7 @@ _EDITION_0_5: Final = Edition(
 _EDITION_0_6: Final = Edition(
     preparation={**_EDITION_0_5.preparation},
     budgets={**_EDITION_0_5.budgets},
+    require_same_classes=True,
     components=(
         *_EDITION_0_5.components,
         # The rows that 0.6 adds follow here, so that they override those of 0.5.
@@ -228,6 +231,10 @@ def apply_edition(name: str, fields: Mapping[str, Any], document: Mapping[str, A
     changes: dict[str, Any] = {"preparation": {**edition.preparation, **fields.get("preparation", {})}}
 
     protocol = fields.get("protocol")
+    is_stated = document is not None and "require_same_classes" in fields
+    if edition.require_same_classes and not is_stated and prepares_examples(fields["protocol"]):
+        changes["require_same_classes"] = True
+
     budget = edition.budgets.get(schema.display_name(type(protocol)))
     if budget is not None and not is_private and get_protocol_facts(fields["protocol"]).fleet.uses_dp:
         aggregation = fields.get("aggregation")

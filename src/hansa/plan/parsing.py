@@ -125,6 +125,11 @@ def _parse_fields(document: Mapping[str, Any], folder: Path | None, note: schema
     if "privacy" in document:
         values["privacy"] = schema.read(registry.find("budgets", "privacy"), document["privacy"], "privacy", note)
 
+    deployment = document.get("deployment")
+    if isinstance(deployment, Mapping) and "require_same_classes" in deployment:
+        place = "deployment.require_same_classes"
+        values["require_same_classes"] = schema.read(bool, deployment["require_same_classes"], place, note)
+
     values |= parse_study(document, note).to_dict()
     values["aggregation"] = _parse_aggregation(document, values.get("protocol"), note)
     if "data" in document:

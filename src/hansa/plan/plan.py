@@ -114,6 +114,8 @@ class Plan:
             the modelling options of a table source, such as ``{"drop": ["notes"], "missing": "drop"}``.
         defaults: the edition of the defaults, such as ``"0.6"``; empty for those before 0.5.0. The plan takes the edition's
             value for each setting that has its class's default, and this field is then empty.
+        require_same_classes: whether sites that seem to code the outcome differently stop the run, or only cause a warning.
+            No node acts on it, so the digest omits it, and a file has it in its ``[deployment]`` table.
         adapted_parts: each part that a plan may adapt, such as an aggregation that gains noise, as it was passed
             and as it is now. The plan fills this in itself; see :meth:`get_original`.
         keeps_former_request: whether the plan continues a simulation that began before 0.6.0, whose rows must stay as they
@@ -147,6 +149,7 @@ class Plan:
     preparation: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
     defaults: str = field(default="", kw_only=True)
     purpose: str = field(default="", kw_only=True)
+    require_same_classes: bool = field(default=False, kw_only=True, compare=False, repr=False)
     adapted_parts: Mapping[str, tuple[Any, Any]] = field(default_factory=dict, kw_only=True, compare=False, repr=False)
     keeps_former_request: bool = field(default=False, kw_only=True, compare=False, repr=False)
     study: Study = field(default=Study(), init=False, repr=False)
@@ -392,6 +395,8 @@ class Plan:
         """
         choice("spelling", spelling, ("canonical", "standard"))
         tables = plain(self)
+        if self.require_same_classes:
+            tables["deployment"] = {"require_same_classes": True}
         return to_toml(to_standard(tables) if spelling == "standard" else tables)
 
     @property

@@ -246,6 +246,12 @@ def _replace_later_edition(table: dict[str, Any], plan: Plan | None) -> dict[str
         plan: what they mean; None if this machine cannot parse them, and so cannot apply the edition either.
     """
     edition = EDITIONS.get(str(table.get("defaults")))
+    if edition is not None and edition.require_same_classes:
+        # An earlier hub or node ignores this table, and so still runs the plan.
+        if plan is None or plan.require_same_classes:
+            table = {**table, "deployment": {"require_same_classes": True, **table.get("deployment", {})}}
+        edition = edition._replace(require_same_classes=False)
+
     if edition == EDITIONS[FIRST_EDITION]:
         return {**table, "defaults": FIRST_EDITION}
     if edition is None or plan is None:

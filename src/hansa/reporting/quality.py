@@ -17,7 +17,9 @@ from hansa.artifacts.classification import Classification
 from hansa.artifacts.metric_text import format_metric, get_label
 from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.saved_run import SavedRun
+from hansa.core.escaping import printable
 from hansa.core.plurals import format_count
+from hansa.errors import join_names
 from hansa.learners.metrics import AUTO_METRICS, WITHHELD, get_traits, select_ranked
 from hansa.reporting import facts
 from hansa.reporting.classification import select_result
@@ -57,7 +59,9 @@ def summarize_saved(run: SavedRun) -> list[str]:
         return []
 
     is_private = run.statement is not None and bool(run.statement.dp)
-    return summarize_quality(run.records, select_result(run), is_short=has_short_summary(run), is_private=is_private)
+    is_short = has_short_summary(run)
+    classes = run.signature.classes if is_short else ()
+    return summarize_quality(run.records, select_result(run), is_short=is_short, is_private=is_private, classes=classes)
 
 
 def summarize_vertical(run: SavedRun) -> list[str]:
@@ -71,7 +75,12 @@ def summarize_vertical(run: SavedRun) -> list[str]:
 
 
 def summarize_quality(
-    records: Sequence[RoundRecord], result: Classification | None, *, is_short: bool, is_private: bool
+    records: Sequence[RoundRecord],
+    result: Classification | None,
+    *,
+    is_short: bool,
+    is_private: bool,
+    classes: Sequence[object] = (),
 ) -> list[str]:
     """Return the first lines of a completed run's summary.
 
@@ -80,6 +89,7 @@ def summarize_quality(
         result: a classifier's confusion matrix and ROC curves, if the run has them.
         is_short: whether to state the figures. Otherwise the caller lists the metrics, and this only warns.
         is_private: whether the run has differential privacy.
+        classes: the model's classes, if they are to be listed.
     """
     if not records:
         return []
@@ -88,6 +98,8 @@ def summarize_quality(
     lines = _state_figures(record) if is_short else []
     if is_short and is_private and not record.parties and "party_count" not in record.metrics:
         lines.append(_UNDER_DP)
+    if classes:
+        lines.append(f"Classes: {join_names([printable(str(name), 60) for name in classes])}")
 
     # Every kind of run may report an AUC or R², but a prediction or a feature selection has no model to judge.
     finding = _compare_with_constant(record, result) if record.round else ""

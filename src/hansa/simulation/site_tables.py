@@ -24,8 +24,10 @@ from hansa.data.forms import Tables, convert_form
 from hansa.data.population import pack_tables
 from hansa.data.raw import Address, RawData
 from hansa.data.signature.agreement import agree
+from hansa.data.signature.comparison import compare_sites
 from hansa.data.signature.from_schema import STATISTICS_STAY, build_signature, explain_undisclosed, list_limits
-from hansa.data.signature.site_schema import align_to_schema, has_schema
+from hansa.data.signature.site_schema import align_to_schema, get_target, has_schema
+from hansa.data.signature.site_values import SiteValues, sample_numbers
 from hansa.data.site.binding import Binding
 from hansa.data.site.preparation import PreparedSite, prepare_site
 from hansa.data.site.request import DataRequest
@@ -65,7 +67,11 @@ def read_sites(plan: Plan, addresses: Mapping[str, Address], test: float, seed: 
         recipes = {name: site.divided.recipe for name, site in sites.items()}
         return pack_tables(recipes, replace(origin, raw=RawData(error="the sites' tables were read for a query")))
 
-    schema = _agree_on_schema(sites, min_people=None if request.dp_unit else min_rows)
+    shared = _describe_sites(sites, min_people=None if request.dp_unit else min_rows)
+    schema = _agree_on_schema(shared)
+    differences = compare_sites({name: _collect_values(site, shared[name]) for name, site in sites.items()})
+    origin = replace(origin, differences=differences)
+
     encoded: dict[str, Any] = {}
     for name, site in sites.items():
         with _naming_site(name):
@@ -102,8 +108,15 @@ def _describe_own_options(plan: Plan, addresses: Mapping[str, Address], request:
     return (f"a node takes {', '.join(sorted(options))} only from its own binding; ask each owner to set the same",)
 
 
-def _agree_on_schema(sites: Mapping[str, PreparedSite], min_people: int | None) -> RunSchema:
-    """Merge what the sites would disclose of their tables, as a hub does."""
+def _collect_values(site: PreparedSite, shared: RunSchema) -> SiteValues:
+    """Return the names that a hub would compare, with the numbers that the site's node would."""
+    table = site.divided.origin.raw.table
+    values = SiteValues.of_schema(shared, columns=() if table is None else table.names)
+    return replace(values, numbers=sample_numbers(site.examples.shard(site.index), get_target(site.examples)))
+
+
+def _describe_sites(sites: Mapping[str, PreparedSite], min_people: int | None) -> dict[str, RunSchema]:
+    """Return what the sites would disclose of their tables."""
     shared = {}
     for name, site in sites.items():
         schema = describe_shared(site.binding, site.divided, site.divided, min_people)
@@ -113,7 +126,11 @@ def _agree_on_schema(sites: Mapping[str, PreparedSite], min_people: int | None) 
                 " levels; name them, drop some, or remove defaults from the plan"
             )
         shared[name] = schema
+    return shared
 
+
+def _agree_on_schema(shared: Mapping[str, RunSchema]) -> RunSchema:
+    """Merge the sites' schemas, as a hub does."""
     schema, mismatches = agree(shared)
     if schema is None or mismatches:
         raise DataError("\n".join(f"site '{name}' does not fit: {reason}" for name, reason in mismatches.items()))

@@ -25,6 +25,7 @@ from hansa.data.forms import check_options, check_support
 from hansa.data.site.preparation import review_vertical_data
 from hansa.errors import ConfigError, DataError
 from hansa.plan import DataSpec, Plan
+from hansa.plan.preparation import prepares_examples
 from hansa.plan.queries import only_queries
 from hansa.simulation.loader_settings import list_loader_warnings
 from hansa.simulation.settings import Simulation
@@ -34,6 +35,9 @@ _MAX_MAGNITUDE: Final = 1e3
 _MAX_TABLE_MAGNITUDE: Final = 1e2
 """The same for a table, whose columns, unlike pixels, are in different units."""
 _MAX_CHECKED_PARTIES: Final = 100
+_SIMULATED_BINDING: Final = (
+    'In a simulation, a binding is a table [data.sites.NAME] of the plan; give every site one, with path = "FILE".'
+)
 _SAMPLE_ROWS: Final = 200
 """The approximate number of rows from which the features' magnitudes are estimated."""
 
@@ -55,6 +59,7 @@ def check_settings(plan: Plan, role_data: Mapping[str, FederatedData], settings:
     sources = [name for name in ("public", "server") if getattr(settings, name)]
     texts: list[str] = []
     for data in role_data.values():
+        texts += _compare_sites(plan, data)
         texts += check_support(plan, data)
     if settings.baseline_parties and not settings.baselines:
         texts.append("[simulation] baseline_parties has no effect without baselines = true")
@@ -74,6 +79,37 @@ def check_settings(plan: Plan, role_data: Mapping[str, FederatedData], settings:
 
     for text in dict.fromkeys(texts):
         warnings.warn(text, stacklevel=3)
+
+
+def _compare_sites(plan: Plan, data: FederatedData) -> list[str]:
+    """Return a warning on each difference between sites that have their own tables. The parts of one table have none.
+
+    Raises:
+        DataError: the codes of the outcome disagree, and the plan does not allow that.
+    """
+    if not data.origin.addresses or len(data) > _MAX_CHECKED_PARTIES or not prepares_examples(plan.protocol):
+        return []
+
+    # Other simulations start faster without these modules.
+    from hansa.data.signature.comparison import EDITION_HINT, compare_sites
+    from hansa.data.signature.site_schema import get_target, has_schema
+    from hansa.data.signature.site_values import SiteValues
+
+    differences = data.origin.differences
+    if differences is None:  # a plan without an edition has read all tables together
+        if not has_schema(data):
+            return []
+        target = get_target(data)
+        sites = {name: SiteValues.of_shard(data.shard(index), target) for index, name in enumerate(data.names)}
+        differences = compare_sites(sites)
+        if target in plan.codebook:
+            differences = differences._replace(outcome=())
+
+    if not differences.outcome:
+        return list(differences.columns)
+    if plan.require_same_classes:
+        raise DataError("\n".join([*differences.outcome, _SIMULATED_BINDING]))
+    return [*differences.outcome, EDITION_HINT, *differences.columns]
 
 
 def check_loaders(plan: Plan, data: object) -> None:

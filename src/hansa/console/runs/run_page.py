@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from hansa.console.feed import Snapshot
@@ -22,8 +23,8 @@ _SECTIONS: Final = {
 """The sections linked from the page's navigation bar."""
 
 
-def render_run(top: str, snapshot: Snapshot, controls: str) -> str:
-    """Render a run's page; ``controls`` is the HTML of the actions that the user may take."""
+def render_run(top: str, snapshot: Snapshot, controls: str, *, warnings: Sequence[str] = ()) -> str:
+    """Render a run's page, with the HTML of the user's ``controls``, and the ``warnings`` about their node's data."""
     return render_page(
         "console/run/page.html",
         top=top,
@@ -33,6 +34,7 @@ def render_run(top: str, snapshot: Snapshot, controls: str) -> str:
         parts=snapshot.parts,
         labels=_SECTIONS,
         controls=controls,
+        warnings=warnings,
     )
 
 

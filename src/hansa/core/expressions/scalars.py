@@ -7,7 +7,7 @@ import re
 from datetime import datetime, timedelta
 from typing import Final
 
-from hansa.core.table.spelling import fold, parse_boolean
+from hansa.core.table.spelling import fold, parse_ascii_boolean
 
 SECOND: Final = 1_000
 MINUTE: Final = 60 * SECOND
@@ -57,7 +57,7 @@ def normalize_number(number: float) -> int | float:
 
 def parse_flag(text: str) -> int | float | None:
     """Read a number, or a word such as yes or no as 1 or 0."""
-    truth = parse_boolean(text)
+    truth = parse_ascii_boolean(text)
     return parse_number(text) if truth is None else int(truth)
 
 

@@ -10,8 +10,10 @@ from typing import Any, Literal, Protocol, TypeAlias, TypeVar, final, overload
 from hansa._compat.wire.parties import adapt_peers
 from hansa.core.examples import Shard
 from hansa.core.message import Message
+from hansa.core.model.scaling import Scaling
 from hansa.core.party.intake import DeviceIntake
 from hansa.core.rng import Key
+from hansa.core.tensor import Array
 from hansa.core.wire_features import Peers
 
 M = TypeVar("M", bound=Message)
@@ -147,6 +149,13 @@ class Party(ABC):
     def has_lost_messages_since(self, agreement: bytes) -> bool:
         """Return whether the run was stopped after a state was saved under ``agreement``, losing its messages in flight."""
         return agreement != self.agreement
+
+    def compare_with_pooled(self, pooled: Scaling | Sequence[Array]) -> None:
+        """Let a node warn its owner if :attr:`data` is unlike the agreed scaling, or the bin edges of each feature.
+
+        The program learns nothing from this, and nothing is sent. A simulation compares its sites before it starts.
+        """
+        return
 
     async def reload_data(self) -> None:
         """Replace :attr:`data` if its source has changed and the run's approval covers that. Only a node ever does.

@@ -7,7 +7,7 @@ arrive from the network, so each checks its own consistency. :mod:`hansa.data.si
 from __future__ import annotations
 
 import math
-from typing import Annotated, Final, Literal, TypeAlias, final
+from typing import Annotated, Final, Literal, NamedTuple, TypeAlias, final
 
 import msgspec
 
@@ -178,3 +178,10 @@ class RunSchema(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         """Return the columns in the order of another schema that has the same names, given that schema's ranks."""
         by_rank = dict(zip(self.names.ranks, self.columns, strict=True))
         return [by_rank[rank] for rank in ranks]
+
+
+class Differences(NamedTuple):
+    """Where sites that fit one schema seem to mean different things, in sentences. Those on the ``outcome`` can stop a run."""
+
+    outcome: tuple[str, ...] = ()
+    columns: tuple[str, ...] = ()

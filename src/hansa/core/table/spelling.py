@@ -9,8 +9,11 @@ BOOLEAN_WORDS: Final = {
     True: ("true", "yes", "wahr", "vrai", "verdadero", "ja", "oui", "y", "t", "1"),
     False: ("false", "no", "falsch", "faux", "falso", "nein", "non", "n", "f", "0"),
 }
-"""The spellings of each truth value, the preferred one first."""
-_BOOLEANS: Final = {word: truth for truth, words in BOOLEAN_WORDS.items() for word in words}
+"""The spellings of each truth value in ASCII, the preferred one first. Messages number them, so they cannot change."""
+NON_LATIN_BOOLEAN_WORDS: Final = {True: ("да", "истина", "是", "真"), False: ("нет", "ложь", "否", "假")}
+_BOOLEANS: Final = {
+    word: truth for truth, words in (*BOOLEAN_WORDS.items(), *NON_LATIN_BOOLEAN_WORDS.items()) for word in words
+}
 _INVISIBLE: Final = dict.fromkeys(map(ord, "\u200b\u200e\u200f\u2060\ufeff\u00ad"))
 """A translation table that deletes zero-width characters, direction marks and soft hyphens."""
 
@@ -38,3 +41,18 @@ def strip_period(text: str) -> str:
 def parse_boolean(text: str) -> bool | None:
     """Return the truth value of a cell such as TRUE, yes, N or 1.0, or None."""
     return _BOOLEANS.get(fold(text).removesuffix(".0"))
+
+
+def parse_ascii_boolean(text: str) -> bool | None:
+    """Like :func:`parse_boolean`, for digests and SQL, whose results must be the same at the nodes of every release."""
+    return None if is_non_latin_boolean(text) else parse_boolean(text)
+
+
+def is_non_latin_boolean(text: str) -> bool:
+    """Return whether a cell is a Russian or Chinese truth word."""
+    return not text.isascii() and not fold(text).isascii() and parse_boolean(text) is not None
+
+
+def is_whole_word(text: str) -> bool:
+    """Return whether a truth value is spelled out. A single letter, such as F, may mean something else, but 是 cannot."""
+    return len(text) > 1 or is_non_latin_boolean(text)

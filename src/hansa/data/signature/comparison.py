@@ -10,31 +10,29 @@ receives for training anyway, and tells only its owner.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, TypeVar
 
 from hansa.config.toml import inline
+from hansa.core.editions import LATEST_EDITION
 from hansa.core.examples import Shard
 from hansa.core.model.scaling import UNSCALED, Scaling
+from hansa.core.table.run_schema import Differences
 from hansa.core.table.spelling import fold, parse_boolean
 from hansa.core.tensor import Array
+from hansa.data.federated import FederatedData
 from hansa.data.readers.categorical_columns import sort_categories
 from hansa.data.readers.encoding.columns import MISSING_CATEGORY
 from hansa.data.signature.affine import Affine, list_columns
 from hansa.data.signature.class_codes import find_other_classes, find_other_levels
 from hansa.data.signature.magnitudes import Magnitudes, find_codes, format_code
+from hansa.data.signature.site_schema import get_target, has_schema
 from hansa.data.signature.site_values import SiteValues, sample_numbers
 from hansa.errors import join_names
 
 _T = TypeVar("_T")
 _MAX_LISTED: Final = 6
+EDITION_HINT: Final = f'with defaults = "{LATEST_EDITION}", such codes stop a run before it trains'
 _CONVERT: Final = "if the units differ, convert the column in the site's column mapping"
-
-
-class Differences(NamedTuple):
-    """Sentences that each name a site, a column and a remedy. Those on the ``outcome`` can stop a run."""
-
-    outcome: tuple[str, ...] = ()
-    columns: tuple[str, ...] = ()
 
 
 def compare_sites(sites: Mapping[str, SiteValues], *, max_mapping_chars: int = 4000) -> Differences:
@@ -49,9 +47,13 @@ def compare_sites(sites: Mapping[str, SiteValues], *, max_mapping_chars: int = 4
     return Differences(tuple(_compare_classes(sites, max_mapping_chars)), tuple(columns))
 
 
-def review_codes(shard: Shard, target: str) -> list[str]:
+def review_codes(data: FederatedData) -> list[str]:
     """Return a warning for a node's owner on each column with a code such as -999. This needs no other site."""
-    codes = {name: find_codes(values) for name, values in sample_numbers(shard, target).items()}
+    if not has_schema(data) or len(data) != 1:
+        return []
+
+    numbers = sample_numbers(data.shard(0), get_target(data))
+    codes = {name: find_codes(values) for name, values in numbers.items()}
     return [_describe_codes(name, found) for name, found in codes.items() if found]
 
 

@@ -91,6 +91,10 @@ class Magnitudes:
 
     def is_other_unit(self, factor: float) -> bool:
         """Return whether values that are ``factor`` times these lie too far off to be another population's."""
+        is_small_count = (self.sizes % 1 == 0).all() and (self.sizes == 1).mean() > 0.1
+        if is_small_count:  # it has no unit, and differs severalfold between populations
+            return False
+
         factor = max(factor, 1 / factor)
 
         # A skewed column, such as an income, overlaps with itself even in a much larger unit.
@@ -127,6 +131,9 @@ class Magnitudes:
 
         so that k = b / a - 1 and p = a / (k - 1).
         """
+        if len(self.sizes) < 0.8 * len(self.values):  # more zeros elsewhere would look like a far smaller unit
+            return 1.0
+
         own_mean = self.values.mean()
         standard_error = self.values.std() / np.sqrt(len(self.values))
         if abs(own_mean) < 8 * standard_error:  # a ratio to this mean would be mostly noise

@@ -14,6 +14,7 @@ from msgspec import structs
 
 from hansa.core.examples import has_index_names
 from hansa.core.table.run_schema import ColumnSchema, RunSchema, Scale, Variables, Vocabulary
+from hansa.core.table.spelling import is_whole_word
 from hansa.core.tensor import Array
 from hansa.data.federated import FederatedData, Packed, iterate_row_blocks
 from hansa.data.readers.categorical_columns import MAX_CATEGORIES, sort_categories
@@ -405,7 +406,7 @@ def _make_entry(
 def has_truth_values(levels: Vocabulary) -> bool:
     """Return whether a column's levels are two words such as "no" and "yes", for which another site may write 0 and 1."""
     words = [name for name in levels.names if name != MISSING_CATEGORY]
-    has_word = any(len(word) > 1 for word in words)
+    has_word = any(map(is_whole_word, words))
     return has_word and len(words) == 2 and set(map(parse_boolean, words)) == {False, True}
 
 

@@ -17,9 +17,10 @@ from msgspec import structs
 
 from hansa.core.disclosure.tallies import UNIDENTIFIED
 from hansa.core.table.run_schema import Vocabulary
+from hansa.core.table.spelling import parse_ascii_boolean
 from hansa.core.tensor import Array
 from hansa.data.readers.categorical_columns import sort_categories
-from hansa.data.readers.detection.categories import align_vocabularies, fold, parse_boolean
+from hansa.data.readers.detection.categories import align_vocabularies, fold
 from hansa.data.readers.encoding.columns import MISSING_CATEGORY
 
 
@@ -57,10 +58,10 @@ def _list_keys(names: Sequence[str], are_columns: bool) -> list[str]:
 
     # Single letters, such as F and T, need not be truth values.
     values = [name for name in names if name != MISSING_CATEGORY]
-    has_truth_values = all(parse_boolean(name) is not None for name in values)
+    has_truth_values = all(parse_ascii_boolean(name) is not None for name in values)
     has_only_letters = all(len(name) == 1 and name.isalpha() for name in values)
     if has_truth_values and not has_only_letters and not are_columns:
-        keys = [name if name == MISSING_CATEGORY else str(parse_boolean(name)) for name in names]
+        keys = [name if name == MISSING_CATEGORY else str(parse_ascii_boolean(name)) for name in names]
 
     # Where a table tells two spellings apart, as it does the genotypes AA and Aa, only the exact text matches.
     return keys if len(set(keys)) == len(keys) else list(names)

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Final, final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from msgspec import structs
 from msgspec.structs import replace
 
 from hansa.core.patterns.progress import REPORTS
@@ -230,6 +231,17 @@ class NodeEgress:
 
         record_result(self._audit, spec.run, party, compute_digest(result), result.size)
         self.send_to_hub(Finished(spec.run, spec.attempt, party))
+
+    def warn_owner(self, spec: RunSpec, warnings: Sequence[str]) -> None:
+        """Log warnings, and add them to the run's data review. They describe values, so the audit log omits them."""
+        review = self._runs.review(spec.run)
+        known = () if review is None else review.warnings
+        added = [warning for warning in warnings if warning not in known]  # a new worker compares again
+
+        for warning in added:
+            self._log.warning("warning about the data", run=spec.run, reason=warning)
+        if review is not None and added:
+            self._runs.keep_review(spec.run, structs.replace(review, warnings=(*known, *added)))
 
     def computing(self, spec: RunSpec, party: str, seconds: float) -> None:
         """Tell the hub that a party is still computing, unless its release does not know that message."""

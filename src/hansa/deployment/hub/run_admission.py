@@ -24,6 +24,7 @@ from typing import Final, final
 
 from msgspec.structs import asdict, replace
 
+from hansa._compat.wire.truth_words import explain_unknown_truth_words
 from hansa.core.message import encode
 from hansa.core.table.run_schema import RunSchema
 from hansa.core.wire_features import WireFeature
@@ -73,6 +74,7 @@ from hansa.deployment.wire.packets import (
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.deployment.wire.reasons import AwaitingApproval, CalledUp, DataMismatch, DataUnusable, OnStandby, is_occupied
 from hansa.deployment.wire.request_checks import MAX_NAME_LENGTH
+from hansa.deployment.wire.versions import list_lacking
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import ConfigError, MessageRefused
 
@@ -563,7 +565,21 @@ class Joining:
         has_input_files = bool(record.described.files)
         if has_input_files and not self._ensure_dry_run(record, seats):
             return  # `_on_dry_run_done` decides again
-        self._start(record, seats)
+        if self._compare_meanings(record, seats):
+            self._start(record, seats)
+
+    def _compare_meanings(self, record: Record, seats: list[Seat]) -> bool:
+        """Tell the submitter where the sites seem to mean different things. Return False if that has ended the run."""
+        if self._run_events.data_versions.get_schema(record.run) is None:
+            return True
+
+        cause, findings = schema_agreement.compare_meanings(self._run_events, record, seats)
+        for finding in findings:
+            self._run_events.record(record.run, events.SitesDiffer(sentence(finding)))
+        if cause:
+            remedy = "the owner edits the dataset's table in node.toml, keeping any person column; then submit again"
+            self._end(record.run, failed("joining", sentence(cause), "", remedy))
+        return not cause
 
     def _is_willing(self, seat: Seat) -> bool:
         """Return whether a seat's machine holds a slot for the run, or is on standby and could be called up."""
@@ -591,7 +607,14 @@ class Joining:
     def _compare_data(self, record: Record, seats: list[Seat], *, is_final: bool = False) -> schema_agreement.Outcome:
         upload = self._journal.given(record.run, "model") if "model" in record.described.files else None
         model_path = None if upload is None else self._mailbox.locate(upload[1].blob)
-        return schema_agreement.compare_data(self._run_events, record, seats, model_path, is_final=is_final)
+        outcome = schema_agreement.compare_data(self._run_events, record, seats, model_path, is_final=is_final)
+
+        outdated = list_lacking(WireFeature.TRUTH_WORDS, (seat.host for seat in seats), self._peers)
+        if not outdated or outcome.mismatches or outcome.schema is None:
+            return outcome
+        outdated_seats = [seat for seat in seats if seat.host in outdated]
+        schemas = schema_agreement.list_site_schemas(self._run_events, record, outdated_seats)
+        return outcome._replace(mismatches=explain_unknown_truth_words(schemas, outcome.schema))
 
     def _exclude(self, record: Record, seats: Collection[Seat], mismatches: Mapping[str, str]) -> None:
         for seat in seats:

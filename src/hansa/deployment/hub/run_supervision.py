@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, final
 
@@ -622,6 +622,9 @@ class Running:
             self._table.keep_result(spec.run, result)
             self._rounds.write_result(spec.run, party, result)
             self._finish(spec.run, party, SUCCEEDED)
+
+    def warn_owner(self, spec: RunSpec, warnings: Sequence[str]) -> None:
+        """Do nothing, since the hub has no training data to compare."""
 
     def computing(self, spec: RunSpec, party: str, seconds: float) -> None:
         """Let the other parties wait for one of the hub's own programs."""

@@ -10,12 +10,15 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, Final, NamedTuple
 
+from hansa.config.toml import tables_of
 from hansa.core.escaping import printable
-from hansa.core.study import explain_unapplied
+from hansa.core.study import explain_unapplied, parse_study
 from hansa.core.table.run_schema import RunSchema, Vocabulary
+from hansa.core.table.spelling import fold
 from hansa.data.signature.agreement import agree
+from hansa.data.signature.comparison import EDITION_HINT, compare_sites
 from hansa.data.signature.from_schema import (
     STATISTICS_STAY,
     build_signature,
@@ -23,12 +26,18 @@ from hansa.data.signature.from_schema import (
     list_limits,
     read_schema,
 )
+from hansa.data.signature.site_values import SiteValues
+from hansa.data.train_test_split import get_split_column
 from hansa.deployment.hub.resuming import history
 from hansa.deployment.hub.run_events import RunEvents, shape_of
 from hansa.deployment.store import Record, Seat
 from hansa.deployment.wire import events
 from hansa.deployment.wire.data_shape import DataShape, with_encoding
 from hansa.errors import DataError, HansaError
+
+_MAX_MAPPING_CHARS: Final = 2500
+"""A longer mapping would not fit into the sentence with which a run ends."""
+_MAX_WARNINGS: Final = 20
 
 
 class Outcome(NamedTuple):
@@ -75,8 +84,7 @@ def compare_data(
     if is_vertical:  # each party has other columns
         return Outcome(None, None, newcomer_mismatches)
 
-    reports = run_events.data_versions.list_reports(record.run)
-    schemas = {node: report.schema for node, report in reports.items() if report.schema and node in shapes}
+    schemas = list_site_schemas(run_events, record, seats)
 
     # A resumed run keeps its own schema, and a warm start takes that of the run whose model it trains further.
     initial_shape = _find_initial_shape(run_events, record)
@@ -183,6 +191,47 @@ def _compare_shapes(shapes: Mapping[str, DataShape], initial: DataShape | None) 
             errors[shape] = str(error)
 
     return {node: errors[shape] for node, shape in shapes.items() if shape in errors}
+
+
+def list_site_schemas(run_events: RunEvents, record: Record, seats: Sequence[Seat]) -> dict[str, RunSchema]:
+    """Return the schemas that the parties in ``seats`` have shared."""
+    nodes = {seat.host for seat in seats if seat.shape is not None}
+    reports = run_events.data_versions.list_reports(record.run)
+    return {node: report.schema for node, report in reports.items() if report.schema and node in nodes}
+
+
+def compare_meanings(run_events: RunEvents, record: Record, seats: Sequence[Seat]) -> tuple[str, list[str]]:
+    """Compare the sites' classes and levels. Return why the run must not start, if anything, and warnings for its submitter."""
+    schemas = list_site_schemas(run_events, record, seats)
+    if len(schemas) < 2:
+        return "", []
+
+    plan = tables_of(record.described.plan)
+    sites = {node: SiteValues.of_schema(schema, _list_read_columns(plan, schema)) for node, schema in schemas.items()}
+    outcome, columns = compare_sites(sites, max_mapping_chars=_MAX_MAPPING_CHARS)
+
+    # A run that has trained already keeps its classes.
+    is_resumed = run_events.attempts.last(record.run) is not None
+    if not outcome or is_resumed:
+        return "", [*outcome, *columns][:_MAX_WARNINGS]
+    if plan.get("deployment", {}).get("require_same_classes"):
+        return outcome[0], [*outcome[1:], *columns][:_MAX_WARNINGS]
+    return "", [*outcome, EDITION_HINT, *columns][:_MAX_WARNINGS]
+
+
+def _list_read_columns(plan: Mapping[str, Any], schema: RunSchema) -> list[str]:
+    """Return the columns of a site's table that a plan reads, as far as the hub knows them."""
+    study = parse_study(plan, lambda *_: None)
+    options = plan.get("preparation", {})
+    auxiliary = [get_split_column(options.get("split_by", "random")), options.get("weight", "")]
+
+    absent = [name for name, column in zip(schema.names.names, schema.columns, strict=True) if column.is_absent]
+    encoded = [name for name in (*schema.names.names, schema.target) if study.find_variable(name) is None]
+
+    names: dict[str, str] = {}
+    for name in (*encoded, *study.columns, *filter(None, auxiliary)):
+        names.setdefault(fold(name), name)
+    return [name for name in names.values() if name not in absent]
 
 
 def list_notices(schema: RunSchema | None, shape: DataShape | None) -> list[events.ModelLimited]:

@@ -32,6 +32,7 @@ from hansa.deployment.node.owner_messages import (
     Approved,
     AskedList,
     AskProgram,
+    DataWarnings,
     Decide,
     Kept,
     KeptList,
@@ -40,6 +41,7 @@ from hansa.deployment.node.owner_messages import (
     PendingRun,
     ProgramAnswer,
     Refuse,
+    ShowDataWarnings,
     ShowKept,
     Spent,
     Waiting,
@@ -61,6 +63,10 @@ async def handle_owner_request(node: Node, request: Message) -> Message:
         if stored.results or stored.state:
             node.audit.append("fetched", run=request.run, by="owner")
         return stored
+
+    if isinstance(request, ShowDataWarnings):
+        review = node.runs.review(request.run)
+        return DataWarnings(() if review is None else review.warnings)
 
     if isinstance(request, ShowBudgets):
         return list_budgets(node)

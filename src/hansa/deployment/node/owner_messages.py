@@ -206,7 +206,26 @@ class ProgramAnswer(Message, frozen=True):
     frame: bytes
 
 
+class ShowDataWarnings(Message, frozen=True):
+    """Request for the warnings about the node's data in the run with this ID."""
+
+    tag = "hansa.control.show-data-warnings/1"
+    discloses = "a run ID"
+
+    run: str
+
+
+class DataWarnings(Message, frozen=True):
+    """The warnings from reading the data for a run, and from comparing it with the pooled summaries."""
+
+    tag = "hansa.control.data-warnings/1"
+    discloses = "values of the node's data, to its owner"
+
+    warnings: tuple[str, ...]
+
+
 OWNER_REQUESTS: Final = (
+    ShowDataWarnings,
     ShowBudgets,
     ConfirmBudget,
     ListAsked,

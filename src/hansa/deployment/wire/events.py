@@ -157,6 +157,16 @@ class ModelLimited(EventCode, frozen=True, tag="model-limited"):
 
 
 @final
+class SitesDiffer(EventCode, frozen=True, tag="sites-differ"):
+    """The names that the sites have shared suggest that they mean different things, as the `finding` says."""
+
+    finding: str
+
+    def __str__(self) -> str:
+        return f"warning: {self.finding}"
+
+
+@final
 class Started(EventCode, frozen=True, tag="started", omit_defaults=True):
     """The attempt started with this number of data owners or, for a fleet, of gateways."""
 
@@ -420,6 +430,7 @@ EVENT_CODES: Final[tuple[type[EventCode], ...]] = (
     Answered,
     Excluded,
     ModelLimited,
+    SitesDiffer,
     Started,
     StartedWithout,
     PartiesChanged,

@@ -32,6 +32,7 @@ from hansa.core.learner.optional import keeps_statistics
 from hansa.core.learner.script_reports import ENDING, Ending, RunsScripts
 from hansa.core.message import Message
 from hansa.core.model.roles import has_local_tensors
+from hansa.core.model.scaling import Scaling
 from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.patterns.cohort import Cohort, CohortProgram, CohortStep, CohortTraining
@@ -521,6 +522,8 @@ async def _run_client(client: _Client, me: Party) -> None:
         if client.keeps_model and isinstance(invitation, ChangeTask):
             model = apply_changes(client.broadcast, saved.model, saved.round, invitation.changes, invitation.digest)
             task = replaced(task, params=model)
+        if task.params.layout.scaling:
+            me.compare_with_pooled(Scaling.of(task.params))
         if client.origin is not None:
             client.origin.check(client.learner, me.data.train, task.round, task.params)
 

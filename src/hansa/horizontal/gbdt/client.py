@@ -67,7 +67,7 @@ async def run_tree_client(learner: GrowsTrees, aggregation: Aggregation[Any, Any
         if isinstance(learner, BoostedTrees):
             learner = learner.for_model(task.grown)
 
-        state = await _update_scores(learner.form, me, task)
+        state = await _update_scores(learner.form, me, task, has_pooled_bins=True)
         rng = me.rng("rows", task.number)
         rows = LocalRows.of(me)
         codes = rows.bin(state)
@@ -148,7 +148,7 @@ async def _compute_local_sums(
             learner = replace(learner, loss=INFERRED_LOSS)
         return await rows.compute(me, _count_for_binning, learner, rows, task, checks)
 
-    state = await _update_scores(learner, me, task)
+    state = await _update_scores(learner, me, task, has_pooled_bins=not isinstance(noise, RandomTrees))
     if isinstance(task, RiskTask):
         return await me.compute(_sum_risks, learner, rows.data, state, task, checks)
 
@@ -191,7 +191,7 @@ def _decode_shared(values: bytes, dtype: np.dtype[Any], layout: Layout, loss: Lo
 
 
 async def _update_scores(
-    learner: BoostedTrees, me: Party, task: LeafTask | TreeTask | RiskTask | MedianTask
+    learner: BoostedTrees, me: Party, task: LeafTask | TreeTask | RiskTask | MedianTask, *, has_pooled_bins: bool
 ) -> ClientState:
     """Return the client's state advanced to the task's boosting round; it is saved once per round."""
     state = me.saved if isinstance(me.saved, ClientState) else None
@@ -205,6 +205,9 @@ async def _update_scores(
     can_catch_up = from_scratch or task.number == next_number
     if grown is None or not can_catch_up:
         raise MessageError(f"trees of round {task.number}, and this party has no scores of the round before")
+
+    if state is None and has_pooled_bins:
+        me.compare_with_pooled(_decode(learner, grown).bins.edges)
 
     if from_scratch and state is not None:
         base_score = learner.trees(grown).start

@@ -136,9 +136,9 @@ def _group_variants(texts: Collection[str], placeholders: Collection[str], is_bo
 def _choose_boolean_label(truth: bool, variants: Sequence[str]) -> str | None:
     """Return the preferred word among the variants of a truth value, or None if they should stay apart."""
     words = {fold(text) for text in variants}
-    preference = BOOLEAN_WORDS[truth]
+    preference = (*spelling.NON_LATIN_BOOLEAN_WORDS[truth], *BOOLEAN_WORDS[truth])
     label = next((word for word in preference if word in words), "")
-    if len(label) < 2 and len(words) > 1:  # N and F need not both mean no
+    if not spelling.is_whole_word(label) and len(words) > 1:  # N and F need not both mean no
         return None
     return label
 
@@ -156,15 +156,19 @@ def align_vocabularies(vocabularies: Sequence[Collection[str]]) -> dict[str, str
         return {text: text for text in texts}
 
     # Spellings are variants if they have the same key. Single letters alone, such as T and F, need not be truth values.
-    is_boolean = all(parse_boolean(text) is not None for text in texts) and any(len(text) > 1 for text in texts)
+    is_boolean = all(parse_boolean(text) is not None for text in texts) and any(map(spelling.is_whole_word, texts))
     key: Callable[[str], object] = parse_boolean if is_boolean else _spelling_key
     is_told_apart = any(len(set(map(key, words))) < len(words) for words in vocabularies)
     if is_told_apart or not _has_one_width(texts):
         return {text: text for text in texts}
 
-    # A zero-padded spelling is preferred, and then one that is neither in capitals nor all digits.
+    # A zero-padded spelling is preferred, and then one that is neither in capitals nor all digits. In Russian, "yes" sorts
+    # before "no", which would swap the positive class, so Latin truth words and digits come first.
+    def rank(text: str) -> tuple[bool, bool, bool]:
+        return not is_zero_padded(text), spelling.is_non_latin_boolean(text), text.isupper() or text.isdigit()
+
     preferred: dict[object, str] = {}
-    for text in sorted(texts, key=lambda text: (not is_zero_padded(text), text.isupper() or text.isdigit())):
+    for text in sorted(texts, key=rank):
         preferred.setdefault(key(text), text)
 
     return {text: preferred[key(text)] for text in texts}
