@@ -221,11 +221,11 @@ def start_and_simulate(folder, capsys, change, file_options):
     files = write_loans(folder, change, **file_options)
     small = ["--set", "protocol.rounds=3", "--set", "learner.max_depth=3"]
 
-    with contextlib.chdir(folder), warnings.catch_warnings(action="always"):
+    with contextlib.chdir(folder), warnings.catch_warnings(record=True, action="always") as caught:
         code = run_command(["init", "--data", "sites/*", "--target", "denied"])
         code = code or run_command(["simulate", "plan.toml", "--out", "run", *small])
 
-    output = "".join(capsys.readouterr())
+    output = "\n".join([*capsys.readouterr(), *(str(warning.message) for warning in caught)])
     return output, None if code else list(hs.read_run(folder / "run").predict_proba(files["north"]).values())
 
 

@@ -99,7 +99,8 @@ def _compare_sites(plan: Plan, data: FederatedData) -> list[str]:
     if differences is None:  # a plan without an edition has read all tables together
         if not has_schema(data):
             return []
-        target = get_target(data)
+        first_address = next(iter(data.origin.addresses.values()))
+        target = plan.target or get_target(data) or str(first_address.all_options.get("target", ""))
         sites = {name: SiteValues.of_shard(data.shard(index), target) for index, name in enumerate(data.names)}
         differences = compare_sites(sites)
         if target in plan.codebook:

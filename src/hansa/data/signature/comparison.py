@@ -141,7 +141,7 @@ def _order_classes(names: Sequence[str]) -> list[str]:
 
 def _suggest_mapping(site: SiteValues, own: Sequence[str], usual: Sequence[str], max_chars: int) -> str:
     """Return the sentence with a site's column mapping. The pairs of codes are for its owner to confirm."""
-    if site.target not in site.columns:
+    if not site.target or site.target not in site.columns:
         return "Otherwise recode the outcome's column in the site's column mapping."
 
     # Numbers are shifted as a whole, but a word that both sites use means the same.
