@@ -57,6 +57,14 @@ def test_latest_rows_are_held_out_only_if_the_rows_follow_the_time_of_events(col
     assert hs.starter_plan(make_sites(**columns), "load").preparation.get("split_by") == split
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("rows", "step", "fraction"), [(6000, "1h", 0.1), (6000, "5h", 0.2), (600, "1h", 0.2)])
+def test_short_series_with_many_rows_holds_out_fewer(tmp_path, rows, step, fraction):
+    table = pd.DataFrame({"at": pd.date_range("2020-01-01", periods=rows, freq=step), "load": np.sin(np.arange(rows))})
+    table.to_csv(tmp_path / "north.csv", index=False)
+    assert hs.starter_plan(tmp_path / "north.csv", "load").data.test == fraction
+
+
 def test_summary_says_why_the_latest_rows_are_held_out_or_not():
     assert "the latest rows (the rows are ordered by at" in summarize(make_sites(at=HOURS))
     assert "but whole people are held out" in summarize(make_sites(at=HOURS, patient_id=ROW % 50))
@@ -107,6 +115,24 @@ def test_other_spelling_of_a_column_is_named_with_its_site():
         assert hs.starter_plan(frames, "load").optional_columns == ("pi_ratio",)
 
 
+@pytest.mark.parametrize(
+    ("name", "values"),
+    [
+        ("load", lambda site: ROW % 2 + (site == 2)),
+        ("sex", lambda site: (["M", "F"] if site == 2 else ["male", "female"]) * 200),
+        ("ratio", lambda site: np.linspace(0.2, 0.5, ROWS) * (100 if site == 2 else 1)),
+    ],
+)
+def test_site_that_means_something_else_is_named(name, values):
+    with pytest.warns(UserWarning, match=f"'west'.*'{name}'"):
+        hs.starter_plan(make_sites(**{name: values}), "load")
+
+
+def test_summary_has_the_classes_in_one_spelling():
+    spellings = [["no", "yes"], [0, 1], ["No", "Yes"]]
+    assert "classes: no, yes" in summarize(make_sites(load=lambda site: spellings[site] * 200)).lower().splitlines()
+
+
 def make_untidy_sites():
     frames = make_sites(code=draw_codes, lactate=RNG.random(ROWS), ward=["day", "icu"] * 200, **{"taken at": HOURS})
     frames["west"] = frames["west"].drop(columns=["lactate", "ward"]).assign(extra=RNG.random(ROWS))
@@ -138,7 +164,7 @@ def test_each_offered_learner_trains_and_predicts_from_raw_rows(tmp_path, learne
     features = pd.DataFrame(artifact.transform(tmp_path / "north.csv"), columns=artifact.signature.features)
     expected = {"hour": HOURS.dt.hour, "weekday": HOURS.dt.day_of_week + 1, "month": HOURS.dt.month}
     for part, values in expected.items():
-        assert features[f"taken at_{part}"].tolist() == values.tolist()
+        assert features[f"taken at_{part}"].corr(values) == pytest.approx(1)  # a learner may standardize it
 
 
 @pytest.mark.slow

@@ -20,6 +20,8 @@ from hansa.core.plurals import format_count
 from hansa.core.table.spelling import fold
 from hansa.data.readers.categorical_columns import sort_categories
 from hansa.data.readers.detection.categories import align_vocabularies
+from hansa.data.signature.comparison import compare_sites
+from hansa.data.signature.site_values import SiteValues
 from hansa.errors import DataError, join_names, nearest
 from hansa.plan.plan import Plan, parse
 from hansa.starter.data_table import STAND_IN_SITES, Located, locate_tables
@@ -73,6 +75,11 @@ class Draft:
     private: bool
     codebook: Mapping[str, Any]
 
+    @property
+    def has_classes(self) -> bool:
+        """Whether the target's own values are the classes."""
+        return self.preparation["task"] == "classification" and "threshold" not in self.preparation
+
     def to_toml(self) -> str:
         """Return the plan's text. A private plan without a codebook lists the entries to fill in."""
         name = _name_after(self.target.name)
@@ -125,7 +132,7 @@ class Draft:
         task = self.preparation["task"]
         columns = format_count(len(self.inputs.features), "column")
         lines = [read, f"Predicts {self.target.name} ({task}) from {columns}"]
-        if task == "classification" and rows and "threshold" not in self.preparation:
+        if self.has_classes and rows:
             classes = sort_categories(align_vocabularies(self.target.site_counts).values())
             lines.append(f"Classes: {join_names(classes, _MAX_CLASSES)}")
         return [*lines, *self.inputs.summarize()]
@@ -239,9 +246,37 @@ def _draft(
         raise DataError(". ".join(["no column is left to predict from", *inputs.summarize()]))
 
     data = dict(located.data)
+    if data and inputs.test_fraction is not None:
+        data["test"] = inputs.test_fraction
+
     split, _, person = inputs.split_by.partition(":")
     if split == "group" and "partition" in data:  # a person's rows must also stay at one simulated party
         data["partition"] = {"name": "by_column", "column": person}
 
     preparation = {"task": task, **stated, **inputs.preparation}
-    return Draft(target, inputs, preparation, data, private, codebook)
+    draft = Draft(target, inputs, preparation, data, private, codebook)
+    _warn_of_differences(draft)
+    return draft
+
+
+def _warn_of_differences(draft: Draft) -> None:
+    """Warn where the sites seem to mean different things by the target or by a feature."""
+    target = draft.target
+    columns = [*draft.inputs.columns.values(), target]
+    kept = {column.name for column in draft.inputs.kept}
+    unused = [name for name in draft.inputs.columns if name not in kept]
+
+    categorical = list(draft.preparation.get("encode", ()))
+    if draft.has_classes:
+        categorical.append(target.name)
+
+    sites = {}
+    for site in target.by_site:
+        cells = {column.name: column.by_site[site] for column in columns if site in column.by_site}
+        sites[site] = SiteValues.of_columns(cells, target.name, categorical=categorical, unused=unused)
+
+    differences = compare_sites(sites)
+    lists_classes = fold(target.name) in map(fold, draft.codebook)
+    outcome = () if lists_classes else differences.outcome
+    for text in (*outcome, *differences.columns):
+        warnings.warn(text, stacklevel=2)

@@ -29,6 +29,7 @@ class Inputs:
         columns, choices: the columns, and what becomes of each, by name.
         split_by: the plan's option; empty for a random split.
         split_reason: why the latest rows are held out, or why they are not although the rows are in the order of time.
+        test_fraction: the share of the rows to hold out; None for the usual one.
         variables: the SQL of the derived features.
         codebook: the entries that the user need not supply.
     """
@@ -38,6 +39,7 @@ class Inputs:
     choices: dict[str, Choice] = field(default_factory=dict)
     split_by: str = ""
     split_reason: str = ""
+    test_fraction: float | None = None
     variables: dict[str, str] = field(default_factory=dict)
     codebook: dict[str, Any] = field(default_factory=dict)
 
@@ -192,6 +194,7 @@ def _hold_out_latest(inputs: Inputs, order: Clock, *, private: bool) -> None:
         return
 
     inputs.split_by = split_by
+    inputs.test_fraction = order.choose_test_fraction()
     inputs.split_reason = f"Held out: the latest rows ({finding}, so a random split would overrate the model)"
     if len(order.columns) == 1:
         inputs.choices[order.columns[0]] = Choice("time")
