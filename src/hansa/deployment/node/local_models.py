@@ -230,7 +230,7 @@ def _build_personal_model(run: str, stored: owner_messages.KeptList, folder: Pat
         )
 
     load_as_owner = partial(loading.load_serialized, many=True)
-    shard = loading.read_as_in_run(add_plan_entries(stored.data, plan), load_as_owner)
+    shard = loading.read_as_in_run(add_plan_entries(stored.data, plan, code=stored.code), load_as_owner)
     return role.tuned(global_model, shard.train, public_rng(plan.seed, stored.party, "tune", global_model.round))
 
 
