@@ -61,6 +61,8 @@ class WireFeature(Enum):
 
     ROLE_OPTIONS = 5, "a vertical plan with modelling options other than ids and target"
 
+    GROUPS_AS_PERSONS = 5, "a plan that splits by group"
+
     # What a run uses if all of its machines have it, and otherwise does without.
     PLAN_IN_ENVELOPES = 2, "the plan's digest in encrypted envelopes"
     LAYER_GROUPS = 2, "layer groups"
@@ -114,6 +116,8 @@ class WireFeature(Enum):
     FLEET_RELEASES = 4, "releasing a model to a fleet"
 
     TRUTH_WORDS = 5, "matching Russian and Chinese truth words"
+
+    SITE_FEATURES = 5, "the check for a feature that names a site"
 
     def __init__(self, protocol: int, label: str) -> None:
         self.protocol = protocol

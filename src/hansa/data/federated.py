@@ -77,6 +77,8 @@ class Origin:
         read_again: reads the same tables with a plan's study and divides them alike; None for data from other sources.
         held_out: the fold or party for which the rows were split again; None for the original split.
         partition: how the source was divided; None if ``test`` and ``seed`` say all that is known.
+        persons_are_groups: whether the plan's group column stands in for a ``person`` column.
+        named_sites: in a rehearsal, why ``per_site_output = false`` would exclude each site that a feature names.
         split_by_row: if the split keeps each person's rows together, returns the data with one that does not, as before 0.5.0.
         addresses: if each party has a table of its own, where that is.
         prepared_for: if those tables were prepared as at nodes, the plan's request and codebook, and the sites' ``min_rows``.
@@ -102,6 +104,7 @@ class Origin:
     options: Sequence[str] = field(default=(), kw_only=True)
     persons: Array | None = field(default=None, kw_only=True)
     test_persons: Array | None = field(default=None, kw_only=True)
+    persons_are_groups: bool = field(default=False, kw_only=True)
     study: Study = field(default=Study(), kw_only=True)
     read_again: Callable[[Study, ReadContext], FederatedData] | None = field(default=None, kw_only=True)
     held_out: HeldOut | None = field(default=None, kw_only=True)
@@ -109,6 +112,7 @@ class Origin:
     split_by_row: Callable[[], FederatedData] | None = field(default=None, kw_only=True)
     addresses: Mapping[str, Address] = field(default_factory=dict, kw_only=True)
     prepared_for: tuple[Any, Mapping[str, Any], int] | None = field(default=None, kw_only=True)
+    named_sites: Mapping[str, str] = field(default_factory=dict, kw_only=True)
     notes: tuple[str, ...] = field(default=(), kw_only=True)
     differences: Differences | None = field(default=None, kw_only=True)
 
@@ -288,12 +292,14 @@ class Packed(FederatedData):
         persons = self.origin.persons
         train = Examples(self.x, self.y, self.rows[start:middle], (party, TRAIN), weights=self.weights, persons=persons)
         test = Examples(self.x, self.y, self.rows[middle:end], (party, TEST), weights=self.weights, persons=persons)
+        if self.origin.persons_are_groups:  # no noise would cover the number of values in a column that the plan chose
+            train = train.with_public_size(len(train))
         return Shard(
             train, test, self.features, classes=self.classes, mixed_by=self.mixed_by, recipe=self.recipe or None
         )
 
     def list_train(self, parties: Sequence[int]) -> list[Examples]:
-        if not parties or min(parties) < 0 or max(parties) >= len(self.train):
+        if self.origin.persons is not None or not parties or min(parties) < 0 or max(parties) >= len(self.train):
             return super().list_train(parties)
 
         indices = np.array(parties)

@@ -97,6 +97,8 @@ class OfflineNode:
         for role, data in role_data.items():
             for index, site in enumerate(offer.roles[role]):
                 obstacles[site] = self._examine(offer, described, site)
+                if site in data.origin.named_sites and not self._policy.per_site_output:
+                    obstacles[site].append(data.origin.named_sites[site])
                 if reads_rows:
                     with collect_into(obstacles[site]):
                         require_floors(self._policy, self._data, described, count_rows(data.shard(index)))

@@ -124,6 +124,12 @@ def list_names(value: Any) -> list[str]:
     return [str(name).strip() for name in names if name != ""]
 
 
+def get_group_column(plan: PlanParts) -> str:
+    """Return the column by whose groups a horizontal plan splits its examples; empty if it has none."""
+    kind, _, column = str(get_stated_options(plan).get("split_by", "")).partition(":")
+    return column if kind == "group" and prepares_examples(plan.protocol) else ""
+
+
 def resolve_options(plan: PlanParts) -> dict[str, Any]:
     """Return the modelling options with which each site reads its table for a plan that trains a learner."""
     if "learner" not in plan.protocol.uses:

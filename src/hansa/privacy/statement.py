@@ -41,6 +41,7 @@ from hansa.core.tensor import Tensor
 from hansa.core.terms import Terms
 from hansa.plan import Plan, plain
 from hansa.plan.exported_learner import find_original_learner
+from hansa.plan.preparation import get_group_column
 from hansa.privacy import phrases
 from hansa.privacy.budget import accounting_terms
 from hansa.privacy.claims import list_claims, needs_client_metrics
@@ -71,6 +72,10 @@ _CALIBRATION: Final = (
     " risk, and the run's owner gets their sum. A bin with one row shows that row's class and score."
 )
 _SITE_METRICS: Final = "The submitter gets each site's metrics by name. An owner consents by approving the run, or with per_site_output = true."
+_GROUPS: Final = (
+    "At a site that names no person column, built-in learners count all rows with one value of {!r} as one record. That"
+    " protects a person only if the column identifies people, and a few large groups leave little to learn from."
+)
 _VERTICAL_COHORT: Final = (
     "each party applies the criteria on its own columns before the PSI, so the others learn that every person in the"
     " intersection meets them. A party that knows the intersection without a criterion also learns who does not."
@@ -480,6 +485,8 @@ def _list_warnings(plan: Plan, pipeline: Sequence[Any], terms: Terms) -> tuple[s
         warnings.append(_HELD_OUT)
     if plan.study.is_vertical and plan.study.cohort:
         warnings.append(_VERTICAL_COHORT)
+    if plan.dp_unit == "example" and get_group_column(plan):
+        warnings.append(_GROUPS.format(get_group_column(plan)))
     if plan.shows_site_metrics:
         warnings.append(_SITE_METRICS)
 

@@ -26,12 +26,13 @@ from hansa.data.raw import Address, RawData
 from hansa.data.signature.agreement import agree
 from hansa.data.signature.comparison import compare_sites
 from hansa.data.signature.from_schema import STATISTICS_STAY, build_signature, explain_undisclosed, list_limits
+from hansa.data.signature.site_features import find_site_features
 from hansa.data.signature.site_schema import align_to_schema, get_target, has_schema
 from hansa.data.signature.site_values import SiteValues, sample_numbers
 from hansa.data.site.binding import Binding
 from hansa.data.site.preparation import PreparedSite, prepare_site
 from hansa.data.site.request import DataRequest
-from hansa.data.site.sharing import describe_shared
+from hansa.data.site.sharing import add_constants, describe_shared
 from hansa.errors import DataError
 from hansa.plan import Plan
 from hansa.plan.preparation import get_stated_options
@@ -71,6 +72,9 @@ def read_sites(plan: Plan, addresses: Mapping[str, Address], test: float, seed: 
     schema = _agree_on_schema(shared)
     differences = compare_sites({name: _collect_values(site, shared[name]) for name, site in sites.items()})
     origin = replace(origin, differences=differences)
+
+    if request.guards_site:
+        origin = replace(origin, named_sites=_find_named_sites(sites, shared, None if request.dp_unit else min_rows))
 
     encoded: dict[str, Any] = {}
     for name, site in sites.items():
@@ -137,6 +141,17 @@ def _agree_on_schema(shared: Mapping[str, RunSchema]) -> RunSchema:
     return schema
 
 
+def _find_named_sites(
+    sites: Mapping[str, PreparedSite], shared: Mapping[str, RunSchema], min_people: int | None
+) -> dict[str, str]:
+    """Return the sites that a feature names, with the reason that a hub would give."""
+    answers = {
+        name: add_constants(shared[name], site.binding, site.divided, min_people, is_guarded=True)
+        for name, site in sites.items()
+    }
+    return find_site_features(answers)
+
+
 def _join_examples(sites: Mapping[str, Packed], schema: RunSchema, request: DataRequest, origin: Origin) -> Packed:
     """Put the sites' encoded examples into shared arrays, with the preprocessor that a fetched model would have."""
     parts = list(sites.values())
@@ -167,6 +182,7 @@ def _join_examples(sites: Mapping[str, Packed], schema: RunSchema, request: Data
         options=tuple(sorted({option for part in parts for option in part.origin.options})),
         groups=np.concatenate(groups) if len(groups) == len(parts) else None,
         persons=_join_persons(parts),
+        persons_are_groups=any(part.origin.persons_are_groups for part in parts),
         notes=(*origin.notes, *limits),
     )
     return first.with_changes(

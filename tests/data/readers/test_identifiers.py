@@ -37,9 +37,12 @@ def is_warned(source, form="table", **options):
 def test_review_warns_of_identifiers_that_plans_can_read(tmp_path, name):
     source = write_table(tmp_path, name)
 
-    assert is_warned(source) == (name in IDENTIFIERS)
-    assert not is_warned(source, person=name)
-    assert not is_warned(source, drop=name)
+    assert is_warned(source, "features") == (name in IDENTIFIERS)
+    assert not is_warned(source, "features", person=name)
+    assert not is_warned(source, "features", drop=name)
+
+    # This query reads no column, so only a repeated key matters.
+    assert is_warned(source) == (name in ("mrn", "PatientID"))
 
 
 @pytest.mark.slow

@@ -134,6 +134,19 @@ class Variables(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 @final
+class Constants(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The feature columns that have one value at a site, from which the hub tells whether one names that site.
+
+    Args:
+        values: each column's value, in the order of the ranks of their names; empty if it has several, or is undisclosed.
+        is_guarded: whether the site's policy forbids output per site.
+    """
+
+    values: tuple[str, ...]
+    is_guarded: bool
+
+
+@final
 class RunSchema(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """How a table becomes a model's features and targets.
 
@@ -150,6 +163,7 @@ class RunSchema(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         divisor: the number by which the source divides all features, such as 255 for pixels.
         variables: those among the features, or that these depend on; nil if there are none.
         is_float64: whether the model reads unrounded features, as trees do, whose thresholds are values of the rows.
+        constants: in a site's answer to a hub of protocol 5, its constant columns, if any. A run's schema has none.
     """
 
     names: Vocabulary
@@ -164,10 +178,13 @@ class RunSchema(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
     divisor: Annotated[float, msgspec.Meta(gt=0, le=1e300)] = 1.0
     variables: Variables | None = None
     is_float64: bool = False
+    constants: Constants | msgspec.UnsetType = msgspec.UNSET
 
     def __post_init__(self) -> None:
         if len(self.columns) != len(self.names.names):
             raise ValueError("a schema needs one type for each column")
+        if self.constants and len(self.constants.values) != len(self.columns):
+            raise ValueError("a schema's constants need one entry for each column")
 
     @property
     def is_sendable(self) -> bool:

@@ -118,6 +118,20 @@ def describe_site(data: Packed, encoded: Packed, sharing: Sharing) -> RunSchema 
     return schema if schema.is_sendable else None
 
 
+def list_constants(data: Packed, schema: RunSchema, sharing: Sharing) -> tuple[str, ...]:
+    """Return :attr:`~hansa.core.table.run_schema.Constants.values`, for the site whose ``schema`` this is."""
+    describer = _SiteDescriber(data, data, sharing)
+    ranks = make_vocabulary(data.recipe["columns"], are_columns=True).ranks
+
+    # That nobody at a site has some condition is itself a result of that site, so a column of 0 and 1 is left out.
+    values = {
+        rank: describer.find_constant(column)
+        for rank, column, shared in zip(ranks, list_columns(data.recipe), schema.order_columns(ranks), strict=True)
+        if not shared.is_binary
+    }
+    return tuple(values.get(rank, "") for rank in sorted(ranks))
+
+
 @final
 class _SiteDescriber:
     """Describes the columns and classes of one site. The arguments are those of :func:`describe_site`."""
@@ -176,6 +190,32 @@ class _SiteDescriber:
             scale_digest=_digest_scale(scale),
             scale=scale if has_entry and shares_scale else None,
         )
+
+    def find_constant(self, column: ColumnCode) -> str:
+        """Return a column's only value, if most rows and enough people have it; otherwise an empty string."""
+        levels = column.categories
+        named_codes = [code for code, level in enumerate(levels) if level != MISSING_CATEGORY]
+
+        distinct: set[float] = set()
+        masks = []
+        for block in self._unscale(column):
+            values = decode_categories(block, column) if levels else block[:, 0]
+            is_present = np.isin(values, named_codes) if levels else np.isfinite(values)
+            masks.append(is_present)
+            if is_present.any():
+                distinct |= {values[is_present].min(), values[is_present].max()}
+            if len(distinct) > 1:
+                return ""
+
+        # The mean of one person's value is that value, so imputed rows do not count.
+        has_value = np.concatenate(masks)
+        has_value[np.flatnonzero(self._data.origin.raw.imputed.get(column.start, ()))] = False
+        if 2 * has_value.sum() <= len(has_value):
+            return ""
+
+        (value,) = distinct
+        name = levels[int(value)] if levels else f"{value:.7g}"
+        return name if name in self._list_frequent(["", name], has_value.astype(np.int64)) else ""
 
     def _is_absent(self, name: str) -> bool:
         """Return whether a feature is an optional column that the site lacks, or a variable that is empty without one."""

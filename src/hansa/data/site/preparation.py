@@ -31,6 +31,7 @@ from hansa.data.lazy.parties import LocalDataset, federate
 from hansa.data.neighbours import find_dependence, require_independent_clients, split_for_unit
 from hansa.data.partitioners import IID
 from hansa.data.site.binding import Binding
+from hansa.data.site.group_persons import count_groups_as_persons
 from hansa.data.site.reading import make_context, read_site
 from hansa.data.site.request import DataRequest
 from hansa.data.vertical import Columns
@@ -137,6 +138,8 @@ def prepare_site(
     else:
         divided = _partition(_reindex_classes(source, binding.classes), binding, request)
 
+    divided = count_groups_as_persons(divided, request, warns=True)
+
     # These reject data from which the run would get other rows or columns than the plan defines.
     require_form(divided, request.form)
     if request.form != "table":
@@ -191,6 +194,7 @@ def split_and_convert(
     """
     require_form(data, request.form)
     if request.trains and request.form != "table":
+        data = count_groups_as_persons(data, request, warns=request.dp_unit == "example")
         data = split_for_unit(data, request.dp_unit, secret=secret)
         data = hold_out(data, request.held_out, is_whole=is_whole)
     return convert_form(data, request.form)

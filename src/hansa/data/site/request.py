@@ -17,6 +17,7 @@ from hansa.data.lazy.choice import reads_lazily
 from hansa.plan import Plan
 from hansa.plan.preparation import (
     AUTO,
+    get_group_column,
     get_split_settings,
     get_stated_options,
     is_vertical,
@@ -49,6 +50,8 @@ class DataRequest:
         is_horizontal: whether a table with ids is split at its site. Vertical FL splits the intersection instead.
         handles_gaps: whether the learner needs no imputation.
         keeps_persons_together: whether the split does so.
+        person: the plan's group column, whose groups count as persons if the binding names none.
+        guards_site: whether ``per_site_output`` applies to a feature that names the site.
         task: the learner's task, or ``"auto"`` if it has both, for a plan with DP that chooses its rows; otherwise empty.
     """
 
@@ -66,6 +69,8 @@ class DataRequest:
     is_horizontal: bool = False
     handles_gaps: bool = False
     keeps_persons_together: bool = True
+    person: str = ""
+    guards_site: bool = True
     task: str = ""
 
     @staticmethod
@@ -92,6 +97,7 @@ class DataRequest:
             dp_unit=plan.dp_unit,
             trains="learner" in plan.protocol.uses,
             held_out=plan.held_out,
+            person=get_group_column(plan),
             is_horizontal=prepares_examples(plan.protocol),
             handles_gaps=isinstance(plan.learner, TreeLearner),
         )

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping
 
-from hansa.core.table.run_schema import RunSchema
+from msgspec import structs
+
+from hansa.core.table.run_schema import Constants, RunSchema
 from hansa.data.federated import FederatedData, Packed
 from hansa.data.readers.detection.categories import fold
-from hansa.data.signature.site_schema import Sharing, describe_site, get_target, has_schema
+from hansa.data.signature.site_schema import Sharing, describe_site, get_target, has_schema, list_constants
 from hansa.data.site.binding import Binding
 from hansa.data.site.confirmed_names import select_confirmed
+from hansa.errors import join_names
 
 
 def describe_shared(
@@ -24,14 +28,47 @@ def describe_shared(
     """
     if not has_schema(data) or not has_schema(encoded):
         return None
+    return describe_site(data, encoded, _choose_sharing(binding, data, min_people))
 
+
+def add_constants(
+    schema: RunSchema, binding: Binding, data: FederatedData, min_people: int | None, *, is_guarded: bool
+) -> RunSchema:
+    """Return the result of :func:`describe_shared` with what :mod:`hansa.data.signature.site_features` needs."""
+    if not has_schema(data) or len(data) > 1:  # a partitioned source holds all parties' rows
+        return schema
+
+    values = list_constants(data, schema, _choose_sharing(binding, data, min_people))
+    if not any(values):
+        return schema
+
+    # A constant leaves only where a level would. Otherwise nobody but the owner can judge it.
+    extended = structs.replace(schema, constants=Constants(values, is_guarded))
+    if binding.shares("categories") and min_people is not None and extended.is_sendable:
+        return extended
+
+    names = [
+        repr(name)
+        for name, rank in zip(schema.names.labels, schema.names.ranks, strict=True)
+        if values[rank] not in ("", "0", "1")
+    ]
+    if is_guarded and names:
+        warnings.warn(
+            f"a constant feature can name its site despite per_site_output = false, and this run cannot check that for"
+            f" {join_names(names)}; drop it unless other sites have the same value",
+            stacklevel=2,
+        )
+    return schema
+
+
+def _choose_sharing(binding: Binding, data: Packed, min_people: int | None) -> Sharing:
     # The author of a plan's codebook knows what it says.
     codebook = binding.source_options.get("codebook")
     has_plan_codebook = _has_plan_codebook(binding)
     public = set(map(fold, codebook)) if has_plan_codebook and codebook else set()
 
     names = [name for name in (*data.recipe["columns"], get_target(data)) if name]
-    sharing = Sharing(
+    return Sharing(
         columns=frozenset(_select_shared_names(binding, data, names, has_plan_codebook)),
         formats=binding.shares("columns"),
         categories=binding.shares("categories"),
@@ -41,7 +78,6 @@ def describe_shared(
         declares_classes=bool(binding.classes),
         has_own_codebook=bool(codebook) and not has_plan_codebook,
     )
-    return describe_site(data, encoded, sharing)
 
 
 def list_unshared_columns(binding: Binding, data: FederatedData) -> tuple[str, ...]:

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, final
 
-from msgspec import to_builtins
+from msgspec import UNSET, to_builtins
 from msgspec.structs import replace
 
 from hansa.core.examples import require_independent_rows
@@ -119,6 +119,7 @@ class DataReviewer:
             self._record(offer, DataReview(problem=str(error)), shape=None)
             return self._is_covered(offer, earlier, has_same_shape=False)
 
+        measured = await self._withhold_constants(measured)
         shape = await self._adapt_to_hub(measured.shape)
         self._runs.keep_shape(offer.run, shape)
         self._runs.keep_described(offer.run, replace(described, data_use=measured.use))
@@ -204,6 +205,17 @@ class DataReviewer:
                 return await measure(binding)
         except TimeoutError:
             raise DataError(f"loading timed out after {limit:g} s; raise [limits] data_load_timeout") from None
+
+    async def _withhold_constants(self, measured: Measured) -> Measured:
+        """Remove the constant columns if the hub cannot compare them, and leave them to the owner's judgement."""
+        shared = measured.shared
+        if not shared or not shared.constants or (await self._hub_version()).supports(WireFeature.SITE_FEATURES):
+            return measured
+
+        warnings = measured.warnings
+        if shared.constants.is_guarded:
+            warnings += ("a feature is constant here, and the hub is too old to check whether it names this site",)
+        return replace(measured, shared=replace(shared, constants=UNSET), warnings=warnings)
 
     async def _adapt_to_hub(self, shape: DataShape) -> DataShape:
         """Return a shape that the hub can decode. One of protocol 1 does not know the field ``spelling``."""

@@ -21,6 +21,11 @@ def list_shared(schema: RunSchema) -> list[str]:
         if column.levels is not None:
             subject = name or f"feature column {number}"
             lines.append(f"categories of {subject}: {_describe_levels(column.levels)}")
+
+    if schema.constants:
+        names = dict(zip(schema.names.ranks, schema.names.labels, strict=True))
+        constants = [f"{names[rank]} = {value}" for rank, value in enumerate(schema.constants.values) if value]
+        lines.append(f"constant columns, for the hub only: {join_names(constants, _MAX_LISTED)}")
     return lines
 
 

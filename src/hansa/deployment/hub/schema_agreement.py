@@ -12,6 +12,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from msgspec import UNSET, structs
+
 from hansa.config.toml import tables_of
 from hansa.core.escaping import printable
 from hansa.core.study import explain_unapplied, parse_study
@@ -26,6 +28,7 @@ from hansa.data.signature.from_schema import (
     list_limits,
     read_schema,
 )
+from hansa.data.signature.site_features import find_site_features
 from hansa.data.signature.site_values import SiteValues
 from hansa.data.train_test_split import get_split_column
 from hansa.deployment.hub.resuming import history
@@ -85,6 +88,12 @@ def compare_data(
         return Outcome(None, None, newcomer_mismatches)
 
     schemas = list_site_schemas(run_events, record, seats)
+
+    # A party that has yet to accept may hold the value that so far only one site has.
+    named_sites = find_site_features(schemas) if is_final else {}
+    if named_sites:
+        return Outcome(None, None, named_sites)
+    schemas = {node: structs.replace(schema, constants=UNSET) for node, schema in schemas.items()}
 
     # A resumed run keeps its own schema, and a warm start takes that of the run whose model it trains further.
     initial_shape = _find_initial_shape(run_events, record)

@@ -10,7 +10,7 @@ from hansa.core.pipeline import stages
 from hansa.core.protocol.lookup import get_protocol_facts
 from hansa.core.wire_features import WireFeature, find_min_protocol
 from hansa.plan import Plan
-from hansa.plan.preparation import AUTO, is_vertical
+from hansa.plan.preparation import AUTO, get_group_column, is_vertical
 from hansa.plan.role_options import list_source_options
 
 
@@ -36,6 +36,7 @@ def _list_used_features(plan: Plan) -> Iterator[WireFeature]:
         WireFeature.CALIBRATION: plan.sends_calibration,
         WireFeature.LINKED_TABLES: any(variable.link for variable in plan.study.variables),
         WireFeature.ROLE_OPTIONS: _has_role_options(plan),
+        WireFeature.GROUPS_AS_PERSONS: bool(get_group_column(plan)),
         WireFeature.COALITIONS: protocol.coalitions is not None,
     }
     yield from (feature for feature in is_used if is_used[feature])

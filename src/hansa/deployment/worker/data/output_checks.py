@@ -27,6 +27,11 @@ def read_min_rows(entries: Mapping[str, Any]) -> int:
     return _read_checker(entries).min_rows
 
 
+def forbids_site_output(entries: Mapping[str, Any]) -> bool:
+    """Return whether the node's policy has ``per_site_output = false``."""
+    return OUTPUT_CHECKER in entries and not _read_checker(entries).allows_per_site_output
+
+
 def attach_checker(shard: Shard, entries: Mapping[str, Any]) -> Shard:
     """Return the shard with the node's output checker, if the entries hold one."""
     if OUTPUT_CHECKER not in entries:

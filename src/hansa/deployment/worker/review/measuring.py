@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import sys
 from collections.abc import Callable, Mapping, Sequence, Sized
 from typing import Any, Final, TypeAlias
@@ -19,12 +18,11 @@ from hansa.data import FederatedData
 from hansa.data.folds import hold_out
 from hansa.data.forms import Tables, convert_form
 from hansa.data.neighbours import find_dependence, format_declarations
-from hansa.data.readers.detection.identifiers import describe_identifiers
 from hansa.data.readers.detection.record import get_units
 from hansa.data.site.binding import Binding
 from hansa.data.site.preparation import PreparedSite
 from hansa.data.site.request import AS_BOUND, DataRequest
-from hansa.data.site.sharing import describe_shared
+from hansa.data.site.sharing import add_constants, describe_shared
 from hansa.deployment.wire.data_shape import add_kinds, add_reading, add_units, shape_of, shape_of_reading
 from hansa.deployment.wire.definitions import DefinitionFindings
 from hansa.deployment.wire.worker_messages import DataUse, Measured, RowCounts
@@ -39,9 +37,8 @@ from hansa.deployment.worker.data.bound_data import read_bound_data
 from hansa.deployment.worker.data.fingerprints import read_check
 from hansa.deployment.worker.data.table_cache import open_table_cache
 from hansa.deployment.worker.review.definition_review import review_definitions, review_vertical_definitions
+from hansa.deployment.worker.review.identifier_review import review_identifiers
 from hansa.errors import DataError
-
-_log = logging.getLogger("hansa.data")  # the owner's review collects the warnings of this logger
 
 _Check: TypeAlias = Callable[[Shard, bool], Sequence[Reading]]
 """The argument ``check`` of :func:`measure`."""
@@ -95,17 +92,13 @@ def measure(
         admit(data)
     hold_out(data, request.held_out, is_whole=False)  # raises now if the plan's fold cannot be held out
 
-    table = data.origin.raw.table
-    identifiers = "" if table is None else describe_identifiers(table)
-    if identifiers:
-        _log.warning("%s", identifiers)
-
     definitions = _review_study(site) if request.study else UNSET
 
     for_queries = None
     if check is not None:
         for_queries = _measure_for_queries(site, check, declared_only)
         if request.form == "table":
+            for_queries = review_identifiers(for_queries, site)
             return structs.replace(_add_absent_columns(for_queries, site), version=version, definitions=definitions)
 
     if declared_only:
@@ -113,6 +106,8 @@ def measure(
     measured = _measure_for_training(site, entries)
     if for_queries is not None:
         measured = _combine(measured, for_queries)
+
+    measured = review_identifiers(measured, site)
     return structs.replace(_add_absent_columns(measured, site), version=version, definitions=definitions)
 
 
@@ -190,6 +185,9 @@ def _measure_for_training(site: PreparedSite, entries: Mapping[str, Any]) -> Mea
     shared = describe_shared(site.binding, data, aligned, min_people)
     if shared is not None:
         shared = structs.replace(shared, is_float64=request.form == "float64")
+        if request.guards_site:
+            is_guarded = output_checks.forbids_site_output(entries)
+            shared = add_constants(shared, site.binding, data, min_people, is_guarded=is_guarded)
 
     return Measured(
         shape,
