@@ -12,6 +12,7 @@ import pytest
 
 import hansa as hs
 from hansa.config import registry
+from hansa.config.source_options import USES, Use
 from hansa.config.toml import to_toml
 from hansa.deployment.wire import api
 from hansa.deployment.worker.data.binding import Binding
@@ -47,6 +48,7 @@ CASES = {
     "split_by": {"split_by": "group:family"},
     "weight": {"weight": "cost"},
 }
+ONLY_IN_BINDINGS = ("party", "codebook", "study")
 PARTIES = {"guest": "guest", "host": "shop"}
 ROWS = 120
 
@@ -100,9 +102,8 @@ def simulate_data(plan):
 
 
 def test_cases_cover_the_declared_options():
-    from hansa.plan.role_options import ROLE_OPTIONS
-
-    assert set(CASES) == set(ROLE_OPTIONS)
+    declared = {option for option, use in USES["csv"].items() if use is not Use.OWNER}
+    assert declared == {*CASES, *ONLY_IN_BINDINGS}
 
 
 @pytest.mark.parametrize(
@@ -155,6 +156,7 @@ def test_plan_cannot_name_a_hidden_column(tmp_path, option, hiding):
     ("stated", "own", "words"),
     [
         ({"ids": "loan,grade"}, {"ids": "loan"}, "offered with ids=loan"),
+        ({"ids": "cost"}, {"ids": "loan"}, "offered with ids=loan"),
         ({"person": "loan"}, {"person": "family"}, "offered with person=family"),
         ({"ids": "loan,default"}, {}, "names the outcome"),
         ({"split_by": "column:default"}, {}, "names the outcome"),
@@ -256,3 +258,17 @@ def test_ids_need_consent_unless_the_binding_has_them(tmp_path, host):
     view, _, _ = submit(tmp_path, plan, replace(ANYTHING, expressions="none"), guest, host)
     assert (view.status == "completed") == bool(host)
     assert host or "differ from the binding's (ids)" in view.cause
+
+
+def test_owners_name_for_the_id_stands_for_the_plans(tmp_path):
+    plan = write_plan(tmp_path, host={"ids": "number"})
+    with pytest.warns(UserWarning, match="ids=loan, on which the run matches"):
+        assert load_at_node(tmp_path, plan, "host", ids="loan").train.ids[1] == "0001"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("option", ONLY_IN_BINDINGS)
+def test_option_that_no_node_applies_is_refused(tmp_path, option):
+    plan = write_plan(tmp_path, host={option: "region"})
+    view, _, _ = submit(tmp_path, plan, replace(ANYTHING, expressions="any"))
+    assert f"the option {option} in [data.roles] would not take effect" in view.cause

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 from urllib.parse import parse_qsl
 
+from hansa.config.source_options import USES, Use, get_use
 from hansa.config.source_strings import TABLE_SCHEMES, add_scheme, split_source
 from hansa.core.table.spelling import fold
 from hansa.errors import ConfigError
@@ -29,15 +30,43 @@ _GUEST_OPTIONS: Final = (*OUTCOME_OPTIONS, "weight", "split_by")
 
 def list_source_options(data: Mapping[str, Any], role: str) -> dict[str, dict[str, Any]]:
     """Return the modelling options in each source of a role, by party. ``data`` is the plan's ``[data]`` table."""
-    sources = data.get("roles", {}).get(role, {})
-    sources_by_party = {role: sources} if isinstance(sources, str) else sources
-
     options_by_party = {}
-    for party, source in sources_by_party.items():
-        scheme, _, query = split_source(add_scheme(source))
-        options = {**dict(parse_qsl(query)), **data.get("options", {})} if scheme in TABLE_SCHEMES else {}
-        options_by_party[party] = {option: value for option, value in options.items() if option in ROLE_OPTIONS}
+    for party, source in _list_sources(data, role).items():
+        options = _read_options(source, data)
+        is_table = split_source(add_scheme(source))[0] in TABLE_SCHEMES
+        options_by_party[party] = {key: value for key, value in options.items() if is_table and key in ROLE_OPTIONS}
     return options_by_party
+
+
+def find_unapplied_options(data: Mapping[str, Any], role: str, party: str) -> list[tuple[str, dict[str, Any]]]:
+    """Return each source that may be a party's, with its options that change examples but that only a binding can set."""
+    sources = _list_sources(data, role)
+    applied = list_source_options(data, role)
+
+    candidates = []
+    for name in [party] if party in sources else sources:
+        options = _read_options(sources[name], data)
+        candidates.append((sources[name], {key: value for key, value in options.items() if key not in applied[name]}))
+    return candidates
+
+
+def _list_sources(data: Mapping[str, Any], role: str) -> Mapping[str, str]:
+    sources = data.get("roles", {}).get(role, {})
+    return {role: sources} if isinstance(sources, str) else sources
+
+
+def _read_options(source: str, data: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options of a role's source, without those that locate or parse the submitter's own file."""
+    scheme, _, query = split_source(add_scheme(source))
+    options = {**dict(parse_qsl(query, keep_blank_values=True)), **data.get("options", {})}
+    if scheme == "sql":  # the rest of its query string belongs to the database's URL
+        options = {key: value for key, value in options.items() if key in USES[scheme]}
+    if options.get("drop_first") == "":  # a flag without a value is set
+        options["drop_first"] = "yes"
+
+    return {
+        key: value for key, value in options.items() if value != "" and get_use(scheme, key, value) is not Use.OWNER
+    }
 
 
 def find_party_options(

@@ -12,7 +12,7 @@ from hansa.data.dataset import Dataset
 from hansa.data.read_context import ReadContext
 from hansa.data.read_report import Loaded, ReadReport
 from hansa.data.readers.derived.mapping import apply_mapping, get_mapped_options
-from hansa.data.readers.derived.party_options import add_planned_columns
+from hansa.data.readers.derived.party_options import add_planned_columns, check_other_ids
 from hansa.data.readers.derived.plan_options import warn_of_misspelled_drops
 from hansa.data.readers.derived.study_table import build_with_study
 from hansa.data.readers.derived.variables import get_source_options
@@ -141,6 +141,7 @@ def _join_and_encode(raw: RawSource, encoding: _Encoding, report: ReadReport) ->
         table, columns, digest = order_and_digest(table, source_options, test_rows, context.column_order)
         report = replace(report, columns=columns, digests=(digest,))
 
+    check_other_ids(options, tuple(table.columns), raw.name)
     if options.planned.drop or options.planned.encode:
         columns = tuple(table.columns)
         options = add_planned_columns(options, columns)

@@ -12,7 +12,7 @@ from typing import final
 from msgspec.structs import replace
 
 from hansa.config.extras import require_model_libraries
-from hansa.deployment.guard.definitions.role_options import add_option_definitions
+from hansa.deployment.guard.definitions.role_options import add_option_definitions, require_matching_binding
 from hansa.deployment.guard.driver_runs import select_local_code
 from hansa.deployment.guard.hub_attestation import AttestedHub
 from hansa.deployment.guard.offer_checks import (
@@ -101,6 +101,11 @@ class Examiner:
         owns_data = bool(party)
         self._budgets.update_accounts()
         refuse_if_any(await self._list_obstacles(offer, described))
+
+        binding = self._settings().data.get(offer.data)
+        bound = self._runs.data_versions.get(offer.run)
+        if binding is not None and bound is None:  # a run that has read its rows keeps them
+            require_matching_binding(described, party, binding)
 
         # Check the other machines' keys, and the hub's attestation.
         self._sealed_channel.require_known(offer.certificates, self._runs.recalled(offer.run))

@@ -293,6 +293,9 @@ def _add_party_options(data: DataFacts, plan: Described, party: str) -> DataFact
     except ConfigError:  # the node has refused the run for this reason
         return data
 
+    if "ids" in data.options:  # a plan cannot replace them
+        stated.pop("ids", None)
+
     merged = override_options(data.options, stated)
     columns = {option: ", ".join(list_names(merged[option])) for option in _COLUMN_OPTIONS if merged.get(option)}
     planned = tuple(format_option(option, value) for option, value in stated.items())

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
+from urllib.parse import quote
 
 from hansa import plan as plans
 from hansa.artifacts.run_files import read_text
@@ -17,6 +18,8 @@ from hansa.deployment.outputs.locations import locate_results
 from hansa.deployment.wire import api
 from hansa.deployment.wire.results import RoleResult
 from hansa.errors import ConfigError
+from hansa.plan.preparation import AUTO, list_names
+from hansa.plan.role_options import list_source_options
 
 MODEL_PART: Final = "model part"
 _ID_SETTINGS: Final = ("key", "duplicates", "method")
@@ -87,4 +90,19 @@ def _derive_plan(training_plan: dict[str, Any], name: str, run: str) -> dict[str
     plan = {"name": name, "protocol": protocol, "inputs": {"model": f"run:{run}"}}
     if training_plan.get("codebook"):
         plan["codebook"] = training_plan["codebook"]
+    if training_plan.get("preparation"):  # such a plan leaves out the rows without an ID
+        plan["preparation"] = {"missing": AUTO}
+
+    data = training_plan.get("data", {})
+    if data.get("roles"):
+        plan["data"] = {"roles": {role: _keep_ids(data, role) for role in data["roles"]}}
     return plan
+
+
+def _keep_ids(data: dict[str, Any], role: str) -> dict[str, str]:
+    """Return sources for a role's parties that name only the training's ID columns. The model stores the other options."""
+    sources = {}
+    for party, options in list_source_options(data, role).items():
+        ids = ",".join(list_names(options.get("ids", ())))
+        sources[party] = f"csv:{party}.csv?ids={quote(ids, safe=',')}" if ids else f"csv:{party}.csv"
+    return sources

@@ -7,6 +7,7 @@ the source's own before it is read, once it is clear that they name no column th
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -33,6 +34,12 @@ def merge_party_options(own: Mapping[str, Any], study: Study, name: str) -> tupl
     """
     stated = dict(study.options)
     fallback = stated.pop(MISSING_FALLBACK, "")
+
+    own_ids = set(map(fold, list_names(own.get("ids", ()))))
+    other_ids = []
+    if own_ids and own_ids != set(map(fold, list_names(stated.get("ids", ())))):
+        other_ids = list_names(stated.pop("ids", ()))
+
     for option, value in find_changes(own, stated).items():
         _require_offered(option, value, own, str(stated.get("target", "")), name)
 
@@ -45,6 +52,7 @@ def merge_party_options(own: Mapping[str, Any], study: Study, name: str) -> tupl
         drop=tuple(list_names(merged.pop("drop", ()))),
         encode=tuple(list_names(merged.pop("encode", ()))),
         missing_fallback="" if "missing" in merged else fallback,
+        other_ids=tuple(other_ids),
     )
 
     definitions = replace(study, options=()) if study else Study()
@@ -58,10 +66,10 @@ def _require_offered(option: str, value: Any, own: Mapping[str, Any], planned_ta
         return {fold(column) for each in options for column in list_option_columns(each, own.get(each, ""))}
 
     columns = list_option_columns(option, value)
-    if option in ("ids", "person") and own.get(option) and set(map(fold, columns)) != find_own_columns(option):
+    if option == "person" and own.get(option):
         raise DataError(
-            f"{name}: the plan has {option}={','.join(columns)}, but the table is offered with"
-            f" {option}={','.join(list_names(own[option]))}; name the same columns in both"
+            f"{name}: the plan has person={value}, but the table is offered with person={own[option]}; name the same"
+            " column in both"
         )
 
     hidden = set(map(fold, list_names(own.get("drop", ()))))
@@ -84,6 +92,24 @@ def _require_offered(option: str, value: Any, own: Mapping[str, Any], planned_ta
                 f"{name}: the plan's {option} names the outcome '{column}', which the other sites would then learn;"
                 " name another column"
             )
+
+
+def check_other_ids(options: TableOptions, columns: Sequence[str], name: str) -> None:
+    """Let a source's ids stand for the plan's only if they can be its own names for them, because it lacks those columns.
+
+    Raises:
+        DataError: the plan would match on other columns than the owner has chosen.
+    """
+    planned = options.planned.other_ids
+    if not planned:
+        return
+
+    difference = (
+        f"{name}: the plan has ids={','.join(planned)}, but the table is offered with ids={','.join(options.ids)}"
+    )
+    if len(planned) != len(options.ids) or set(map(fold, planned)) <= set(map(fold, columns)):
+        raise DataError(f"{difference}; name the same columns in both")
+    warnings.warn(f"{difference}, on which the run matches its rows", stacklevel=2)
 
 
 def add_planned_columns(options: TableOptions, columns: Sequence[str]) -> TableOptions:

@@ -12,11 +12,21 @@ from typing import Any
 
 from msgspec import structs
 
+from hansa.config.source_strings import add_scheme
 from hansa.data.site.binding import Binding
+from hansa.data.site.plan_source import is_same
 from hansa.deployment.wire.definitions import Definition, Definitions
 from hansa.deployment.wire.worker_messages import Described
+from hansa.errors import ConfigError
 from hansa.plan.preparation import list_names
-from hansa.plan.role_options import find_changes, find_party_options, list_option_columns, select_definitions
+from hansa.plan.role_options import (
+    find_changes,
+    find_party_options,
+    find_unapplied_options,
+    list_option_columns,
+    select_definitions,
+)
+from hansa.plan.stated_source import name_code
 
 
 def get_party_options(described: Described, party: str) -> dict[str, Any]:
@@ -35,6 +45,31 @@ def get_party_options(described: Described, party: str) -> dict[str, Any]:
     return find_party_options(data, settings.get("preparation", {}), described.cast[party], party)
 
 
+def require_matching_binding(described: Described, party: str, binding: Binding) -> None:
+    """Check that a binding has the options of its party's source that a node does not take from a plan.
+
+    Raises:
+        ConfigError: it lacks one. The submitter receives the message, so it quotes none of the binding's values.
+    """
+    if described.statement is None or party not in described.cast:
+        return
+
+    own = binding.source_options
+    data = described.statement.settings.get("data") or {}
+    differences = []
+    for source, options in find_unapplied_options(data, described.cast[party], party):
+        # The arguments of the code that makes the submitter's sample mean nothing to another source.
+        is_sample_code = name_code(add_scheme(source)) not in ("", name_code(binding.source))
+        differing = [option for option, value in options.items() if not is_same(option, value, own.get(option))]
+        differences.append([] if is_sample_code else differing)
+
+    if differences and all(differences):
+        raise ConfigError(
+            f"the option {differences[0][0]} in [data.roles] would not take effect, because only a binding can set it;"
+            " remove it from the plan, or ask the node's owner to set the same in the binding"
+        )
+
+
 def format_option(option: str, value: Any) -> str:
     """Return an option as an owner reads it, such as ``ids = name, born``."""
     return f"{option} = {', '.join(list_names(value))}"
@@ -44,6 +79,9 @@ def add_option_definitions(described: Described, party: str, binding: Binding | 
     """Return a run's description with a definition for each option of a party that needs its owner's consent."""
     own = {} if binding is None else binding.source_options
     options = select_definitions(find_changes(own, get_party_options(described, party)))
+    if own.get("ids"):  # the run then matches on the owner's columns, or not at all
+        options.pop("ids", None)
+
     safeguards = described.summary.safeguards
     if not options or safeguards is None:
         return described
