@@ -108,6 +108,15 @@ def test_persons_and_sites_are_recognized_by_their_values():
     assert "Left out: широта (names the site)" in summarize(frames)
 
 
+def test_no_feature_names_a_site_by_its_constant():
+    frames = make_sites(
+        clinic=lambda site: ["harbour", "centre"] * 200 if site else "hill",
+        sex=lambda site: ["female", "male"] * 200 if site else "Female",
+        at=lambda site: pd.date_range(f"{2020 + site}-01-01", periods=ROWS, freq="7h"),
+    )
+    assert hs.starter_plan(frames, "load").features == ("dose", "sex", "at_hour", "at_weekday", "at_month")
+
+
 def test_other_spelling_of_a_column_is_named_with_its_site():
     frames = make_sites(pi_ratio=RNG.random(ROWS))
     frames["west"] = frames["west"].rename(columns={"pi_ratio": "pi ratio"})

@@ -22,8 +22,9 @@ from hansa.data.readers.detection.identifiers import (
     is_named,
 )
 from hansa.data.readers.value_format import ValueFormat
+from hansa.data.signature.vocabularies import list_unknown, make_vocabulary
 from hansa.errors import join_names
-from hansa.starter.codes import has_too_many_levels, list_frequent_codes
+from hansa.starter.codes import MIN_PEOPLE, has_too_many_levels, list_frequent_codes
 from hansa.starter.site_columns import SiteColumn
 
 _LETTERED_CODE: Final = re.compile(r"[A-Za-z]+\d[\w.]*")
@@ -70,7 +71,7 @@ def choose_use(column: SiteColumn, sites: int, person: SiteColumn | None) -> Cho
         return Choice("drop", "empty")
 
     cells = {column.name: column.parts}
-    if find_site_columns(cells):
+    if find_site_columns(cells) or _names_one_site(column):
         return Choice("drop", "names the site" if sites > 1 else "constant, so it may name the site")
     if _is_identifier(column) or _is_repeated_person(column):
         return IDENTIFIER
@@ -85,6 +86,19 @@ def choose_use(column: SiteColumn, sites: int, person: SiteColumn | None) -> Cho
     if "string" in kinds or (kinds == {"integer"} and is_named(KEY, column.name)):
         return _choose_for_levels(column, person)
     return Choice("keep")
+
+
+def _names_one_site(column: SiteColumn) -> bool:
+    """Return whether a site has just one level, which no other site has. A hub would exclude that site."""
+    if "string" not in column.kinds and not is_named(KEY, column.name):
+        return False
+
+    for part, counts in zip(column.parts, column.site_counts, strict=True):
+        if len(counts) == 1 and counts.total() >= max(MIN_PEOPLE, len(part) / 2):
+            others = [make_vocabulary(list(other)) for other in column.site_counts if other and other is not counts]
+            if all(list_unknown(levels, list(counts)) for levels in others):
+                return True
+    return False
 
 
 def _is_repeated_person(column: SiteColumn) -> bool:

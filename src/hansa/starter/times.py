@@ -86,15 +86,19 @@ class Clock:
         if len(self.columns) == 3:
             return {"weekday": f"ISODOW(MAKE_DATE({arguments}))"}
 
-        days = np.concatenate(self.known_days)
-        months = np.floor(days).astype("datetime64[D]").astype("datetime64[M]").astype(np.int64)
-        values = {"hour": np.round(days * 86_400) // 3600 % 24, "weekday": np.floor(days) % 7, "month": months % 12}
-        if with_year:
-            values["year"] = months // 12
+        # A part that differs only between sites would name them. The catalogue has no rows, so there any may vary.
+        by_site = [_list_varying_parts(days) for days in self.known_days if len(days)]
+        varying = set[str]().union(*by_site) if by_site else set(_FUNCTIONS)
+        if not with_year:
+            varying.discard("year")
+        return {part: f"{function}({arguments})" for part, function in _FUNCTIONS.items() if part in varying}
 
-        # The catalogue has no rows, so any part may vary.
-        varying = [part for part in values if not len(days) or np.ptp(values[part]) > 0]
-        return {part: f"{_FUNCTIONS[part]}({arguments})" for part in varying}
+
+def _list_varying_parts(days: Array) -> set[str]:
+    hours = np.round(days * 86_400) // 3600
+    months = np.floor(days).astype("datetime64[D]").astype("datetime64[M]").astype(np.int64)
+    parts = {"hour": hours % 24, "weekday": np.floor(days) % 7, "month": months % 12, "year": months // 12}
+    return {part for part, values in parts.items() if np.ptp(values) > 0}
 
 
 def find_clocks(columns: Sequence[SiteColumn]) -> list[Clock]:
