@@ -59,6 +59,7 @@ class WireFeature(Enum):
     FLEET_OPTIONS = 4, "a fleet with verify_norms, prefix or server_noise"
     COALITIONS = 4, "training on coalitions of parties"
 
+    SOURCE_OPTIONS = 5, "a plan whose source prepares images, texts or arrays"
     ROLE_OPTIONS = 5, "a vertical plan with modelling options other than ids and target"
 
     GROUPS_AS_PERSONS = 5, "a plan that splits by group"

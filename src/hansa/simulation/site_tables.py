@@ -104,6 +104,8 @@ def _describe_own_options(plan: Plan, addresses: Mapping[str, Address], request:
     options = {option for address in addresses.values() for option in address.all_options}
     if request.is_horizontal:
         options -= get_stated_options(plan).keys() | dict(request.study.options).keys()
+    if request.source is not None:
+        options -= request.source.options.keys() & {"ids", "party"}
     if plan.target:
         options.discard("target")
 

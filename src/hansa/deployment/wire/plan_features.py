@@ -12,6 +12,7 @@ from hansa.core.wire_features import WireFeature, find_min_protocol
 from hansa.plan import Plan
 from hansa.plan.preparation import AUTO, get_group_column, is_vertical
 from hansa.plan.role_options import list_source_options
+from hansa.plan.stated_source import find_stated_source
 
 
 def find_wire_needs(plan: Plan) -> tuple[int, tuple[str, ...]]:
@@ -28,7 +29,9 @@ def find_wire_needs(plan: Plan) -> tuple[int, tuple[str, ...]]:
 def _list_used_features(plan: Plan) -> Iterator[WireFeature]:
     """Yield the features that the plan's own tables and its components ask for."""
     protocol = plan.protocol
+    source = find_stated_source(plan)
     is_used = {
+        WireFeature.SOURCE_OPTIONS: source is not None and source.prepares_other_data,
         WireFeature.CODE_BUNDLES: bool(plan.code),
         WireFeature.DRIVERS: bool(protocol.driver),
         WireFeature.DEFINITIONS: bool(plan.study),
