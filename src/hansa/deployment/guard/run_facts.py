@@ -9,7 +9,7 @@ import msgspec
 
 from hansa.config.source_strings import redact, split_source
 from hansa.data.site.binding import Binding
-from hansa.deployment.guard.definitions.role_options import format_option, get_party_options
+from hansa.deployment.guard.definitions.role_options import get_party_options
 from hansa.deployment.guard.ledger.freezing import describe_gaps
 from hansa.deployment.guard.offer_checks import find_data_owner, select_policy
 from hansa.deployment.guard.policy.budget_checks import bounds_persons
@@ -70,7 +70,6 @@ class DataFacts(msgspec.Struct, frozen=True):
         warnings: the values that the plan would clip, blank or leave out, and other doubts about the data.
         people, most_rows: the number of people, and a bound on the rows of one; 0 without a ``person`` column.
         shared: the names of columns, categories and classes that an acceptance discloses, as lines.
-        planned: the modelling options that a vertical plan states for this node, as lines.
     """
 
     source: str
@@ -89,7 +88,6 @@ class DataFacts(msgspec.Struct, frozen=True):
     people: int = 0
     most_rows: int = 0
     shared: tuple[str, ...] = ()
-    planned: tuple[str, ...] = ()
 
 
 class BudgetFacts(msgspec.Struct, frozen=True):
@@ -298,8 +296,7 @@ def _add_party_options(data: DataFacts, plan: Described, party: str) -> DataFact
 
     merged = override_options(data.options, stated)
     columns = {option: ", ".join(list_names(merged[option])) for option in _COLUMN_OPTIONS if merged.get(option)}
-    planned = tuple(format_option(option, value) for option, value in stated.items())
-    return msgspec.structs.replace(data, options=columns, planned=planned) if stated else data
+    return msgspec.structs.replace(data, options=columns) if stated else data
 
 
 def _describe_definitions(offer: Offer, definitions: Definitions | None, runs: NodeRunTable) -> DefinitionFacts | None:

@@ -16,6 +16,7 @@ from hansa.config.toml import inline, respell_text
 from hansa.core.escaping import unmistakable
 from hansa.core.initial_model import SCHEME
 from hansa.core.plurals import format_count
+from hansa.deployment.guard.definitions.role_options import format_option
 from hansa.deployment.guard.run_facts import RunFacts, reads_option
 from hansa.deployment.identity.coordinator_names import is_coordinator_name
 from hansa.deployment.node.owner_messages import PendingRun
@@ -25,6 +26,8 @@ from hansa.deployment.node.review.definitions import describe_definitions
 from hansa.deployment.node.review.history import describe_history
 from hansa.deployment.node.review.model import Item, Section, as_sentence, escape
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
+from hansa.errors import ConfigError
+from hansa.plan.role_options import find_party_options
 from hansa.privacy.query_text import abbreviate_plan, format_driver_queries, format_query, format_study
 from hansa.privacy.statement import Statement
 
@@ -176,6 +179,17 @@ def _describe_participation(facts: RunFacts) -> Iterator[Item]:
     yield Item("Asked", asked)
 
 
+def _list_party_options(statement: Statement, facts: RunFacts) -> list[str]:
+    """Return the modelling options that a vertical plan states for this node."""
+    role, party = ("guest", "guest") if "guest" in facts.roles and facts.roles["guest"].here else ("host", facts.node)
+    settings = statement.settings
+    try:
+        options = find_party_options(settings.get("data") or {}, settings.get("preparation", {}), role, party)
+    except ConfigError:  # the node has refused the run for this reason
+        return []
+    return [format_option(option, value) for option, value in options.items()]
+
+
 def _describe_data(request: PendingRun, statement: Statement, facts: RunFacts) -> Section:
     """Describe the dataset that the run reads: its source, its size, and the columns that are used."""
     title = "Which data"
@@ -208,9 +222,9 @@ def _describe_data(request: PendingRun, statement: Statement, facts: RunFacts) -
         if option in _OPTIONS and reads_option(option, is_query=facts.is_query, is_vertical=facts.is_vertical):
             items.append(Item(_OPTIONS[option], names=(columns,)))
     preparation = [f"{key} = {inline(value)}" for key, value in statement.settings.get("preparation", {}).items()]
-    if data.planned:
-        items.append(Item("Preparation", names=tuple(map(escape, data.planned))))
-    elif preparation and statement.model:
+    if facts.is_vertical:
+        preparation = _list_party_options(statement, facts)
+    if preparation and (statement.model or facts.is_vertical):
         items.append(Item("Preparation", names=tuple(map(escape, preparation))))
     if data.shared and not data.problem:
         receivers = "The hub, the submitter and the other sites learn these once you approve."
