@@ -182,3 +182,26 @@ def test_only_the_owner_learns_of_a_unit_or_a_code(tmp_path, learner):
 
     columns = {site: [text.split("'")[1] for text in texts] for site, texts in warnings.items()}
     assert columns == {"north": [], "south": [], "west": ["income", "pi_ratio"]}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("other", [("Нет", "Да"), (0, 1)])
+def test_query_counts_russian_truth_words_under_their_spelling(tmp_path, other):
+    for site, words in {"kazan": ("Нет", "Да"), "omsk": ("Нет", "Да"), "riga": other}.items():
+        rows = [f"{row},{words[row % 2]}\n" for row in range(40)]
+        (tmp_path / f"{site}.csv").write_text("age,smoker\n" + "".join(rows), encoding="utf-8")
+
+    protocol = {"name": "analysis", "query": {"name": "table_one", "columns": ["smoker"]}}
+    plan, _ = parse(
+        to_toml(
+            {
+                "defaults": "0.6",
+                "protocol": protocol,
+                "aggregation": [{"name": "secure_sum"}],
+                "data": {"source": f"csv:{tmp_path}/*.csv"},
+            }
+        ),
+        {},
+    )
+    answer = str(hs.simulate(plan).raise_if_failed().answer)
+    assert sorted(re.findall(r"(Да|Нет) +60\b", answer)) == ["Да", "Нет"], answer
