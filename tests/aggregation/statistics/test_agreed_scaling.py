@@ -158,9 +158,9 @@ def test_every_topology_and_secure_sum_agrees_on_the_pooled_moments(make_plan, p
 def test_one_site_cannot_set_the_scales_of_a_robust_rule(make_plan, tmp_path):
     make_table(2).assign(rate=lambda table: 1e9 * table["rate"]).to_csv(tmp_path / "west.csv", index=False)
 
-    scaling = Scaling.of(
-        train(make_plan('aggregation = [{ name = "median" }]', protocol='"fedavg", rounds = 1')).params
-    )
+    with pytest.warns(UserWarning, match="site 'west': column 'rate'"):
+        run = train(make_plan('aggregation = [{ name = "median" }]', protocol='"fedavg", rounds = 1'))
+    scaling = Scaling.of(run.params)
 
     assert scaling.mean[1] == pytest.approx(0.1, abs=0.01)
     assert scaling.std[1] == pytest.approx(0.02, abs=0.005)

@@ -191,7 +191,7 @@ def test_query_counts_russian_truth_words_under_their_spelling(tmp_path, other):
         rows = [f"{row},{words[row % 2]}\n" for row in range(40)]
         (tmp_path / f"{site}.csv").write_text("age,smoker\n" + "".join(rows), encoding="utf-8")
 
-    protocol = {"name": "analysis", "query": {"name": "table_one", "columns": ["smoker"]}}
+    protocol = {"name": "analysis", "query": {"name": "table_one", "columns": ["smoker"], "categorical": ["smoker"]}}
     plan, _ = parse(
         to_toml(
             {
@@ -203,5 +203,5 @@ def test_query_counts_russian_truth_words_under_their_spelling(tmp_path, other):
         ),
         {},
     )
-    answer = str(hs.simulate(plan).raise_if_failed().answer)
-    assert sorted(re.findall(r"(Да|Нет) +60\b", answer)) == ["Да", "Нет"], answer
+    answer = str(hs.simulate(plan).raise_if_failed().results["server"])
+    assert sorted(re.findall(r"(Да|Нет) n +60\b", answer)) == ["Да", "Нет"], answer
