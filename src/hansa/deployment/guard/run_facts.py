@@ -146,7 +146,6 @@ class RiskFacts(msgspec.Struct, frozen=True):
         shows_small_counts: whether the server is trusted with the pooled counts that an answer hides.
         related_version: the version of the data in the related run; empty if there is none, or it is not known.
         confinement: what the plan's code bundle can reach on this node; empty if it has none.
-        has_person: whether the binding names the persons, which a plan's group column only presumes to do.
         bounds_persons: whether the plan's noise covers all rows of a person.
     """
 
@@ -156,7 +155,6 @@ class RiskFacts(msgspec.Struct, frozen=True):
     related_version: str
     confinement: str = ""
     bounds_persons: bool = False
-    has_person: bool = True
 
 
 class RunFacts(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -253,7 +251,6 @@ def collect_facts(
         shows_small_counts=policy.disclosure.scope != "site",
         related_version=str(related_data.version) if related_data else "",
         confinement=settings.bundles.describe_confinement() if plan.bundle else "",
-        has_person=has_person,
         bounds_persons=bounds_persons(summary, plan.statement),
     )
 

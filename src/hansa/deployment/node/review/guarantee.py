@@ -158,9 +158,7 @@ def _explain_for_person(claim: DPClaim, facts: RunFacts | None) -> Iterator[Item
     if data is None or data.most_rows <= 1 or claim.unit == "client":
         return
 
-    if _bounds_persons(facts) and facts and facts.risks and not facts.risks.has_person:
-        yield Item("For one person", "Each group of the plan's split counts as one record, in this run only.")
-    elif _bounds_persons(facts):
+    if _bounds_persons(facts):
         yield Item("For one person", "Each person counts as one record, so the same ε covers all of their rows.")
     else:
         yield Item("For one person", f"ε protects one row, but a person has up to {data.most_rows:,}.", tone="open")
