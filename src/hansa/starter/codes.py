@@ -27,7 +27,7 @@ def list_frequent_codes(column: SiteColumn, person: SiteColumn | None) -> list[s
     by_site = [_count_people(column, person, site) for site in column.by_site]
     totals = sum(by_site, Counter[str]())
 
-    frequent = []
+    frequent: list[str] = []
     for code, total in totals.most_common():
         if total < 2 * MIN_PEOPLE or len(frequent) == _MAX_CODES:
             break
