@@ -251,13 +251,16 @@ def test_nodes_that_bind_only_files_reach_the_metrics_of_the_simulation(tmp_path
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("host", [{}, {"ids": "loan"}])
-def test_ids_need_consent_unless_the_binding_has_them(tmp_path, host):
+@pytest.mark.parametrize(
+    ("host", "refused"), [({"drop": "cost"}, "ids"), ({"ids": "loan"}, "drop"), ({"ids": "loan", "drop": "cost"}, "")]
+)
+def test_hosts_ids_and_dropped_columns_need_consent_unless_the_binding_has_them(tmp_path, host, refused):
     plan = write_plan(tmp_path, host={"drop": "cost"})
     guest = {"ids": "loan", "target": "default"}
     view, _, _ = submit(tmp_path, plan, replace(ANYTHING, expressions="none"), guest, host)
-    assert (view.status == "completed") == bool(host)
-    assert host or "differ from the binding's (ids)" in view.cause
+
+    assert (view.status == "completed") == (not refused)
+    assert not refused or f"differ from the binding's ({refused})" in view.cause
 
 
 def test_owners_name_for_the_id_stands_for_the_plans(tmp_path):

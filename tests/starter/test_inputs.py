@@ -1,5 +1,6 @@
 """The features, variables and split of a starter plan for tables with times, codes, persons and differing columns."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -8,6 +9,7 @@ import pytest
 from sklearn.metrics import r2_score
 
 import hansa as hs
+from hansa.data.readers.encoding.columns import MISSING_CATEGORY
 from hansa.starter.draft import draft_from_tables
 
 ROWS = 400
@@ -189,3 +191,22 @@ def test_private_plan_needs_only_the_codebook_of_the_tables_own_columns(optional
 
     run = hs.simulate(plan, hs.data.load(frames)).raise_if_failed()
     assert not [line for line in run.rehearsal if line.startswith(("refused", "stopped"))]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "declaration",
+    [{"preparation": {"encode": ["ward"]}}, {"codebook": {"ward": {"categories": ["0", "1", "2", MISSING_CATEGORY]}}}],
+)
+def test_site_predicts_without_an_optional_column_that_is_declared_categorical(tmp_path, declaration):
+    frames = make_sites(ward=lambda site: ROW % 3)
+    del frames["west"]["ward"]
+    for site, frame in frames.items():
+        frame.to_csv(tmp_path / f"{site}.csv", index=False)
+
+    plan = hs.starter_plan(f"{tmp_path}/*.csv", "load")
+    changes = {table: {**getattr(plan, table), **entries} for table, entries in declaration.items()}
+    run = hs.simulate(replace(plan, protocol=replace(plan.protocol, rounds=10), **changes)).raise_if_failed()
+
+    with pytest.warns(UserWarning, match="lacks 'ward'"):
+        assert len(run.predict(tmp_path / "west.csv")) == ROWS

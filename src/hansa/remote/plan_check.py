@@ -116,8 +116,9 @@ def _warn_of_source_options(plan: Plan) -> Iterator[str]:
 
     if source.code and source.options:
         yield f"the options {', '.join(source.options)} in the plan's [data] hold only at nodes that bind {source.code}"
-    if not plan.preparation and "test" in get_split_settings(plan):
-        yield f'nodes take the test fraction from their bindings; with defaults = "{LATEST_EDITION}" they take it from the plan'
+    if not plan.preparation:
+        for setting in get_split_settings(plan):
+            yield f'nodes take [data] {setting} from their bindings; with defaults = "{LATEST_EDITION}" they take it from the plan'
 
 
 def _list_named_machines(request: Submit) -> list[str]:

@@ -197,7 +197,8 @@ class _Merger:
         if any(map(has_truth_values, candidates)):
             kinds |= {site: "categories" for site, column in by_site.items() if column.is_binary}
 
-        absent = [site for site, column in by_site.items() if column.is_absent]
+        # An absent column has levels, and so a type, only if the plan declares it categorical.
+        absent = [site for site, column in by_site.items() if column.is_absent and column.levels is None]
         known_kinds = [kind for site, kind in kinds.items() if site not in absent]
         kind = _name_kind(earlier) if earlier else _find_majority(known_kinds or kinds.values())
         for site in absent:

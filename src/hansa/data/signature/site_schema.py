@@ -177,7 +177,12 @@ class _SiteDescriber:
         variable = self._data.origin.study.find_variable(column.name)
         column_format = ColumnSchema() if variable and not variable.link else self._describe_format(column.name)
         if column.categories:
-            return ColumnSchema(levels=self._describe_levels(column), na_values=column_format.na_values)
+            is_absent = MISSING_CATEGORY in column.categories and self._is_absent(column.name)
+            return ColumnSchema(
+                levels=self._describe_levels(column),
+                na_values=column_format.na_values,
+                is_absent=is_absent or msgspec.UNSET,
+            )
 
         scale = _read_scale(column, self._encoded.recipe)
         has_entry = column.name in self._public or scale != Scale()

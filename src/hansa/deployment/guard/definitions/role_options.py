@@ -13,6 +13,7 @@ from typing import Any
 from msgspec import structs
 
 from hansa.config.source_strings import add_scheme
+from hansa.core.table.spelling import fold
 from hansa.data.site.binding import Binding
 from hansa.data.site.plan_source import is_same
 from hansa.deployment.wire.definitions import Definition, Definitions
@@ -78,9 +79,16 @@ def format_option(option: str, value: Any) -> str:
 def add_option_definitions(described: Described, party: str, binding: Binding | None) -> Described:
     """Return a run's description with a definition for each option of a party that needs its owner's consent."""
     own = {} if binding is None else binding.source_options
-    options = select_definitions(find_changes(own, get_party_options(described, party)))
+    stated = get_party_options(described, party)
+    options = select_definitions(find_changes(own, stated))
     if own.get("ids"):  # the run then matches on the owner's columns, or not at all
         options.pop("ids", None)
+
+    # The guest sees what a host adds to each row's score. With few columns left, that gives their values away.
+    hidden = set(map(fold, list_names(own.get("drop", ()))))
+    dropped = [name for name in list_names(stated.get("drop", ())) if fold(name) not in hidden]
+    if dropped and described.cast[party] != "guest":
+        options["drop"] = dropped
 
     safeguards = described.summary.safeguards
     if not options or safeguards is None:
