@@ -14,15 +14,13 @@ import pytest
 import hansa as hs
 from hansa.artifacts.result_table import read_answer
 from hansa.config.toml import to_toml
-from hansa.deployment.guard.policy.defaults import SAFE_POLICY
 from hansa.deployment.worker.data.binding import Binding
-from hansa.errors import HansaError
-from tests.deployment.federation import ANYTHING, drive
+from tests.deployment.federation import drive
 from tests.deployment.table_sites import fetch_run, start_sites
+from tests.generated.rehearsals import POLICY, rehearse
 
 pytestmark = pytest.mark.slow
 
-POLICY = replace(ANYTHING, min_rows=SAFE_POLICY.min_rows, disclosure=SAFE_POLICY.disclosure, expressions="any")
 SIZES = {"north": 220, "south": 160, "west": 130}
 SHARED = ("columns", "categories", "classes")
 NO_FEATURES = ["mrn", "visit", "part", "survey"]
@@ -121,15 +119,6 @@ def write_case(folder, *parts):
 
     bindings = {site: Binding(f"csv:{folder / site}.csv", options=owners_options, share=SHARED) for site in SIZES}
     return hs.Plan.load(folder / "plan.toml").for_parties(len(SIZES)), bindings
-
-
-def rehearse(folder, plan):
-    """Return the run's folder, or why there is none."""
-    try:
-        hs.simulate(plan, folder=folder / "rehearsed", progress=False).raise_if_failed()
-    except HansaError as error:
-        return str(error)
-    return folder / "rehearsed"
 
 
 def run_on_nodes(folder, plan, bindings):

@@ -10,7 +10,7 @@ import hansa as hs
 from hansa.data.site.binding import Binding
 from tests.deployment.federation import drive
 from tests.deployment.table_sites import start_sites
-from tests.generated.test_rehearsal import POLICY
+from tests.generated.rehearsals import POLICY
 
 pytestmark = pytest.mark.slow
 

@@ -27,9 +27,9 @@ from hansa.plan import DataSpec
 from hansa.simulation.plan_data import load_data, prepare_data
 from tests.deployment.federation import ANYTHING, drive
 from tests.deployment.table_sites import fetch_run, start_sites
+from tests.generated.rehearsals import rehearse
 from tests.generated.small_protocols import build_cheapest_learner, build_protocol, list_horizontal_protocols
 from tests.generated.source_cases import FILE_OPTIONS, HERE, choose_options, write_source
-from tests.generated.test_rehearsal import rehearse
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
 

@@ -343,7 +343,9 @@ class _Workers:
         self._inline = InlineWorkers(self._load)
 
     async def describe(self, plan: str, code: Collection[str] = ()) -> Described:
-        return await self._inline.describe(plan, code)
+        # As in a simulation, the caller's data replaces the plan's source, so no node has that source's options to apply.
+        described = await self._inline.describe(plan, code)
+        return msgspec.structs.replace(described, stated_source=msgspec.UNSET)
 
     async def measure(self, data: Mapping[str, Any]) -> Measured:
         if self._data.origin.raw.error:  # only a query can read it
