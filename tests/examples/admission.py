@@ -15,6 +15,7 @@ import numpy as np
 
 import hansa as hs
 from hansa.artifacts import model_file
+from hansa.config.source_strings import TABLE_SCHEMES, split_source
 from hansa.core.params import Params
 from hansa.deployment.guard.policy import HubPolicy
 from hansa.deployment.machine.settings import HubSettings, NodeSettings, load_new_node_policy
@@ -45,7 +46,11 @@ def ask_nodes(plan, folder):
     """Return the obstacles for which new nodes refuse a plan; none if it reaches every owner."""
     roles = name_sites(plan)
     sites = [site for names in roles.values() for site in names]
-    settings = NodeSettings({DATA: Binding("sklearn:iris")}, load_new_node_policy())
+
+    # A node compares the options of the plan's source with its binding, so that must be of the same kind.
+    scheme, _, _ = split_source(plan.data.source) if plan.data is not None and plan.data.source else ("csv", "", "")
+    source = f"{scheme}:{folder / 'rows'}" if scheme in (*TABLE_SCHEMES, "folder", "text", "npz") else "sklearn:iris"
+    settings = NodeSettings({DATA: Binding(source)}, load_new_node_policy())
 
     async def scenario():
         async with federation(folder, make_parties(sites), start=[], hub=HubSettings(policy=HubPolicy(("*",)))) as fed:
