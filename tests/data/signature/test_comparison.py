@@ -205,3 +205,20 @@ def test_query_counts_russian_truth_words_under_their_spelling(tmp_path, other):
     )
     answer = str(hs.simulate(plan).raise_if_failed().results["server"])
     assert sorted(re.findall(r"(Да|Нет) n +60\b", answer)) == ["Да", "Нет"], answer
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.parametrize("options", ["", "&categories=ordinal&missing=keep", "&drop_first=yes&missing=keep"])
+def test_plan_without_an_edition_compares_sites_with_unlisted_or_missing_levels(tmp_path, options):
+    odd_value = None if options else "diverse"
+    write_loans(tmp_path, lambda table: table.assign(sex=table.sex.mask(table.index % 30 == 0, odd_value)))
+    tables = {
+        "protocol": {"name": "boosting", "rounds": 1},
+        "learner": {"name": "boosted_trees", "max_depth": 1},
+        "codebook": {} if options else {"sex": {"categories": ["female", "male"]}},
+        "data": {"source": f"csv:{tmp_path}/sites/*.csv?target=denied{options}", "test": 0.0},
+    }
+    plan, _ = parse(to_toml(tables), {})
+
+    assert hs.simulate(plan, progress=False).status == "completed"

@@ -204,8 +204,13 @@ class _SiteDescriber:
         distinct: set[float] = set()
         masks = []
         for block in self._unscale(column):
-            values = decode_categories(block, column) if levels else block[:, 0]
-            is_present = np.isin(values, named_codes) if levels else np.isfinite(values)
+            # Under DP, the row that stands in for an empty cohort has no value even in its indicators.
+            is_present = np.isfinite(block).all(axis=1)
+            values = block[:, 0]
+            if levels:
+                values = decode_categories(np.nan_to_num(block), column)
+                is_present &= np.isin(values, named_codes)
+
             masks.append(is_present)
             if is_present.any():
                 distinct |= {values[is_present].min(), values[is_present].max()}

@@ -84,7 +84,9 @@ class SiteValues:
         """Describe the examples that were encoded from a table."""
         levels = {}
         for column, block in _read_columns(shard, are_categorical=True):
-            levels[column.name] = [column.categories[code] for code in np.unique(decode_categories(block, column))]
+            # A value that the codebook does not list has a code beyond the categories.
+            codes = np.unique(decode_categories(block[np.isfinite(block).all(axis=1)], column))
+            levels[column.name] = [column.categories[code] for code in codes if code < len(column.categories)]
 
         labels = np.union1d(shard.train.y, shard.test.y).tolist() if shard.classes else []
         return SiteValues(
