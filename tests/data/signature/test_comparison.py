@@ -222,3 +222,18 @@ def test_plan_without_an_edition_compares_sites_with_unlisted_or_missing_levels(
     plan, _ = parse(to_toml(tables), {})
 
     assert hs.simulate(plan, progress=False).status == "completed"
+
+
+@pytest.mark.slow
+def test_single_level_without_an_indicator_is_compared(tmp_path):
+    for file in write_loans(tmp_path, lambda table: table).values():
+        file.write_text(file.read_text().replace("female", "male"))
+    tables = {
+        "defaults": "0.6",
+        "protocol": {"name": "fedavg", "rounds": 1},
+        "learner": {"name": "softmax"},
+        "data": {"source": f"csv:{tmp_path}/sites/*.csv?target=denied&drop_first=yes"},
+    }
+    plan, _ = parse(to_toml(tables), {})
+
+    assert hs.simulate(plan, progress=False).status == "completed"

@@ -206,10 +206,11 @@ class _SiteDescriber:
         for block in self._unscale(column):
             # Under DP, the row that stands in for an empty cohort has no value even in its indicators.
             is_present = np.isfinite(block).all(axis=1)
-            values = block[:, 0]
             if levels:
                 values = decode_categories(np.nan_to_num(block), column)
                 is_present &= np.isin(values, named_codes)
+            else:
+                values = block[:, 0]
 
             masks.append(is_present)
             if is_present.any():
