@@ -31,7 +31,9 @@ _USUAL_DEFAULTS: Final = {"batch_size": 32, "epochs": 1}
 
 def adapt_learner_facts(learner: object) -> LearnerFacts:
     """Return the facts of another package's learner. A record that it only inherits would miss the attributes that it adds."""
-    declared = find_declaration(learner, "facts", LearnerFacts) if defines(learner, "facts") else None
+    # A server asks in every round, so the cheaper test comes first.
+    has_own_method = hasattr(learner, "facts") and defines(learner, "facts")
+    declared = find_declaration(learner, "facts", LearnerFacts) if has_own_method else None
     if declared is not None:
         return declared
 

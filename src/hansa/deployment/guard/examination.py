@@ -12,7 +12,6 @@ from typing import final
 from msgspec.structs import replace
 
 from hansa.config.extras import require_model_libraries
-from hansa.deployment.guard.definitions.role_options import add_option_definitions, require_matching_binding
 from hansa.deployment.guard.driver_runs import select_local_code
 from hansa.deployment.guard.hub_attestation import AttestedHub
 from hansa.deployment.guard.offer_checks import (
@@ -26,6 +25,7 @@ from hansa.deployment.guard.policy import importable
 from hansa.deployment.guard.policy.refusal import collect_into, refuse_if_any
 from hansa.deployment.guard.privacy_ledger import DataBudgets
 from hansa.deployment.guard.release.checks import needs_hold, require_holdable
+from hansa.deployment.guard.role_options import add_option_definitions, require_matching_binding
 from hansa.deployment.guard.sealed_channel import SealedChannel
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.machine.supervisor import Workers

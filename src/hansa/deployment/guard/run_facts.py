@@ -9,13 +9,13 @@ import msgspec
 
 from hansa.config.source_strings import redact, split_source
 from hansa.data.site.binding import Binding
-from hansa.deployment.guard.definitions.role_options import get_party_options
 from hansa.deployment.guard.ledger.freezing import describe_gaps
 from hansa.deployment.guard.offer_checks import find_data_owner, select_policy
 from hansa.deployment.guard.policy.budget_checks import bounds_persons
 from hansa.deployment.guard.policy.comparison import WeakerSetting, list_weaker_settings
 from hansa.deployment.guard.policy.profiles import describe_promise, has_open_sums
 from hansa.deployment.guard.privacy_ledger import DataBudgets
+from hansa.deployment.guard.role_options import get_party_options
 from hansa.deployment.guard.shared_names import list_shared
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.store import NodeRunTable

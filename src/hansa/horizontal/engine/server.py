@@ -541,6 +541,9 @@ async def serve(
 
 def _note_clip_norm(aggregation: Aggregation[Any, Any], told: StageState, memory: StageState) -> dict[str, str]:
     """Return a note on the clip norm if a round with the settings ``told`` has completed its estimate."""
+    if not told and not memory:  # no stage keeps an estimate
+        return {}
+
     for index, stage in enumerate(stages(aggregation)):
         note_estimate = get_stage_facts(stage).note_estimate
         if note_estimate is not None:

@@ -16,7 +16,7 @@ from hansa.config.toml import inline, respell_text
 from hansa.core.escaping import unmistakable
 from hansa.core.initial_model import SCHEME
 from hansa.core.plurals import format_count
-from hansa.deployment.guard.definitions.role_options import format_option
+from hansa.deployment.guard.role_options import format_option
 from hansa.deployment.guard.run_facts import RunFacts, reads_option
 from hansa.deployment.identity.coordinator_names import is_coordinator_name
 from hansa.deployment.node.owner_messages import PendingRun
