@@ -51,7 +51,8 @@ def test_classifier_leads_with_the_sites_auc(tmp_path, learner):
     pairs = [(y, output if output.ndim == 1 else np.diff(output)) for y, output in predict_held_out(run)]
     auc = np.average([metrics.roc_auc_score(*pair) for pair in pairs], weights=[len(y) for y, _ in pairs])
 
-    _, first, verdict, *_, last = run.summary().splitlines()
+    _, first, classes, verdict, *_, last = run.summary().splitlines()
+    assert classes.strip() == "Classes: no, yes"
     assert first.strip().startswith(f"AUC {auc:.4f}") and first.strip() in report(run.folder)
     assert "AUC" in verdict and "hansa predict" in last
     assert run.summary().count("accuracy") == 1 and "Warning" not in run.summary()
