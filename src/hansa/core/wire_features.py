@@ -96,6 +96,8 @@ class WireFeature(Enum):
     HAZARDS_TEST_RESIDUALS = 4, "the test of proportional hazards with strata by site or robust errors"
     WORD_SUMS = 4, "the compact secure sums of a compound query"
 
+    IMPLIED_COUNTS_FLAG = 5, "leaving out the check of implied counts"
+
     SCORE_TOTALS = 5, "the pooled evaluation of scores"
     PSI_PROGRESS = 5, "reporting the progress of a long PSI"
     MEMBER_SCORES = 5, "scoring a coalition's model on its members' rows"

@@ -1,12 +1,12 @@
 """The flags by which a query's messages and checkpoints tell what all machines of the run support.
 
 The server decides this once, so that every site uses the same layout, even if a machine is upgraded during the run. The flags
-stand for the releases 0.4.0 and 0.5.0. A query can therefore rely on a later feature only once that has a flag here.
+stand for the releases 0.4.0 and 0.5.0. Later releases add the number of their protocol.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Mapping
 from typing import Final
 
 import numpy as np
@@ -17,6 +17,8 @@ from hansa.core.wire_features import OLDEST_PROTOCOL, Peers, WireFeature
 
 PEERS_ENTRY: Final = "@parties have 0.5"
 """The entry of a question's state, and of the totals, that is present if :func:`encode_peers` returns True."""
+PROTOCOL_ENTRY: Final = "@peers protocol"
+"""The entry of a question's state, and of the totals, with the result of :func:`encode_protocol` unless that is 0."""
 PEERS_FIELD: Final = "peers_have_0_5"
 """The name under which a structure stores the result of :func:`encode_peers`."""
 _EXTENDED_ENTRY: Final = "@current_parties"
@@ -31,9 +33,18 @@ def encode_peers(peers: Peers) -> bool:
     return peers.support(WireFeature.ROLL_CALL)
 
 
-def decode_peers(flag: bool, *, has_extended_sums: bool = True) -> Peers:
-    """Return the peers for a result of :func:`encode_peers`. ``has_extended_sums`` says that none is older than 0.4.0."""
-    return read_flags(has_extended_sums, flag)
+def encode_protocol(peers: Peers) -> int:
+    """Return the peers' protocol, or 0 if one of them knows only the flags."""
+    return peers.protocol if peers.protocol > WireFeature.ROLL_CALL.protocol else 0
+
+
+def decode_peers(flag: bool, *, has_extended_sums: bool = True, protocol: int = 0) -> Peers:
+    """Return the peers for the results of :func:`encode_peers` and :func:`encode_protocol`.
+
+    ``has_extended_sums`` says that none is older than 0.4.0.
+    """
+    flagged = read_flags(has_extended_sums, flag)
+    return Peers(protocol, flagged.unconfirmed) if protocol else flagged
 
 
 def settle_peers(known: Peers, *, needs_extended_sums: bool) -> Peers:
@@ -42,16 +53,18 @@ def settle_peers(known: Peers, *, needs_extended_sums: bool) -> Peers:
     A server on a node cannot rule out a machine of 0.3.0, but none takes part in a plan that ``needs_extended_sums``.
     """
     if needs_extended_sums or known.support(WireFeature.EXTENDED_QUERY_SUMS):
-        return decode_peers(encode_peers(known))
+        return decode_peers(encode_peers(known), protocol=encode_protocol(known))
     return PLAIN_SUMS_ONLY
 
 
 def write_peers(peers: Peers) -> dict[str, Array]:
     """Return the entries of a round's totals that :func:`read_peers` reads."""
     flags = {_EXTENDED_ENTRY: peers.support(WireFeature.EXTENDED_QUERY_SUMS), PEERS_ENTRY: encode_peers(peers)}
-    return {name: np.ones(()) for name, is_set in flags.items() if is_set}
+    entries = {**flags, PROTOCOL_ENTRY: encode_protocol(peers)}
+    return {name: np.array(float(value)) for name, value in entries.items() if value}
 
 
-def read_peers(total: Container[str]) -> Peers:
+def read_peers(total: Mapping[str, Array]) -> Peers:
     """Return what all machines of the run support, so that a query asks only for sums that they can send."""
-    return decode_peers(PEERS_ENTRY in total, has_extended_sums=_EXTENDED_ENTRY in total)
+    protocol = int(total.get(PROTOCOL_ENTRY, 0))
+    return decode_peers(PEERS_ENTRY in total, has_extended_sums=_EXTENDED_ENTRY in total, protocol=protocol)

@@ -13,12 +13,20 @@ from typing import Final, final
 import msgspec
 import numpy as np
 
-from hansa._compat.queries.flags import PEERS_ENTRY, PLAIN_SUMS_ONLY, decode_peers, encode_peers
+from hansa._compat.queries.flags import (
+    PEERS_ENTRY,
+    PLAIN_SUMS_ONLY,
+    PROTOCOL_ENTRY,
+    decode_peers,
+    encode_peers,
+    encode_protocol,
+)
 from hansa.analytics.disclosure.declarations import declare_indicators
 from hansa.analytics.disclosure.leverage_checks import Leverage
 from hansa.analytics.disclosure.study_checks import declare_study
 from hansa.analytics.query import (
     CHECKS_COMPLEMENTS,
+    CHECKS_IMPLIED_COUNTS,
     CHECKS_INFERENCE,
     FINDING,
     HIDES_EMPTY_CELLS,
@@ -32,7 +40,7 @@ from hansa.analytics.spelling_rules import SpellingRule
 from hansa.analytics.table import SITE, Table
 from hansa.analytics.vectors import Shapes
 from hansa.core.disclosure import Cells, Criteria, Findings, Support
-from hansa.core.disclosure.rules import FLAG_COUNT
+from hansa.core.disclosure.rules import count_flags
 from hansa.core.disclosure.suppression import Margins, add_complementary_cells, find_small_cells
 from hansa.core.examples import Examples, Shard
 from hansa.core.study.definitions import fold_name
@@ -45,8 +53,6 @@ FLAGS: Final = "@flags"
 """The sum, in a tally and beside a query's own sums, of the criteria that the parties ask for."""
 PARTIAL: Final = "@partial"
 """The sum that counts the parties which withheld something because of their own rows."""
-CHECKER_SHAPES: Final[Shapes] = {FLAGS: (FLAG_COUNT,), PARTIAL: ()}
-"""The sums that accompany those of a checked query."""
 
 _REQUEST: Final = "@tally/"
 _SPELLING_RULES: Final = "@spelling rules"
@@ -121,6 +127,8 @@ class PublicState:
             arrays[_COUNTS_ROWS] = np.array(True)
         if encode_peers(self.peers):
             arrays[PEERS_ENTRY] = np.array(True)
+        if encode_protocol(self.peers):
+            arrays[PROTOCOL_ENTRY] = np.array(self.peers.protocol)
         texts = {_LEFT_OUT: self.left_out, _UNCOVERED: self.uncovered, _COVERAGE: self.coverage_remarks}
         for name, entries in texts.items():
             if entries:
@@ -136,6 +144,7 @@ class PublicState:
         findings = {}
         requested = []
         partial_parties = 0
+        protocol = 0
         spelling_rules = None
         texts: dict[str, tuple[str, ...]] = {_LEFT_OUT: (), _UNCOVERED: (), _COVERAGE: ()}
         for name, tensor in tensors.items():
@@ -145,6 +154,8 @@ class PublicState:
                 requested.append(name.removeprefix(_REQUEST))
             elif name == PARTIAL:
                 partial_parties = int(tensor.array)
+            elif name == PROTOCOL_ENTRY:
+                protocol = int(tensor.array)
             elif name == _SPELLING_RULES:
                 spelling_rules = tuple(map(SpellingRule, tensor.array.tolist()))
             elif name in texts:
@@ -159,7 +170,7 @@ class PublicState:
             partial_parties,
             spelling_rules=spelling_rules,
             counts_rows=_COUNTS_ROWS in tensors,
-            peers=decode_peers(PEERS_ENTRY in tensors, has_extended_sums=spelling_rules is not None),
+            peers=decode_peers(PEERS_ENTRY in tensors, has_extended_sums=spelling_rules is not None, protocol=protocol),
             left_out=texts[_LEFT_OUT],
             uncovered=texts[_UNCOVERED],
             coverage_remarks=texts[_COVERAGE],
@@ -202,9 +213,14 @@ def select_read_columns(query: Query, names: Sequence[str]) -> tuple[str, ...]:
     return tuple(sorted(table.reading.columns))
 
 
-def list_tally_shapes(supports: Sequence[Support[Table]]) -> Shapes:
+def list_checker_shapes(peers: Peers) -> Shapes:
+    """Return the shapes of the sums that accompany those of a checked query."""
+    return {FLAGS: (count_flags(peers),), PARTIAL: ()}
+
+
+def list_tally_shapes(supports: Sequence[Support[Table]], peers: Peers) -> Shapes:
     """Return the shapes of the sums in an exchange of tallies."""
-    shapes: dict[str, tuple[int, ...]] = {FLAGS: (FLAG_COUNT,)}
+    shapes: dict[str, tuple[int, ...]] = {FLAGS: (count_flags(peers),)}
     for support in supports:
         shapes[support.name] = support.products_shape if isinstance(support, Leverage) else support.tally_shape
     return shapes
@@ -240,6 +256,7 @@ def suppress(
         (CHECKS_INFERENCE, criteria.check_inference),
         (HIDES_EMPTY_CELLS, criteria.hide_empty_cells),
         (CHECKS_COMPLEMENTS, criteria.check_complements),
+        (CHECKS_IMPLIED_COUNTS, criteria.check_implied_counts),
     )
     sums.update({name: np.ones(()) for name, is_requested in requests if is_requested})
     sums[MIN_ROWS] = np.array(float(criteria.min_rows))

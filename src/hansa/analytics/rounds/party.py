@@ -109,7 +109,7 @@ def compute_tallies(setup: QuerySetup, data: PartyRows, state: PublicState) -> R
     if setup.has_roll_call(state):
         tallies[ROLL_CALL] = answer_roll_call(checker.min_parties, is_small=False)
     tallies |= _count_coverage(setup, data, state, table)
-    return ReleasedSums({FLAGS: checker.criteria.to_flags(), **tallies})
+    return ReleasedSums({FLAGS: checker.criteria.to_flags(peers=state.peers), **tallies})
 
 
 def compute_sums(round: RoundSetup, data: PartyRows) -> ReleasedSums:
@@ -251,7 +251,11 @@ def _compute_query_sums(round: RoundSetup, data: PartyRows, table: Table) -> dic
 
     if setup.has_roll_call(state):
         release.sums[ROLL_CALL] = answer_roll_call(checker.min_parties, is_small=False)
-    return {**release.sums, FLAGS: checker.criteria.to_flags(), PARTIAL: np.array(float(release.is_partial))}
+    return {
+        **release.sums,
+        FLAGS: checker.criteria.to_flags(peers=state.peers),
+        PARTIAL: np.array(float(release.is_partial)),
+    }
 
 
 def _count_coverage(setup: QuerySetup, data: PartyRows, state: PublicState, table: Table) -> dict[str, Array]:

@@ -20,7 +20,7 @@ from hansa.analytics.disclosure import output_checks
 from hansa.analytics.disclosure.declarations import list_indicators
 from hansa.analytics.disclosure.footprints import FootprintLayout
 from hansa.analytics.disclosure.leverage_checks import select_unflagged
-from hansa.analytics.disclosure.output_checks import CHECKER_SHAPES, PublicState
+from hansa.analytics.disclosure.output_checks import PublicState
 from hansa.analytics.disclosure.roll_call import COVERAGE, ROLL_CALL, ROLL_CALL_SIZE, Coverage
 from hansa.analytics.query import Query, State
 from hansa.analytics.rounds.size import add_derived_terms
@@ -248,13 +248,13 @@ class QuerySetup:
         if coverage is not None:
             roll_call = {**roll_call, COVERAGE: coverage.shape}
         if state.requested:
-            return {**output_checks.list_tally_shapes(self.list_requested(state)), **roll_call}
+            return {**output_checks.list_tally_shapes(self.list_requested(state), state.peers), **roll_call}
 
         shapes = dict(self.declare(state).shapes)
         if not self.has_noise:
             shapes.update(self.query.optional_shapes(state.query))
         if self.checks_outputs:
-            shapes.update(CHECKER_SHAPES)
+            shapes.update(output_checks.list_checker_shapes(state.peers))
         if any(finding.ndim == 2 and finding.any() for finding in state.findings.values()):  # it may be a Gram matrix
             for design in select_unflagged(self.list_supports(state), state.findings):
                 shapes[design.name] = (len(design.labels),)

@@ -8,7 +8,7 @@ from typing import Any, Final
 import numpy as np
 from msgspec.structs import replace
 
-from hansa._compat.queries.flags import encode_peers
+from hansa._compat.queries.flags import encode_peers, encode_protocol
 from hansa.aggregation.statistics.exact_sum import ExactSum
 from hansa.aggregation.statistics.word_sum import MAX_PARTIES, WordSum
 from hansa.analytics.disclosure.footprints import derive_key
@@ -152,4 +152,5 @@ async def _start_or_resume(me: Party) -> CompoundCheckpoint:
 
 
 def _make_record(me: Party) -> PartRun:
-    return PartRun(PartName("", b""), encoded_peers=encode_peers(get_peers(me)))
+    peers = get_peers(me)
+    return PartRun(PartName("", b""), encoded_peers=encode_peers(peers), peers_protocol=encode_protocol(peers))

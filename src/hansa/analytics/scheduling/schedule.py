@@ -60,7 +60,7 @@ class PartRun(msgspec.Struct, omit_defaults=True):
         phase, state, accounting: for a plain query, its next exchange, and what it carries from round to round.
         answer, failure: its outcome, once it has finished.
         footprints: those of the sums that its answer gives away.
-        encoded_peers: for the whole query, the stored form of :attr:`peers`.
+        encoded_peers, peers_protocol: for the whole query, the stored form of :attr:`peers`.
     """
 
     step: PartName
@@ -72,11 +72,12 @@ class PartRun(msgspec.Struct, omit_defaults=True):
     failure: Failure | None = None
     encoded_peers: bool = msgspec.field(default=False, name=PEERS_FIELD)
     footprints: list[Footprint] = []
+    peers_protocol: int = 0
 
     @property
     def peers(self) -> Peers:
         """What all machines of the run support."""
-        return decode_peers(self.encoded_peers)
+        return decode_peers(self.encoded_peers, protocol=self.peers_protocol)
 
     @property
     def is_finished(self) -> bool:

@@ -128,7 +128,7 @@ class OutputChecker:
             return self if min_rows <= self.min_rows else replace(self, min_rows=min_rows)
 
         # An owner who allows results from single rows has no use for rules that protect them.
-        rules = replace(MIN_ROWS_ONLY, columns=self.rules.columns)
+        rules = replace(MIN_ROWS_ONLY, columns=self.rules.columns, check_implied_counts=self.rules.check_implied_counts)
         return OutputChecker(min_rows, rules, check_inference=False, allows_per_site_output=self.allows_per_site_output)
 
     @property
@@ -150,6 +150,7 @@ class OutputChecker:
             hide_empty_cells=self.rules.hide_empty_cells,
             check_complements=self.rules.check_complements,
             check_dominance=self.rules.check_dominance,
+            check_implied_counts=self.rules.check_implied_counts,
         )
 
     @cached_property

@@ -18,6 +18,7 @@ from hansa.core.disclosure.declarations import (
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import CRITERIA
 from hansa.core.tensor import Array
+from hansa.core.wire_features import UNKNOWN_PEERS, Peers, WireFeature
 from hansa.errors import ConfigError
 
 
@@ -100,6 +101,9 @@ class DisclosureRules:
         require_declarations: whether a query of another package must declare the rows behind its sums, with
             ``Query.supports``.
         columns: if not empty, the only columns that a query or a plan's definitions may read, with or without noise.
+        check_implied_counts: whether a result gives up numbers of its own for a small count that it only implies. A rare
+            pair of covariates then rounds a whole model, and a few missing values can hide a variable of a Table 1.
+            It is false from edition 0.6 on, but holds in any run with a machine of an earlier release.
 
     Raises:
         ConfigError: a limit is negative or not finite.
@@ -122,6 +126,7 @@ class DisclosureRules:
     check_training: bool = setting(True, is_lower, risk="test metrics and boosting histograms leave unchecked")
     require_declarations: bool = setting(True, is_lower, risk="a query of another package may leave unchecked")
     columns: tuple[str, ...] = setting((), lifts_restriction)
+    check_implied_counts: bool = setting(True, is_lower)
 
     def __post_init__(self) -> None:
         for name in ("min_site_rows", "max_parameters_per_row", "max_levels", "max_levels_per_row"):
@@ -130,7 +135,7 @@ class DisclosureRules:
                 raise ConfigError(f"{name} must be 0 (no limit) or more, not {limit:g}")
 
 
-NEW_NODE_RULES: Final = DisclosureRules(max_parameters_per_row=0.33)
+NEW_NODE_RULES: Final = DisclosureRules(max_parameters_per_row=0.33, check_implied_counts=False)
 """The rules of a new node. The check of leverage lets it allow larger models than a node of 0.4.0, which keeps its limit."""
 
 MIN_ROWS_ONLY: Final = DisclosureRules(
@@ -178,8 +183,12 @@ def apply_profile(profile: str, rules: DisclosureRules) -> DisclosureRules:
     return replace(rules, **{name: getattr(MIN_ROWS_ONLY, name) for name in unchanged})
 
 
-_FLAGS: Final = ("check_inference", "hide_empty_cells", "check_complements", "check_dominance")
-FLAG_COUNT: Final = len(_FLAGS)
+_FLAGS: Final = ("check_inference", "hide_empty_cells", "check_complements", "check_dominance", "check_implied_counts")
+
+
+def count_flags(peers: Peers) -> int:
+    """Return the number of criteria that these peers send. Earlier releases lack the last one, and always apply it."""
+    return len(_FLAGS) if peers.support(WireFeature.IMPLIED_COUNTS_FLAG) else len(_FLAGS) - 1
 
 
 @final
@@ -194,7 +203,7 @@ class Criteria:
     Args:
         min_rows: the minimum number of rows behind a released number.
         check_inference: as in :class:`~hansa.core.disclosure.OutputChecker`.
-        hide_empty_cells, check_complements, check_dominance: as in :class:`DisclosureRules`.
+        hide_empty_cells, check_complements, check_dominance, check_implied_counts: as in :class:`DisclosureRules`.
     """
 
     min_rows: int
@@ -202,12 +211,13 @@ class Criteria:
     hide_empty_cells: bool = False
     check_complements: bool = False
     check_dominance: bool = False
+    check_implied_counts: bool = True
 
-    def to_flags(self) -> Array:
+    def to_flags(self, *, peers: Peers = UNKNOWN_PEERS) -> Array:
         """Return the criteria other than ``min_rows`` as a vector of zeros and ones, which sites can add up."""
-        return np.array([getattr(self, name) for name in _FLAGS], np.float64)
+        return np.array([getattr(self, name) for name in _FLAGS[: count_flags(peers)]], np.float64)
 
     def with_flags(self, total: Array) -> Criteria:
         """Return the criteria that any site asked for, given the sum of their :meth:`to_flags`."""
-        requested = {name: bool(count > 0.5) for name, count in zip(_FLAGS, total, strict=True)}
+        requested = {name: bool(count > 0.5) for name, count in zip(_FLAGS[: len(total)], total, strict=True)}
         return replace(self, **requested)
