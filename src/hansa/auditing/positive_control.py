@@ -46,5 +46,5 @@ def _remove_noise(plan: Plan) -> Plan:
     if uses_dp_sgd(plan.learner):
         learner = replace(learner, private=DPSGDConfig(_NEGLIGIBLE_NOISE, learner.private.max_grad_norm))
 
-    kept: list[Any] = [stage for stage in stages(plan.aggregation) if not isinstance(stage, Mechanism)]
-    return replace(plan, learner=learner, aggregation=reduce(or_, kept), privacy=None)
+    noiseless_stages: list[Any] = [stage for stage in stages(plan.aggregation) if not isinstance(stage, Mechanism)]
+    return replace(plan, learner=learner, aggregation=reduce(or_, noiseless_stages), privacy=None)

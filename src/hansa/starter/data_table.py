@@ -40,30 +40,30 @@ def holds_images(folder: Path) -> bool:
     return any(is_image_file(folder / file.path) for file in find_files(folder, labelled=False).files)
 
 
-def name_image_folders(given: Sequence[str]) -> Sequence[str]:
+def name_image_folders(arguments: Sequence[str]) -> Sequence[str]:
     """Give paths the scheme of class folders if they match such folders and no table. Any other source is unchanged."""
-    scheme, pattern, _ = split_source(to_image_table(given[0]))
-    if scheme != "images" and len(given) == 1:
-        return given
+    scheme, pattern, _ = split_source(to_image_table(arguments[0]))
+    if scheme != "images" and len(arguments) == 1:
+        return arguments
 
-    matches = given if len(given) > 1 else match_paths(pattern)
+    matches = arguments if len(arguments) > 1 else match_paths(pattern)
     has_tables = any(map(find_scheme, matches))
     if has_tables or not any(holds_images(Path(match)) for match in matches):
-        return given
+        return arguments
 
     # A shell's expansion includes the files beside the folders, such as a README.
-    first, *others = filter(os.path.isdir, given) if len(given) > 1 else given
+    first, *others = filter(os.path.isdir, arguments) if len(arguments) > 1 else arguments
     return [to_image_table(first), *others]
 
 
-def locate_tables(given: Sequence[str], folder: Path) -> Located:
+def locate_tables(arguments: Sequence[str], folder: Path) -> Located:
     """Find the tables of a source, or of several paths, for a plan that is written into ``folder``.
 
     Raises:
         ConfigError: a file does not exist, or the source is no table or holds a password.
     """
-    given = name_image_folders(given)
-    source = add_scheme(given[0])
+    arguments = name_image_folders(arguments)
+    source = add_scheme(arguments[0])
     scheme, location, query = split_source(source if ":" in source[2:] else f"csv:{source}")
     if scheme not in TABLE_SCHEMES:
         problem = f"{location} has no images" if scheme == "folder" else f"{scheme}: is no table format"
@@ -77,15 +77,15 @@ def locate_tables(given: Sequence[str], folder: Path) -> Located:
     suffix = f"?{reading}" if reading else ""
 
     prefix, pattern = split_path(scheme, location)
-    paths = [path for text in (pattern, *given[1:]) if text for path in expand_glob(text, scheme)]
-    if len(given) > 1:  # a shell has probably expanded this pattern
+    paths = [path for text in (pattern, *arguments[1:]) if text for path in expand_glob(text, scheme)]
+    if len(arguments) > 1:  # a shell has probably expanded this pattern
         pattern = str(paths[0].with_name(f"*{paths[0].suffix}"))
     if paths and ":" not in source[2:]:
         scheme = find_scheme(paths[0].name) or scheme
 
     start = f"{scheme}:{prefix}"
     data: dict[str, Any] = {"source": f"{start}{relate_path(pattern, folder)}{suffix}"}
-    if len(given) > 1 and _match(pattern, scheme) != set(paths):
+    if len(arguments) > 1 and _match(pattern, scheme) != set(paths):
         sites = {
             name: {"path": relate_path(str(path), folder)} for name, path in zip(name_sites(paths), paths, strict=True)
         }

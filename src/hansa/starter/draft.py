@@ -248,11 +248,11 @@ def draft_from_tables(
         raise DataError("a starter plan needs at least one site's table, such as 'sites/*.csv'")
 
     if isinstance(tables[0], str | Path):
-        given = [str(table) for table in tables]
-        parties = read_party_tables(given, target)
+        arguments = [str(table) for table in tables]
+        parties = read_party_tables(arguments, target)
         if parties:
             return draft_vertical(parties, folder, private=private, codebook=codebook or {}, text=text)
-        located = locate_tables(given, folder)
+        located = locate_tables(arguments, folder)
     else:
         names = map(str, data) if isinstance(data, Mapping) else (f"site-{index + 1}" for index in range(len(tables)))
         located = Located(dict(zip(names, tables, strict=True)), {}, {})

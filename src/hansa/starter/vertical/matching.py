@@ -1,7 +1,7 @@
 """The choice of the columns on which a vertical plan matches rows, and the overlap that its PSI will find.
 
 Equal values do not prove that two columns name the same people, because many tables number their own rows from 1. A wrong
-match trains on the columns of strangers without any error, so the names count too, and a doubtful case is left to the user.
+match trains on the columns of other people without any error, so the names count too, and a doubtful case is left to the user.
 """
 
 from __future__ import annotations
@@ -119,8 +119,8 @@ def match_tables(tables: Sequence[PartyTable], target: str) -> Match:
         DataError: there is none or several, or a table looks like a further site of a horizontal plan.
     """
     guest, *hosts = tables
-    own = _list_identifiers(guest, tables)
-    pairs_by_host = [_list_pairs(own, _list_identifiers(host, tables)) for host in hosts]
+    guest_keys = _list_identifiers(guest, tables)
+    pairs_by_host = [_list_pairs(guest_keys, _list_identifiers(host, tables)) for host in hosts]
 
     for host, pairs in zip(hosts, pairs_by_host, strict=True):
         if _is_further_site(guest, host, pairs):
@@ -130,7 +130,9 @@ def match_tables(tables: Sequence[PartyTable], target: str) -> Match:
                 f" {_ask_for_ids(guest, host)}"
             )
 
-    usable = [key for key in own if all(any(key in pair.identifiers for pair in pairs) for pairs in pairs_by_host)]
+    usable = [
+        key for key in guest_keys if all(any(key in pair.identifiers for pair in pairs) for pairs in pairs_by_host)
+    ]
     for host, pairs in zip(hosts, pairs_by_host, strict=True):
         if not pairs or (not usable and all(pairs_by_host)):
             raise DataError(
@@ -185,12 +187,12 @@ def _is_key(column: SiteColumn) -> bool:
     return column.kinds == {"integer"} and (distinct == len(values) or is_integer_key(column.name, column.values))
 
 
-def _list_pairs(own: Sequence[Identifier], others: Sequence[Identifier]) -> list[Match]:
+def _list_pairs(guest_keys: Sequence[Identifier], others: Sequence[Identifier]) -> list[Match]:
     """Return the plausible matches of the guest's table with a host's, the best one first."""
-    namesakes = {reduce_to_letters(key.name) for key in own} & {reduce_to_letters(key.name) for key in others}
+    namesakes = {reduce_to_letters(key.name) for key in guest_keys} & {reduce_to_letters(key.name) for key in others}
 
     pairs = []
-    for keys in product(own, others):
+    for keys in product(guest_keys, others):
         # A column is compared only with its namesake, except that one table's "id" may be another's "customer_id".
         names = {reduce_to_letters(key.name) for key in keys}
         if len(names) > 1 and (names & namesakes) - {"id"}:
@@ -223,15 +225,15 @@ def _rank(pair: Match) -> tuple[bool, ...]:
 
 def _choose_pair(pairs: Sequence[Match]) -> Match:
     """Return the best pair, unless an equally plausible one joins other rows."""
-    best, *rivals = pairs
+    best, *alternatives = pairs
     guest, host = best.identifiers
     remedy = _ask_for_ids(guest.table, host.table)
 
     partners = dict(best.rows.tolist())
-    for rival in rivals:
-        agreeing = sum(partners.get(row) == partner for row, partner in rival.rows.tolist())
-        if _rank(rival) == _rank(best) and agreeing < _MIN_AGREEMENT * len(rival.rows):
-            raise DataError(f"'{best.describe()}' and '{rival.describe()}' match different rows; {remedy}")
+    for alternative in alternatives:
+        agreeing = sum(partners.get(row) == partner for row, partner in alternative.rows.tolist())
+        if _rank(alternative) == _rank(best) and agreeing < _MIN_AGREEMENT * len(alternative.rows):
+            raise DataError(f"'{best.describe()}' and '{alternative.describe()}' match different rows; {remedy}")
 
     doubt = ""
     if guest.counts_rows and host.counts_rows:
@@ -278,24 +280,24 @@ def _is_further_site(guest: PartyTable, host: PartyTable, pairs: Sequence[Match]
         return False
 
     key_names = {key.name for key in keys}
-    own, other = (
+    guest_columns, other = (
         {reduce_to_letters(name): column for name, column in table.columns.items() if column.name not in key_names}
         for table in (guest, host)
     )
-    shared = own.keys() & other.keys()
+    shared = guest_columns.keys() & other.keys()
     if other and shared == other.keys():
         return True
-    if 2 * len(shared) <= len(own) or 2 * len(shared) < len(other):
+    if 2 * len(shared) <= len(guest_columns) or 2 * len(shared) < len(other):
         return False
-    return not pairs or not any(_agree(own[name], other[name], pairs[0].rows) for name in shared)
+    return not pairs or not any(_agree(guest_columns[name], other[name], pairs[0].rows) for name in shared)
 
 
-def _agree(own: SiteColumn, other: SiteColumn, rows: Array) -> bool:
+def _agree(guest_column: SiteColumn, other: SiteColumn, rows: Array) -> bool:
     """Return whether the matched rows have the same values far more often than by chance, by Cohen's kappa."""
     if len(rows) < MIN_EVIDENCE:
         return False
 
-    first = [fold_category(str(cell)) for cell in own.parts[0].take(rows[:, 0]).to_list()]
+    first = [fold_category(str(cell)) for cell in guest_column.parts[0].take(rows[:, 0]).to_list()]
     second = [fold_category(str(cell)) for cell in other.parts[0].take(rows[:, 1]).to_list()]
     observed = sum(left == right for left, right in zip(first, second, strict=True)) / len(rows)
 

@@ -102,8 +102,8 @@ class OwnModel(ABC):
 
     def get_joint_predictions(self, part: Any) -> Array | None:
         """Return the joint model's predictions of the test rows, if the guest's part has kept them."""
-        kept = part.trained_on.test_predictions
-        return None if kept is None else np.asarray(kept.array)
+        predictions = part.trained_on.test_predictions
+        return None if predictions is None else np.asarray(predictions.array)
 
     def compare_finished(self, shard: Shard, part: Any, guest: str, seed: int) -> GuestComparison:
         """Compare a finished run's model on the true labels. No noise or rule protects the result, so it must stay local.
