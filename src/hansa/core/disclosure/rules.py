@@ -135,7 +135,7 @@ class DisclosureRules:
                 raise ConfigError(f"{name} must be 0 (no limit) or more, not {limit:g}")
 
 
-NEW_NODE_RULES: Final = DisclosureRules(max_parameters_per_row=0.33, check_implied_counts=False)
+NEW_NODE_RULES: Final = DisclosureRules(max_parameters_per_row=0.33, hide_empty_cells=False, check_implied_counts=False)
 """The rules of a new node. The check of leverage lets it allow larger models than a node of 0.4.0, which keeps its limit."""
 
 MIN_ROWS_ONLY: Final = DisclosureRules(

@@ -25,7 +25,7 @@ EDITIONS: Final[Mapping[str, Mapping[str, Any]]] = {
     "0.5": _SINCE_0_5,
     "0.6": {
         **_SINCE_0_5,
-        "disclosure": {"max_parameters_per_row": 0.33, "check_implied_counts": False},
+        "disclosure": {"max_parameters_per_row": 0.33, "hide_empty_cells": False, "check_implied_counts": False},
         "allow_evaluation": True,
         "allow_checkpoints": True,
         "allow_okamoto_uchiyama": True,
