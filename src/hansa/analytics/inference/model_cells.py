@@ -5,7 +5,8 @@ A term whose variables are all factors or flags divides the rows into *cells*. A
 - **The events and non-events of a cell.** The variance of a log odds ratio is the sum of their reciprocals, so even its
   first digit gives a count of 2. The lines of such a cell are hidden, although the model still adjusts for it.
 - **The people in two cells.** The inverse of a linear model's covariance matrix is X^T X, up to a factor. The matrix is
-  dropped, and the answer is rounded, because its standard errors give the count too.
+  dropped, and the answer is rounded, because its standard errors give the count too. Other models weight each row by its
+  fitted variance. They lose only the matrix, unless a site has ``check_implied_counts``.
 
 The summary round shows which columns are flags. In the next round, the parties also count the people in each pair of cells.
 """
@@ -24,7 +25,7 @@ import numpy as np
 from hansa.analytics.formulas.coding import DesignColumn
 from hansa.analytics.formulas.parser import Term, name_term
 from hansa.analytics.formulas.variables import Variable
-from hansa.analytics.query import CHECKS_INFERENCE, State, Sums, get_min_rows
+from hansa.analytics.query import CHECKS_IMPLIED_COUNTS, CHECKS_INFERENCE, State, Sums, get_min_rows
 from hansa.core.disclosure.suppression import find_small_cells
 from hansa.core.tensor import Array
 
@@ -198,12 +199,14 @@ class ModelCells:
 
         pairs = self._list_small_pairs(shown_terms, find_small_cells(people, min_rows))
         if pairs and (checks_inference or family == "linear"):
-            finding.rounds = True
             finding.pairs = pairs
+            if family == "linear" or CHECKS_IMPLIED_COUNTS in total:
+                finding.rounds = True
 
         # With only cells, the information matrix is linear in their counts, and the coefficients give its factors.
         is_invertible = is_categorical and family != "cox"
-        finding.drops_covariance = finding.rounds or (is_invertible and (has_small_count or bool(pairs)))
+        determines_count = is_invertible and (has_small_count or bool(pairs))
+        finding.drops_covariance = finding.rounds or bool(finding.pairs) or determines_count
         return finding
 
     def _covers_model(self, term: Term) -> bool:
