@@ -93,6 +93,20 @@ def test_only_common_columns_count_under_any_name_of_the_data():
         assert history.ask(Histogram("CD4", (700.0,)), data="copy", cohort={"young": "age < 90"})
 
 
+@pytest.mark.parametrize(
+    ("columns", "criterion", "warns"),
+    [(("bmi", "dose"), "age >= 18", False), (("bmi", "dose"), "mrn <> 7", True), (("bmi", "age"), "age >= 18", True)],
+    ids=["same rows", "one person fewer", "further common column"],
+)
+def test_refined_study_warns_only_of_new_differences(columns, criterion, warns):
+    def make_study(covariates):
+        return Study({"means": Statistics(("cd4", "age")), "model": Regression(covariates, target="cd4")})
+
+    with History(make_patients(), CHECKED) as history:
+        assert not history.ask(make_study(("bmi",)))
+        assert bool(history.ask(make_study(columns), cohort={"eligible": criterion})) == warns
+
+
 def test_analysis_of_a_study_is_no_repeat_when_asked_alone():
     model = Regression(("bmi",), target="cd4")
     with History(make_patients(), CHECKED) as history:

@@ -40,16 +40,21 @@ class DisclosureRules:
             Under ``"site"``, the node sends zeros for what fails. The answer may then lack this site's rare rows, and
             says so. Quantiles, survival and other iterative queries are refused. Without secure aggregation every node
             uses this scope, and the server sees which site withheld something.
-        min_site_rows: a site with fewer rows, before any filter, adds nothing to an exact query; 0 for no limit.
+        min_site_rows: a site with fewer rows, before any filter, adds nothing to an exact query that could set it apart;
+            0 for no limit.
 
-            The other sites answer if they are enough for the ``min_parties`` of each, and a remark says how many they
-            are. The query fails instead if a ``min_parties`` exceeds 15.
+            With the defaults of edition 0.6, such a site adds its rows to a secure sum, unless the analysis has lines,
+            terms, strata or random intercepts per site. Small sites then count towards ``min_parties`` as one for every
+            ``min_rows`` of their people. With ``check_implied_counts`` or ``scope = "site"``, it never adds them.
+
+            Otherwise, the other sites answer if they are enough for the ``min_parties`` of each, and the first line of
+            the answer says how many are missing. A query with a small site fails if a ``min_parties`` exceeds 15.
         max_parameters_per_row: the largest number of a model's parameters per row, and of the terms that a plan derives
             from one column; 0 for no limit.
         max_levels: the largest number of levels of a categorical column; 0 for no limit.
         max_levels_per_row: the largest number of levels or bins per row; 0 for no limit.
         hide_empty_cells: whether an empty cell always looks like a small one. Otherwise it does so only in a table that has
-            a small cell, and a query can test whether any row has a given value.
+            a small cell, and a query can test whether any row has a given value. It is false from edition 0.6 on.
         check_complements: whether the owner is asked if a query's levels or groups make it differ from an earlier one in a
             few people. A second cluster or frequent value is then also suppressed beside a small one.
         check_dominance: whether to suppress a value in which one row may hold more than half of the sample weight.
@@ -103,6 +108,7 @@ class DisclosureRules:
         columns: if not empty, the only columns that a query or a plan's definitions may read, with or without noise.
         check_implied_counts: whether a result gives up numbers of its own for a small count that it only implies. A rare
             pair of covariates then rounds a whole model, and a few missing values can hide a variable of a Table 1.
+            A site below ``min_site_rows`` also stays out of secure sums.
             It is false from edition 0.6 on, but holds in any run with a machine of an earlier release.
 
     Raises:
@@ -118,7 +124,7 @@ class DisclosureRules:
     max_levels_per_row: float = setting(
         0.33, raises_limit, risk="a query may have almost as many levels or bins as rows"
     )
-    hide_empty_cells: bool = setting(True, is_lower, risk="a query can test whether any row has a given value")
+    hide_empty_cells: bool = setting(True, is_lower)
     check_complements: bool = setting(
         True, is_lower, risk="a query may leave out a few rows, which a total then reveals"
     )
@@ -180,6 +186,8 @@ def apply_profile(profile: str, rules: DisclosureRules) -> DisclosureRules:
         for name in _BEYOND_COUNTS
         if getattr(rules, name) in (getattr(DisclosureRules(), name), getattr(NEW_NODE_RULES, name))
     ]
+    if not rules.check_implied_counts:  # in such an edition, only the owner can have asked to hide empty cells
+        unchanged.remove("hide_empty_cells")
     return replace(rules, **{name: getattr(MIN_ROWS_ONLY, name) for name in unchanged})
 
 

@@ -24,6 +24,8 @@ from hansa.errors import ConfigError, HansaError
 from tests.deployment.federation import _template
 from tests.releases.harness import ROOT
 
+NEW_RULES = DisclosureRules(max_parameters_per_row=0.33, hide_empty_cells=False, check_implied_counts=False)
+
 
 @pytest.fixture
 def home(tmp_path):
@@ -63,7 +65,7 @@ def test_new_home_has_the_safe_defaults(home, text):
     assert (policy.trust_hub, policy.published_constructions_only, policy.disclosure) == (
         False,
         True,
-        DisclosureRules(max_parameters_per_row=0.33),
+        NEW_RULES,
     )
 
 
@@ -95,14 +97,14 @@ def test_edition_survives_a_new_invitation_and_a_restore(home, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("lose", "limit", "evaluates"),
-    [(remove_edition, 0.1, False), (lambda home: (home / "identity/format").unlink(), 0.33, True)],
+    ("lose", "rules", "evaluates"),
+    [(remove_edition, DisclosureRules(), False), (lambda home: (home / "identity/format").unlink(), NEW_RULES, True)],
 )
-def test_edition_survives_the_loss_of_one_record(home, lose, limit, evaluates):
+def test_edition_survives_the_loss_of_one_record(home, lose, rules, evaluates):
     lose(home)
     assert load(home).policy == replace(
         SAFE_POLICY,
-        disclosure=DisclosureRules(max_parameters_per_row=limit),
+        disclosure=rules,
         allow_evaluation=evaluates,
         allow_checkpoints=evaluates,
         allow_vertical_models=evaluates,
@@ -158,6 +160,10 @@ def test_home_of_0_5_keeps_its_edition_without_a_warning(home):
 
     policy = load(home).policy
     assert (policy.edition, policy.trust_hub, policy.disclosure.max_parameters_per_row) == ("0.5", False, 0.33)
+    assert policy.disclosure == DisclosureRules(max_parameters_per_row=0.33)
+    assert {"disclosure.hide_empty_cells", "disclosure.check_implied_counts"} < set(
+        list_relaxed_settings(policy, SAFE_POLICY)
+    )
     assert list_doctor_warnings(home, 'submitters = ["ada"]\ndata = ["x"]\n') == []
 
 

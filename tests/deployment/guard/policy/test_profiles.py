@@ -23,6 +23,7 @@ def test_one_word_in_a_new_file_selects_the_trusted_profile():
     checker = policy.output_checker
     assert (checker.min_rows, checker.check_inference, checker.allows_per_site_output) == (5, False, False)
     assert (checker.rules.max_parameters_per_row, checker.rules.max_levels, checker.checks_training) == (0, 9, True)
+    assert checker.rules.hide_empty_cells
     assert list_weaker_settings(policy) == []
     assert "profile" in list_relaxed_settings(SAFE_POLICY, policy)
 

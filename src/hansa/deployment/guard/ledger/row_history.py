@@ -10,7 +10,9 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
-from typing import final
+from typing import TypeAlias, final
+
+from msgspec.structs import replace
 
 from hansa.deployment.guard.policy import Policy
 from hansa.deployment.guard.policy.row_checks import CAUSES, Cause, find_cause, needs_owner
@@ -22,6 +24,9 @@ from hansa.deployment.wire.packets import Offer
 from hansa.deployment.wire.plan_summary import Answered
 from hansa.deployment.wire.row_sketches import RowSketch, RunSketches, make_digest
 from hansa.errors import join_names
+
+_ColumnsByRows: TypeAlias = defaultdict[tuple[str, bytes], set[str]]
+"""The columns that are summed over each set of rows, which the kind and the checksums of its sketch identify."""
 
 
 @final
@@ -51,10 +56,14 @@ class RowHistory:
         under_way = self._collect_under_way(offer.run, requests)
         list_earlier = cache(lambda people: [*self._table.list_released(people), *under_way[people]])
 
+        requested = _collect_columns(sketches.sketches)
         found: defaultdict[Cause, dict[str, tuple[str, str]]] = defaultdict(dict)  # the run and column of each key
         for sketch in sketches.sketches:
             sizes = range(max(0, sketch.people - policy.min_rows + 1), sketch.people + policy.min_rows)
-            candidates = (earlier for people in sizes for earlier in list_earlier(people))
+            nearby = (earlier for people in sizes for earlier in list_earlier(people))
+            answered = _collect_columns(earlier.sketch for earlier in list_earlier(sketch.people))
+            candidates = _drop_repeated_pairs(nearby, answered[sketch.kind, sketch.checksums], requested)
+
             for cause, key, run, column in _list_differences(offer.data, sketch, candidates, policy.min_rows):
                 if not self._table.is_settled(key):
                     found[cause][key] = run, column
@@ -123,6 +132,31 @@ def _identify_requests(queries: Sequence[Answered], sketches: RunSketches) -> li
     # Equal rows are not enough: an answer that was rounded beside another one would be exact when asked alone.
     questions = sorted({(query.question, query.definitions.digest if query.definitions else "") for query in queries})
     return [f"request/{make_digest(questions, rows)}" for rows in (sketches.table, sketches.content)]
+
+
+def _collect_columns(sketches: Iterable[RowSketch]) -> _ColumnsByRows:
+    columns: _ColumnsByRows = defaultdict(set)
+    for sketch in sketches:
+        columns[sketch.kind, sketch.checksums].update(sketch.columns)
+    return columns
+
+
+def _drop_repeated_pairs(
+    candidates: Iterable[EarlierSketch], answered: set[str], requested: _ColumnsByRows
+) -> Iterator[EarlierSketch]:
+    """Yield the earlier sketches without the columns in which they and a new sketch only repeat an approved pair.
+
+    The new run must have both sets of rows again, because an answer that was rounded beside another is exact when asked alone.
+
+    Args:
+        candidates: the earlier sketches.
+        answered: the columns that approved runs have summed over exactly the rows of the new sketch.
+        requested: the columns of all sketches of the new run.
+    """
+    for run, data, earlier in candidates:
+        repeated = answered & requested[earlier.kind, earlier.checksums]
+        remaining = tuple(column for column in earlier.columns if column not in repeated)
+        yield EarlierSketch(run, data, replace(earlier, columns=remaining))
 
 
 def _list_differences(
