@@ -148,7 +148,7 @@ class JointCells(Support[Table]):
 
         lines = self.layout.lines
         counts = [self._suppress_variable(index, cells[:, line], criteria) for index, line in enumerate(lines)]
-        _suppress_linked_variables(counts, lines, occur_together=pairs > 0.5)
+        _suppress_linked_variables(counts, lines, criteria, occur_together=pairs > 0.5, has_people=cells[0] > 0.5)
 
         moments = []
         for index, spread in zip(self.layout.continuous, variation, strict=True):
@@ -298,17 +298,24 @@ def _suppress_totals(people: Array, is_unsafe: Array, criteria: Criteria) -> Arr
     return hidden
 
 
-def _suppress_linked_variables(hidden: Sequence[Array], lines: Sequence[slice], occur_together: Array) -> None:
-    """Suppress all counts of a variable if they would reveal a sum of another's suppressed counts.
+def _suppress_linked_variables(
+    hidden: Sequence[Array], lines: Sequence[slice], criteria: Criteria, *, occur_together: Array, has_people: Array
+) -> None:
+    """Suppress counts of a variable if they would reveal a sum of another's suppressed counts.
 
     Two variables are *linked* if some categories of one hold exactly the rows of some categories of the other: one merges
     levels of the other, or is missing for some of its levels. Such a *block* has the same total in both tables. That is news
     only if a table has suppressed cells in several blocks, and then the variable with fewer categories gives way.
 
+    It loses its line of missing values, and the answer then rounds its other counts, which would give that line by
+    subtraction. It loses all counts if rounding is too weak, or under ``check_implied_counts``.
+
     Args:
         hidden: each variable's mask, which this function updates.
         lines: each variable's categories.
+        criteria: the rules.
         occur_together: for each pair of categories, whether some row has both.
+        has_people: the mask of the cells that are not empty, shape (categories, columns).
     """
     finest_first = sorted(range(len(lines)), key=lambda index: -len(hidden[index]))
     is_withheld = [False] * len(lines)
@@ -317,11 +324,30 @@ def _suppress_linked_variables(hidden: Sequence[Array], lines: Sequence[slice], 
             continue
 
         overlaps = occur_together[lines[finer], lines[coarser]]
-        if _spans_blocks(hidden[finer], overlaps) or _spans_blocks(hidden[coarser], overlaps.T):
+        if not _reveal_each_other(hidden[finer], hidden[coarser], overlaps):
+            continue
+
+        # A variable with suppressed counts of its own is not rounded, and rounding leaves a zero exact.
+        is_filled = has_people[lines[coarser]][:MISSING]
+        has_zero = not is_filled[is_filled.any(axis=1)].all()
+        can_be_rounded = not has_zero and not hidden[coarser][:MISSING].any()
+        needs_all_hidden = not can_be_rounded and _reveal_each_other(
+            hidden[finer], hidden[coarser][:MISSING], overlaps[:, :MISSING]
+        )
+
+        if criteria.check_implied_counts or needs_all_hidden:
             # That no value is missing stays visible, as it is for other variables.
             has_missing_values = overlaps[:, MISSING].any()
             hidden[coarser][: None if has_missing_values else MISSING] = True
             is_withheld[coarser] = True
+        else:
+            hidden[coarser][MISSING] = True
+            is_withheld[coarser] = can_be_rounded
+
+
+def _reveal_each_other(first: Array, second: Array, overlaps: Array) -> bool:
+    """Return whether one of two variables gives a sum of the other's suppressed counts, given their masks."""
+    return _spans_blocks(first, overlaps) or _spans_blocks(second, overlaps.T)
 
 
 def _spans_blocks(hidden: Array, overlaps: Array) -> bool:
