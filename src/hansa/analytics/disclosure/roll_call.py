@@ -213,7 +213,7 @@ class Coverage:
             reply = ColumnCounts(
                 roll_call=RollCall(sites_by_min_parties={min_parties: 1}),
                 capped_people=min(people, checker.min_rows),
-                reported_sites=0 if are_few and checker.rules.hide_empty_cells else 1,
+                reported_sites=0 if are_few and checker.criteria.hide_empty_cells else 1,
             )
             term[index] = reply.to_vector()
         return term

@@ -237,13 +237,24 @@ class Balance(Groupable, Weightable, FactorQuery):
         ]
         for weighting in _WEIGHTINGS:
             read = partial(read_numbers, is_weighted=weighting == "after")
-            supports.append(Variation(f"numbers {weighting}", labels, read, covers=("moments",), is_required=False))
+            supports.append(
+                Variation(f"numbers {weighting}", labels, read, covers=("moments",), is_required=False, n_groups=_ARMS)
+            )
 
         for name in self._list_factors(design):
             shape = (_ARMS, len(design.levels[name]))
             find_cells = partial(self._find_cells, design, name)
             supports.append(self._declare_listed_rows(design, name))
-            supports.append(Cells(f"levels/{name}", shape, find_cells, covers=(f"levels/{name}",), margins="rows"))
+            supports.append(
+                Cells(
+                    f"levels/{name}",
+                    shape,
+                    find_cells,
+                    covers=(f"levels/{name}",),
+                    margins="rows",
+                    compares_groups=True,
+                )
+            )
         return supports
 
     def _declare_listed_rows(self, design: Design, name: str) -> Support[Table]:

@@ -101,12 +101,15 @@ class CurveSteps:
             return supports
 
         find_early = partial(self._find_steps, (math.nextafter(horizon, 0),))
-        supports.append(Cells("events before the horizon", shape[:1], partial(find_early, "event"), is_fixed=True))
+        find_events = partial(find_early, "event")
+        supports.append(Cells("events before the horizon", shape[:1], find_events, compares_groups=True, is_fixed=True))
         if self.has_competing:
             # The restricted mean survival from all causes would give the time that is lost to these.
             find_competing = partial(find_early, "competing event")
             name = "competing events before the horizon"
-            supports.append(Cells(name, shape[:1], find_competing, is_fixed=True, guards_inference=True))
+            supports.append(
+                Cells(name, shape[:1], find_competing, compares_groups=True, is_fixed=True, guards_inference=True)
+            )
         return supports
 
     def _tally_points(self, table: Table) -> Array:

@@ -10,9 +10,9 @@ among those that the former would have, and the rule that chooses them treats bo
 from __future__ import annotations
 
 from bisect import bisect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 import numpy as np
 
@@ -34,6 +34,13 @@ def list_table_times(times: Sequence[float]) -> list[int]:
     if len(times) <= _MAX_TABLE_TIMES:
         return list(range(len(times)))
     return sorted({0, *choose_columns(times), len(times) - 1})
+
+
+class _CauseSteps(NamedTuple):
+    """The people with one kind of event in each step: those of one group, and those of all groups, shape (groups, times)."""
+
+    in_group: Array
+    by_group: Array
 
 
 @final
@@ -63,37 +70,44 @@ class CurvePoints(Support[Table]):
     def assess(self, tally: Array, criteria: Criteria) -> Array:
         finding = self.pass_all()
         for group, counts in enumerate(tally.swapaxes(0, 1)):
-            for mask, points in zip(finding, self._choose_points(counts, criteria), strict=True):
+            for mask, points in zip(finding, self._choose_points(counts, tally, criteria), strict=True):
                 mask[group, points] = True
 
         finding[:2] = ~finding[:2]
         return finding
 
-    def _choose_points(self, counts: Array, criteria: Criteria) -> tuple[list[int], list[int], list[int]]:
+    def _choose_points(self, counts: Array, tally: Array, criteria: Criteria) -> tuple[list[int], list[int], list[int]]:
         """Return the points at which one group has an exact estimate, those with counts, and those with a rounded estimate."""
         table_times = list_table_times(self.times)
         at_risk, events, competing, censored, entered = counts
+        event_steps = _CauseSteps(events, tally[1])
+        competing_steps = _CauseSteps(competing, tally[2])
+        combined_steps = _CauseSteps(events + competing, tally[1] + tally[2])
 
-        def thin_curve(points: Sequence[int], *causes: Array) -> list[int]:
+        def thin_curve(points: Sequence[int], *causes: _CauseSteps) -> list[int]:
             # The end of a flat stretch would tell the time of the next event. That a curve starts at 1 tells nothing.
-            steps = np.column_stack(causes)
+            steps = np.column_stack([cause.in_group for cause in causes])
             may_be_flat = (np.array(self.times) <= 0) & (steps.sum(axis=1).cumsum().round(_DECIMALS) == 0)
             if not criteria.hide_empty_cells:
                 rounded = steps.round(_DECIMALS)
                 has_small_step = ((rounded > 0) & (rounded < criteria.min_rows)).any()
                 may_be_flat[table_times if has_small_step else slice(None)] = True
-            return _keep_apart(points, steps.cumsum(axis=0), may_be_flat, criteria.min_rows)
+
+            by_group = np.stack([cause.by_group for cause in causes], axis=-1).cumsum(axis=1)
+            shows_inner_zeros = criteria.hide_empty_cells and not criteria.hide_inner_zeros
+            risk_table = {point: by_group[:, point] for point in table_times} if shows_inner_zeros else {}
+            return _keep_apart(points, steps.cumsum(axis=0), may_be_flat, criteria.min_rows, risk_table)
 
         candidates = _rank_points(table_times, has_enough_at_risk=np.rint(at_risk) >= criteria.min_rows)
-        on_curve = thin_curve(candidates, events + competing)
+        on_curve = thin_curve(candidates, combined_steps)
         cumulative = np.column_stack([events + competing, censored, entered]).cumsum(axis=0)
-        with_counts = _keep_apart(on_curve, cumulative, np.ones(len(events), bool), criteria.min_rows)
+        with_counts = _keep_apart(on_curve, cumulative, np.ones(len(events), bool), criteria.min_rows, {})
         if not self.has_competing:
             return on_curve, with_counts, []
 
         # A few competing events should not cost the estimates that a paper reports, so those are rounded instead.
-        exact = thin_curve(on_curve, events, competing)
-        wanted = thin_curve([point for point in candidates if point in table_times], events)
+        exact = thin_curve(on_curve, event_steps, competing_steps)
+        wanted = thin_curve([point for point in candidates if point in table_times], event_steps)
         return exact, sorted({*with_counts} & {*exact}), sorted({*wanted} - {*exact})
 
     def pass_all(self) -> Array:
@@ -108,7 +122,9 @@ def _rank_points(table_times: Sequence[int], has_enough_at_risk: Array) -> list[
     return list(dict.fromkeys(ranked))
 
 
-def _keep_apart(candidates: Sequence[int], cumulative: Array, may_be_flat: Array, min_rows: int) -> list[int]:
+def _keep_apart(
+    candidates: Sequence[int], cumulative: Array, may_be_flat: Array, min_rows: int, risk_table: Mapping[int, Array]
+) -> list[int]:
     """Return the candidates whose counts differ by ``min_rows`` from zero and from those of each one that was kept before.
 
     Args:
@@ -116,6 +132,8 @@ def _keep_apart(candidates: Sequence[int], cumulative: Array, may_be_flat: Array
         cumulative: the counts up to each point, shape (points, kinds of counts).
         may_be_flat: the mask of the points at which a difference of zero passes too.
         min_rows: the least difference.
+        risk_table: for some points, the counts of all groups, shape (groups, kinds of counts). A difference of zero between
+            two of them passes if another group has ``min_rows`` there, which makes it an inner zero of that table.
     """
     kept = []
     in_time_order: list[int] = []
@@ -124,7 +142,13 @@ def _keep_apart(candidates: Sequence[int], cumulative: Array, may_be_flat: Array
         neighbours = in_time_order[max(position - 1, 0) : position + 1]
         gaps = np.vstack([cumulative[point], np.abs(cumulative[neighbours] - cumulative[point])]).round(_DECIMALS)
 
-        if ((gaps >= min_rows) | ((gaps == 0) & may_be_flat[point])).all():
+        may_be_zero = np.full(gaps.shape, may_be_flat[point])
+        if point in risk_table:
+            here = risk_table[point]
+            differences = [here, *(risk_table.get(neighbour, here) - here for neighbour in neighbours)]
+            may_be_zero |= np.abs(differences).max(axis=1).round(_DECIMALS) >= min_rows
+
+        if ((gaps >= min_rows) | ((gaps == 0) & may_be_zero)).all():
             kept.append(point)
             in_time_order.insert(position, point)
     return kept

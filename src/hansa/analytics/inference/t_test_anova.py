@@ -113,7 +113,7 @@ class GroupComparison(Weightable, FactorQuery):
         labels = [f"{self.column} within a group of {self.by}"] * len(levels)
         supports: list[Support[Table]] = [
             self._declare_rows(design),
-            Variation("variation", labels, split_by_group, guards_inference=True),
+            Variation("variation", labels, split_by_group, guards_inference=True, n_groups=len(levels)),
         ]
         if CLUSTERED in state:
             supports.append(Cells("sides", (2, len(levels)), find_sides, are_categories=False))

@@ -265,7 +265,7 @@ def _suppress_counts(cells: Array, criteria: Criteria, *, is_ordered: bool) -> A
     # Among visible zeros, the position of a suppressed cell would tell the value of its rows.
     people = np.rint(inner[0])
     primary = _find_unsafe(inner, criteria)
-    if primary.any() or hidden_totals.any() or criteria.hide_empty_cells:
+    if primary.any() or hidden_totals.any() or criteria.hides_zeros(are_inner=True):
         primary |= (people == 0) & is_level[:, None]
 
     if is_ordered and not hidden_totals.any():
@@ -375,7 +375,7 @@ def _suppress_moments(cells: Array, spread: tallies.Spread, criteria: Criteria) 
         criteria: the rules.
     """
     hidden = _find_unsafe(cells, criteria) | find_small_cells(spread.minority, criteria.min_rows)
-    if criteria.hide_empty_cells:
+    if criteria.hides_zeros(are_inner=not hidden.any() and not spread.is_constant_flag[0]):
         hidden |= spread.is_constant_flag
 
     people = np.rint(cells[0])

@@ -113,6 +113,8 @@ class OutputChecker:
         min_parties: the minimum number of sites that must add to a secure sum over a plan's cohort or variables.
         allows_per_site_output: whether a result may show this site's share on its own.
         allows_site_terms: whether a model may adjust for site even so. The server then sees that share, and hides it.
+        hides_empty_totals: whether ``check_inference`` hides all but the inner zeros of :class:`Criteria`, whatever the
+            rules say. Rules without ``check_implied_counts`` imply this.
     """
 
     min_rows: int
@@ -121,6 +123,7 @@ class OutputChecker:
     min_parties: int = field(default=1, kw_only=True)
     allows_per_site_output: bool = field(default=False, kw_only=True)
     allows_site_terms: bool = field(default=False, kw_only=True)
+    hides_empty_totals: bool = field(default=False, kw_only=True)
 
     def for_plan(self, min_rows: int) -> OutputChecker:
         """Return the checker for a plan whose own threshold is ``min_rows``, which may be the stricter one."""
@@ -144,10 +147,13 @@ class OutputChecker:
     @cached_property
     def criteria(self) -> Criteria:
         """The criteria that this site asks for."""
+        # An empty cohort, level or bin must look like one of a single person, or a query could test who is in the data.
+        hides_empty_totals = self.check_inference and (self.hides_empty_totals or not self.rules.check_implied_counts)
         return Criteria(
             min_rows=self.min_rows,
             check_inference=self.check_inference,
-            hide_empty_cells=self.rules.hide_empty_cells,
+            hide_empty_cells=self.rules.hide_empty_cells or hides_empty_totals,
+            hide_inner_zeros=self.rules.hide_empty_cells,
             check_complements=self.rules.check_complements,
             check_dominance=self.rules.check_dominance,
             check_implied_counts=self.rules.check_implied_counts,

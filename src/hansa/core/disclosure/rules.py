@@ -53,8 +53,10 @@ class DisclosureRules:
             from one column; 0 for no limit.
         max_levels: the largest number of levels of a categorical column; 0 for no limit.
         max_levels_per_row: the largest number of levels or bins per row; 0 for no limit.
-        hide_empty_cells: whether an empty cell always looks like a small one. Otherwise it does so only in a table that has
-            a small cell, and a query can test whether any row has a given value. It is false from edition 0.6 on.
+        hide_empty_cells: whether an empty cell always looks like a small one. It is false from edition 0.6 on. A table
+            without a small cell then shows a zero whose row and column each have ``min_rows`` rows, such as an event that
+            only one arm has. Under ``"trusted"`` or an earlier edition, such a table shows any zero, so a query can test
+            whether any row has a given value.
         check_complements: whether the owner is asked if a query's levels or groups make it differ from an earlier one in a
             few people. A second cluster or frequent value is then also suppressed beside a small one.
         check_dominance: whether to suppress a value in which one row may hold more than half of the sample weight.
@@ -191,12 +193,20 @@ def apply_profile(profile: str, rules: DisclosureRules) -> DisclosureRules:
     return replace(rules, **{name: getattr(MIN_ROWS_ONLY, name) for name in unchanged})
 
 
-_FLAGS: Final = ("check_inference", "hide_empty_cells", "check_complements", "check_dominance", "check_implied_counts")
+_FLAGS: Final = (
+    "check_inference",
+    "hide_empty_cells",
+    "check_complements",
+    "check_dominance",
+    "check_implied_counts",
+    "hide_inner_zeros",
+)
+_FLAGS_BEFORE_0_6: Final = 4
 
 
 def count_flags(peers: Peers) -> int:
-    """Return the number of criteria that these peers send. Earlier releases lack the last one, and always apply it."""
-    return len(_FLAGS) if peers.support(WireFeature.IMPLIED_COUNTS_FLAG) else len(_FLAGS) - 1
+    """Return the number of criteria that these peers send. Earlier releases lack the last ones, and always apply them."""
+    return len(_FLAGS) if peers.support(WireFeature.IMPLIED_COUNTS_FLAG) else _FLAGS_BEFORE_0_6
 
 
 @final
@@ -211,7 +221,10 @@ class Criteria:
     Args:
         min_rows: the minimum number of rows behind a released number.
         check_inference: as in :class:`~hansa.core.disclosure.OutputChecker`.
-        hide_empty_cells, check_complements, check_dominance, check_implied_counts: as in :class:`DisclosureRules`.
+        hide_empty_cells: whether an empty set of rows looks like a small one.
+        check_complements, check_dominance, check_implied_counts: as in :class:`DisclosureRules`.
+        hide_inner_zeros: whether ``hide_empty_cells`` covers an *inner zero* too, which is an empty cell of a two-way table
+            whose row and column each have ``min_rows`` rows.
     """
 
     min_rows: int
@@ -220,6 +233,11 @@ class Criteria:
     check_complements: bool = False
     check_dominance: bool = False
     check_implied_counts: bool = True
+    hide_inner_zeros: bool = True
+
+    def hides_zeros(self, *, are_inner: bool) -> bool:
+        """Return whether a table without a small cell hides its zeros, given whether all of them are inner zeros."""
+        return self.hide_empty_cells and (self.hide_inner_zeros or not are_inner)
 
     def to_flags(self, *, peers: Peers = UNKNOWN_PEERS) -> Array:
         """Return the criteria other than ``min_rows`` as a vector of zeros and ones, which sites can add up."""

@@ -233,6 +233,8 @@ class Cells(Support[Source]):
         covers_flat: further sums that rest on the cells, whose last axis is the flattened shape.
         margins: the totals that are assumed to be known.
         are_categories: whether the cells stand for values, so that a visible zero would tell that no row has one.
+        compares_groups: whether the first axis lists disjoint groups, whose sizes another support checks. Such cells can
+            have inner zeros, as those with both margins can.
         is_required: whether a suppressed cell prevents the whole round.
         is_required_locally: whether a site whose sums must be safe on their own withholds all of them if a cell fails.
     """
@@ -243,6 +245,7 @@ class Cells(Support[Source]):
     covers_flat: tuple[str, ...] = ()
     margins: Margins = "none"
     are_categories: bool = True
+    compares_groups: bool = False
     is_required: bool = False
     is_required_locally: bool = False
 
@@ -265,8 +268,14 @@ class Cells(Support[Source]):
             raise DisclosureError(f"a sum in '{self.name}' rests on fewer than min_rows = {criteria.min_rows} rows")
 
         if self.are_categories:
-            hidden = add_empty_cells(people, hidden, self.margins, always=criteria.hide_empty_cells)
+            are_inner = not hidden.any() and self._has_only_inner_zeros(people)
+            hidden = add_empty_cells(people, hidden, self.margins, always=criteria.hides_zeros(are_inner=are_inner))
         return add_complementary_cells(people, np.asarray(hidden), self.margins, criteria.min_rows)
+
+    def _has_only_inner_zeros(self, people: Array) -> bool:
+        """Return whether cells of which none is small form a two-way table without an empty row or column."""
+        is_two_way = self.margins == "both" or self.compares_groups
+        return is_two_way and all(people.any(axis=axis).all() for axis in range(people.ndim))
 
     def assess_locally(self, tally: Array, criteria: Criteria) -> Array:
         hidden = self.assess(tally, criteria)
@@ -372,6 +381,7 @@ class Variation(Support[Source]):
             ``labels`` then names its rows, and the function ``values`` returns each column alone: entry (i, j) is column i
             in the rows where column j has a value.
         may_be_flags: whether a variable that is always 0, or always 1, stands for an empty cell.
+        n_groups: the number of consecutive variables that are one variable in disjoint groups, and so form a two-way table.
     """
 
     labels: Sequence[str]
@@ -380,6 +390,7 @@ class Variation(Support[Source]):
     is_required: bool = True
     is_pairwise: bool = False
     may_be_flags: bool = True
+    n_groups: int = 1
 
     @property
     def tally_shape(self) -> tuple[int, ...]:
@@ -406,7 +417,10 @@ class Variation(Support[Source]):
             spread.minority, criteria.min_rows
         )
         if criteria.hide_empty_cells and self.may_be_flags:
-            hidden = hidden | spread.is_constant_flag
+            is_hidden_zero = spread.is_constant_flag
+            if self.n_groups > 1 and not criteria.hide_inner_zeros:
+                is_hidden_zero = is_hidden_zero & ~self._find_whole_tables(tally, hidden, criteria.min_rows)
+            hidden = hidden | is_hidden_zero
         if self.is_pairwise:
             hidden = hidden | hidden.T
 
@@ -419,6 +433,12 @@ class Variation(Support[Source]):
                 choices=[labels],
             )
         return hidden
+
+    def _find_whole_tables(self, tally: Array, hidden: Array, min_rows: int) -> Array:
+        """Return the mask of the variables that vary over all groups together, and are hidden in none of them."""
+        overall = tallies.read_spread(tally.reshape(len(tally), -1, self.n_groups).sum(axis=2))
+        has_hidden_group = hidden.reshape(-1, self.n_groups).any(axis=1)
+        return np.repeat((overall.minority >= min_rows) & ~has_hidden_group, self.n_groups)
 
     def pass_all(self) -> Array:
         return np.zeros(self.tally_shape[1:], bool)

@@ -638,6 +638,8 @@ class Policy:
             min_parties=self.min_parties,
             allows_per_site_output=self.per_site_output,
             allows_site_terms=accepts_site_sums and self.disclosure.scope == "pooled",
+            # Under the earlier editions, an owner who switched off hide_empty_cells chose to show every zero.
+            hides_empty_totals=self.disclosure.check_implied_counts and self.edition not in ("", "0.3", "0.4", "0.5"),
         )
 
     def limit_of(self, data: str) -> float | None:
