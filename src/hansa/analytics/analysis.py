@@ -416,7 +416,7 @@ class Analysis(Protocol):
         if self.is_compound:
             raise ConfigError(
                 f"Analysis: with these settings {name} runs as several queries, for which the noise is not calibrated;"
-                " remove the noise, or submit each query alone, with a study cohort in place of by"
+                " remove the noise, or submit each query alone, with a study cohort in place of by or where"
             )
 
         if self.record_level_dp is not None and query.reach(query.first()) is None:

@@ -1,7 +1,8 @@
 """The settings ``by`` and ``weights``, which the built-in queries share.
 
 No query implements them. :meth:`~hansa.analytics.Query.resolve` instead wraps the query in a compound query, which runs it
-on a view of each party's table.
+on a view of each party's table. Both come with ``where``, which applies first, so that an excluded row neither adds a
+group nor needs a valid weight.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 
 from hansa.analytics.compound.groups import ByGroup
+from hansa.analytics.compound.selected import Selectable
 from hansa.analytics.compound.weighted import Weighted
 from hansa.analytics.query import Query
 from hansa.config.schema import SHARED
@@ -16,7 +18,7 @@ from hansa.core.query_facts.record import QueryFacts, drop_unset
 
 
 @dataclass(frozen=True, kw_only=True)
-class Groupable(Query):
+class Groupable(Selectable):
     """A query that can be answered for each group of rows.
 
     Args:
@@ -29,14 +31,14 @@ class Groupable(Query):
         return replace(super().facts(), analysed_columns=drop_unset(self.by), group_column=self.by)
 
     def resolve(self) -> Query:
-        if self.by is None:
+        if self.by is None or self.where is not None:
             return super().resolve()
 
         return ByGroup(replace(self, by=None), self.by)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Weightable(Query):
+class Weightable(Selectable):
     """A query whose sample weights the plan can choose.
 
     Args:
@@ -50,7 +52,7 @@ class Weightable(Query):
         return replace(super().facts(), weight_column=self.weights)
 
     def resolve(self) -> Query:
-        if self.weights is None:
+        if self.weights is None or self.where is not None:
             return super().resolve()
 
         return Weighted(replace(self, weights=None), self.weights)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 from collections.abc import Iterator
 
 import numpy as np
@@ -10,6 +11,7 @@ from msgspec.structs import replace
 
 from hansa.analytics.compound.groups import ByGroup
 from hansa.analytics.compound.query import CompoundQuery
+from hansa.analytics.compound.selected import Selected
 from hansa.analytics.compound.weighted import Weighted, read_weights
 from hansa.analytics.factors.labels import encode_levels
 from hansa.analytics.factors.query import FactorQuery
@@ -32,6 +34,10 @@ def list_row_sets(query: Query, shard: Shard, by: tuple[str, ...] = (), weights:
             yield _find_row_set(query, shard, by, weights)
         return
 
+    if isinstance(query, Selected):
+        yield from _list_selected_row_sets(query, shard, by, weights)
+        return
+
     if isinstance(query, ByGroup):
         by = (*by, query.column)
     elif isinstance(query, Weighted):
@@ -44,6 +50,16 @@ def list_row_sets(query: Query, shard: Shard, by: tuple[str, ...] = (), weights:
     for stage in query.list_stages():
         for part in stage:
             yield from list_row_sets(part, shard, by, weights)
+
+
+def _list_selected_row_sets(query: Selected, shard: Shard, by: tuple[str, ...], weights: str) -> Iterator[RowSet]:
+    """Yield the row sets of a query with ``where``, which are subsets of a narrower cohort."""
+    table = Table(shard)
+    is_selected = query.find_rows(table)
+    narrowed = replace(shard, table=table.to_typed().narrow_cohort(query.criterion.name, is_selected))
+
+    for row_set in list_row_sets(query.query, narrowed, by, weights):
+        yield dataclasses.replace(row_set, criteria=((query.criterion, is_selected), *row_set.criteria))
 
 
 def _find_row_set(query: Query, shard: Shard, by: tuple[str, ...], weights: str) -> RowSet:

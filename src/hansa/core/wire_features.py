@@ -68,6 +68,7 @@ class WireFeature(Enum):
     PRIVATE_SETUP = 5, "a private plan whose [codebook] does not list every column"
     NOISED_EVALUATION = 5, "a privacy budget whose evaluation_share is not 0"
     CHECKPOINTS = 5, "a plan with pinned [checkpoints]"
+    QUERY_CRITERIA = 5, "a query with where"
     TIGHT_NOISE = 5, "record-level DP without tight_noise = false"
 
     # What a run uses if all of its machines have it, and otherwise does without.

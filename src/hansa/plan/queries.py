@@ -6,6 +6,9 @@ that would ask only this query, to which the usual checks of a policy and of the
 
 from __future__ import annotations
 
+from hansa.core.protocol import get_protocol_facts
+from hansa.core.query_facts.lookup import get_query_facts
+from hansa.core.study import Definition
 from hansa.plan.plan import Plan
 
 
@@ -25,6 +28,14 @@ def list_driver_queries(plan: Plan) -> list[Plan]:
         )
         for analysis, aggregation in analyses
     ]
+
+
+def list_query_criteria(plan: Plan) -> tuple[Definition, ...]:
+    """Return each distinct ``where`` of the queries that a plan or its driver may run, sorted by their text."""
+    protocols = [plan.protocol, *(analysis for analysis, _ in plan.protocol.list_analyses(plan.aggregation))]
+    queries = [query for protocol in protocols for query in get_protocol_facts(protocol).analysis.list_subqueries()]
+    criteria = {get_query_facts(query).criterion for query in queries}
+    return tuple(sorted(filter(None, criteria), key=lambda criterion: criterion.name))
 
 
 def has_queries(plan: Plan) -> bool:

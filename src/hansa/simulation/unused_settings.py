@@ -26,7 +26,7 @@ from hansa.data.site.preparation import review_vertical_data
 from hansa.errors import ConfigError, DataError
 from hansa.plan import DataSpec, Plan
 from hansa.plan.preparation import prepares_examples
-from hansa.plan.queries import only_queries
+from hansa.plan.queries import list_query_criteria, only_queries
 from hansa.simulation.loader_settings import list_loader_warnings
 from hansa.simulation.settings import Simulation
 
@@ -217,16 +217,17 @@ def _check_vertical_study(plan: Plan, role_data: Mapping[str, FederatedData]) ->
 def _list_study_warnings(plan: Plan, data: FederatedData) -> list[str]:
     """Warn of the plan's criteria and variables that give NULL or never match, as a node warns its owner."""
     tables = data.origin.tables
-    if not plan.study or tables is None:
+    query_criteria = list_query_criteria(plan)
+    if not (plan.study or query_criteria) or tables is None:
         return []
 
     # Parties that were drawn from one source are checked together, since a small party may lack a label by chance.
     if data.origin.raw.has_table and not data.origin.natural:
-        return find_study_problems(plan.study, data.origin.raw.get_table())
+        return find_study_problems(plan.study, data.origin.raw.get_table(), query_criteria=query_criteria)
 
     texts = []
     for party in range(min(len(data), _MAX_CHECKED_PARTIES)):
-        problems = find_study_problems(plan.study, tables(party))
+        problems = find_study_problems(plan.study, tables(party), query_criteria=query_criteria)
         texts += [f"at site '{data.names[party]}', {problem}" for problem in problems]
     return texts
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 from typing import Literal, NamedTuple, cast
 
 import numpy as np
@@ -20,9 +21,9 @@ from hansa.analytics.factors.labels import Label, encode_levels, format_level
 from hansa.analytics.query import Query
 from hansa.analytics.table import Table
 from hansa.core.disclosure.tallies import count_people
-from hansa.core.expressions import match_label
-from hansa.core.study.definitions import fold_name
-from hansa.core.table import StudyOutline
+from hansa.core.expressions import list_labels, match_label
+from hansa.core.study.definitions import Definition, fold_name
+from hansa.core.table import ColumnError, ComparedLabel, StudyOutline
 from hansa.core.tensor import Array
 from hansa.presentation.accounting import AbsentLabel
 
@@ -63,6 +64,16 @@ def list_plan_labels(query: Query, study: StudyOutline) -> list[PlanLabel]:
 
     labels += [PlanLabel(column, label, "codebook") for column, label in study.categories]
     return list(dict.fromkeys(labels))
+
+
+def add_criterion_labels(study: StudyOutline, criterion: Definition) -> StudyOutline:
+    """Return the outline with the labels of a query's ``where``."""
+    variables = dict(study.sources)
+    labels = [
+        ComparedLabel(column, label, is_variable=fold_name(column) in variables)
+        for column, label in list_labels(criterion.expression)
+    ]
+    return replace(study, compared_labels=(*study.compared_labels, *labels))
 
 
 def flag_absent_labels(
@@ -110,7 +121,10 @@ def _match_rows(source: Table, column: str, origin: str, labels: Sequence[Label]
         return [source.columns([name])[:, 0] == 1 if source.is_indicator(name) else None for name in names]
 
     if origin in ("column", "variable"):
-        operand = source.read_operand(column, is_variable=origin == "variable")
+        try:
+            operand = source.read_operand(column, is_variable=origin == "variable")
+        except ColumnError:  # `where` may read a model's predictions, which no site codes itself
+            return [None] * len(labels)
         return [match_label(operand, cast("str | float", label)) for label in labels]
 
     codes = encode_levels(source, column, labels)

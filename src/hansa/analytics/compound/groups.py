@@ -13,6 +13,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
+from hansa.analytics.compound.selected import Selectable
 from hansa.analytics.factors.labels import Label, encode_levels, format_level
 from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design, FactorQuery
 from hansa.analytics.query import Answer, Query, Reveals, State, Sums
@@ -173,7 +174,7 @@ class ByGroup(CompoundQuery):
 
 @final
 @dataclass(frozen=True)
-class PerSite(CompoundQuery):
+class PerSite(Selectable, CompoundQuery):
     """The answer to a query on each site's own rows. Every site's policy must set ``per_site_output = true``.
 
     A site whose rows give no answer, because they are too few or a fit fails, is listed with the reason.

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from hansa.analytics.compound.groups import PerSite, count_rows_used, list_groups
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
+from hansa.analytics.compound.selected import Selectable
 from hansa.analytics.fit import Fit
 from hansa.analytics.inference.coefficients import add_ratios
 from hansa.analytics.inference.cox import Cox
@@ -63,7 +64,7 @@ class _Coding(NamedTuple):
 
 @final
 @dataclass(frozen=True)
-class MetaAnalysis(CompoundQuery):
+class MetaAnalysis(Selectable, CompoundQuery):
     """Each site's own estimate of a regression's coefficients, pooled with a fixed effect and with random effects.
 
     The answer has a row for each site, and the rows ``fixed``, ``DerSimonian-Laird`` and ``REML``. With several terms it shows

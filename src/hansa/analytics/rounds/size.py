@@ -1,6 +1,6 @@
 """The size of an answer, over all analyses of a plan.
 
-Each variable, weight or grouping that a plan derives gives another equation in the values of the stored columns behind it.
+Each variable, weight, condition or grouping that a plan derives gives another equation in the values of the stored columns behind it.
 With as many equations as people, those can be solved for (Huth et al., Bioinformatics 39(9), 2023). So each distinct derived
 term counts against ``max_parameters_per_row``, in every query that reads one of its columns.
 """
@@ -50,8 +50,10 @@ def add_derived_terms(
 def _list_terms(
     query: Query, sources: Mapping[str, Sequence[str]], factors: tuple[str, ...]
 ) -> Iterator[tuple[frozenset[str], set[str]]]:
-    """Yield each derived term with its stored columns. ``factors`` are the weights and groups of the enclosing queries."""
+    """Yield each derived term with its stored columns. ``factors`` are the enclosing weights, conditions and groups."""
     facts = get_query_facts(query)
+    if facts.criterion is not None:
+        factors += (facts.criterion.name,)
     if facts.weight_column is not None:
         factors += (facts.weight_column,)
     if facts.group_column is not None and fold_name(facts.group_column) in sources:

@@ -9,7 +9,9 @@ from typing import NamedTuple
 
 import msgspec
 
+from hansa.analytics.accounting.absent_labels import add_criterion_labels
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Part
+from hansa.analytics.compound.selected import Selected
 from hansa.analytics.query import Query
 from hansa.analytics.rounds.setup import QuerySetup
 from hansa.errors import MessageRefused
@@ -45,6 +47,8 @@ def resolve_part(parent: QuerySetup, step: PartName) -> ResolvedPart:
     study = parent.study
     if part.rows is not None:
         study = study.add_selection(part.rows_label)
+    if isinstance(parent.query, Selected):
+        study = add_criterion_labels(study, parent.query.criterion)
     if part.columns or part.weights is not None:
         study = dataclasses.replace(study, has_expressions=True)
 

@@ -16,6 +16,7 @@ from msgspec import UNSET, UnsetType
 
 from hansa._compat.queries.flags import PEERS_FIELD, decode_peers
 from hansa.analytics.compound.query import CompoundQuery, Outcomes
+from hansa.analytics.compound.selected import Selected
 from hansa.analytics.disclosure.footprints import Footprint
 from hansa.analytics.disclosure.near_sums import Outcome, add_to_path, mark_incomplete, merge_groups
 from hansa.analytics.disclosure.output_checks import PublicState
@@ -239,7 +240,7 @@ def _collect_footprints(run: PartRun, setup: QuerySetup, query: CompoundQuery) -
 
         if query.has_independent_parts:
             footprints += add_to_path(part.step.name, part.footprints)
-        elif resolve_part(setup, part.step).part.rows is None:
+        elif isinstance(query, Selected) or resolve_part(setup, part.step).part.rows is None:
             footprints += part.footprints
         else:
             groups[part.step.name] = Outcome(part.answer, part.footprints)

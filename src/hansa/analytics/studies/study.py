@@ -225,7 +225,9 @@ def _may_read(query: Query, variable: str) -> bool:
         return _has_word("\n".join(_list_strings(schema.write(query))), variable)
 
     settings = (query.target, query.offset, query.exposure, query.weights, query.by)
-    columns = (*query.columns, *query.formula_columns, *settings)
+    columns: tuple[str | None, ...] = (*query.columns, *query.formula_columns, *settings)
+    if query.where_criterion is not None:
+        columns += query.where_criterion.expression.columns
     return any(column is not None and column.casefold() == variable.casefold() for column in columns)
 
 

@@ -20,6 +20,7 @@ import numpy as np
 
 from hansa.analytics.compound.groups import LEVELS, Levels
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
+from hansa.analytics.compound.selected import Selectable, Selected
 from hansa.analytics.factors.labels import encode_levels
 from hansa.analytics.fit import Fit
 from hansa.analytics.inference.model_output import get_exact, list_shown
@@ -68,13 +69,13 @@ class _FoldInputs(msgspec.Struct, frozen=True):
 
 @final
 @dataclass(frozen=True)
-class Validation(CompoundQuery):
+class Validation(Selectable, CompoundQuery):
     """The out-of-sample performance of a regression, per fold and for all predictions together.
 
     The measures and the table ``calibration`` are those of :class:`~hansa.analytics.Performance`.
 
     Args:
-        model: the regression.
+        model: the regression. Its ``where`` selects the rows that are scored as well as those that are fitted.
         folds: the number of folds; 5 unless ``by`` is set. Each site deals its rows to the folds in turn, in the order of its
             table and before any criterion. If it names a ``person`` column, it deals people, so that none is in two folds.
         by: a column whose values are the folds. ``"site"`` leaves out one site at a time, which is output per site.
@@ -109,6 +110,12 @@ class Validation(CompoundQuery):
 
     def facts(self) -> QueryFacts:
         return replace(super().facts(), analysed_columns=drop_unset(self.by), group_column=self.by)
+
+    def expand(self) -> Query:
+        criterion = self._regression.where_criterion
+        if criterion is None:
+            return self
+        return Selected(replace(self, model=replace(self._regression, where=None)), criterion)
 
     @property
     def _regression(self) -> Regression:

@@ -7,12 +7,15 @@ thus changes nothing, an erasure or an addition changes one bucket, and a correc
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Final, final
+from typing import TYPE_CHECKING, Final, final
 
 import numpy as np
 
 from hansa.core.rng import mix_bits
 from hansa.core.tensor import Array
+
+if TYPE_CHECKING:
+    from hansa.core.study import Definition
 
 CHECKSUM_TYPE: Final = "<u2"
 _BUCKETS: Final = 1024
@@ -29,6 +32,8 @@ class RowSet:
         selected: the mask of the rows that its listed levels, weights and formula would keep if no value were missing.
         factors: the columns for whose levels it has separate sums.
         weights: the column with the plan's sample weights; empty for none.
+        criteria: each ``where`` that narrows the cohort, with the mask of the rows that meet it. Every later mask, and so
+            ``rows`` and ``selected``, covers only the rows that remain.
     """
 
     columns: frozenset[str]
@@ -36,6 +41,7 @@ class RowSet:
     selected: Array
     factors: tuple[str, ...] = ()
     weights: str = ""
+    criteria: tuple[tuple[Definition, Array], ...] = ()
 
 
 @final

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import final
+from typing import TYPE_CHECKING, final
+
+if TYPE_CHECKING:
+    from hansa.core.study import Definition
 
 
 @final
@@ -26,6 +29,7 @@ class QueryFacts:
         group_column: the column by whose values the answer is divided; None if there is none.
         treatment_column: the column whose arms the query compares; None if there is none.
         weight_column: the column that the query's setting ``weights`` names; None if there is none.
+        criterion: the query's setting ``where``, parsed; None if there is none. The policy treats it like one of the cohort.
         list_covariates: returns the columns that a model's terms read; None if the query fits no model.
         is_linear_model: whether that model is linear, so that its coefficients can be solved for the sums behind them.
         may_cluster: whether the query may need further rounds for cluster-robust standard errors.
@@ -43,6 +47,7 @@ class QueryFacts:
     group_column: str | None = None
     treatment_column: str | None = None
     weight_column: str | None = None
+    criterion: Definition | None = None
     list_covariates: Callable[[], Sequence[str]] | None = None
     is_linear_model: bool = False
     may_cluster: bool = False

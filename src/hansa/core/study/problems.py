@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from hansa.core import expressions
-from hansa.core.study.selection import add_variables, make_column_reader
+from hansa.core.study.definitions import Definition
+from hansa.core.study.selection import add_variables, make_column_reader, offers_columns
 from hansa.core.study.study import Study
 from hansa.core.study.unlisted import count_unlisted, describe_counts
 from hansa.core.table import Table
 
 
-def find_study_problems(study: Study, table: Table) -> list[str]:
+def find_study_problems(study: Study, table: Table, *, query_criteria: Sequence[Definition] = ()) -> list[str]:
     """Return a sentence for each problem. They quote values, so they are only for someone who may see the table.
 
     Args:
         study: the study.
         table: a source's table, without the study's variables.
+        query_criteria: the queries' ``where``. One that reads a model's predictions cannot be checked before the run.
 
     Raises:
         DataError: a definition reads a column that the table lacks, or that cannot be parsed.
@@ -42,7 +46,8 @@ def find_study_problems(study: Study, table: Table) -> list[str]:
 
         table = add_variables([variable], table)
 
-    for criterion in study.cohort:
+    applicable = [criterion for criterion in query_criteria if offers_columns(table, criterion)]
+    for criterion in (*study.cohort, *applicable):
         read_column = make_column_reader(criterion, "criterion", table)
         problems = expressions.find_problems(criterion.expression, read_column, is_condition=True)
         sentences += [f"the criterion '{criterion.name}': {problem}" for problem in problems]

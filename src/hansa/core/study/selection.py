@@ -175,6 +175,12 @@ def make_column_reader(definition: Definition, kind: str, table: Table) -> Calla
     return lambda name: table[table.resolve(name)]
 
 
+def offers_columns(table: Table, definition: Definition) -> bool:
+    """Return whether a table has every column that a definition reads, and hides none of them."""
+    names = map(table.resolve, definition.expression.columns)
+    return all(name in table and name not in table.hidden for name in names)
+
+
 def require_column(name: str, table: Table, subject: str, hint: str = "") -> str:
     """Return the table's spelling of a column's name. The error for a hidden column is that for an absent one.
 

@@ -13,15 +13,17 @@ from typing import Final, Literal, final
 
 import msgspec
 
+from hansa.core.expressions import Expression
 from hansa.core.study import Study
 
 NOT_APPLIED: Final = -1
-"""The entry of :attr:`DefinitionFindings.rows` for a definition that reads another vertical party's columns."""
+"""The entry of :attr:`DefinitionFindings.rows` for a definition that reads another vertical party's columns, or
+for a selection that reads a model's predictions."""
 
 
 @final
 class Definition(msgspec.Struct, frozen=True):
-    """A criterion of the cohort, a variable, or what a regression's formula computes.
+    """A criterion of the cohort, a variable, a query's ``where`` (a *selection*), or what a regression's formula computes.
 
     Args:
         kind, name: what it is, and its name in the plan.
@@ -29,7 +31,7 @@ class Definition(msgspec.Struct, frozen=True):
         columns: the stored columns that it reads, directly or through variables.
     """
 
-    kind: Literal["criterion", "variable", "formula", "option"]
+    kind: Literal["criterion", "variable", "selection", "formula", "option"]
     name: str
     text: str
     columns: tuple[str, ...]
@@ -54,7 +56,7 @@ class Definitions(msgspec.Struct, frozen=True):
 
     Args:
         digest: identifies them, whatever else the plan says.
-        items: the criteria in the order in which they apply, then the variables, and then the formulas' expressions.
+        items: the criteria in the order in which they apply, then the variables, the selections, and the formulas' expressions.
         target, features: those that the plan chooses for training; empty if it leaves them to each node's binding.
         columns: all stored columns that the definitions read.
         encoded: the criteria and variables in a form from which a worker can evaluate them again.
@@ -98,8 +100,15 @@ class Definitions(msgspec.Struct, frozen=True):
         return lines
 
 
-def summarize_study(study: Study, formula_expressions: Mapping[str, Sequence[str]] | None = None) -> Definitions:
+def summarize_study(
+    study: Study,
+    formula_expressions: Mapping[str, Sequence[str]] | None = None,
+    *,
+    conditions: Sequence[Expression] = (),
+) -> Definitions:
     """Return the definitions of a plan's study, and of the expressions in its formulas, each given with its columns.
+
+    ``conditions`` are the settings ``where`` of its queries.
 
     >>> study = Study.from_dict({"cohort": {"adults": "age>=18"}, "variables": {"age": "months / 12"}})
     >>> summarize_study(study).items[0]
@@ -113,8 +122,12 @@ def summarize_study(study: Study, formula_expressions: Mapping[str, Sequence[str
         columns = study.trace_columns([variable.name])
         items.append(Definition("variable", variable.name, variable.expression.text, columns))
 
-    # Arithmetic in a formula can single out a row just as a variable can, so the same approval covers both.
     digest = study.digest
+    for number, condition in enumerate(conditions, start=1):
+        items.append(Definition("selection", f"where {number}", condition.text, study.trace_columns(condition.columns)))
+        digest = sha256(json.dumps([digest, {"where": condition.text}]).encode()).hexdigest()
+
+    # Arithmetic in a formula can single out a row just as a variable can, so the same approval covers both.
     if formula_expressions:
         for number, text in enumerate(sorted(formula_expressions), start=1):
             items.append(Definition("formula", f"term {number}", text, study.trace_columns(formula_expressions[text])))
@@ -152,7 +165,7 @@ class DefinitionFindings(msgspec.Struct, frozen=True):
     Args:
         rows_read: the site's rows before any criterion.
         rows: for each criterion and variable in :attr:`Definitions.items`, the rows that remain after the criterion, or the cohort's rows in which
-            the variable has a value.
+            the variable has a value. Then, for each selection, the cohort's rows that meet it.
         concerns: how the rows nearly equal those of earlier queries.
         problems: the values that an expression silently turns into NULL, or never matches.
     """

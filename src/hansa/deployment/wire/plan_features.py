@@ -11,6 +11,7 @@ from hansa.core.protocol.lookup import get_protocol_facts
 from hansa.core.wire_features import WireFeature, find_min_protocol
 from hansa.plan import Plan
 from hansa.plan.preparation import AUTO, get_group_column, is_vertical
+from hansa.plan.queries import list_query_criteria
 from hansa.plan.role_options import list_source_options
 from hansa.plan.stated_source import find_stated_source
 
@@ -36,6 +37,7 @@ def _list_used_features(plan: Plan) -> Iterator[WireFeature]:
         WireFeature.CHECKPOINTS: bool(plan.checkpoints),
         WireFeature.DRIVERS: bool(protocol.driver),
         WireFeature.DEFINITIONS: bool(plan.study),
+        WireFeature.QUERY_CRITERIA: bool(list_query_criteria(plan)),
         WireFeature.EMBEDDINGS: bool(plan.embeddings),
         WireFeature.HELD_OUT_DATA: plan.held_out is not None,
         WireFeature.CALIBRATION: plan.sends_calibration,

@@ -72,6 +72,8 @@ def describe_estimator(query: Settings, variables: Settings) -> str:
     else:
         phrase = f"the query {name}"
 
+    if query.get("where"):
+        phrase += f", restricted to the records where {query['where']}"
     if weights:
         phrase += f", weighted by {weights}"
     has_own_groups = name in QUERIES and QUERIES[name].has_own_groups

@@ -23,6 +23,8 @@ def check_definitions(policy: Policy, plan: PlanSummary) -> Violations:
         kinds = "a study cohort, variables, a target or features"
         if any(item.kind == "formula" for item in plan.definitions.items):
             kinds += ", nor arithmetic or splines in a formula"
+        if any(item.kind == "selection" for item in plan.definitions.items):
+            kinds += ", nor a query with where"
         options = [item.name for item in plan.definitions.items if item.kind == "option"]
         if options:
             kinds += f", nor options that differ from the binding's ({', '.join(options)})"

@@ -71,6 +71,12 @@ def describe_optional_columns(names: Sequence[str]) -> str:
     )
 
 
+def _describe_selection(rows: int, cohort_rows: int) -> str:
+    if rows == NOT_APPLIED:
+        return "depends on a model of the study, so its rows cannot be counted or compared with earlier queries"
+    return f"restricts an analysis to {rows:,} of {format_count(cohort_rows, 'row')}"
+
+
 def _describe_items(items: tuple[Definition, ...], findings: DefinitionFindings | None) -> Iterator[Item]:
     """Yield each criterion and variable with the columns that it reads and, once the data is read, its rows."""
     remaining = findings.rows_read if findings else 0
@@ -83,6 +89,8 @@ def _describe_items(items: tuple[Definition, ...], findings: DefinitionFindings 
             remaining = findings.rows[index]
         elif findings is not None and item.kind == "variable":
             points.append(f"has a value in {findings.rows[index]:,} of {format_count(remaining, 'row')}")
+        elif findings is not None and item.kind == "selection":
+            points.append(_describe_selection(findings.rows[index], remaining))
         elif (item.kind, item.name) == ("option", "ids"):
             points.append(
                 "a party that holds or guesses a row's values in these columns learns that this table has them"

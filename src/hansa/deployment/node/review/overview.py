@@ -97,6 +97,7 @@ def _summarize_data(facts: RunFacts) -> Iterator[Item]:
     definitions = facts.definitions.definitions if facts.definitions else None
     defined = definitions.items if definitions else ()
     criteria = [escape(item.text) for item in defined if item.kind == "criterion"]
+    selections = [escape(item.text) for item in defined if item.kind == "selection"]
     variables = [item.name for item in defined if item.kind == "variable"]
 
     # The submitter names the variables, so only the columns behind them say what is read.
@@ -112,6 +113,8 @@ def _summarize_data(facts: RunFacts) -> Iterator[Item]:
         yield Item("Columns", ", ".join(map(escape, dict.fromkeys(columns))) + more)
     if criteria:
         yield Item("Study cohort", "; ".join(criteria))
+    if selections:
+        yield Item("Subsets", "; ".join(selections))
     if variables:
         yield Item("Variables", f"{', '.join(map(escape, variables))}. Read their definitions before you approve.")
     if definitions and definitions.optional_columns:

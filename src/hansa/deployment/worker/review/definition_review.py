@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import numpy as np
 from msgspec import structs
 
-from hansa.core.study import Study, find_study_problems, restrict_study, select_cohort
-from hansa.core.table import Table
+from hansa.core.study import Definition, Study, find_exclusions, find_study_problems, restrict_study, select_cohort
+from hansa.core.study.selection import offers_columns
+from hansa.core.table import IN_COHORT, Table
 from hansa.deployment.wire.definitions import NOT_APPLIED, DefinitionFindings
 
 
-def review_definitions(study: Study, table: Table) -> DefinitionFindings:
-    """Return what a study does to a site's table, which has all its rows and none of the variables.
+def review_definitions(study: Study, table: Table, query_criteria: Sequence[Definition] = ()) -> DefinitionFindings:
+    """Return what a study and its queries' ``where`` do to a site's table, which has all rows and no variables.
 
     Raises:
         DataError: the study cannot be applied to the table.
@@ -21,8 +24,15 @@ def review_definitions(study: Study, table: Table) -> DefinitionFindings:
     for variable in study.variables:
         rows.append(int(np.count_nonzero(cohort[cohort.resolve(variable.name)].valid)))
 
+    for criterion in query_criteria:
+        if offers_columns(cohort, criterion):
+            rows.append(int(np.count_nonzero(find_exclusions([criterion], cohort) == IN_COHORT)))
+        else:
+            rows.append(NOT_APPLIED)
+
+    problems = find_study_problems(study, table, query_criteria=query_criteria)
     absent = [f"this site lacks the column '{name}', so it is missing in every row" for name in sorted(table.absent)]
-    return DefinitionFindings(rows_read, tuple(rows), problems=(*absent, *find_study_problems(study, table)))
+    return DefinitionFindings(rows_read, tuple(rows), problems=(*absent, *problems))
 
 
 def review_vertical_definitions(study: Study, table: Table | None) -> DefinitionFindings:

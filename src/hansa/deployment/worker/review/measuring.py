@@ -11,6 +11,7 @@ from msgspec import UNSET, UnsetType, structs
 
 from hansa.core.disclosure.tallies import UNIDENTIFIED
 from hansa.core.examples import LocalData, Shard
+from hansa.core.study import Definition
 from hansa.core.study.definitions import fold_name
 from hansa.core.study.embeddings import collapse_features
 from hansa.core.table import Reading
@@ -53,7 +54,11 @@ _MIN_VALUES_FOR_KIND: Final = 10
 
 
 def measure_serialized(
-    table: Mapping[str, Any], *, check: _Check | None = None, admit: _Admit | None = None
+    table: Mapping[str, Any],
+    *,
+    check: _Check | None = None,
+    admit: _Admit | None = None,
+    query_criteria: Sequence[Definition] = (),
 ) -> Measured:
     """Like :func:`measure`, for a serialized binding that may hold :data:`REQUEST` and :data:`DECLARED_ONLY`."""
     return measure(
@@ -63,6 +68,7 @@ def measure_serialized(
         check=check,
         entries=table,
         admit=admit,
+        query_criteria=query_criteria,
     )
 
 
@@ -74,6 +80,7 @@ def measure(
     check: _Check | None = None,
     entries: Mapping[str, Any] = {},
     admit: _Admit | None = None,
+    query_criteria: Sequence[Definition] = (),
 ) -> Measured:
     """Return the properties of the data.
 
@@ -82,6 +89,7 @@ def measure(
         declared_only: whether to reject classes and categories that are inferred from the rows.
         check: for a plan with queries, their checks of this party's shard, given ``declared_only``.
         admit: raises if the plan does not support the data's options.
+        query_criteria: the ``where`` of its queries.
 
     Raises:
         DataError: the data cannot be used; the message is one line.
@@ -102,7 +110,8 @@ def measure(
         admit(data)
     hold_out(data, request.held_out, is_whole=False)  # raises now if the plan's fold cannot be held out
 
-    definitions = _review_study(site) if request.study else UNSET
+    selects_from_table = bool(query_criteria) and data.origin.tables is not None
+    definitions = _review_study(site, query_criteria) if request.study or selects_from_table else UNSET
 
     for_queries = None
     if check is not None:
@@ -140,7 +149,7 @@ def _add_absent_columns(measured: Measured, site: PreparedSite) -> Measured:
     return structs.replace(measured, shape=structs.replace(measured.shape, absent=absent or UNSET))
 
 
-def _review_study(site: PreparedSite) -> DefinitionFindings:
+def _review_study(site: PreparedSite, query_criteria: Sequence[Definition]) -> DefinitionFindings:
     """Return what the plan's definitions do to this party's rows."""
     if site.request.study.is_vertical:
         return review_vertical_definitions(site.request.study, site.find_party_table())
@@ -149,7 +158,7 @@ def _review_study(site: PreparedSite) -> DefinitionFindings:
     assert isinstance(tables, Tables)  # reading has rejected a study on any other data
 
     table = tables.tables(site.index).hide_auxiliary()
-    return review_definitions(site.binding.study, table)
+    return review_definitions(site.binding.study, table, query_criteria)
 
 
 def _combine(for_training: Measured, for_queries: Measured) -> Measured:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import json
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
@@ -17,7 +18,7 @@ from hansa.core.expressions import Expression, select_column
 from hansa.core.expressions.tree import Call, walk
 from hansa.core.protocol import get_protocol_facts
 from hansa.core.rng import mix_bits
-from hansa.core.study import Study, select_cohort
+from hansa.core.study import Definition, Study, select_cohort
 from hansa.core.study.definitions import fold_name
 from hansa.core.study.selection import add_variables
 from hansa.core.table import IN_COHORT, Column, Table
@@ -57,7 +58,29 @@ def sketch_plan(
         return ()
 
     site = _Site((cohort.attrition.before if cohort.attrition else cohort).without_variables(), request.min_rows)
-    return _Cohort(site, plan.study, cohort).sketch(row_sets), *map(site.sketch_earlier, request.earlier)
+    return _sketch_cohorts(site, plan.study, cohort, row_sets), *map(site.sketch_earlier, request.earlier)
+
+
+def _sketch_cohorts(site: _Site, study: Study, cohort: Table, row_sets: Sequence[RowSet]) -> RunSketches:
+    """Sketch the queries with each ``where`` as those of a plan whose cohort has that further criterion."""
+    if not any(row_set.criteria for row_set in row_sets):
+        return _Cohort(site, study, cohort).sketch(row_sets)
+
+    by_criteria: dict[tuple[Definition, ...], list[RowSet]] = {}
+    for row_set in row_sets:
+        criteria = tuple(criterion for criterion, _ in row_set.criteria)
+        by_criteria.setdefault(criteria, []).append(row_set)
+
+    parts = []
+    for criteria, members in by_criteria.items():
+        table = cohort
+        for criterion, is_met in members[0].criteria:
+            table = table.narrow_cohort(criterion.name, is_met)
+        narrowed_study = dataclasses.replace(study, cohort=(*study.cohort, *criteria))
+        parts.append(_Cohort(site, narrowed_study, table).sketch(members))
+
+    sketches = tuple(sketch for part in parts for sketch in part.sketches)
+    return RunSketches(sketches, site.digest, make_digest([part.content for part in parts]))
 
 
 @final
