@@ -1,24 +1,51 @@
-"""A site with fewer than min_site_rows people adds nothing, and does not stop the others."""
+"""A site with fewer than min_site_rows people joins only sums that hide it, and does not stop the others."""
+
+from dataclasses import replace
 
 import numpy as np
 import pandas as pd
 import pytest
 
 import hansa as hs
-from hansa.analytics import Analysis, Regression, Statistics, TableOne
+from hansa.analytics import (
+    Analysis,
+    Attrition,
+    MetaAnalysis,
+    MixedModel,
+    PerSite,
+    Regression,
+    Statistics,
+    Study,
+    TableOne,
+)
 from hansa.analytics.disclosure.roll_call import ROLL_CALL, answer_roll_call, require_enough_sites
 from hansa.core.disclosure import DisclosureError
 from hansa.errors import RunError
+from hansa.simulation import rehearsal
 
 SECURE = hs.clip(1.0) | hs.secure_sum()
 
 
-def ask(query, sizes, aggregation):
+@pytest.fixture
+def set_rules(monkeypatch):
+    def change_checker(**settings):
+        checker = rehearsal.NEW_NODE_CHECKER
+        changed = replace(checker, rules=replace(checker.rules, **settings), allows_per_site_output=True)
+        monkeypatch.setattr(rehearsal, "NEW_NODE_CHECKER", changed)
+
+    return change_checker
+
+
+def make_tables(sizes):
     rng = np.random.default_rng(0)
-    tables = {
+    return {
         f"site{index}": pd.DataFrame({"age": rng.normal(60, 9, size), "arm": np.resize(["a", "b"], size)})
         for index, size in enumerate(sizes)
     }
+
+
+def ask(query, sizes, aggregation=SECURE):
+    tables = make_tables(sizes)
     plan = hs.Plan(Analysis(query=query), aggregation=aggregation, defaults="0.5")
     return hs.simulate(plan, hs.data.load(tables), progress=False).raise_if_failed().results["server"]
 
@@ -32,17 +59,19 @@ def ask(query, sizes, aggregation):
         pytest.param(TableOne(("age",), by="arm"), SECURE, marks=pytest.mark.slow),
     ],
 )
-def test_answer_equals_that_of_the_other_sites(query, aggregation):
+def test_answer_equals_that_of_the_other_sites(query, aggregation, set_rules):
+    set_rules(check_implied_counts=aggregation is SECURE)  # a new node stays out of an open sum too
     answer = ask(query, (40, 40, 40, 4), aggregation)
 
     pd.testing.assert_frame_equal(answer.to_pandas(), ask(query, (40, 40, 40), aggregation).to_pandas())
     assert (answer.accounting.rows_read, answer.accounting.contributing_sites) == (120, 3)
-    assert "covers 3 of 4 sites" in " ".join(answer.sentences)
+    assert "1 of 4 sites is missing" in " ".join(answer.sentences)
 
 
 @pytest.mark.parametrize("aggregation", [SECURE, hs.mean()])
 @pytest.mark.parametrize("sizes", [(40, 4, 3), (4, 4, 4)])
-def test_small_sites_do_not_count_for_min_parties(sizes, aggregation):
+def test_small_sites_do_not_count_for_min_parties(sizes, aggregation, set_rules):
+    set_rules(check_implied_counts=aggregation is SECURE)
     with pytest.raises(RunError, match="min_parties"):
         ask(Statistics(("age",)), sizes, aggregation)
 
@@ -56,3 +85,47 @@ def test_strictest_site_decides():
     for limits in [(2, 2, 4), (21,) * 20]:
         with pytest.raises(DisclosureError):
             require_enough_sites(call_roll(*limits))
+
+
+@pytest.mark.parametrize("sizes", [(40, 40, 1), (40, 4, 3), (4, 4, 4, 4)])
+def test_new_nodes_add_their_rows_to_a_secure_sum(sizes):
+    answer = ask(Regression(formula="age ~ arm"), sizes)
+    means = pd.concat(make_tables(sizes)).groupby("arm").age.mean()
+
+    assert answer.columns["coefficient"] == pytest.approx([means.a, means.b - means.a])
+    assert (answer.accounting.rows_used, answer.accounting.contributing_sites) == (sum(sizes), len(sizes))
+    assert "incomplete" not in str(answer)
+
+
+@pytest.mark.parametrize("sizes", [(40, 2, 2), (1, 1, 2)])
+def test_no_site_can_subtract_its_rows_and_be_left_with_few_people(sizes):
+    with pytest.raises(RunError, match="min_parties"):
+        ask(Statistics(("age",)), sizes)
+
+
+def test_site_scope_keeps_a_small_site_out(set_rules):
+    set_rules(scope="site")
+    assert ask(Statistics(("age",)), (40, 40, 4)).accounting.rows_used == 80
+
+
+BY_SITE = {
+    "groups": Statistics(("age",), by="site"),
+    "each": PerSite(Statistics(("age",))),
+    "table": TableOne(("age",), by="site"),
+    "term": Regression(formula="age ~ arm + site"),
+    "mixed": MixedModel(formula="age ~ arm", site_effects=True),
+    "meta": MetaAnalysis(Regression(formula="age ~ arm")),
+    "flow": Attrition(by_site=True),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", BY_SITE)
+def test_total_and_lines_per_site_are_not_both_exact(name, set_rules):
+    set_rules()
+    answer = ask(Study({"total": Statistics(("age",)), name: BY_SITE[name]}), (40, 40, 40, 1))
+
+    assert "incomplete" not in str(answer.tables["total"])
+    assert "1 of 4 sites is missing" in " ".join(answer.tables[name].sentences)
+    assert f"incomplete in '{name}'" in " ".join(answer.sentences)
+    assert ("~" in str(answer)) == (name != "flow")

@@ -112,9 +112,9 @@ def test_law_of_the_network_applies_the_same_rules():
 
 
 def test_small_site_is_mentioned():
-    run = ask(Statistics(("age",)), defaults="0.5", west=4).raise_if_failed()
+    run = ask(Statistics(("age",), by="site"), defaults="0.5", west=4).raise_if_failed()
 
-    assert find_line(run, "2 of 3 sites", "min_site_rows")
+    assert find_line(run, "1 of 3 sites is missing")
 
 
 def test_cohort_that_leaves_out_one_person_raises_no_warning():

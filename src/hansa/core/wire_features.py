@@ -98,6 +98,7 @@ class WireFeature(Enum):
     WORD_SUMS = 4, "the compact secure sums of a compound query"
 
     IMPLIED_COUNTS_FLAG = 5, "leaving out the check of implied counts"
+    SMALL_SITE_SUMS = 5, "the rows of small sites in a secure sum"
 
     SCORE_TOTALS = 5, "the pooled evaluation of scores"
     PSI_PROGRESS = 5, "reporting the progress of a long PSI"

@@ -23,6 +23,7 @@ from hansa.plan import Plan
 from hansa.plan.deadlines import find_deadline, has_default_deadline
 from hansa.plan.queries import only_queries
 from hansa.presentation.answer_view import COLLECTIONS, AnswerView, format_path
+from hansa.presentation.incomplete_answers import INCOMPLETE
 from hansa.simulation.engine.scheduler import Failure
 from hansa.simulation.estimates import list_estimates
 from hansa.simulation.plan_data import MAX_SITES, has_site_tables, is_rehearsal, list_queried_columns
@@ -230,7 +231,7 @@ def _list_answer_losses(answer: AnswerView) -> Iterator[str]:
             missing.setdefault(" ".join(table.remarks), []).append(name)
         elif table.kind not in COLLECTIONS:  # a collection repeats the failures of its parts
             for remark in table.remarks:
-                if _MIN_ROWS in remark or "min_site_rows" in remark:
+                if _MIN_ROWS in remark or remark.startswith(INCOMPLETE):
                     changed.setdefault(remark, []).append(name)
 
     named = {name for names in (*missing.values(), *changed.values()) for name in names}

@@ -4,7 +4,7 @@ Each site's policy has a ``min_parties``: the number of sites among which its co
 in a run and still add only zeros, so the sites send two counts along with their sums:
 
 - :class:`RollCall` counts the *small* sites, which have fewer people than their ``min_site_rows``. They add zeros to every sum,
-  so that the others can still answer.
+  so that the others can still answer. Those that may join a secure sum are counted in :data:`SMALL_SITES` instead.
 - :class:`Coverage` repeats the count for each column, since a site that has no value in one adds zeros to some sums only.
 
 The server sees the totals. As with pooled tallies, the sites trust it to withhold a result to which too few of them contribute.
@@ -28,9 +28,12 @@ from hansa.core.disclosure.supports import SingledOut
 from hansa.core.disclosure.tallies import count_people
 from hansa.core.query_facts.lookup import get_query_facts
 from hansa.core.tensor import Array
+from hansa.presentation.incomplete_answers import INCOMPLETE
 
 ROLL_CALL: Final = "@roll call"
 """The name of the sum that holds a :class:`RollCall`."""
+SMALL_SITES: Final = "@small sites"
+"""The name of the sum that counts the small sites that add their rows, and their people, up to ``min_rows`` of each."""
 COVERAGE: Final = "@coverage"
 """The name of the sum that holds a :class:`ColumnCounts` for each of :attr:`Coverage.column_sets`."""
 
@@ -107,14 +110,33 @@ def require_enough_sites(total: Sums) -> None:
         )
 
 
+def require_enough_people(total: Sums, min_rows: int) -> None:
+    """Raise ``DisclosureError`` if a sum reaches ``min_parties`` only through small sites with too few people in all.
+
+    A single large site could otherwise subtract its own rows, and read theirs.
+    """
+    small_sites, people = map(round, total[SMALL_SITES].tolist()) if SMALL_SITES in total else (0, 0)
+    if not small_sites:
+        return
+
+    roll_call = _read_roll_call(total)
+    full_sites = roll_call.contributing_sites - small_sites + people // min_rows
+    if not roll_call.meets_min_parties or full_sites < max(roll_call.sites_by_min_parties):
+        raise DisclosureError(
+            f"at {small_sites} of {roll_call.all_sites} sites, the rows are fewer than min_site_rows. Such sites count as one"
+            f" for every {min_rows} of their people, and a policy's min_parties does not allow a sum over so few",
+            remedy="invite more sites",
+        )
+
+
 def describe_small_sites(total: Sums) -> list[str]:
     """Return the remark on the sites that added nothing, if there are any."""
     roll_call = _read_roll_call(total)
     if not roll_call.small_sites:
         return []
 
-    sites = f"{roll_call.contributing_sites} of {roll_call.all_sites} sites"
-    return [f"The answer covers {sites}, because a site with fewer rows than its min_site_rows adds nothing."]
+    sites = f"{roll_call.small_sites} of {roll_call.all_sites} sites {'is' if roll_call.small_sites == 1 else 'are'}"
+    return [f"{INCOMPLETE}: {sites} missing, with too few people to take part. Those people are in no count."]
 
 
 def _read_roll_call(total: Sums) -> RollCall:

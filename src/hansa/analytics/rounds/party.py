@@ -15,9 +15,10 @@ from hansa.aggregation.statistics.word_sum import WordSum
 from hansa.analytics import spelling_rules
 from hansa.analytics.disclosure.leverage_checks import select_designs, select_unflagged
 from hansa.analytics.disclosure.output_checks import FLAGS, PARTIAL, PublicState
-from hansa.analytics.disclosure.roll_call import COVERAGE, ROLL_CALL, answer_roll_call
+from hansa.analytics.disclosure.roll_call import COVERAGE, ROLL_CALL, SMALL_SITES, answer_roll_call
 from hansa.analytics.rounds.person_sums import sum_over_persons
 from hansa.analytics.rounds.setup import SPELLING_FLAGS, QuerySetup, RoundSetup
+from hansa.analytics.rounds.small_sites import may_join_secure_sum
 from hansa.analytics.table import SITE, Table
 from hansa.analytics.vectors import Shapes, count_elements, flatten
 from hansa.core.disclosure import REFUSALS, Criteria, DisclosureRefusal, OutputChecker
@@ -100,14 +101,17 @@ def compute_tallies(setup: QuerySetup, data: PartyRows, state: PublicState) -> R
     """Return a party's tallies of the requested supports, and the criteria by which it wants them judged."""
     table = open_table(setup, data, state)
     checker = get_checker(data.shard, setup.min_rows)
-    if setup.has_roll_call(state) and checker.is_small_site(table):
+    if _stays_out(setup, state, checker, table):
         return _add_nothing(checker, setup.list_shapes(state, parties=1))
 
     requested = setup.list_requested(state)
-    tallies = _sum_products(setup, data, state, table) if select_designs(requested) else checker.tally(requested, table)
+    if select_designs(requested):
+        tallies = _sum_products(setup, data, state, table)
+    else:
+        tallies = _admit(setup, state, checker).tally(requested, table)
+
     checker = _check_columns(setup, data, state, table)
-    if setup.has_roll_call(state):
-        tallies[ROLL_CALL] = answer_roll_call(checker.min_parties, is_small=False)
+    tallies |= _count_site(setup, state, checker, table)
     tallies |= _count_coverage(setup, data, state, table)
     return ReleasedSums({FLAGS: checker.criteria.to_flags(peers=state.peers), **tallies})
 
@@ -130,7 +134,7 @@ def _sum_rows(round: RoundSetup, data: PartyRows) -> ReleasedSums:
     state = round.state
     table = open_table(setup, data, state)
     checker = get_checker(data.shard, setup.min_rows)
-    if setup.has_roll_call(state) and checker.is_small_site(table):
+    if _stays_out(setup, state, checker, table):
         return _add_nothing(checker, setup.list_shapes(state, round.parties))
 
     sums = _compute_query_sums(round, data, table)
@@ -207,8 +211,38 @@ def require_allowed(setup: QuerySetup, data: PartyRows, state: PublicState) -> N
         checker.require_allowed_findings(setup.list_supports(state), state.findings)
 
 
+def _stays_out(setup: QuerySetup, state: PublicState, checker: OutputChecker, table: Table) -> bool:
+    """Return whether the party adds zeros to an exchange, because it has fewer than ``min_site_rows`` people."""
+    if not (setup.has_roll_call(state) and checker.is_small_site(table)):
+        return False
+
+    analysis = setup.analysis or (setup.query,)
+    return not (setup.admits_small_sites(state) and may_join_secure_sum(checker, analysis, table))
+
+
+def _admit(setup: QuerySetup, state: PublicState, checker: OutputChecker) -> OutputChecker:
+    """Return the checker of a party that does not stay out, and whose size is therefore no reason to refuse."""
+    return _without_site_limit(checker) if setup.admits_small_sites(state) else checker
+
+
+@lru_cache(maxsize=8)
+def _without_site_limit(checker: OutputChecker) -> OutputChecker:
+    return replace(checker, rules=replace(checker.rules, min_site_rows=0))
+
+
+def _count_site(setup: QuerySetup, state: PublicState, checker: OutputChecker, table: Table) -> dict[str, Array]:
+    """Return the terms with which a party that adds its rows answers the roll call."""
+    terms = {}
+    if setup.has_roll_call(state):
+        terms[ROLL_CALL] = answer_roll_call(checker.min_parties, is_small=False)
+    if setup.admits_small_sites(state):
+        people = checker.count_people_if_small(table)
+        terms[SMALL_SITES] = np.array([people > 0, min(people, setup.min_rows)], np.float64)
+    return terms
+
+
 def _add_nothing(checker: OutputChecker, shapes: Shapes) -> ReleasedSums:
-    """Return the sums of a site that has fewer than ``min_site_rows`` people."""
+    """Return the sums of a small site that stays out."""
     zeros = {name: np.zeros(shape) for name, shape in shapes.items()}
     return ReleasedSums({**zeros, ROLL_CALL: answer_roll_call(checker.min_parties, is_small=True)})
 
@@ -243,16 +277,15 @@ def _compute_query_sums(round: RoundSetup, data: PartyRows, table: Table) -> dic
         return sums
 
     pooled = state.findings if setup.is_secure else None
-    release = checker.release(sums, round.supports, table, pooled)
+    release = _admit(setup, state, checker).release(sums, round.supports, table, pooled)
     for design in select_unflagged(round.supports, pooled) if pooled else ():
         release.sums[design.name] = np.zeros(len(design.labels))
         if not checker.judges_locally(round.supports, table):
             release.sums[design.name] += design.flag_columns(table, state.findings[design.name])
 
-    if setup.has_roll_call(state):
-        release.sums[ROLL_CALL] = answer_roll_call(checker.min_parties, is_small=False)
     return {
         **release.sums,
+        **_count_site(setup, state, checker, table),
         FLAGS: checker.criteria.to_flags(peers=state.peers),
         PARTIAL: np.array(float(release.is_partial)),
     }

@@ -21,7 +21,13 @@ from hansa.analytics.disclosure import output_checks
 from hansa.analytics.disclosure.footprints import Footprint, FootprintLayout
 from hansa.analytics.disclosure.leverage_checks import judge_flags, select_designs
 from hansa.analytics.disclosure.output_checks import FLAGS, PARTIAL, PublicState
-from hansa.analytics.disclosure.roll_call import COVERAGE, Coverage, describe_small_sites, require_enough_sites
+from hansa.analytics.disclosure.roll_call import (
+    COVERAGE,
+    Coverage,
+    describe_small_sites,
+    require_enough_people,
+    require_enough_sites,
+)
 from hansa.analytics.factors.level_guesses import encode_labels
 from hansa.analytics.noise import Noise, describe_noise
 from hansa.analytics.query import (
@@ -44,6 +50,7 @@ from hansa.core.tensor import Array
 from hansa.core.wire_features import WireFeature
 from hansa.errors import RunError
 from hansa.presentation.accounting import Accounting
+from hansa.presentation.incomplete_answers import INCOMPLETE
 
 _NOT_COUNTED_UNDER_NOISE: Final = (
     "The rows and sites are not counted, and no label is checked, because differential privacy would not cover that."
@@ -125,6 +132,7 @@ def _judge_coverage(setup: QuerySetup, state: PublicState, total: Sums) -> Publi
         DisclosureError: too few sites add to the query as a whole.
     """
     require_enough_sites(total)
+    require_enough_people(total, setup.min_rows)
     if COVERAGE not in total:
         return state
 
@@ -213,7 +221,7 @@ def finish_round(
     if not state.partial_parties:
         return answer
     return answer.with_remarks(
-        f"The answer is incomplete: {_describe_withholding(state.partial_parties)}. Counts may be too low, and other values"
+        f"{INCOMPLETE}: {_describe_withholding(state.partial_parties)}. Counts may be too low, and other values"
         " cover only the remaining rows."
     )
 

@@ -21,7 +21,7 @@ from hansa.analytics.disclosure.declarations import list_indicators
 from hansa.analytics.disclosure.footprints import FootprintLayout
 from hansa.analytics.disclosure.leverage_checks import select_unflagged
 from hansa.analytics.disclosure.output_checks import PublicState
-from hansa.analytics.disclosure.roll_call import COVERAGE, ROLL_CALL, ROLL_CALL_SIZE, Coverage
+from hansa.analytics.disclosure.roll_call import COVERAGE, ROLL_CALL, ROLL_CALL_SIZE, SMALL_SITES, Coverage
 from hansa.analytics.query import Query, State
 from hansa.analytics.rounds.size import add_derived_terms
 from hansa.analytics.spelling_rules import SpellingRule
@@ -90,6 +90,7 @@ class QuerySetup:
         derived_terms: the result of :func:`~hansa.analytics.rounds.size.count_derived_terms` for the whole plan.
         left_out: the variables that ``query`` already lacks; see :meth:`narrow`.
         has_siblings: whether the same approval covers other queries. Only the server needs to know.
+        analysis: the outermost compound query, other than a study, of which ``query`` is a part, and then its kinds of parts.
     """
 
     query: Query
@@ -102,6 +103,7 @@ class QuerySetup:
     derived_terms: Mapping[str, int] = field(default_factory=dict, hash=False)
     left_out: tuple[str, ...] = ()
     has_siblings: bool = False
+    analysis: tuple[Query, ...] = ()
 
     def __getstate__(self) -> dict[str, Any]:
         # The declarations hold local functions, so a worker process derives them again.
@@ -235,6 +237,10 @@ class QuerySetup:
         """Return whether the exchanges count the sites that are too small to add anything."""
         return state.peers.support(WireFeature.ROLL_CALL) and self.checks_outputs
 
+    def admits_small_sites(self, state: PublicState) -> bool:
+        """Return whether a small site may add its rows to the exchanges, if its own rules allow that."""
+        return state.peers.support(WireFeature.SMALL_SITE_SUMS) and self.pools_tallies
+
     def plan_coverage(self, state: PublicState) -> Coverage | None:
         """Return the count of each line's sites. It accompanies the tallies, which precede any sum, and the census."""
         if state.peers.support(WireFeature.ROLL_CALL) and (state.requested or state.counts_rows) and self.may_leave_out:
@@ -244,6 +250,8 @@ class QuerySetup:
     def list_shapes(self, state: PublicState, parties: int) -> Shapes:
         """Return the shapes of the sums that are sent in an exchange."""
         roll_call: Shapes = {ROLL_CALL: (ROLL_CALL_SIZE,)} if self.has_roll_call(state) else {}
+        if self.admits_small_sites(state):
+            roll_call = {**roll_call, SMALL_SITES: (2,)}
         coverage = self.plan_coverage(state)
         if coverage is not None:
             roll_call = {**roll_call, COVERAGE: coverage.shape}

@@ -54,6 +54,8 @@ def resolve_part(parent: QuerySetup, step: PartName) -> ResolvedPart:
 
     has_siblings = parent.has_siblings or parent.query.has_independent_parts
     setup = dataclasses.replace(parent, query=part.query.resolve(), study=study, has_siblings=has_siblings)
+    if not parent.analysis and not parent.query.has_independent_parts:
+        setup = dataclasses.replace(setup, analysis=tuple(walk_queries(parent.query)))
     return ResolvedPart(part, setup)
 
 

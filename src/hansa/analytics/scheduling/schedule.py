@@ -32,6 +32,7 @@ from hansa.core.tensor import Tensor
 from hansa.core.wire_features import Peers
 from hansa.errors import RunError
 from hansa.presentation.accounting import Accounting
+from hansa.presentation.incomplete_answers import summarize_gaps
 
 
 class Failure(msgspec.Struct, frozen=True):
@@ -176,7 +177,7 @@ class Schedule:
                 run.footprints = _collect_footprints(run, setup, query)
                 if answer.kind == "groups" and any(part.failure and part.failure.is_withheld for part in run.parts):
                     run.footprints = mark_incomplete(run.footprints)
-                run.finish(answer)
+                run.finish(_note_missing_sites(answer, run, query))
         except RunError as error:
             run.finish(error)
 
@@ -228,6 +229,13 @@ class Schedule:
         run.accounting = result.accounting
         setup = setup.narrow(result.state.left_out)
         _prepare_exchange(run, setup, server.begin_round(setup, result.state, result.accounting))
+
+
+def _note_missing_sites(answer: Answer, run: PartRun, query: CompoundQuery) -> Answer:
+    """Return the answer of a compound query with its parts' remarks on the sites that they lack."""
+    remarks_by_part = {part.step.name: part.answer.sentences for part in run.parts if part.answer is not None}
+    gaps = summarize_gaps(remarks_by_part, names_parts=query.has_independent_parts)
+    return answer.with_remarks(*(gap for gap in gaps if gap not in answer.sentences))
 
 
 def _collect_footprints(run: PartRun, setup: QuerySetup, query: CompoundQuery) -> list[Footprint]:

@@ -277,12 +277,17 @@ class OutputChecker:
 
     def is_small_site(self, source: RowSource) -> bool:
         """Return whether the site has some rows, but fewer than ``min_site_rows``."""
+        return self.count_people_if_small(source) > 0
+
+    def count_people_if_small(self, source: RowSource) -> int:
+        """Return the number of the site's people if they are fewer than ``min_site_rows``, and otherwise 0."""
         if not self.rules.min_site_rows:
-            return False
+            return 0
 
         # If a small cohort counted, the submitter could find out which site has the rare rows.
         site = source.before_criteria() if isinstance(source, CohortRows) else source
-        return 0 < count_people(site.persons, np.ones(len(site), bool)) < self.rules.min_site_rows
+        people = count_people(site.persons, np.ones(len(site), bool))
+        return people if people < self.rules.min_site_rows else 0
 
     def _require_site_size(self, source: RowSource) -> None:
         if self.is_small_site(source):
