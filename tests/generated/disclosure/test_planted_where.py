@@ -5,7 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from hansa.analytics import Answer, GroupComparison, Statistics, Study
+from hansa.analytics import Answer, GroupComparison, ModelVariable, Regression, Statistics, Study
 from tests.generated.disclosure.definition_attempts import PAIRS, SINGLES, Request
 from tests.generated.disclosure.hospitals import PLANTED_SECRETS, ask
 from tests.generated.disclosure.leak_oracle import WORLDS, find_leak
@@ -83,6 +83,31 @@ def test_later_run_that_differs_in_the_patient_is_held(name, layout):
         (move_to_where(first), move_to_where(second)),
     ]:
         assert has_concern(later, [earlier], world=0, secrets=0, layout=layout)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_rule", [True, False])
+@pytest.mark.parametrize("selection", [{"where": "age <> 97"}, {"weights": "common"}], ids=["where", "weights"])
+@pytest.mark.parametrize("narrowed", ["model", "summary"])
+def test_residuals_in_other_rows_than_the_fit_do_not_give_the_patient(narrowed, selection, has_rule, monkeypatch):
+    if not has_rule:
+        monkeypatch.setattr("hansa.analytics.studies.fitted_rows._find_near_model", lambda *_: None)
+
+    analyses = {"model": Regression(("female",), "cd4"), "summary": Statistics(("residual",))}
+    analyses[narrowed] = replace(analyses[narrowed], **selection)
+    tables = ask(Study(analyses, variables={"residual": ModelVariable("model", "residual")})).tables
+
+    guess = sum(tables["model"].columns["coefficient"]) - abs(read_first_sum(tables["summary"]))
+    assert np.isclose(guess, PLANTED_SECRETS[0]["cd4"], atol=5) != has_rule
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("where", "is_rounded"), [("age <> 97", True), ("age < 60", False), (None, False)])
+def test_predictions_are_rounded_only_in_nearly_the_fitted_rows(where, is_rounded):
+    analyses = {"model": Regression(("cd4",), "days"), "summary": Statistics(("fitted",), where=where)}
+    tables = ask(Study(analyses, variables={"fitted": ModelVariable("model")})).tables
+    assert any(tables["summary"].get_texts("mean")) == is_rounded
+    assert not any(tables["model"].get_texts("coefficient"))
 
 
 def test_condition_does_not_isolate_a_site_in_a_secure_sum():

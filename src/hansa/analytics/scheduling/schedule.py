@@ -26,6 +26,8 @@ from hansa.analytics.rounds.party import REFUSALS_SUM
 from hansa.analytics.rounds.setup import QuerySetup
 from hansa.analytics.scheduling.batch import MAX_PARTS, Phase, Request
 from hansa.analytics.scheduling.parts import PartName, ResolvedPart, resolve_part
+from hansa.analytics.studies.fitted_rows import add_implied_sums
+from hansa.analytics.studies.study import Study
 from hansa.core.disclosure import REFUSALS, DisclosureError, has_limits
 from hansa.core.message import Message
 from hansa.core.tensor import Tensor
@@ -252,6 +254,9 @@ def _collect_footprints(run: PartRun, setup: QuerySetup, query: CompoundQuery) -
             footprints += part.footprints
         else:
             groups[part.step.name] = Outcome(part.answer, part.footprints)
+
+    if isinstance(query, Study):
+        return add_implied_sums(query, footprints, setup.min_rows)
     return footprints + merge_groups(groups)
 
 

@@ -123,7 +123,7 @@ class Study(CompoundQuery):
         fits = msgspec.convert(inputs, dict[str, Fit])
 
         columns = {}
-        for variable_name in self._list_variables(name):
+        for variable_name in self.list_variables(name):
             variable = self.variables[variable_name]
             regression = self.analyses[variable.model]
             assert isinstance(regression, Regression)
@@ -163,11 +163,11 @@ class Study(CompoundQuery):
             for name, query in self.analyses.items()
         }
 
-    def _list_variables(self, analysis: str) -> list[str]:
+    def list_variables(self, analysis: str) -> list[str]:
         """Return the variables that an analysis needs, each after those from which its own model is computed."""
         ordered = []
         for name in self._named_variables[analysis]:
-            ordered += [*self._list_variables(self.variables[name].model), name]
+            ordered += [*self.list_variables(self.variables[name].model), name]
         return list(dict.fromkeys(ordered))
 
     def _list_models(self, analysis: str) -> list[str]:
