@@ -79,3 +79,49 @@ def test_recurrent_events_of_one_person_make_no_step():
 
     answer = ask(Survival("days", tuple(range(61)), "died"), rows, at_nodes=True, person="patient")
     assert np.isfinite(answer.columns["survival"][5:50]).sum() == 1
+
+
+def list_exact_points(answer, column):
+    """Return the estimates of the table and of the figure, by time."""
+    points = {}
+    for table in (answer, answer.tables["full_curve"]):
+        cells = zip(table.rows, table.columns[column], table.get_texts(column), strict=True)
+        points |= {int(time): value for time, value, text in cells if np.isfinite(value) and not text}
+    return dict(sorted(points.items()))
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_figure_and_table_together_have_exact_estimates_and_only_large_steps(seed):
+    from lifelines import KaplanMeierFitter
+
+    rng = np.random.default_rng(seed)
+    days = rng.exponential(80, 300).astype(int).clip(1, 180)
+    died = (rng.random(300) < 0.8) & (days < 180)
+    answer = estimate(days, died, grid=tuple(range(181)), report_at=(0, 30, 31, 90, 120))
+    points = list_exact_points(answer, "survival")
+
+    pooled = KaplanMeierFitter().fit(days, died)
+    np.testing.assert_allclose(list(points.values()), pooled.predict(list(points)))
+    assert answer.notes["median"] == pooled.median_survival_time_
+
+    steps = np.diff([(died & (days <= time)).sum() for time in points])
+    assert len(answer.rows) == 5 and len(steps) > 12 and steps[steps > 0].min() >= MIN_ROWS
+
+    corners = answer.plot().to_matplotlib().axes[0].lines[0].get_xydata()
+    assert set(corners[:, 0]) == set(points) and (np.diff(corners, axis=0) == 0).any(axis=1).all()
+
+
+def test_figures_of_both_causes_and_of_all_causes_together_show_only_large_steps():
+    rng = np.random.default_rng(0)
+    days = rng.exponential(100, 600).astype(int).clip(1, 180)
+    cause = rng.choice(3, 600, p=[0.2, 0.55, 0.25]) * (days < 180)
+
+    def list_times(column, **settings):
+        answer = estimate(days, cause, grid=tuple(range(181)), report_at=(30, 37, 180), **settings)
+        return list(list_exact_points(answer, column))
+
+    times = list_times("incidence", event_value=1, competing=2)
+    assert len(times) > 5 and times == list_times("incidence", event_value=2, competing=1)
+    assert set(times) <= set(list_times("survival", event_value=(1, 2)))
+    for value in (1, 2):
+        assert np.diff([((cause == value) & (days <= time)).sum() for time in times], prepend=0).min() >= MIN_ROWS

@@ -46,7 +46,8 @@ from hansa.analytics.attrition import Attrition
 from hansa.analytics.compound.query import CompoundQuery
 from hansa.analytics.disclosure import output_checks
 from hansa.analytics.disclosure.footprints import Footprint, derive_key
-from hansa.analytics.disclosure.near_sums import Outcome, round_near_sums
+from hansa.analytics.disclosure.near_counts import protect_near_sums
+from hansa.analytics.disclosure.near_sums import Outcome
 from hansa.analytics.disclosure.output_checks import POSITION, PublicState
 from hansa.analytics.inference.model_output import drop_exact
 from hansa.analytics.noise import Noise
@@ -489,7 +490,7 @@ class Analysis(Protocol):
             outcome, parties = await self._run_rounds(aggregation, me, setup, quorum)
 
         outcome = outcome._replace(answer=drop_exact(outcome.answer))
-        answer, footprints = round_near_sums(outcome, self.min_rows, earlier or ())
+        answer, footprints = protect_near_sums(outcome, self.min_rows, earlier)
         answer = add_empty_lines(answer)
         return Outcome(_qualify_answer(answer, aggregation, dropouts=len(clients) - len(parties)), footprints)
 

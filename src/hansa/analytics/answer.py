@@ -207,8 +207,8 @@ class Answer(Message, frozen=True, omit_defaults=True):
         A model or a meta-analysis gets a forest plot, a spline its curve, a balance table a Love plot, a validation a
         calibration plot, and an attrition table a flow diagram. A forest or Love plot shows at most 100 rows.
 
-        A survival curve has steps if the answer lists every event time. Otherwise straight lines join its estimates, because
-        steps would overstate survival between them. An answer does not hold its query's settings, so only the figures of a
+        A survival curve has a step at every time that may be shown. On a coarse grid, straight lines join its estimates,
+        because steps would overstate survival. An answer does not hold its query's settings, so only the figures of a
         run and of ``hansa analyze`` take axis labels from them.
 
         Raises:

@@ -100,6 +100,9 @@ class WireFeature(Enum):
     IMPLIED_COUNTS_FLAG = 5, "leaving out the check of implied counts"
     SMALL_SITE_SUMS = 5, "the rows of small sites in a secure sum"
 
+    LEVEL_COUNTS = 5, "the people and events per level of a model"
+    FULL_CURVES = 5, "a survival curve between its reported times"
+
     SCORE_TOTALS = 5, "the pooled evaluation of scores"
     PSI_PROGRESS = 5, "reporting the progress of a long PSI"
     MEMBER_SCORES = 5, "scoring a coalition's model on its members' rows"

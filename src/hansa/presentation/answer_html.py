@@ -7,9 +7,18 @@ from typing import Any, Final, final
 
 from markupsafe import Markup
 
-from hansa.presentation.answer_view import COLLECTIONS, CURVE, INTERACTION, AnswerView, TablePath, format_path
+from hansa.presentation.answer_view import (
+    COLLECTIONS,
+    CURVE,
+    DISPLAY_TABLES,
+    INTERACTION,
+    AnswerView,
+    TablePath,
+    format_path,
+)
 from hansa.presentation.effects import MODEL_KINDS, list_group_models, list_shown_remarks
 from hansa.presentation.html_blocks import EMPTY, paragraph, paragraphs, table
+from hansa.presentation.model_layout import arrange_model
 from hansa.presentation.number_formats import DASH, explain_mark, format_cell
 from hansa.presentation.plots.choice import (
     draw_table,
@@ -76,6 +85,7 @@ def _embed_in_report(chart: str) -> str:
 
 def render_table(answer: AnswerView, *, is_folded: bool = False) -> Markup:
     """Render the short form of an answer's own table, unless ``is_folded``, and below it the full one, collapsed."""
+    answer = arrange_model(answer)
     short_form = None if is_folded else shorten_table(answer)
     if short_form is None and not is_folded:
         return _render_cells(answer)
@@ -149,7 +159,7 @@ class _Page:
         for position, (name, further) in enumerate(_get_further_tables(answer).items(), 1):
             title = format_path((*path, name))
             if answer.is_covariance(name) or further.kind == CURVE:
-                appendices.append(render_macro("answer.html", "appendix", title, _render_cells(further)))
+                appendices.append(render_macro("answer.html", "appendix", title, _render_cells(arrange_model(further))))
                 continue
 
             further_query = get_part_query(answer, query, name)
@@ -166,7 +176,11 @@ class _Page:
 
 
 def _get_further_tables(answer: AnswerView) -> dict[str, AnswerView]:
-    return {name: part for name, part in answer.tables.items() if (answer.kind, name) != ("table_one", FORMATTED)}
+    return {
+        name: part
+        for name, part in answer.tables.items()
+        if (answer.kind, name) != ("table_one", FORMATTED) and part.kind not in DISPLAY_TABLES
+    }
 
 
 def _list_shown_tables(answer: AnswerView) -> list[AnswerView]:

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from hansa.config.built_in_entries import QUERIES
 from hansa.presentation.answer_view import CURVE, INTERACTION, AnswerView
+from hansa.presentation.model_layout import arrange_model, format_counts
 from hansa.presentation.number_formats import DASH, format_interval, format_p_value
 from hansa.presentation.rounded_numbers import Rounded
 
@@ -16,7 +17,7 @@ INTERCEPT: Final = "(intercept)"
 REFERENCE: Final = "reference"
 _REFERENCE_REMARK: Final = "The reference level of {} is "
 _BASIS_FUNCTION: Final = re.compile(r"((?:splines::)?(?:bs|cr|ns)\(.*\))\[\d+\]")
-_RATIOS: Final = ("odds_ratio", "rate_ratio", "hazard_ratio")
+_RATIOS: Final = ("odds_ratio", "risk_ratio", "rate_ratio", "hazard_ratio")
 _LEVEL: Final = re.compile(r"(?:(?:(?:C|Q|relevel|factor|as\.factor)\()+([^,()]+)(?:[,)].*)?\)|([^][()]+))\[T\.(.+)\]")
 """A factor's level as a formula names it: ``sex[T.male]``, ``factor(ward)[T.2]`` or ``C(pain, Treatment('none'))[T.typical]``."""
 
@@ -30,6 +31,7 @@ class Effect(NamedTuple):
         text: the three as a paper prints them.
         p_text: likewise the p-value.
         is_heading: whether it names the rows below it.
+        counts: the events and people of its level, and those of the reference level; empty texts if they are not shown.
     """
 
     label: str
@@ -39,6 +41,7 @@ class Effect(NamedTuple):
     text: str
     p_text: str = ""
     is_heading: bool = False
+    counts: tuple[str, str] = ("", "")
 
     @staticmethod
     def of_text(label: str, text: str) -> Effect:
@@ -63,6 +66,7 @@ def list_effects(answer: AnswerView) -> list[Effect]:
     ratios = answer.get_matrix([ratio, f"{ratio}_low", f"{ratio}_high"])
 
     p_texts = map(format_p_value, answer.get_column("p_value"))
+    counts = format_counts(answer)
 
     effects = []
     for label, (coefficient, low, high), own_ratios, p_text in zip(answer.rows, linear, ratios, p_texts, strict=True):
@@ -74,12 +78,15 @@ def list_effects(answer: AnswerView) -> list[Effect]:
             coefficient, low, high = (-math.inf if value <= 0 else math.log(value) for value in shown)
 
         text = format_interval(*shown, null=1.0 if ratio else 0.0)
-        effects.append(Effect(format_term(label), coefficient, low, high, text, p_text))
+        effects.append(
+            Effect(format_term(label), coefficient, low, high, text, p_text, counts=counts.get(label, ("", "")))
+        )
     return effects
 
 
 def list_model_lines(model: AnswerView) -> list[Effect]:
     """Return a model's effects with a line for each reference level, and one in place of each spline's basis functions."""
+    model = arrange_model(model)
     has_curves = any(table.kind == CURVE for table in model.tables.values())
 
     lines = []
@@ -132,7 +139,8 @@ def list_subgroup_lines(answer: AnswerView) -> list[Effect]:
     """Return a heading for each coefficient of a model by group, followed by its effect in each group."""
     # A group that lacks the others' reference level has another one, so its effect stands under another heading.
     effects: dict[tuple[str, str], dict[str, Effect]] = {}
-    for group, model in answer.tables.items():
+    for group, table in answer.tables.items():
+        model = arrange_model(table)
         for name, effect in zip(model.rows, list_effects(model), strict=True):
             if model.kind in MODEL_KINDS and (name != INTERCEPT or len(model.rows) == 1) and not name_spline_term(name):
                 _, reference = _find_reference(model, name)

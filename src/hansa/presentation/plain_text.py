@@ -7,7 +7,8 @@ import math
 import textwrap
 from typing import Final
 
-from hansa.presentation.answer_view import CURVE, AnswerView, TablePath, format_path
+from hansa.presentation.answer_view import CURVE, DISPLAY_TABLES, AnswerView, TablePath, format_path
+from hansa.presentation.model_layout import arrange_model
 from hansa.presentation.rounded_numbers import Rounded
 
 MAX_WIDTH: Final = 120
@@ -28,7 +29,7 @@ def format_answer(answer: AnswerView, *, complete: bool = False) -> str:
 def _list_blocks(answer: AnswerView, path: TablePath, complete: bool) -> list[str]:
     """Return the text of an answer, followed by those of its further tables."""
     lines = [f"== {format_path(path)} =="] if path else []
-    lines += _format_table(answer)
+    lines += _format_table(arrange_model(answer))
     lines += [f"{name}: {_format_cell(value)}" for name, value in answer.marked_notes.items()]
     if answer.accounting:
         lines.append(str(answer.accounting))
@@ -38,6 +39,8 @@ def _list_blocks(answer: AnswerView, path: TablePath, complete: bool) -> list[st
 
     further_blocks = []
     for name, table in answer.tables.items():
+        if table.kind in DISPLAY_TABLES and not (complete and table.names):
+            continue
         if (answer.is_covariance(name) or table.kind == CURVE) and not complete:
             lines.append(f"Not shown: the table '{name}'.")
         else:

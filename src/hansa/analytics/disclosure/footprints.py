@@ -22,7 +22,7 @@ import numpy as np
 from hansa.analytics.factors.labels import encode_levels, factorize
 from hansa.analytics.factors.query import FactorQuery
 from hansa.analytics.query import Query, State, Sums, get_weights
-from hansa.analytics.table import SITE, Label, Table
+from hansa.analytics.table import SITE, SITE_ALIAS, Label, Table
 from hansa.analytics.vectors import Shapes
 from hansa.core.disclosure.tallies import count_people
 from hansa.core.party import Party
@@ -45,6 +45,9 @@ _CHECKSUMS: Final = "@checksums"
 _SIZES: Final = "@checksum sizes"
 _ABSTENTIONS: Final = "@without checksums"
 
+FLAG_CODES: Final = (0, 1, 2)
+"""The values that a flag may have to get counts per level. The footprints are sent before its values are known."""
+
 GROUPED_TABLE: Final = 0
 GROUP_SIZES: Final = 1
 OTHER: Final = 2
@@ -65,6 +68,7 @@ class Footprint(msgspec.Struct, frozen=True, omit_defaults=True):
         has_own_line: whether the answer has a line for the column, which can be rounded alone.
         is_derived: whether the plan defines the column.
         path: the names of the analyses that lead to the answer.
+        counted_variable: the covariate whose counts per level give this sum away; empty if the estimates do.
     """
 
     column: str
@@ -75,6 +79,7 @@ class Footprint(msgspec.Struct, frozen=True, omit_defaults=True):
     has_own_line: bool = False
     is_derived: bool = False
     path: tuple[str, ...] = ()
+    counted_variable: str = ""
 
 
 class _Sum(NamedTuple):
@@ -83,6 +88,7 @@ class _Sum(NamedTuple):
     column: str
     other: str = ""
     level: int | None = None
+    counted_variable: str = ""
 
 
 async def derive_key(me: Party) -> bytes:
@@ -98,6 +104,7 @@ class FootprintLayout:
     query: Query
     state: State
     min_rows: int
+    has_level_counts: bool = False
 
     @cached_property
     def _levels(self) -> Mapping[str, Sequence[Label]]:
@@ -130,11 +137,22 @@ class FootprintLayout:
             is_solvable = self._facts.is_linear_model or len(covariates) == 1
             columns = [name for name in columns if name not in covariates]
             others = covariates if is_solvable else []
+            if self.has_level_counts:
+                sums += [term for name in covariates for term in self._list_counted_sums(name, columns)]
 
         for other in others:
             levels: Sequence[int | None] = range(len(self._levels[other])) if other in self._levels else [None]
             sums += [_Sum(name, other, level) for name in columns if name != other for level in levels]
         return sums
+
+    def _list_counted_sums(self, covariate: str, outcomes: Sequence[str]) -> list[_Sum]:
+        """Return the sums that the people and events per level of a model's covariate would give away."""
+        if covariate in (SITE, SITE_ALIAS):
+            return []
+
+        levels = range(len(self._levels.get(covariate, FLAG_CODES)))
+        totals = [_Sum(name, counted_variable=covariate) for name in (covariate, *outcomes)]
+        return totals + [_Sum(name, covariate, level, covariate) for name in outcomes for level in levels]
 
     @property
     def _buckets(self) -> int:
@@ -164,9 +182,12 @@ class FootprintLayout:
         row_secrets, person_secrets, fractions = _identify_rows(table, key or b"")
         buckets = (person_secrets % np.uint64(self._buckets)).astype(np.intp)
         read_values = cache(partial(_read_values, table))
-        read_levels = cache(lambda name: encode_levels(table, name, self._levels[name]))
 
-        for index, (column, other, level) in enumerate(self.sums):
+        @cache
+        def read_levels(name: str) -> Array:
+            return encode_levels(table, name, self._levels[name]) if name in self._levels else read_values(name)
+
+        for index, (column, other, level, _) in enumerate(self.sums):
             factors = weights
             is_hidden_site_term = self.query.adjusts_for_site and table.is_site(other)
             if is_hidden_site_term or (other and not _was_read(table, other)):
@@ -209,8 +230,18 @@ class FootprintLayout:
         elif (reveals == "lines" and self._grouping) or (reveals == "counts" and self._levels):
             rank = GROUPED_TABLE
 
-        within = term.other if term.level is None else f"{term.other}={self._levels[term.other][term.level]}"
-        return Footprint(term.column, rank, round(people, 6), checksums, within, reveals == "lines", is_derived)
+        levels = self._levels.get(term.other, FLAG_CODES)
+        within = term.other if term.level is None else f"{term.other}={levels[term.level]}"
+        return Footprint(
+            term.column,
+            rank,
+            round(people, 6),
+            checksums,
+            within,
+            reveals == "lines",
+            is_derived,
+            counted_variable=term.counted_variable,
+        )
 
 
 def _identify_rows(table: Table, key: bytes) -> tuple[Array, Array, Array]:

@@ -22,6 +22,7 @@ from hansa.analytics.disclosure.footprints import GROUP_SIZES, MODULUS, WITH_GAP
 from hansa.analytics.disclosure.rounding import round_answer, round_notes
 from hansa.analytics.query import Answer
 from hansa.core.tensor import Array
+from hansa.presentation.answer_view import FULL_CURVE
 
 _Path: TypeAlias = tuple[str, ...]
 
@@ -61,7 +62,7 @@ def merge_groups(groups: Mapping[str, Outcome]) -> list[Footprint]:
             has_gap = own.column in gaps if own.has_own_line else bool(gaps)
             footprint = replace(own, rank=WITH_GAPS) if has_gap else own
             merged.append(replace(footprint, within=f"{label}, {footprint.within}"))
-            terms_by_sum[footprint.path, footprint.column, footprint.within].append(footprint)
+            terms_by_sum[footprint.path, footprint.column, footprint.within, own.counted_variable].append(footprint)
 
     for terms in terms_by_sum.values():
         checksums = [sum(bucket) % MODULUS for bucket in zip(*(term.checksums for term in terms), strict=False)]
@@ -104,7 +105,7 @@ def round_near_sums(outcome: Outcome, min_rows: int, earlier: Sequence[Footprint
         line = footprint.column if footprint.has_own_line else ""
         members[footprint.rank, _Unit(footprint.path, line)].append(index)
 
-    comparison = _Comparison(footprints, min_rows)
+    comparison = Comparison(footprints, min_rows)
     widths = {key: np.nan_to_num(comparison.people[indices]).max() for key, indices in members.items()}
     is_exact = np.arange(len(footprints)) < len(earlier)
     causes: dict[_Path, dict[str, Footprint]] = defaultdict(dict)
@@ -126,7 +127,7 @@ def round_near_sums(outcome: Outcome, min_rows: int, earlier: Sequence[Footprint
 
 
 @final
-class _Comparison:
+class Comparison:
     """The footprints of a run as arrays, since a large study has thousands."""
 
     def __init__(self, footprints: Sequence[Footprint], min_rows: int) -> None:
@@ -197,6 +198,9 @@ def _round_at(answer: Answer, path: _Path, lines: Sequence[str], reason: str) ->
     if path and path[0] in answer.tables:
         table = _round_at(answer.tables[path[0]], path[1:], lines, reason)
         return replace(answer, tables={**answer.tables, path[0]: table})
+
+    # Even in a rounded curve, the times of the steps would tell when the one person who is left out had an event.
+    answer = replace(answer, tables={name: table for name, table in answer.tables.items() if table.kind != FULL_CURVE})
 
     # Beside 165 events in all rows, even a rounded 160 would tell that the one person who is left out had an event.
     if "events" in answer.notes:

@@ -6,15 +6,20 @@ from collections.abc import Mapping
 from typing import Final, Self
 
 import numpy as np
+from msgspec.structs import replace
 
+from hansa.analytics.cluster_robust import CLUSTERED
 from hansa.analytics.disclosure.flags import find_flag_values
+from hansa.analytics.disclosure.footprints import FLAG_CODES
 from hansa.analytics.factors.labels import format_level
 from hansa.analytics.factors.query import Design
 from hansa.analytics.formulas.coding import DesignColumn
 from hansa.analytics.formulas.splines import Spline
 from hansa.analytics.formulas.variables import Variable
+from hansa.analytics.inference import level_counts
 from hansa.analytics.inference.design_matrix import RegressionQuery
 from hansa.analytics.inference.model_cells import FLAG_VALUES, Finding, ModelCells, Outcome
+from hansa.analytics.inference.model_display import MODELS_RISK, add_risk_ratios, add_term_order
 from hansa.analytics.inference.model_output import protect
 from hansa.analytics.query import CHECKS_INFERENCE, Answer, State, Sums, get_min_rows, read_peers
 from hansa.analytics.table import SITE, SITE_ALIAS, Table
@@ -27,7 +32,8 @@ from hansa.privacy import phrases
 
 THREAT_MODEL: Final = ThreatModel(
     "The server sees a model's two-way counts of factors, flags and events, even small ones, and is trusted to hide the"
-    f" lines that would imply those. {phrases.ADJUSTS_FOR_SITE} shows the server each site's sums of the outcome and the"
+    " lines that would imply those. The parties see the people and events per level of a factor without a small count."
+    f" {phrases.ADJUSTS_FOR_SITE} shows the server each site's sums of the outcome and the"
     " covariates, and shows every party each site's coefficient, even where the answer hides them.",
     extends="hansa.analytics.factors.query",
     only_if={phrases.ADJUSTS_FOR_SITE: lambda run: run.component._list_site_variables()},
@@ -97,14 +103,16 @@ class CheckedModel(RegressionQuery):
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
         if FLAG_VALUES in state:
+            state = self._record_level_counts(state, total)
             state = self._judge_cells(state, total).write(state)
 
         result = self._complete_round(state, total, super().next(state, total))
         if isinstance(result, Answer):
-            return protect(self._add_curves(result, state), Finding.read(state))
+            answer = protect(self._add_curves(result, state), Finding.read(state))
+            return self._prepare_display(answer, state)
 
         is_summary_round = "centre" in result and "centre" not in state
-        return self._request_counts(result, total) if is_summary_round else result
+        return self._request_counts(self._record_outcome(result, total), total) if is_summary_round else result
 
     def _complete_round(self, state: State, total: Sums, result: State | Answer) -> State | Answer:
         """Return a round's result with whatever a subclass adds before the answer is protected."""
@@ -114,6 +122,7 @@ class CheckedModel(RegressionQuery):
         """Return the answer of this model by group with the tests of interaction."""
         from hansa.analytics.inference.interaction import add_interaction_tests
 
+        answer = replace(answer, tables=level_counts.hide_complements(answer.tables, len(answer.rows)))
         return add_interaction_tests(answer, self, levels)
 
     def _add_curves(self, answer: Answer, state: State) -> Answer:
@@ -136,9 +145,58 @@ class CheckedModel(RegressionQuery):
         )
         return curves.add_to(answer)
 
+    def _prepare_display(self, answer: Answer, state: State) -> Answer:
+        """Return a protected answer with what its table and its forest plot show beside the estimates."""
+        columns = self._list_design_columns(self._read_design(state))
+        if MODELS_RISK in state and (self.model_settings.robust or CLUSTERED in state):
+            answer = add_risk_ratios(answer)
+        if level_counts.PASSED in state:
+            answer = level_counts.add_counts(answer, columns, state[level_counts.PASSED])
+        return add_term_order(answer, self._formula.terms, columns)
+
+    def _record_outcome(self, state: State, summary: Sums) -> State:
+        """Return the state after the summary round, with what :meth:`_prepare_display` needs to know of the outcome."""
+        design = self._read_design(state)
+        is_binary = self._find_flags(design, summary)[-1].tolist() == [0, 1]
+        has_offset = len(self._name_numbers()) > 1
+        if self.model_settings.family == "poisson" and is_binary and not has_offset:
+            state = {**state, MODELS_RISK: np.ones(())}
+
+        # Plain counts would not be those of a weighted estimate.
+        is_weighted = np.max(summary.get("weighted", 0)) > 0.5
+        if is_weighted or not read_peers(summary).support(WireFeature.LEVEL_COUNTS):
+            return state
+
+        moments = decode_moments(summary["moments"])
+        rows = moments.weight[0]
+        events = summary.get("died", level_counts.ABSENT)
+        if is_binary:
+            events = rows * moments.mean[len(self._list_design_columns(design))]
+        return {**state, level_counts.TOTALS: np.rint([rows, events])}
+
+    def _record_level_counts(self, state: State, total: Sums) -> State:
+        """Return the state with the people and events per level that may be shown."""
+        if level_counts.TOTALS not in state:
+            return state
+
+        cells = self._list_cells(state)
+        flag_values = dict(zip(self._formula.variables, state[FLAG_VALUES][:-1].tolist(), strict=True))
+        variables = []
+        for variable in self._list_column_variables():
+            low, high = flag_values[variable]
+            is_coded_flag = high == low + 1 and {low, high} <= set(FLAG_CODES)
+            if (variable in cells.factors or is_coded_flag) and variable not in self._list_site_variables():
+                variables.append(variable)
+
+        counts = level_counts.select_counts(cells, variables, state[level_counts.TOTALS], total)
+        return {**state, level_counts.PASSED: counts}
+
+    def _needs_judging(self, total: Sums) -> bool:
+        return get_min_rows(total) > 1 or self.adjusts_for_site
+
     def _request_counts(self, state: State, summary: Sums) -> State:
         """Return the state after the summary round, with the request for the counts if the model has cells."""
-        if get_min_rows(summary) <= 1 and not self.adjusts_for_site:
+        if not self._needs_judging(summary) and level_counts.TOTALS not in state:
             return state
 
         design = self._read_design(state)
@@ -199,6 +257,9 @@ class CheckedModel(RegressionQuery):
         return {**sums, "hides site": np.asarray(hides_site)}
 
     def _judge_cells(self, state: State, total: Sums) -> Finding:
+        if not self._needs_judging(total):
+            return Finding()
+
         cells = self._list_cells(state)
         hidden_sites = self._list_site_variables() if total["hides site"] > 0.5 else []
         finding = cells.judge(total, hidden_sites)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, NamedTuple, final
 
 import numpy as np
 
 from hansa.analytics.inference.binned_rows import CENSORED, COMPETED, DIED, CurveRows
-from hansa.analytics.inference.curve_thinning import TRANSITIONS, CurvePoints
+from hansa.analytics.inference.curve_thinning import TRANSITIONS, CurvePoints, FigurePoints
 from hansa.analytics.query import CHECKS_INFERENCE, SUPPRESSED, Sums, get_suppressed
 from hansa.analytics.table import Table
 from hansa.core.disclosure import Cells, Steps, Support
@@ -45,6 +45,13 @@ def read_thinning(total: Sums, shape: tuple[int, int]) -> Thinning:
     return Thinning(get_suppressed(total, "steps", shape), has_small_step, np.zeros(shape, bool))
 
 
+def read_figure_thinning(total: Sums, shape: tuple[int, int]) -> Array | None:
+    """Return the mask of the points that a figure omits; None if they need a check that the run could not make."""
+    if CHECKS_INFERENCE not in total:
+        return np.zeros(shape, bool)
+    return total.get(SUPPRESSED + "figure points")
+
+
 def find_few_early_events(total: Sums, n_groups: int) -> Array:
     """Return the mask of the groups in which the area under the curve would reveal the times of a few events."""
     by_cause = [get_suppressed(total, f"{cause}s before the horizon", (n_groups,)) for cause in _CAUSES]
@@ -74,9 +81,8 @@ class CurveSteps:
         occurs = {"entry": self.has_entry, "competing event": self.has_competing}
         return [name for name in TRANSITIONS if occurs.get(name, True)]
 
-    def declare(self, horizon: float | None) -> list[Support[Table]]:
-        """Return the supports of the curves, of the counts below them, and of the areas up to a ``horizon``."""
-        points = CurvePoints(
+    def _declare_points(self) -> CurvePoints:
+        return CurvePoints(
             "points",
             self.times,
             self.n_groups,
@@ -87,7 +93,21 @@ class CurveSteps:
             # A machine that can read a plan with competing events also has this support.
             wire_feature=None if self.has_competing else WireFeature.CURVE_POINTS,
         )
-        supports: list[Support[Table]] = [points]
+
+    def declare_figure(self, all_times: Sequence[float]) -> Support[Table]:
+        """Return the support of the curves at ``all_times``, which include the reported ones."""
+        return FigurePoints(
+            "figure points",
+            reported=self._declare_points(),
+            fine=replace(self, times=all_times)._declare_points(),
+            is_fixed=True,
+            guards_inference=True,
+            wire_feature=WireFeature.FULL_CURVES,
+        )
+
+    def declare(self, horizon: float | None) -> list[Support[Table]]:
+        """Return the supports of the curves, of the counts below them, and of the areas up to a ``horizon``."""
+        supports: list[Support[Table]] = [self._declare_points()]
 
         # These thin each series on its own, from its start. They decide where the support above does not apply.
         shape = (self.n_groups, len(self.times))

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from bisect import bisect
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, NamedTuple, final
 
 import numpy as np
@@ -70,13 +70,13 @@ class CurvePoints(Support[Table]):
     def assess(self, tally: Array, criteria: Criteria) -> Array:
         finding = self.pass_all()
         for group, counts in enumerate(tally.swapaxes(0, 1)):
-            for mask, points in zip(finding, self._choose_points(counts, tally, criteria), strict=True):
+            for mask, points in zip(finding, self.choose_points(counts, tally, criteria), strict=True):
                 mask[group, points] = True
 
         finding[:2] = ~finding[:2]
         return finding
 
-    def _choose_points(self, counts: Array, tally: Array, criteria: Criteria) -> tuple[list[int], list[int], list[int]]:
+    def choose_points(self, counts: Array, tally: Array, criteria: Criteria) -> tuple[list[int], list[int], list[int]]:
         """Return the points at which one group has an exact estimate, those with counts, and those with a rounded estimate."""
         table_times = list_table_times(self.times)
         at_risk, events, competing, censored, entered = counts
@@ -114,6 +114,59 @@ class CurvePoints(Support[Table]):
         return np.zeros((3, self.n_groups, len(self.times)), bool)
 
 
+@final
+@dataclass(frozen=True)
+class FigurePoints(Support[Table]):
+    """The points of the curves in a figure: those of the table, and as many other times as keep their distance from these.
+
+    The finding is the mask of the omitted points, shape (groups, times).
+
+    Args:
+        reported: the support of the table.
+        fine: the same for all times, which include the reported ones.
+    """
+
+    reported: CurvePoints
+    fine: CurvePoints
+
+    @property
+    def tally_shape(self) -> tuple[int, ...]:
+        return (*self.fine.tally_shape[:-1], len(self.reported.times) + len(self.fine.times))
+
+    def tally(self, source: Table) -> Array:
+        return np.concatenate([self.reported.tally(source), self.fine.tally(source)], axis=-1)
+
+    def assess(self, tally: Array, criteria: Criteria) -> Array:
+        is_omitted = ~self.pass_all()
+        for group in range(self.fine.n_groups):
+            is_omitted[group, self._choose_points(tally, group, criteria)] = False
+        return is_omitted
+
+    def _choose_points(self, tally: Array, group: int, criteria: Criteria) -> list[int]:
+        reported_tally, fine_tally = np.split(tally, [len(self.reported.times)], axis=-1)
+        at_risk, events, competing, _, _ = fine_tally[:, group]
+        positions = np.searchsorted(self.fine.times, self.reported.times)
+
+        def add_points(table: CurvePoints, candidates: Sequence[int], *causes: Array) -> list[int]:
+            in_table, _, _ = table.choose_points(reported_tally[:, group], reported_tally, criteria)
+            cumulative = np.column_stack(causes).cumsum(axis=0)
+            never_flat = np.zeros(len(events), bool)
+            return _keep_apart(candidates, cumulative, never_flat, criteria.min_rows, {}, positions[in_table].tolist())
+
+        is_candidate = np.rint(at_risk) >= criteria.min_rows
+        is_candidate[positions] = False
+        candidates = np.flatnonzero(is_candidate).tolist()
+
+        of_all_causes = replace(self.reported, has_competing=False)
+        points = add_points(of_all_causes, [*candidates[-1:], *candidates], events + competing)
+        if not self.reported.has_competing:
+            return points
+        return add_points(self.reported, [point for point in points if is_candidate[point]], events, competing)
+
+    def pass_all(self) -> Array:
+        return np.zeros((self.fine.n_groups, len(self.fine.times)), bool)
+
+
 def _rank_points(table_times: Sequence[int], has_enough_at_risk: Array) -> list[int]:
     """Return all points, the most wanted first. One with too few rows at risk is suppressed anyway, and must displace none."""
     in_table = [point for point in table_times if has_enough_at_risk[point]]
@@ -123,7 +176,7 @@ def _rank_points(table_times: Sequence[int], has_enough_at_risk: Array) -> list[
 
 
 def _keep_apart(
-    candidates: Sequence[int], cumulative: Array, may_be_flat: Array, min_rows: int, risk_table: Mapping[int, Array]
+    candidates: Sequence[int], cumulative: Array, may_be_flat: Array, min_rows: int, risk_table: Mapping[int, Array], settled: Sequence[int] = ()
 ) -> list[int]:
     """Return the candidates whose counts differ by ``min_rows`` from zero and from those of each one that was kept before.
 
@@ -134,9 +187,10 @@ def _keep_apart(
         min_rows: the least difference.
         risk_table: for some points, the counts of all groups, shape (groups, kinds of counts). A difference of zero between
             two of them passes if another group has ``min_rows`` there, which makes it an inner zero of that table.
+        settled: the points that are kept in any case, with which the result begins.
     """
-    kept = []
-    in_time_order: list[int] = []
+    kept = list(settled)
+    in_time_order = sorted(settled)
     for point in candidates:
         position = bisect(in_time_order, point)
         neighbours = in_time_order[max(position - 1, 0) : position + 1]

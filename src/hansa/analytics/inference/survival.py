@@ -68,6 +68,7 @@ from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.query_facts.record import QueryFacts, drop_unset
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, RunError
+from hansa.presentation.answer_view import FULL_CURVE
 
 THREAT_MODEL: Final = ThreatModel(
     "The server sees each group's pooled number of events, of censored rows and of entering rows at and between the"
@@ -121,7 +122,8 @@ class Survival(Weightable, FactorQuery):
         event_value: the value or values of ``event`` that are the event; all others are censored. Not needed for 0/1,
             booleans, or an unambiguous pair such as alive/dead.
         interval: the scale of the confidence intervals: ``"linear"``, or ``"log-log"`` as in lifelines.
-        report_at: the strictly increasing times at which to report the curve. By default, those of the grid or of the events.
+        report_at: the strictly increasing times of the answer's rows. By default, those of the grid or of the events. The
+            figure draws those in any case, from the table ``full_curve``.
         horizon: the time up to which the restricted mean survival is taken; None for no restricted mean.
         entry: the column with the time after which a row is at risk (left truncation); None if all are from the start.
         strata: the column or columns within which a further, stratified log-rank test compares the groups. With ``"site"``
@@ -198,6 +200,11 @@ class Survival(Weightable, FactorQuery):
     @property
     def _has_competing(self) -> bool:
         return self.competing is not None
+
+    @property
+    def _has_unreported_times(self) -> bool:
+        reports_whole_grid = bool(self.grid) and set(self.grid) <= set(self.report_at)
+        return bool(self.report_at) and not reports_whole_grid
 
     @property
     def _always_needs_rows(self) -> bool:
@@ -335,6 +342,8 @@ class Survival(Weightable, FactorQuery):
             has_entry=self.entry is not None,
             has_competing=self._has_competing,
         )
+        if self._has_unreported_times:
+            supports.append(steps.declare_figure(sorted({*self.grid, *self.report_at})))
         return [*supports, *steps.declare(self.horizon)]
 
     def _compute_sums(self, table: Table, design: Design, state: State) -> Sums:
@@ -572,9 +581,22 @@ class Survival(Weightable, FactorQuery):
             remarks=remarks,
             texts=arrange_columns(groups, texts),
             kind="survival",
-            tables={"summary": summary},
+            tables={"summary": summary, **self._tabulate_for_figure(report, groups, state, total)},
         )
         return round_for_clusters(answer) if cluster_counts.needs_rounding(total) else answer
+
+    def _tabulate_for_figure(
+        self, report: CurveReport, groups: Sequence[str], state: State, total: Sums
+    ) -> dict[str, Answer]:
+        """Return the further table with the curves at all times; none if the answer's own table has all that may be shown."""
+        if not self._has_unreported_times:
+            return {}
+
+        times = np.union1d(self.grid or state["times"], self.report_at)
+        is_thinned = curve_checks.read_figure_thinning(total, (len(groups), len(times)))
+        if is_thinned is None:
+            return {}
+        return {FULL_CURVE: report.tabulate_full_curves(groups, np.searchsorted(report.axis, times), is_thinned)}
 
     def _describe_clusters(self, state: State, total: Sums) -> list[str]:
         """Return the remarks on how the intervals and tests treat the rows of one person or cluster."""

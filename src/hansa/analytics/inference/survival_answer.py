@@ -10,12 +10,14 @@ from typing import Any, final
 
 import numpy as np
 
+from hansa.analytics.factors.labels import format_level
 from hansa.analytics.inference import kaplan_meier
 from hansa.analytics.inference.curve_checks import Thinning
 from hansa.analytics.inference.curve_thinning import list_table_times
 from hansa.analytics.inference.kaplan_meier import AT_TIMES, BEFORE_TIMES, LifeTable, Variances
 from hansa.analytics.query import Answer
 from hansa.core.tensor import Array
+from hansa.presentation.answer_view import FULL_CURVE
 from hansa.presentation.rounded_numbers import MARK
 
 
@@ -99,6 +101,25 @@ class CurveReport:
         if (has_small_step & ~lacks_at_risk).any():
             remarks.append("The counts of events and censored rows are shown only in steps of at least min_rows.")
         return series, remarks
+
+    def tabulate_full_curves(self, prefixes: Sequence[str], listed: Array, is_thinned: Array) -> Answer:
+        """Return the estimates and limits for a figure, at those of the ``listed`` times at which some group has one."""
+        is_omitted = is_thinned | self._is_hidden[:, listed]
+        has_row = ~is_omitted.all(axis=0)
+
+        names = ("incidence" if self.has_competing else "survival", "low", "high")
+        series = {}
+        for name, values in zip(names, self._curves, strict=True):
+            series[name] = np.where(is_omitted, np.nan, values[:, listed])[:, has_row]
+
+        remarks = []
+        if is_thinned.any():
+            remarks.append("To protect individuals, each step combines several events, and is drawn after the last.")
+        elif self.table.died[BEFORE_TIMES].any():
+            remarks.append("Each step combines the events of an interval, and is drawn at its end.")
+
+        labels = [format_level(time) for time in self.axis[listed][has_row].tolist()]
+        return Answer.of(labels, arrange_columns(prefixes, series), remarks=remarks, kind=FULL_CURVE)
 
     def fill_gaps(
         self, series: Mapping[str, Array], listed: Array, thinning: Thinning, step: float

@@ -27,6 +27,7 @@ from hansa.analytics.inference.model_output import CHOSEN_CLUSTERS, LAST_DIGITS,
 from hansa.analytics.inference.newton import INTERCEPT
 from hansa.analytics.inference.regression import Regression
 from hansa.analytics.multilevel import pooling
+from hansa.analytics.multilevel.site_counts import add_site_columns
 from hansa.analytics.p_values import compute_q, run_chi_squared_test, tabulate_coefficients
 from hansa.analytics.query import Answer, Query
 from hansa.analytics.table import SITE, SITE_ALIAS, Table
@@ -126,6 +127,9 @@ class MetaAnalysis(Selectable, CompoundQuery):
         tables = {}
         for term in self._list_terms(fits, coding):
             tables[term] = self._pool_term(term, fits, coding)
+
+        models = {site_fit.site: site_fit.answer for site_fit in fits}
+        tables = {term: add_site_columns(table, term, models, len(outcomes.sites)) for term, table in tables.items()}
 
         pooled_tables = [table for table in tables.values() if table.rows]
         if not pooled_tables:

@@ -213,7 +213,8 @@ class QuerySetup:
     def plan_footprints(self, state: PublicState) -> FootprintLayout | None:
         """Return the footprints that accompany a round's sums; None if the round has none."""
         if state.sends_footprints and state.counts_rows and self.checks_outputs:
-            return FootprintLayout(self.query, state.query, self.min_rows)
+            has_level_counts = state.peers.support(WireFeature.LEVEL_COUNTS)
+            return FootprintLayout(self.query, state.query, self.min_rows, has_level_counts)
         return None
 
     def plan_census(self, state: PublicState, parties: int) -> Census | None:

@@ -8,9 +8,10 @@ import textwrap
 from collections.abc import Sequence
 from typing import Final
 
-from hansa.presentation.answer_view import AnswerView
+from hansa.presentation.answer_view import DISPLAY_TABLES, AnswerView
 from hansa.presentation.effects import make_model_table
 from hansa.presentation.exports.sheets import Sheet, list_sheets, make_sheet
+from hansa.presentation.model_layout import arrange_model
 from hansa.presentation.number_formats import DASH, explain_mark, format_cell
 
 _PREAMBLE: Final = r"% Needs \usepackage{booktabs} and \usepackage{longtable}."
@@ -64,10 +65,14 @@ def render_latex(answer: AnswerView) -> str:
     tables_by_path = dict(answer.walk())
     blocks = [_PREAMBLE]
     for sheet in list_sheets(answer):
-        model_table = make_model_table(tables_by_path[sheet.path])
+        table = arrange_model(tables_by_path[sheet.path])
+        if table.kind in DISPLAY_TABLES:
+            continue
+
+        model_table = make_model_table(table)
         if model_table is not None:
             blocks.append(_render_sheet(make_sheet(model_table), f"{sheet.title}: estimates"))
-        blocks.append(_render_sheet(sheet, sheet.title))
+        blocks.append(_render_sheet(make_sheet(table, sheet.path), sheet.title))
     return "\n\n".join(blocks) + "\n"
 
 

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from hansa.presentation.answer_view import AnswerView, TablePath, format_path
+from hansa.presentation.answer_view import TERM_ORDER, AnswerView, TablePath, format_path
 
 _MAIN_TITLE: Final = "answer"
 _MAX_STEM_LENGTH: Final = 56
@@ -61,6 +61,9 @@ def list_sheets(answer: AnswerView) -> list[Sheet]:
     """Return an answer's table and all nested ones, except those that only hold further tables."""
     sheets = []
     for path, table in answer.walk():
+        if table.kind == TERM_ORDER:
+            continue
+
         sheet = make_sheet(table, path)
         if sheet.rows or sheet.notes or sheet.remarks or not table.tables:
             sheets.append(sheet)

@@ -150,7 +150,7 @@ def _draw(answer: AnswerView, rows: Sequence[_Row], last_heading: str, footer: S
     # The columns of text stand beside the axes. Their edges are in points from the axes' left edge.
     heading = f"{name_scale(answer)} (95% CI)"
     labels = [make_label(row.effect.label, _MAX_LABEL_LENGTH) for row in rows]
-    left = -16 - max(map(estimate_width, labels))
+    left = _draw_counts(axes, rows) - max(map(estimate_width, labels))
     interval_edge = _PLOT_WIDTH + 20 + max(map(estimate_width, [heading, *(row.effect.text for row in rows)]))
     right = interval_edge + max(56, 14 + max(estimate_width(row.last_cell) for row in rows))
 
@@ -161,17 +161,39 @@ def _draw(answer: AnswerView, rows: Sequence[_Row], last_heading: str, footer: S
     write_row(-1.2, ("", heading, last_heading), "bold")
     axes.plot([left / _PLOT_WIDTH, right / _PLOT_WIDTH], [1, 1], "k", linewidth=0.8, transform=axes.transAxes)
 
-    gap = 0.0
-    for index, (row, label) in enumerate(zip(rows, labels, strict=True)):
-        if row.is_pooled:
-            gap = 0.4  # sets the pooled rows apart from the sites
+    for y, row, label in zip(_place_rows(rows), rows, labels, strict=True):
         is_bold = row.is_pooled or row.effect.is_heading
-        write_row(index + gap, (label, row.effect.text, row.last_cell), "bold" if is_bold else "normal")
-        _draw_estimate(axes, row, index + gap, limits, is_ratio)
+        write_row(y, (label, row.effect.text, row.last_cell), "bold" if is_bold else "normal")
+        _draw_estimate(axes, row, y, limits, is_ratio)
     axes.set(ylim=(len(rows), -0.7), yticks=[])
 
     for index, line in enumerate(filter(None, footer)):
         write_below(axes, left, 52 + 16 * index, line)
+
+
+def _place_rows(rows: Sequence[_Row]) -> list[float]:
+    """Return the height of each row, with a gap that sets the pooled rows apart from the sites."""
+    first_pooled = next((index for index, row in enumerate(rows) if row.is_pooled), len(rows))
+    return [index if index < first_pooled else index + 0.4 for index in range(len(rows))]
+
+
+def _draw_counts(axes: Axes, rows: Sequence[_Row]) -> float:
+    """Write the events and people of both arms to the left of the axes, and return where the labels must end."""
+    edge = -16.0
+    level_cells = [row.effect.counts[0] for row in rows]
+    reference_cells = [row.effect.counts[1] for row in rows]
+    if not any(level_cells):
+        return edge
+
+    unit = "events/N" if any("/" in cell for cell in level_cells) else "N"
+    write = partial(axes.text, ha="right", transform=axes.get_yaxis_transform())
+    for heading, cells in (("Reference", reference_cells), ("Exposed", level_cells)):
+        write(edge / _PLOT_WIDTH, -1.7, heading, weight="bold")
+        write(edge / _PLOT_WIDTH, -1.0, unit, weight="bold")
+        for y, cell in zip(_place_rows(rows), cells, strict=True):
+            write(edge / _PLOT_WIDTH, y + 0.2, cell)
+        edge -= 16 + max(map(estimate_width, [heading, *cells]))
+    return edge
 
 
 def _draw_estimate(axes: Axes, row: _Row, y: float, limits: tuple[float, float], is_ratio: bool) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from hansa.presentation.answer_view import AnswerView
+from hansa.presentation.answer_view import FULL_CURVE, AnswerView
 from hansa.presentation.number_formats import format_cell, state_p_value
 from hansa.presentation.plots.chart import (
     FAINT,
@@ -28,6 +28,7 @@ _MAX_REPORTED_TIMES: Final = 12
 """So few times were chosen by the plan, so the table shows all of them that fit."""
 _PLOT_WIDTH: Final = 400
 _PLOT_HEIGHT: Final = 220
+_MIN_COLUMN_WIDTH: Final = 36
 _ROW_HEIGHT: Final = 15
 _MAX_NAME_LENGTH: Final = 28
 _MAX_MARKERS: Final = 25
@@ -71,11 +72,11 @@ def _draw(
     answer: AnswerView, kind: _Curve, times: Sequence[float], groups: Mapping[str, str], x_label: str, axes: Axes
 ) -> None:
     """Draw the curves and the table. ``groups`` has each group's name by the prefix of its columns."""
-    is_stepped = all(_has_events_only_at_its_times(answer, kind, prefix) for prefix in groups)
+    is_stepped, note = _choose_style(answer, kind, list(groups))
     for index, prefix in enumerate(groups):
         style = get_line_style(index)
         curve, low, high = (
-            _trace(times, answer.get_column(prefix + name), is_stepped, kind.start)
+            _trace(*_read_points(answer, prefix + name), is_stepped, kind.start)
             for name in (kind.column, "low", "high")
         )
         has_markers = not is_stepped and len(curve) <= _MAX_MARKERS
@@ -96,24 +97,49 @@ def _draw(
         axes.annotate(f"{kind.test} {state_p_value(p_value)}", (8, height), xycoords="axes points")
 
     table = [(name, answer.get_column(f"{prefix}at_risk")) for prefix, name in groups.items()]
-    note = "" if is_stepped else "Straight lines join the estimates at the reported times."
     _draw_numbers_at_risk(axes, times, table, note)
+
+
+def _choose_style(answer: AnswerView, kind: _Curve, prefixes: Sequence[str]) -> tuple[bool, str]:
+    """Return whether the curves are drawn as steps, and the note on what that simplifies."""
+    if FULL_CURVE in answer.tables:
+        return True, " ".join(answer.tables[FULL_CURVE].remarks)
+    if all(_has_events_only_at_its_times(answer, kind, prefix) for prefix in prefixes):
+        return True, ""
+    if len(answer.rows) > _MAX_MARKERS:
+        return True, "A step may combine several events, and is drawn after the last."
+    return False, "Straight lines join the estimates at the reported times."
+
+
+def _read_points(answer: AnswerView, column: str) -> tuple[list[float], list[float]]:
+    """Return the times and values of a curve or a limit. The answer's own table adds its rounded estimates."""
+    points = {}
+    for table in (answer, answer.tables.get(FULL_CURVE, answer)):
+        for label, value in zip(table.rows, table.get_column(column), strict=True):
+            if not math.isnan(value):
+                points[float(label)] = value
+
+    times = sorted(points)
+    return times, [points[time] for time in times]
 
 
 def _draw_numbers_at_risk(
     axes: Axes, times: Sequence[float], table: Sequence[tuple[str, Sequence[float]]], note: str
 ) -> None:
     """Draw the time axis, and the table below it."""
-    round_times, end = lay_out_axis(times)
+    round_times, end = lay_out_axis([*times, axes.dataLim.x1])  # the curves may go on after the table
     start = round_times[0]
     positions = [_PLOT_WIDTH * (time - start) / (end - start) for time in times]
 
     # The answer has the numbers at risk only at its own times. They are the ticks if they suit; otherwise the table names them.
     has_few_times = len(times) <= _MAX_REPORTED_TIMES
     columns = choose_columns(times, prefers_round_times=not has_few_times)
+    columns = _drop_crowded(columns, positions)
     tick_times = [times[column] for column in columns]
     are_columns_ticks = len(columns) > 1 and (has_few_times or set(tick_times) <= set(round_times))
-    if not are_columns_ticks:
+    if are_columns_ticks:
+        tick_times += [time for time in round_times if time > times[-1] + (end - start) / 10]
+    else:
         tick_times = round_times
         table = [("at time", times), *table]
     axes.set_xticks(tick_times, [number(time, tick_times) for time in tick_times])
@@ -130,6 +156,15 @@ def _draw_numbers_at_risk(
 
     if note:
         write_below(axes, left, depth + _ROW_HEIGHT + 4, note, color=FAINT)
+
+
+def _drop_crowded(columns: Sequence[int], positions: Sequence[float]) -> list[int]:
+    """Return the columns that still fit side by side if the axis is longer than the table."""
+    spaced = list(columns[:1])
+    for column in columns[1:]:
+        if positions[column] - positions[spaced[-1]] >= _MIN_COLUMN_WIDTH:
+            spaced.append(column)
+    return spaced
 
 
 def _has_events_only_at_its_times(answer: AnswerView, kind: _Curve, prefix: str) -> bool:
@@ -171,7 +206,7 @@ def _trace(
     >>> _trace([2.0, 3.0], [0.5, math.nan], is_stepped=True, start=1.0)
     [(0.0, 1.0), (2.0, 1.0), (2.0, 0.5)]
     """
-    points = [(min(0.0, times[0]), start)]
+    points = [(min([0.0, *times]), start)]
     for time, value in zip(times, values, strict=True):
         if not 0 <= value <= 1:
             continue

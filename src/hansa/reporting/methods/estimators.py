@@ -7,6 +7,7 @@ from typing import Any, Final, TypeAlias
 
 from hansa.config.built_in_entries import QUERIES
 from hansa.presentation.answer_view import AnswerView
+from hansa.presentation.model_layout import RISK_RATIO
 from hansa.reporting.facts import format_setting, get_table, look_up
 
 Settings: TypeAlias = Mapping[str, Any]
@@ -95,6 +96,13 @@ def describe_clusters(query: Settings, answer: AnswerView) -> list[str]:
     if query.get("likelihood_ratio_tests"):
         sentence += ", and robust Wald tests took the place of likelihood-ratio tests"
     return [f"{sentence}."]
+
+
+def describe_risk_ratios(answer: AnswerView) -> list[str]:
+    """Return the sentence on a Poisson model of a binary outcome. Only its answer shows that the outcome is binary."""
+    if any(f"{RISK_RATIO}_low" in table.names and "coefficient" in table.names for _, table in answer.walk()):
+        return ["Its outcome was binary, so it estimated risk ratios (modified Poisson regression)."]
+    return []
 
 
 def describe_variable(name: str, variable: Settings) -> str:

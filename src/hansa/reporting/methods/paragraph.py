@@ -13,7 +13,13 @@ from hansa.presentation.answer_view import AnswerView
 from hansa.presentation.plots.choice import get_part_query
 from hansa.reporting import facts
 from hansa.reporting.methods.disclosure import Analysis, describe_disclosure
-from hansa.reporting.methods.estimators import Settings, describe_clusters, describe_estimator, describe_variable
+from hansa.reporting.methods.estimators import (
+    Settings,
+    describe_clusters,
+    describe_estimator,
+    describe_risk_ratios,
+    describe_variable,
+)
 
 
 def write_methods(run: SavedRun) -> list[str]:
@@ -32,6 +38,7 @@ def write_methods(run: SavedRun) -> list[str]:
         if analysis.answer.kind != "withheld":
             subject = f"The analysis “{analysis.name}”" if analysis.name else "The analysis"
             methods.append(f"{subject} computed {describe_estimator(analysis.query, variables)}.")
+            methods += describe_risk_ratios(analysis.answer)
             methods += describe_clusters(analysis.query, analysis.answer)
 
     answered = {analysis.name for analysis in analyses if analysis.answer.kind != "withheld"}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from hansa.core.plurals import format_count
-from hansa.presentation.answer_view import COLLECTIONS, AnswerView, TablePath, format_path
+from hansa.presentation.answer_view import COLLECTIONS, DISPLAY_TABLES, AnswerView, TablePath, format_path
 from hansa.presentation.effects import format_term
 from hansa.reporting.facts import format_setting
 
@@ -38,7 +38,7 @@ def list_withheld(answer: AnswerView, path: TablePath = (), *, may_suppress: boo
     entries = [(format_path(path) or "answer", " ".join(reasons))] if reasons else []
     for name, table in answer.tables.items():
         # Other further tables, such as those of tests, have empty cells by design, and share the gaps of the main one.
-        if answer.kind in COLLECTIONS or table.kind or name == "calibration":
+        if answer.kind in COLLECTIONS or table.kind not in ("", *DISPLAY_TABLES) or name == "calibration":
             entries += list_withheld(table, (*path, name), may_suppress=may_suppress)
     return entries
 
