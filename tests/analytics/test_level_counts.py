@@ -1,11 +1,10 @@
 """A forest plot's people and events equal those of the pooled rows, and pass the rules of a table."""
 
-
 import numpy as np
 import pytest
 
-from hansa.analytics.disclosure.footprints import FootprintLayout
 from hansa.analytics import Cox, MetaAnalysis, MixedModel, Regression, Statistics, Study
+from hansa.analytics.disclosure.footprints import FootprintLayout
 from hansa.analytics.rounds.setup import QuerySetup
 from hansa.core.wire_features import Peers
 from tests.analytics import simulation

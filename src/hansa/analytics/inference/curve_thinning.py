@@ -176,7 +176,12 @@ def _rank_points(table_times: Sequence[int], has_enough_at_risk: Array) -> list[
 
 
 def _keep_apart(
-    candidates: Sequence[int], cumulative: Array, may_be_flat: Array, min_rows: int, risk_table: Mapping[int, Array], settled: Sequence[int] = ()
+    candidates: Sequence[int],
+    cumulative: Array,
+    may_be_flat: Array,
+    min_rows: int,
+    risk_table: Mapping[int, Array],
+    settled: Sequence[int] = (),
 ) -> list[int]:
     """Return the candidates whose counts differ by ``min_rows`` from zero and from those of each one that was kept before.
 
