@@ -504,8 +504,7 @@ class Analysis(Protocol):
         while True:
             round = checkpoint.round + 1
             self._require_within_agreed_rounds(setup, round)
-            left_out = PublicState.from_tensors(checkpoint.state).left_out
-            setup = setup.narrow(left_out)
+            setup = setup.narrow(PublicState.from_tensors(checkpoint.state).left_out)
             state, exchange = await self._run_round(aggregation, me, setup, checkpoint, quorum)
             contributors = exchange.contributors
 
@@ -515,7 +514,7 @@ class Analysis(Protocol):
                 note = f"the query restarts with {len(contributors)} of {len(checkpoint.parties)} sites"
                 first_state = setup.make_first_state(state.peers)
                 result = server.NextRound(first_state, note=note)
-            elif state.requested or state.left_out != left_out:
+            elif state.requested or state.is_restarted:
                 result = server.NextRound(state, checkpoint.accounting)
             else:
                 total = unflatten(exchange.total, setup.list_shapes(state, len(contributors)))
@@ -596,7 +595,7 @@ class Analysis(Protocol):
 
             tallies = unflatten(exchange.total, setup.list_shapes(request, all_parties))
             state = server.add_findings(setup, state, tallies)
-            if state.requested or state.left_out != setup.left_out:  # a round has room for only one exchange of tallies
+            if state.requested or state.is_restarted:  # a round has room for only one exchange of tallies
                 return state, exchange
 
             checkpoint = replace(checkpoint, memory=dict(exchange.memory))

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
+from hansa.analytics.exclusions import ExclusionRule
+
 
 class Fit(msgspec.Struct, frozen=True, omit_defaults=True):
     """What a fit adds to the settings of its query. The two together determine the model's predictions.
@@ -13,7 +15,9 @@ class Fit(msgspec.Struct, frozen=True, omit_defaults=True):
         coefficients: their values, in the columns' own units.
         levels: the levels of each factor, as the fit has settled them.
         knots: all knots of each spline for which the formula leaves some to the pooled quantiles.
-        left_out: the variables and columns of the design matrix that the output checker has removed.
+        left_out: the columns of the design matrix that have no coefficient, because the others determine them.
+        exclusions: the rules by which the sites find the people whom the fit leaves out. They describe those people, so
+            only the analyses of the same run get them, and its answer has none.
     """
 
     names: list[str]
@@ -21,3 +25,4 @@ class Fit(msgspec.Struct, frozen=True, omit_defaults=True):
     levels: dict[str, list[float | str]] = {}
     knots: dict[str, list[float]] = {}
     left_out: list[str] = []
+    exclusions: list[ExclusionRule] = []

@@ -142,6 +142,8 @@ class Query(ABC):
     dynamic_range: ClassVar[int] = 0
     can_omit_columns: ClassVar[bool] = False
     reveals: ClassVar[Reveals] = "estimates"
+    _fits_columns_jointly: ClassVar[bool] = False
+    """Whether omitting a column would change the results for the others, so that only the analyst may do so."""
 
     @property
     def rounds(self) -> int:
@@ -211,7 +213,7 @@ class Query(ABC):
 
     def leave_out(self, label: str) -> Query | None:
         """Return the query without a variable that singles out a few people; None if it cannot do without it."""
-        return _remove_column(self, label) if self.can_omit_columns else None
+        return _remove_column(self, label) if self.can_omit_columns and not self._fits_columns_jointly else None
 
     def restart(self, state: State) -> State | None:
         """Return the state from which a result of :meth:`leave_out` takes over; None if it has nothing left to compute."""

@@ -99,6 +99,7 @@ class WireFeature(Enum):
 
     IMPLIED_COUNTS_FLAG = 5, "leaving out the check of implied counts"
     SMALL_SITE_SUMS = 5, "the rows of small sites in a secure sum"
+    EXCLUDED_PEOPLE = 5, "fitting a model without the few people whom it would single out"
 
     LEVEL_COUNTS = 5, "the people and events per level of a model"
     FULL_CURVES = 5, "a survival curve between its reported times"

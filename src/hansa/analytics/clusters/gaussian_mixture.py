@@ -106,6 +106,7 @@ class GaussianMixture(Groupable, Weightable):
 
     cells: ClassVar[frozenset[str]] = frozenset({"share"})
     can_omit_columns: ClassVar[bool] = True
+    _fits_columns_jointly: ClassVar[bool] = True
     searches: ClassVar[bool] = True  # responsibilities depend on a row's values and change every round
     supports_weights: ClassVar[bool] = True
     dynamic_range: ClassVar[int] = 96

@@ -95,6 +95,7 @@ class KMeans(Groupable, Weightable):
 
     cells: ClassVar[frozenset[str]] = frozenset({"count"})
     can_omit_columns: ClassVar[bool] = True
+    _fits_columns_jointly: ClassVar[bool] = True
     searches: ClassVar[bool] = True  # a row that changes its cluster is the difference of two rounds' sums
     supports_weights: ClassVar[bool] = True
     dynamic_range: ClassVar[int] = 96

@@ -628,6 +628,8 @@ class PrincipalComponents(CrossProducts):
 
     standardize: bool = True
 
+    _fits_columns_jointly: ClassVar[bool] = True
+
     def next(self, state: State, total: Sums) -> State | Answer:
         """Return the next round's public state, or the answer, from the aggregated sums."""
         noise = Noise.of(total)

@@ -4,7 +4,7 @@ Behind a secure sum, it follows the other tallies of a round, so that no product
 
 1. The parties add up the Gram matrix of the design, in an exchange of its own.
 2. The server sends that matrix as the support's finding. Beside the round's sums, each party flags the columns to blame.
-3. If a column is flagged, the server discards the sums; the query then goes on without that column.
+3. If a column is flagged, the server discards the sums. A table goes on without that column, and a model without the person.
 
 A site whose sums must be safe on their own takes no part in this. It uses its own Gram matrix, and sends zeros if it fails.
 """
@@ -21,7 +21,7 @@ import numpy as np
 from hansa.analytics.query import Sums
 from hansa.analytics.table import Table
 from hansa.core.disclosure import Criteria, Findings, Support
-from hansa.core.disclosure.leverage import compute_gram, find_blamed_columns
+from hansa.core.disclosure.leverage import compute_gram, find_blamed_columns, find_isolated_rows
 from hansa.core.disclosure.supports import SingledOut
 from hansa.core.tensor import Array
 from hansa.core.wire_features import WireFeature
@@ -33,6 +33,20 @@ _MAX_VALUE: Final = 1e35
 _UNITS: Final = 2.0 ** np.array([[-160], [0], [160]])
 """Squares of values span more than the range of a secure sum, so each product is sent in the unit that suits it."""
 _MAX_IN_UNIT: Final = 2.0**100
+
+
+@final
+class HighLeverage(SingledOut):
+    """Someone has too much leverage in the design ``support``, whose Gram matrix is ``gram``, because of the ``blamed`` columns."""
+
+    def __init__(self, blamed: Sequence[str], support: str, gram: Array) -> None:
+        super().__init__(
+            f"'{blamed[0]}' gives one person so much leverage that the result would reveal their values",
+            remedy="take its logarithm, or remove it from the query",
+            choices=[blamed],
+        )
+        self.support = support
+        self.gram = gram
 
 
 @final
@@ -98,18 +112,35 @@ class Leverage(Support[Table]):
         is_blamed |= find_blamed_columns(gram, rows, persons, weights, limit=_IDENTITY_LIMIT)
         return is_blamed
 
+    def find_isolated_rows(self, table: Table, gram: Array, weights: Array | None = None) -> Array:
+        """Return the mask of a model's rows whose person has too much leverage. ``weights`` replace the table's."""
+        is_used = np.isfinite(self.values(table)).any(axis=1)
+        rows, _, persons, row_weights = self._read_rows(table)
+        if persons is None:
+            persons = np.arange(len(rows))
+        if weights is not None:
+            row_weights = weights[is_used]
+
+        is_isolated = np.zeros(len(table), bool)
+        is_isolated[is_used] = find_isolated_rows(gram, rows, persons, row_weights)
+        return is_isolated
+
     def tally(self, source: Table) -> Array:
         # The declared shape is empty, so this is never pooled.
         return self.flag_columns(source)
 
     def assess(self, tally: Array, criteria: Criteria) -> Array:
-        blamed = list(compress(self.labels, tally > 0.5))
+        return self.judge(tally, self.pass_all())
+
+    def judge(self, flags: Array, gram: Array) -> Array:
+        """Return the finding for the sum of the sites' :meth:`flag_columns` with this Gram matrix.
+
+        Raises:
+            HighLeverage: a column is flagged.
+        """
+        blamed = list(compress(self.labels, flags > 0.5))
         if blamed:
-            raise SingledOut(
-                f"'{blamed[0]}' gives one person so much leverage that the result would reveal their values",
-                remedy="remove it from the query, or take its logarithm",
-                choices=[blamed],
-            )
+            raise HighLeverage(blamed, self.name, gram)
         return self.pass_all()
 
     def pass_all(self) -> Array:
@@ -156,11 +187,11 @@ def select_unflagged(supports: Sequence[Support[Table]], findings: Findings) -> 
     return [design for design in select_designs(supports) if np.any(findings.get(design.name, 0))]
 
 
-def judge_flags(supports: Sequence[Support[Table]], findings: Findings, total: Sums, criteria: Criteria) -> Findings:
+def judge_flags(supports: Sequence[Support[Table]], findings: Findings, total: Sums) -> Findings:
     """Return the findings without the Gram matrices, which no later round or checkpoint needs.
 
     Raises:
         SingledOut: a party has flagged a column.
     """
     designs = select_unflagged(supports, findings)
-    return {**findings, **{design.name: design.assess(total[design.name], criteria) for design in designs}}
+    return {**findings, **{design.name: design.judge(total[design.name], findings[design.name]) for design in designs}}

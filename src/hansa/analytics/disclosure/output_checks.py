@@ -83,6 +83,7 @@ class PublicState:
         sends_footprints: whether :mod:`~hansa.analytics.disclosure.footprints` accompany the sums of the accounting.
         uncovered: those of ``left_out`` that are left out because too few sites have them instead.
         coverage_remarks: the remarks on the lines that cover fewer sites than the others.
+        is_restarted: whether a finding has just ended the round, and the query starts again. It is not sent or saved.
     """
 
     query: State
@@ -96,6 +97,7 @@ class PublicState:
     sends_footprints: bool = False
     uncovered: tuple[str, ...] = ()
     coverage_remarks: tuple[str, ...] = ()
+    is_restarted: bool = False
 
     @property
     def asks_for_spellings(self) -> bool:

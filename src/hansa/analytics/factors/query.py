@@ -33,6 +33,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.analytics import spelling_votes
+from hansa.analytics.exclusions import ExclusionRule
 from hansa.analytics.factors.labels import (
     Label,
     encode_levels,
@@ -85,6 +86,7 @@ class Design(msgspec.Struct, frozen=True):
         remarks: sentences for the answer.
         has_votes: whether the spell stage has the votes, which a party of 0.3.0 cannot cast.
         first_bytes: if the spell stage's hashes are guessed, each column's prefixes after the first round of the search.
+        exclusions: the rules by which a model leaves out a few people, in the order in which they apply.
     """
 
     stage: Literal["types", "prefix", "spell", "count", "query"]
@@ -94,6 +96,7 @@ class Design(msgspec.Struct, frozen=True):
     remarks: list[str] = []
     has_votes: bool | msgspec.UnsetType = msgspec.UNSET
     first_bytes: dict[str, list[int]] | msgspec.UnsetType = msgspec.UNSET
+    exclusions: list[ExclusionRule] | msgspec.UnsetType = msgspec.UNSET
 
     def to_state(self, arrays: State | None = None) -> State:
         """Return the public state with this design and a query's own arrays."""

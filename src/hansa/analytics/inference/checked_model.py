@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Final, Self
+from collections.abc import Mapping, Sequence
+from typing import Final
 
 import numpy as np
 from msgspec.structs import replace
@@ -17,7 +17,7 @@ from hansa.analytics.formulas.coding import DesignColumn
 from hansa.analytics.formulas.splines import Spline
 from hansa.analytics.formulas.variables import Variable
 from hansa.analytics.inference import level_counts
-from hansa.analytics.inference.design_matrix import RegressionQuery
+from hansa.analytics.inference.excluding_model import ExcludingModel
 from hansa.analytics.inference.model_cells import FLAG_VALUES, Finding, ModelCells, Outcome
 from hansa.analytics.inference.model_display import MODELS_RISK, add_risk_ratios, add_term_order
 from hansa.analytics.inference.model_output import protect
@@ -53,7 +53,7 @@ _NOT_CHECKED: Final = (
 )
 
 
-class CheckedModel(RegressionQuery):
+class CheckedModel(ExcludingModel):
     """A regression whose answer implies no small count, and shows no site without its consent.
 
     The subclass's summary round has the sum ``moments``, which begins with the design matrix's columns and the response,
@@ -86,11 +86,10 @@ class CheckedModel(RegressionQuery):
         reads_site_elsewhere = SITE in others or SITE_ALIAS in others
         return bool(sites) and not has_levels and not reads_site_elsewhere
 
-    def leave_out(self, label: str) -> Self | None:
+    def _can_do_without(self, names: Sequence[str]) -> bool:
         # A covariate that nearly equals a site's column would take its place, and its coefficient would describe that site.
         prefixes = tuple(f"{variable.name}[" for variable in self._list_site_variables())
-        is_site_column = label.startswith(prefixes) and "]:" not in label
-        return None if is_site_column else super().leave_out(label)
+        return not any(name.startswith(prefixes) and "]:" not in name for name in names)
 
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         shapes = super().shapes(state)

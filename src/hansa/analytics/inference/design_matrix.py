@@ -18,6 +18,7 @@ from typing import ClassVar, NamedTuple, Self
 import numpy as np
 
 from hansa.analytics.disclosure.declarations import declare_products
+from hansa.analytics.exclusions import ExclusionRule
 from hansa.analytics.factors.labels import (
     Label,
     encode_levels,
@@ -45,6 +46,7 @@ from hansa.analytics.options import Groupable, Weightable
 from hansa.analytics.query import Answer, Query, State, drop_site
 from hansa.analytics.table import TARGET, Table
 from hansa.core.disclosure import Support
+from hansa.core.disclosure.supports import LinearIdentity
 from hansa.core.query_facts.record import QueryFacts, drop_unset
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, RunError, nearest
@@ -56,12 +58,12 @@ class _Variant(NamedTuple):
     Args:
         knots: all knots of each spline that leaves some open; None before the search for them.
         omitted: the terms that the fit leaves out, although it requires their values; None outside a likelihood-ratio test.
-        left_out: as in :class:`~hansa.analytics.fit.Fit`. The fit still requires their values.
+        exclusions: those of the full model, for the smaller model of such a test.
     """
 
     knots: Mapping[str, list[float]] | None = None
     omitted: frozenset[Term] | None = None
-    left_out: tuple[str, ...] = ()
+    exclusions: Sequence[ExclusionRule] = ()
 
 
 class ModelSettings(NamedTuple):
@@ -142,7 +144,7 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
 
         return dataclasses.replace(
             super().facts(),
-            analysed_columns=tuple(name for name in (*in_settings, *only_in_formula) if name not in self.left_out),
+            analysed_columns=(*in_settings, *only_in_formula),
             listed_columns=self.columns,
             non_column_settings=self.formula_settings,
             further_columns=(*self.formula_columns, *drop_site(model.strata)),
@@ -344,12 +346,18 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
 
         return super().expand()
 
-    def vary(self, *, knots: Mapping[str, list[float]] | None = None, omitted: frozenset[Term] | None = None) -> Self:
+    def vary(
+        self,
+        *,
+        knots: Mapping[str, list[float]] | None = None,
+        omitted: frozenset[Term] | None = None,
+        exclusions: Sequence[ExclusionRule] = (),
+    ) -> Self:
         variant = self._variant
         if knots is not None:
             variant = variant._replace(knots=knots)
         if omitted is not None:
-            variant = variant._replace(omitted=omitted)
+            variant = variant._replace(omitted=omitted, exclusions=exclusions)
 
         varied = copy.copy(self)
         object.__setattr__(varied, "_variant", variant)
@@ -377,47 +385,32 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
         formula = self._fitted_formula
         return bool(formula.terms) or (self._has_intercept and formula.has_intercept)
 
-    # Variables that single out a few people.
+    # Columns that the others determine, once a few people are left out.
 
     @property
     def left_out(self) -> tuple[str, ...]:
-        """The variables and columns of the design matrix that the output checker has removed."""
-        return self._variant.left_out
+        """Always empty, because the output checker removes no variable from a model. See the answer's ``fit.left_out``."""
+        return ()
 
-    def leave_out(self, label: str) -> Self | None:
-        name = formula_supports.find_subject(label)
-        formula = self._formula
-        outcomes = [number for number in (formula.response, *formula.offsets) if number is not None]
-        required = [*self._name_numbers(), *(column for number in outcomes for column in number.columns)]
-        if name in required or not any(
-            part in name for variable in formula.variables for part in _list_names(variable)
-        ):
-            return None
+    def _is_redundant(self, identity: LinearIdentity) -> bool:
+        """Return whether the fit is the same without the last column of an identity that all rows satisfy."""
+        needs_intercept = identity.constant != 0 and not self._formula.has_intercept
+        shares_penalty = self.model_settings.ridge != 0 and len(identity.labels) > 1
+        return not needs_intercept and not shares_penalty
 
-        narrowed = self._with_left_out([*self.left_out, name])
-        mention = re.compile(rf"(?<!\w){re.escape(name)}(?!\w)")
-        object.__setattr__(narrowed, "contrasts", tuple(text for text in self.contrasts if not mention.search(text)))
-        return narrowed
+    def _list_redundant(self, design: Design) -> list[str]:
+        """Return the names of the formula's columns that add nothing to the others in the rows used."""
+        if not design.exclusions:
+            return []
 
-    def restart(self, state: State) -> State | None:
-        design = self._read_design(state)
-        has_lost_all = design.stage == "query" and not self._list_design_columns(design)
-        may_be_null_model = self._variant.omitted and self._has_intercept and self._formula.has_intercept
-        return None if has_lost_all and not may_be_null_model else super().restart(state)
+        names = {column.name for column in list_design_columns(self._fitted_formula, self._code_variables(design))}
+        identities = [identity for identity in _list_identities(design) if set(identity.labels) <= names]
+        return [identity.labels[-1] for identity in identities if self._is_redundant(identity)]
 
-    def _with_left_out(self, names: Sequence[str]) -> Self:
-        narrowed = copy.copy(self)
-        object.__setattr__(narrowed, "_variant", self._variant._replace(left_out=tuple(names)))
-        return narrowed
-
-    def _keeps(self, *names: str) -> bool:
-        return set(names).isdisjoint(self.left_out)
-
-    def _keeps_column(self, column: DesignColumn, codings: Mapping[Variable, Coding]) -> bool:
-        """Return whether neither a column of the design matrix nor anything that it is computed from is left out."""
-        margins = [margin.name for margin in list_margins([column], codings)]
-        variables = [name for variable, _ in column.parts for name in _list_names(variable)]
-        return self._keeps(column.name, *margins, *variables)
+    def _list_contrasts(self, design: Design) -> list[str]:
+        """Return the contrasts that name no redundant column."""
+        mentions = [re.compile(rf"(?<!\w){re.escape(name)}(?!\w)") for name in self._list_redundant(design)]
+        return [text for text in self.contrasts if not any(mention.search(text) for mention in mentions)]
 
     # The columns of the design matrix.
 
@@ -458,7 +451,14 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
     def _list_design_columns(self, design: Design) -> list[DesignColumn]:
         codings = self._code_variables(design)
         columns = list_design_columns(self._fitted_formula, codings)
-        return [column for column in columns if not self.left_out or self._keeps_column(column, codings)]
+        redundant = self._list_redundant(design)
+        return [column for column in columns if column.name not in redundant]
+
+    def _list_margins(self, design: Design) -> list[DesignColumn]:
+        """Return the parts of interactions that are no columns themselves, and that no identity has settled."""
+        margins = list_margins(self._list_design_columns(design), self._code_variables(design))
+        settled = [identity.labels[-1] for identity in _list_identities(design)]
+        return [margin for margin in margins if margin.name not in settled]
 
     def _code_variables(self, design: Design) -> dict[Variable, Coding]:
         return {variable: self._code_variable(design, variable) for variable in self._fitted_formula.variables}
@@ -497,9 +497,9 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
         planned = [knot for knot in spline.knots if knot is not None]
         return planned if len(planned) == len(spline.knots) else (self._variant.knots or {})[spline.name]
 
-    def _require_contrasts(self, names: Sequence[str]) -> None:
+    def _require_contrasts(self, design: Design, names: Sequence[str]) -> None:
         """Raise ``RunError`` if a contrast is no combination of these coefficients, so that no fit is wasted."""
-        for contrast in self.contrasts:
+        for contrast in self._list_contrasts(design):
             parse_contrast(contrast, names)
 
     # A party's rows.
@@ -520,8 +520,10 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
             mask, _, _ = self._select_rows(table, design)
             return mask
 
-        knots = {spline: self._get_knots(spline) for spline in formula.splines if self._keeps(*_list_names(spline))}
-        computed = [number for number in formula.computed if self._keeps(number.text, *number.columns)]
+        redundant = self._list_redundant(design)
+        settled = [term.argument for term in formula.variables if isinstance(term, Computed) and term.name in redundant]
+        computed = [number for number in formula.computed if number not in settled]
+        knots = {spline: self._get_knots(spline) for spline in formula.splines}
         for support in (
             *formula_supports.declare_values(computed, find_rows),
             *formula_supports.declare_intervals(knots, find_rows),
@@ -550,7 +552,7 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
 
     def _identify(self, design: Design) -> object:
         """Return what determines the rows and the design matrix, so that a party computes them only once."""
-        return (self, self._variant, design.levels)
+        return (self, self._variant, design.levels, design.exclusions or [])
 
     def _read_offset(self, table: Table) -> Array:
         """Return each row's offset: the sum of the formula's, and 0 if it has none."""
@@ -565,7 +567,7 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
         """
         # The parts of interactions are judged too: age and age:flag differ only in the rows without the flag.
         columns = self._list_design_columns(design)
-        margins = list_margins(columns, self._code_variables(design))
+        margins = self._list_margins(design)
         labels = [*(column.name for column in (*columns, *margins)), outcome]
 
         def read_variables(table: Table) -> Array:
@@ -631,7 +633,8 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
             coefficients.tolist(),
             design.levels,
             dict(self._variant.knots or {}),
-            left_out=list(self.left_out),
+            left_out=self._list_redundant(design),
+            exclusions=design.exclusions or [],
         )
 
     def _build_answer(
@@ -644,7 +647,7 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
             notes,
             remarks=[*remarks, *self._formula.remarks, *estimates.describe_perfect_fit()],
             kind=kind,
-            tables=estimates.list_tables(self.contrasts),
+            tables=estimates.list_tables(self._list_contrasts(design)),
             fit=self._record_fit(design, estimates.names, estimates.values),
         )
 
@@ -684,20 +687,19 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
         Raises:
             RunError: the fit belongs to another query.
         """
-        if list(self.left_out) != fit.left_out:
-            return RegressionQuery.predict(self._with_left_out(fit.left_out), table, fit)
-
         design = Design(stage="query", levels=fit.levels)
         has_intercept = fit.names[:1] == [INTERCEPT]
         n_intercepts = int(has_intercept)
 
         has_own_factors = set(self._declare_levels()) <= set(fit.levels) <= set(self._list_covariates())
         is_consistent = has_own_factors and len(fit.names) == len(fit.coefficients) and self.accepts_knots(fit.knots)
-        if not is_consistent or fit.names[n_intercepts:] != self._name_coefficients(design):
+        columns = self._list_design_columns(design) if is_consistent else []
+        if fit.left_out:
+            columns = [column for column in columns if column.name in fit.names]
+        if not is_consistent or fit.names[n_intercepts:] != [column.name for column in columns]:
             raise RunError(f"the fitted coefficients do not belong to this {type(self).__name__}")
 
         codes = {name: encode_levels(table, name, levels) for name, levels in fit.levels.items()}
-        columns = self._list_design_columns(design)
         x = self.vary(knots=fit.knots)._fill_matrix(table, design, columns, np.ones(len(table), bool), codes)
 
         intercept = fit.coefficients[0] if has_intercept else 0.0
@@ -708,10 +710,9 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
         return np.where(is_known, predictor, np.nan)
 
 
-def _list_names(variable: Variable) -> list[str]:
-    """Return the names of a variable, of its arithmetic and of its columns."""
-    arithmetic = [variable.argument.text] if isinstance(variable, Computed | Spline) else []
-    return [variable.name, *arithmetic, *variable.columns]
+def _list_identities(design: Design) -> list[LinearIdentity]:
+    """Return the identities that all rows used satisfy."""
+    return [identity for rule in design.exclusions or () for identity in rule.identities]
 
 
 def _read_levels(variable: Categorical) -> Sequence[Label]:

@@ -100,7 +100,8 @@ def get_exact(answer: Answer) -> Answer:
 def drop_exact(answer: Answer) -> Answer:
     """Return any answer as it may leave the server."""
     tables = {name: drop_exact(table) for name, table in answer.tables.items() if name != _EXACT}
-    return replace(answer, tables=tables)
+    fit = replace(answer.fit, exclusions=[]) if answer.fit else answer.fit
+    return replace(answer, tables=tables, fit=fit)
 
 
 def list_shown(answer: Answer) -> list[str]:

@@ -3,7 +3,8 @@
 To test a term, the model is fitted again without it and without every interaction that contains it, so that the result does
 not depend on reference levels or on the origin of a covariate. The smaller model still requires the same columns, so both
 fits have the same rows. Twice the difference of their log-likelihoods is chi-squared, with the difference of their numbers
-of coefficients as its degrees of freedom. All fits share their exchanges.
+of coefficients as its degrees of freedom. All fits share their exchanges. If the full model leaves out a few people, the smaller
+ones are fitted again without them.
 
 With clustered rows, that difference is not chi-squared. The robust Wald statistic b^T V^-1 b of the coefficients that the
 smaller model lacks then takes its place.
@@ -19,10 +20,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, final
 
+import msgspec
 import numpy as np
 from msgspec.structs import replace
 
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
+from hansa.analytics.exclusions import ExclusionRule
 from hansa.analytics.formulas.parser import name_term
 from hansa.analytics.inference.model_output import get_exact, list_shown, round_like
 from hansa.analytics.inference.newton import invert
@@ -32,6 +35,7 @@ from hansa.analytics.query import Answer, Query
 from hansa.analytics.table import Table
 
 _FULL: Final = "full model"
+_REFITTED: Final = ", on the same people"
 _WALD_TESTS: Final = "These are cluster-robust Wald tests, because a likelihood-ratio test needs independent rows."
 _NO_WALD_TEST: Final = (
     "A test is missing if its coefficients are hidden, the clusters are too few for them, or leaving them out recodes"
@@ -46,13 +50,13 @@ class NestedModels(CompoundQuery):
 
     query: Refittable
 
-    def _list_models(self) -> dict[str, Refittable]:
+    def _list_models(self, exclusions: Sequence[ExclusionRule] = ()) -> dict[str, Refittable]:
         """Return the models to fit, by the name of their part."""
         models = {_FULL: self.query.vary(omitted=frozenset())}
         for test in self.query.likelihood_ratio_tests:
-            smaller = self.query.vary(omitted=self.query.find_tested_terms(test))
+            smaller = self.query.vary(omitted=self.query.find_tested_terms(test), exclusions=exclusions)
             if smaller.has_coefficients:
-                models[_name_part(test)] = smaller
+                models[_name_part(test, exclusions)] = smaller
         return models
 
     def list_stages(self) -> Sequence[Sequence[Query]]:
@@ -62,15 +66,17 @@ class NestedModels(CompoundQuery):
         self.query.check(table)
 
     def list_parts(self, outcomes: Outcomes) -> Mapping[str, Inputs]:
-        return dict.fromkeys(self._list_models())
+        exclusions = _get_exclusions(outcomes[_FULL]) if _FULL in outcomes.answers else []
+        return dict.fromkeys(self._list_models(exclusions), exclusions or None)
 
     def make_part(self, name: str, inputs: Inputs) -> Part:
-        return Part(self._list_models()[name])
+        exclusions = msgspec.convert(inputs or [], list[ExclusionRule])
+        return Part(self._list_models(exclusions)[name])
 
     def combine(self, outcomes: Outcomes) -> Answer:
         full = outcomes[_FULL]
         tests = self.query.likelihood_ratio_tests
-        results = [_compare(full, outcomes, _name_part(test)) for test in tests]
+        results = [_compare(full, outcomes, _name_part(test, _get_exclusions(full))) for test in tests]
 
         columns = {name: [result[name] for result in results] for name in results[0]}
         remarks = [remark for test in tests for remark in self._describe_test(test)]
@@ -88,15 +94,13 @@ class NestedModels(CompoundQuery):
         return [f"The test of {test} covers the terms {', '.join(names)}."] if len(names) > 1 else []
 
 
-def _name_part(test: str) -> str:
-    return f"without {test}"
+def _name_part(test: str, exclusions: Sequence[ExclusionRule]) -> str:
+    return f"without {test}{_REFITTED if exclusions else ''}"
 
 
-def _is_nested(smaller: Answer, full: Answer) -> bool:
-    """Return whether the models still differ by the tested terms alone, after the output checker has removed columns."""
-    if not smaller.fit or not full.fit or not (smaller.fit.left_out or full.fit.left_out):
-        return True
-    return set(smaller.fit.names) < set(full.fit.names) and set(smaller.fit.left_out) <= set(full.fit.left_out)
+def _get_exclusions(model: Answer) -> list[ExclusionRule]:
+    fit = get_exact(model).fit
+    return fit.exclusions if fit else []
 
 
 def _is_clustered(model: Answer) -> bool:
@@ -121,11 +125,13 @@ def _compare(full: Answer, outcomes: Outcomes, part: str) -> dict[str, float]:
     exact = get_exact(full)
     smaller_likelihood = exact.notes.get("null_log_likelihood", math.nan)
     smaller_names = []
-    if part in outcomes:
+    if part.endswith(_REFITTED) and part in outcomes.failures:
+        smaller_likelihood = math.nan
+    elif part in outcomes:
         smaller = get_exact(outcomes[part])
         smaller_likelihood = smaller.notes.get("log_likelihood", math.nan)
         smaller_names = smaller.rows
-        if not _is_nested(smaller, exact):
+        if part.endswith(_REFITTED) and len(smaller_names) >= len(exact.rows):  # the tested columns are redundant
             smaller_likelihood = math.nan
 
     # A linear model that fits perfectly has no finite log-likelihood.

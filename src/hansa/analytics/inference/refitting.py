@@ -6,6 +6,7 @@ from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import Self
 
+from hansa.analytics.exclusions import ExclusionRule
 from hansa.analytics.formulas.parser import Term
 from hansa.analytics.formulas.splines import Spline
 from hansa.analytics.query import Query
@@ -17,8 +18,17 @@ class Refittable(Query):
     likelihood_ratio_tests: tuple[str, ...]
 
     @abstractmethod
-    def vary(self, *, knots: Mapping[str, list[float]] | None = None, omitted: frozenset[Term] | None = None) -> Self:
-        """Return this query with the knots that a search has found, or without some terms but on the same rows."""
+    def vary(
+        self,
+        *,
+        knots: Mapping[str, list[float]] | None = None,
+        omitted: frozenset[Term] | None = None,
+        exclusions: Sequence[ExclusionRule] = (),
+    ) -> Self:
+        """Return this query with the knots that a search has found, or without some terms but on the same rows.
+
+        For the latter, it needs the ``exclusions`` of the full model's fit.
+        """
 
     @abstractmethod
     def list_open_splines(self) -> list[Spline]:

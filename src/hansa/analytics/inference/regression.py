@@ -421,7 +421,7 @@ class Regression(ClusteredModel):
         is_weighted = total["weighted"][0] > 0.5
         if is_weighted or not is_clustered:
             design = design.add_remarks(*describe_errors(total["weighted"], self.robust or is_clustered))
-        self._require_contrasts(names[self._free])
+        self._require_contrasts(design, names[self._free])
 
         centre, scale = self._choose_standardization(moments)
         weight = float(moments.weight[0])

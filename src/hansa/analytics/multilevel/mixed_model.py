@@ -320,7 +320,7 @@ class MixedModel(RandomInterceptModel):
     def _advance(self, design: Design, state: State, total: Sums) -> State | Answer:
         names = [newton.INTERCEPT, *self._name_coefficients(design)]
         if not _is_fitting(state):
-            self._require_contrasts(names)
+            self._require_contrasts(design, names)
             return self._start_fit(design, total, len(names))
 
         try:

@@ -108,6 +108,11 @@ class SiteEffect(Query):
         return Answer.of([], {}, {"effect": effect, "standard_error": math.sqrt(max(variance, 0))})
 
 
+def _predict_fitted_rows(table: Table, model: RandomInterceptModel, fit: Fit) -> Array:
+    """Return the linear predictor, with NaN for the people whom the fit has left out."""
+    return np.where(model.find_excluded_rows(table, fit), np.nan, model.predict(table, fit))
+
+
 def _read_outcomes(table: Table) -> Array:
     return read_variables(table, _COLUMNS, complete=True)[:, :1]
 
@@ -147,7 +152,7 @@ class WithSiteEffects(CompoundQuery):
         query = SiteEffect(self.model.family == "logistic", site_inputs.site_variance, site_inputs.residual_variance)
         columns: dict[str, Callable[[Table], Array]] = {
             _OUTCOME: self.model.read_response,
-            _PREDICTOR: partial(self.model.predict, fit=site_inputs.fit),
+            _PREDICTOR: partial(_predict_fitted_rows, model=self.model, fit=site_inputs.fit),
         }
         return Part(query, columns, rows=site.find_rows, rows_label=site.label)
 

@@ -1,4 +1,7 @@
-"""How the server goes on without a variable that singles out a few people or sites, and how the answer shows that."""
+"""How the server goes on after a finding that singles out a few people or sites, and how the answer shows that.
+
+A table loses the variable's line, which changes no other number. A model loses those people. Any other query is refused.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +13,9 @@ from typing import Final
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from hansa.analytics.disclosure.output_checks import PublicState
-from hansa.analytics.formulas.supports import find_subject
-from hansa.analytics.query import Answer
+from hansa.analytics.disclosure.output_checks import PARTIAL, PublicState
+from hansa.analytics.inference.excluding_model import ExcludingModel
+from hansa.analytics.query import Answer, State, Sums
 from hansa.analytics.rounds.setup import QuerySetup
 from hansa.core.disclosure.supports import DisclosureError, SingledOut
 from hansa.core.wire_features import WireFeature
@@ -24,11 +27,14 @@ _SITE_LEVEL: Final = re.compile(r"(\bsite\b[^\[\]:]*)\[[^\]]*\]")
 
 
 def leave_out(setup: QuerySetup, state: PublicState, finding: SingledOut) -> PublicState:
-    """Return the state from which the query goes on without the variables that single out a few people.
+    """Return the state from which the query goes on without the variables or people that a finding concerns.
 
     Raises:
         DisclosureError: the query cannot do without them, or a party does not support that.
     """
+    if isinstance(setup.query, ExcludingModel):
+        return _restart_model(setup, state, setup.query.exclude_people(state.query, finding), finding)
+
     for labels in finding.choices:
         if not state.peers.support(WireFeature.OMITTED_VARIABLES) or not set(labels).isdisjoint(state.left_out):
             continue
@@ -43,21 +49,70 @@ def leave_out(setup: QuerySetup, state: PublicState, finding: SingledOut) -> Pub
         if query_state is not None:
             rules = dict(zip(setup.query.list_hashed_columns(), state.spelling_rules or (), strict=True))
             kept_rules = tuple(rules[name] for name in query.list_hashed_columns())
-            return dataclasses.replace(state.with_query(query_state), spelling_rules=kept_rules, left_out=left_out)
+            return dataclasses.replace(_restart(state, query_state), spelling_rules=kept_rules, left_out=left_out)
 
-    raise DisclosureError(_hide_sites(setup, finding.what), remedy=finding.remedy)
+    raise DisclosureError(finding.what, remedy=finding.remedy)
+
+
+def drop_redundant_columns(setup: QuerySetup, state: PublicState) -> PublicState:
+    """Return the state, restarted if the Gram matrix among its findings shows that a model has redundant columns."""
+    if not isinstance(setup.query, ExcludingModel) or not state.peers.support(WireFeature.EXCLUDED_PEOPLE):
+        return state
+
+    query_state = setup.query.drop_redundant_columns(state.query, state.findings["leverage"])
+    return state if query_state is None else _restart(state, query_state)
+
+
+def require_all_sites(setup: QuerySetup, state: PublicState, total: Sums) -> PublicState:
+    """Return the state, restarted if a site has withheld its sums from a model and may only have too few people.
+
+    Raises:
+        DisclosureError: the model would lack a larger site.
+    """
+    model = setup.query
+    if not isinstance(model, ExcludingModel) or total.get(PARTIAL, 0) < 0.5 or model.select_rows(state.query) is None:
+        return state
+
+    cause = "a site withheld its sums, which rest on too few of its own rows, and the model would lack that site"
+    if not setup.is_secure:
+        raise DisclosureError(cause, remedy="end the aggregation with 'secure_sum'")
+
+    refusal = DisclosureError(cause, remedy='simplify the model, or ask the owners for the disclosure scope "pooled"')
+    return _restart_model(setup, state, model.exclude_small_sites(state.query, setup.min_rows), refusal)
+
+
+def _restart_model(
+    setup: QuerySetup, state: PublicState, query_state: State | None, refusal: DisclosureError
+) -> PublicState:
+    """Return the state in which a model starts again, or raise the refusal if it has none or a machine cannot follow."""
+    feature = WireFeature.EXCLUDED_PEOPLE
+    if query_state is not None and state.peers.support(feature):
+        return _restart(state, query_state)
+
+    remedy = refusal.remedy
+    if query_state is not None:
+        remedy += f"; once all machines have release {feature.release}, a model can leave out a few people instead"
+    raise DisclosureError(_hide_sites(setup, refusal.what), remedy=remedy)
+
+
+def _restart(state: PublicState, query_state: State) -> PublicState:
+    return dataclasses.replace(state.with_query(query_state), is_restarted=True)
 
 
 def mark_left_out(setup: QuerySetup, state: PublicState, answer: Answer) -> Answer:
-    """Return a query's answer with a remark on each variable that is left out."""
-    names = dict.fromkeys(_hide_sites(setup, find_subject(label)) for label in setup.left_out)
-    for name in names:
+    """Return a query's answer with a remark on each variable that is left out, or that has no coefficient."""
+    redundant = setup.query.list_redundant_columns(state.query) if isinstance(setup.query, ExcludingModel) else []
+    for name in dict.fromkeys(_hide_sites(setup, label) for label in redundant):
+        remark = f"{name} has no estimate, because in the rows used it is constant or follows from the other terms."
+        answer = replace(answer, notes={**answer.notes, _EMPTY_LINE + name: 0.0}).with_remarks(remark)
+
+    for name in setup.left_out:
         reason = "it would single out fewer than min_rows people"
-        if name in map(find_subject, state.uncovered):
+        if name in state.uncovered:
             reason = "a result with it would cover fewer sites than a policy's min_parties allows"
         answer = answer.with_remarks(f"{name} is left out, with all that is computed from it, because {reason}.")
 
-        has_line_per_variable = "coefficient" in answer.names or set(setup.facts.listed_columns) & set(answer.rows)
+        has_line_per_variable = set(setup.facts.listed_columns) & set(answer.rows)
         if has_line_per_variable:
             answer = replace(answer, notes={**answer.notes, _EMPTY_LINE + name: 0.0})
     return answer

@@ -39,7 +39,7 @@ from hansa.analytics.query import (
     State,
     Sums,
 )
-from hansa.analytics.rounds.left_out import leave_out, mark_left_out
+from hansa.analytics.rounds.left_out import drop_redundant_columns, leave_out, mark_left_out, require_all_sites
 from hansa.analytics.rounds.person_sums import PERSONS_COUNT_ONCE
 from hansa.analytics.rounds.setup import SPELLING_FLAGS, QuerySetup
 from hansa.analytics.spelling_rules import SpellingRule
@@ -71,6 +71,7 @@ class NextRound(NamedTuple):
 
 def begin_round(setup: QuerySetup, state: PublicState, accounting: Accounting | UnsetType) -> PublicState:
     """Return the state with the request to count the rows, if this is the first round in which the query knows them."""
+    state = dataclasses.replace(state, is_restarted=False)
     needs_count = state.peers.support(WireFeature.EXTENDED_QUERY_SUMS) and not accounting
     if needs_count or isinstance(setup.query, Attrition):
         return dataclasses.replace(state, counts_rows=setup.query.select_rows(state.query) is not None)
@@ -94,7 +95,7 @@ def request_tallies(setup: QuerySetup, state: PublicState) -> PublicState | None
 def add_findings(setup: QuerySetup, state: PublicState, tallies: Sums) -> PublicState:
     """Return the state with a finding for every support. ``tallies`` is empty if the round needed none.
 
-    The round needs a further exchange of tallies if the state requests Gram matrices, or leaves out another variable.
+    The round needs a further exchange of tallies if the state requests Gram matrices, or is restarted.
 
     Raises:
         DisclosureError: the pooled tallies allow no sums.
@@ -103,13 +104,14 @@ def add_findings(setup: QuerySetup, state: PublicState, tallies: Sums) -> Public
         return state
 
     state = _judge_coverage(setup, state, tallies)
-    if state.left_out != setup.left_out:
+    if state.is_restarted:
         return state
 
     if state.requested:
         designs = select_designs(setup.list_requested(state))
         grams = {design.name: design.read_products(tallies[design.name]) for design in designs}
-        return dataclasses.replace(state, findings={**state.findings, **grams}, requested=())
+        state = dataclasses.replace(state, findings={**state.findings, **grams}, requested=())
+        return drop_redundant_columns(setup, state)
 
     unknown = [support for support in setup.list_supports(state) if support.name not in state.findings]
     findings = {support.name: support.pass_all() for support in unknown}
@@ -190,13 +192,17 @@ def finish_round(
         return NextRound(dataclasses.replace(first_state, spelling_rules=rules), note=note)
 
     state = _count_partial_parties(setup, state, total, len(sites), quorum)
+    state = require_all_sites(setup, state, total)
+    if state.is_restarted:
+        return NextRound(state)
+
     state = _judge_coverage(setup, state, total)
-    if state.left_out != setup.left_out:
+    if state.is_restarted:
         return NextRound(state, accounting)
 
     if state.findings:
         try:
-            findings = judge_flags(setup.list_supports(state), state.findings, total, _read_criteria(setup, total))
+            findings = judge_flags(setup.list_supports(state), state.findings, total)
         except SingledOut as finding:
             return NextRound(leave_out(setup, state, finding), accounting)
         state = dataclasses.replace(state, findings=findings)

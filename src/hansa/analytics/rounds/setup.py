@@ -22,6 +22,7 @@ from hansa.analytics.disclosure.footprints import FootprintLayout
 from hansa.analytics.disclosure.leverage_checks import select_unflagged
 from hansa.analytics.disclosure.output_checks import PublicState
 from hansa.analytics.disclosure.roll_call import COVERAGE, ROLL_CALL, ROLL_CALL_SIZE, SMALL_SITES, Coverage
+from hansa.analytics.inference.excluding_model import ExcludingModel
 from hansa.analytics.query import Query, State
 from hansa.analytics.rounds.size import add_derived_terms
 from hansa.analytics.spelling_rules import SpellingRule
@@ -37,7 +38,7 @@ from hansa.errors import MessageRefused
 
 DEFAULT_MAX_ABS_SUM: Final = 2.0**40
 CHECKER_ROUNDS: Final = 24
-"""The rounds beyond a query's own in which the output checker may pool a Gram matrix, or start again without a column."""
+"""The rounds beyond a query's own in which the output checker may pool a Gram matrix, or start again after a finding."""
 SPELLING_FLAGS: Final = "@spelling flags"
 """The sum with which the parties agree on the spelling of categories."""
 _TALLY_RANGE: Final = 128
@@ -69,7 +70,12 @@ class _Declarations:
     def supports(self) -> list[Support[Table]]:
         """The sets of rows behind them, including those that some machine of the run lacks."""
         setup = self._setup
-        supports = output_checks.list_supports(setup.query, setup.study, self._state, setup._indicators)
+        indicators = setup._indicators
+        if indicators and isinstance(setup.query, ExcludingModel):
+            redundant = setup.query.list_redundant_columns(self._state)
+            indicators = [name for name in indicators if name not in redundant]
+
+        supports = output_checks.list_supports(setup.query, setup.study, self._state, indicators)
         if setup.derived_terms:
             return add_derived_terms(supports, setup.query, setup.study, setup.derived_terms)
         return supports

@@ -280,7 +280,7 @@ def _prepare_exchange(run: PartRun, setup: QuerySetup, state: PublicState) -> No
 def _judge_tallies(run: PartRun, setup: QuerySetup, state: PublicState, tallies: Sums) -> None:
     """Record the findings. The parties are asked for their consent again if they have limits for one of them."""
     judged = server.add_findings(setup, state, tallies)
-    if judged.left_out != state.left_out:
+    if judged.is_restarted:
         setup = setup.narrow(judged.left_out)
         _prepare_exchange(run, setup, server.begin_round(setup, judged, run.accounting))
         return

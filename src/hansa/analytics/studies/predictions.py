@@ -17,6 +17,7 @@ from typing import Final, Literal, final
 
 import numpy as np
 
+from hansa.analytics.compound.weighted import read_weights
 from hansa.analytics.fit import Fit
 from hansa.analytics.inference.regression import Regression
 from hansa.analytics.table import Table
@@ -33,7 +34,7 @@ _WEIGHTS: Final = ("ate", "att", "overlap")
 class ModelVariable:
     """A variable of a :class:`~hansa.analytics.Study` that each site computes from one of the study's regressions.
 
-    It is missing in a row that lacks a covariate, or that has a level which the fit lacks.
+    It is missing in a row that lacks a covariate, that has a level which the fit lacks, or whose person the fit leaves out.
 
     Args:
         model: the name of the analysis that fits the regression.
@@ -63,6 +64,15 @@ class ModelVariable:
 
     def compute(self, table: Table, regression: Regression, fit: Fit) -> Array:
         """Return the variable's value in each row."""
+        values = self._evaluate(table, regression, fit)
+        if not fit.exclusions:
+            return values
+
+        # The other residuals add up to zero, so a mean over all rows would give those of the people who are left out.
+        weights = None if regression.weights is None else read_weights(table, regression.weights)
+        return np.where(regression.find_excluded_rows(table, fit, weights), np.nan, values)
+
+    def _evaluate(self, table: Table, regression: Regression, fit: Fit) -> Array:
         if self.value == "link":
             return regression.predict(table, fit)
 

@@ -7,6 +7,7 @@ several rows is the largest eigenvalue of their block of the hat matrix.
 
 The sites add up :func:`compute_gram`, and each then calls :func:`find_blamed_columns` on its own rows. Removing a column
 never raises a leverage, so the design is safe without the columns that any site blames, and needs no second check.
+Removing the people of :func:`find_isolated_rows` instead can raise the leverage of others, so the check is then repeated.
 """
 
 from __future__ import annotations
@@ -76,12 +77,34 @@ def find_blamed_columns(
 
 
 def find_isolated_rows(
-    gram: Array, rows: Array, persons: Array, *, limit: float = MAX_LEVERAGE, precision: float = 1e-13
+    gram: Array,
+    rows: Array,
+    persons: Array,
+    weights: Array | None = None,
+    *,
+    limit: float = MAX_LEVERAGE,
+    precision: float = 1e-13,
 ) -> Array:
     """Return the mask of the rows whose person has a leverage above ``limit``; see :func:`find_blamed_columns`."""
     columns = np.flatnonzero(np.diag(gram) > 0)
-    whitened = _whiten(gram[np.ix_(columns, columns)], _build_design(rows, None)[:, columns], precision)
+    whitened = _whiten(gram[np.ix_(columns, columns)], _build_design(rows, weights)[:, columns], precision)
     return np.isin(persons, [person for person, _ in _find_isolated_people(whitened, persons, limit)])
+
+
+def find_dependencies(gram: Array, *, precision: float = 1e-13) -> list[Array]:
+    """Return, for each column that the earlier ones determine, the coefficients of a combination that is zero in all rows.
+
+    >>> dose = np.arange(20.0)
+    >>> find_dependencies(compute_gram(np.column_stack([dose, 2 * dose])))[0].round(6).tolist()
+    [0.0, -2.0, 1.0]
+    """
+    if not gram[0, 0] > 0:
+        return []
+
+    norms = np.sqrt(np.where(np.diag(gram) > 0, np.diag(gram), 1.0))
+    coefficients, squares = _orthogonalize(gram / np.outer(norms, norms), precision)
+    coefficients[np.abs(coefficients) < np.sqrt(precision)] = 0
+    return [coefficients[column] * norms[column] / norms for column in np.flatnonzero(np.isinf(squares))]
 
 
 def _build_design(rows: Array, weights: Array | None) -> Array:
@@ -93,14 +116,10 @@ def _build_design(rows: Array, weights: Array | None) -> Array:
     return design
 
 
-def _whiten(gram: Array, design: Array, precision: float) -> Array:
-    """Return a site's rows of the orthonormal basis that the Gram-Schmidt process makes of the pooled design."""
-    norms = np.sqrt(np.diag(gram))
-    cosines = gram / np.outer(norms, norms)
-
-    # Row j of `coefficients` gives the residual of column j on the earlier ones, and `squares` its pooled sum of squares.
-    coefficients = np.eye(len(gram))
-    squares = np.full(len(gram), np.inf)
+def _orthogonalize(cosines: Array, precision: float) -> tuple[Array, Array]:
+    """Return the coefficients of each column's residual on the earlier ones, and its sum of squares; infinity for none."""
+    coefficients = np.eye(len(cosines))
+    squares = np.full(len(cosines), np.inf)
     for column, residual in enumerate(coefficients):
         earlier = coefficients[:column]
         for _ in range(2):  # the second pass removes the rounding error of the first
@@ -109,7 +128,13 @@ def _whiten(gram: Array, design: Array, precision: float) -> Array:
         remainder = residual @ cosines @ residual
         if remainder > precision * (residual @ residual):
             squares[column] = remainder
+    return coefficients, squares
 
+
+def _whiten(gram: Array, design: Array, precision: float) -> Array:
+    """Return a site's rows of the orthonormal basis that the Gram-Schmidt process makes of the pooled design."""
+    norms = np.sqrt(np.diag(gram))
+    coefficients, squares = _orthogonalize(gram / np.outer(norms, norms), precision)
     residuals = design @ (coefficients / norms).T
 
     # Squaring loses half of the digits, so a column that looks redundant may still differ from the others in one row.

@@ -15,7 +15,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
-from typing import Generic, Protocol, TypeAlias, TypeVar, final
+from typing import Generic, NamedTuple, Protocol, TypeAlias, TypeVar, final
 
 import numpy as np
 
@@ -73,12 +73,38 @@ class DisclosureError(RunError):
     """A result would rest on too few rows. The message quotes the plan, and never a count or a value."""
 
 
-class SingledOut(DisclosureError):
-    """Some variables single out a few people. The query may go on without the variables of any one of ``choices``."""
+class LinearIdentity(NamedTuple):
+    """States that the sum of some variables, each times its coefficient, equals a constant."""
 
-    def __init__(self, what: str, *, remedy: str = "", choices: Sequence[Sequence[str]] = ()) -> None:
+    labels: list[str]
+    coefficients: list[float]
+    constant: float
+
+    @staticmethod
+    def of(labels: Sequence[str], coefficients: Array) -> LinearIdentity:
+        """Return the identity that a combination is zero. Its first coefficient is that of a column of ones."""
+        indices = np.flatnonzero(coefficients[1:])
+        names = [labels[index] for index in indices.tolist()]
+        return LinearIdentity(names, coefficients[1 + indices].tolist(), -float(coefficients[0]))
+
+
+class SingledOut(DisclosureError):
+    """Some variables single out a few people.
+
+    A table may go on without the variables of any one of ``choices``, and a model without the people who break ``identities``.
+    """
+
+    def __init__(
+        self,
+        what: str,
+        *,
+        remedy: str = "",
+        choices: Sequence[Sequence[str]] = (),
+        identities: Sequence[LinearIdentity] = (),
+    ) -> None:
         super().__init__(what, remedy=remedy)
         self.choices = choices
+        self.identities = identities
 
 
 @keep_former_names(SUPPORT)
@@ -431,6 +457,7 @@ class Variation(Support[Source]):
                 " would single those rows out",
                 remedy="remove it from the query, or choose a broader category",
                 choices=[labels],
+                identities=() if self.is_pairwise else self._list_identities(tally, hidden, criteria.min_rows),
             )
         return hidden
 
@@ -439,6 +466,14 @@ class Variation(Support[Source]):
         overall = tallies.read_spread(tally.reshape(len(tally), -1, self.n_groups).sum(axis=2))
         has_hidden_group = hidden.reshape(-1, self.n_groups).any(axis=1)
         return np.repeat((overall.minority >= min_rows) & ~has_hidden_group, self.n_groups)
+
+    def _list_identities(self, tally: Array, hidden: Array, min_rows: int) -> list[LinearIdentity]:
+        """Return the common value of each hidden variable for which that is 0 or 1. The tally tells no other."""
+        is_common = hidden & (tallies.count_unlike_flags(tally) < min_rows)
+        return [
+            LinearIdentity([self.labels[index]], [1.0], float(is_common[:, index].argmax()))
+            for index in np.flatnonzero(is_common.any(axis=0)).tolist()
+        ]
 
     def pass_all(self) -> Array:
         return np.zeros(self.tally_shape[1:], bool)
@@ -473,12 +508,13 @@ class Combinations(Support[Source]):
         return tallies.tally_products(self.values(source), source.persons)
 
     def assess(self, tally: Array, criteria: Criteria) -> Array:
-        columns = tallies.find_isolating_columns(tally, criteria.min_rows)
-        if columns:
-            labels = ", ".join(f"'{self.labels[column]}'" for column in columns)
+        identity = LinearIdentity.of(self.labels, tallies.find_isolating_combination(tally, criteria.min_rows))
+        if identity.labels:
+            labels = ", ".join(f"'{label}'" for label in identity.labels)
             raise SingledOut(
                 f"together, {labels} single out fewer than min_rows = {criteria.min_rows} rows",
                 remedy="remove one of them from the query",
-                choices=[[self.labels[column]] for column in reversed(columns)],
+                choices=[[label] for label in reversed(identity.labels)],
+                identities=[identity],
             )
         return self.pass_all()

@@ -160,6 +160,12 @@ def read_spread(tallies: Array) -> Spread:
     return Spread(inside[0] + outside[0], np.maximum(unlike_site, smaller_sides), is_only_value.any(axis=0))
 
 
+def count_unlike_flags(tallies: Array) -> Array:
+    """Return the people with another value than 0, and those with another than 1, from :func:`tally_variation`."""
+    counts: Array = np.rint(tallies[1 + _SPLITS : 3 + _SPLITS])
+    return counts
+
+
 def tally_products(matrix: Array, persons: Array | None) -> Array:
     """Count how often the columns that hold only small codes occur together; shape (columns + 2, columns + 1).
 
@@ -182,7 +188,12 @@ def tally_products(matrix: Array, persons: Array | None) -> Array:
 
 
 def find_isolating_columns(tallies: Array, min_rows: int) -> list[int]:
-    """Return columns of which a linear combination is zero for all but a few people; none if no such columns are found.
+    """Return columns of which a linear combination is zero for all but a few people; none if no such columns are found."""
+    return [int(column) for column in np.flatnonzero(find_isolating_combination(tallies, min_rows)[1:])]
+
+
+def find_isolating_combination(tallies: Array, min_rows: int) -> Array:
+    """Return the coefficients, first that of a constant, of a combination that is zero for all but a few people; or zeros.
 
     The indicators of all wards but one, for example, isolate the patients of the remaining ward. For integer coefficients v,
     the combination X v is nonzero in at most v^T X^T X v rows, so the task is to find a short vector in a lattice. This
@@ -196,15 +207,17 @@ def find_isolating_columns(tallies: Array, min_rows: int) -> list[int]:
     products = np.rint(tallies[:-1])
     has_other_values = tallies[-1] > 0.5
     columns = _select_independent_columns(products, has_other_values, min_rows)
+    combination = np.zeros(len(products))
     if not columns:
-        return []
+        return combination
 
     products = products[np.ix_(columns, columns)]
     inverse = np.linalg.inv(products)
     for coefficients in np.rint(inverse / np.diag(inverse)[:, None]):
         if coefficients @ products @ coefficients < min_rows:
-            return [columns[index] - 1 for index in np.flatnonzero(coefficients) if columns[index] > 0]
-    return []
+            combination[columns] = coefficients
+            break
+    return combination
 
 
 def _select_independent_columns(products: Array, has_other_values: Array, min_rows: int) -> list[int]:

@@ -1,0 +1,267 @@
+"""How a model goes on after a finding of the output checker: without a few people, but never without a term.
+
+Removing a covariate would change what the other coefficients mean. So the server turns a finding into an
+:class:`~hansa.analytics.exclusions.ExclusionRule`, and the model starts again, with all checks, on the remaining rows:
+
+- Too much leverage excludes the people who have it.
+- A rare flag, or a rare combination of flags, is a linear identity that a few people break, and excludes those.
+
+A column that is then constant, or a combination of the others, has no coefficient, as in R. That cannot change the fit,
+because the sites use only rows that satisfy the identity. Any other finding refuses the model.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+import numpy as np
+from msgspec.structs import replace
+
+from hansa.analytics.disclosure.leverage_checks import HighLeverage, select_designs
+from hansa.analytics.exclusions import ExclusionRule
+from hansa.analytics.factors.query import Design
+from hansa.analytics.fit import Fit
+from hansa.analytics.formulas.coding import DesignColumn
+from hansa.analytics.formulas.supports import find_subject
+from hansa.analytics.inference.design_matrix import RegressionQuery
+from hansa.analytics.query import Answer, State, Sums, get_min_rows
+from hansa.analytics.row_selection import RowFilter, RowSelection
+from hansa.analytics.table import Table
+from hansa.core.disclosure.leverage import find_dependencies
+from hansa.core.disclosure.supports import DisclosureError, LinearIdentity, SingledOut
+from hansa.core.disclosure.tallies import count_people
+from hansa.core.tensor import Array
+from hansa.errors import MessageRefused
+
+_MAX_RULES: Final = 6
+"""Each costs up to four of the rounds that are set aside for the output checker."""
+_MAX_LEVERAGE_RULES: Final = 3
+"""Without one extreme person the next may stand out. If that goes on, the column needs another scale."""
+_MAX_SHARE: Final = 0.1
+"""The largest share of its people that a model leaves out, unless they are fewer than ``min_rows``."""
+_TOLERANCE: Final = 1e-6
+_PEOPLE: Final = "people left out and used"
+
+
+class ExcludingModel(RegressionQuery):
+    """A regression that leaves out the few people whose values it would reveal."""
+
+    # The server's side. Each method returns the state from which the model starts again, or None if it does not.
+
+    def exclude_people(self, state: State, finding: SingledOut) -> State | None:
+        """Leave out the people whom a finding concerns."""
+        design = self._read_design(state)
+        if design.stage != "query":
+            return None
+
+        # The outcome is no such column, so that nobody is selected by it.
+        columns = self._index_columns(design)
+        if isinstance(finding, HighLeverage):
+            labels = list(map(find_subject, finding.choices[0]))
+            rule = ExclusionRule(design.levels, grams={finding.support: finding.gram.tolist()})
+        else:
+            identities = [identity for identity in finding.identities if set(identity.labels) <= columns.keys()]
+            labels = [label for identity in identities for label in identity.labels]
+            rule = ExclusionRule(design.levels, identities=identities)
+        if not labels:
+            return None
+
+        covariates = [name for label in labels for variable, _ in columns[label].parts for name in variable.columns]
+        return self._add_rule(design, replace(rule, covariates=covariates))
+
+    def exclude_small_sites(self, state: State, min_rows: int) -> State | None:
+        """Leave out the people of each site that has too few for sums of its own, so that they are counted."""
+        design = self._read_design(state)
+        return self._add_rule(design, ExclusionRule(design.levels, min_site_people=min_rows))
+
+    def drop_redundant_columns(self, state: State, gram: Array) -> State | None:
+        """Go on without the columns that the pooled Gram matrix shows to carry no information."""
+        design = self._read_design(state)
+        names = self._name_coefficients(design)
+
+        # Columns that are collinear in all rows are the plan's mistake, which the fit reports.
+        has_lost_people = any(rule.covariates for rule in design.exclusions or ())
+        identities = []
+        for coefficients in find_dependencies(gram):
+            identity = LinearIdentity.of(names, coefficients)
+            is_constant_flag = len(identity.labels) == 1 and round(identity.constant, 9) in (0, 1)
+            if (has_lost_people or is_constant_flag) and self._is_redundant(identity):
+                identities.append(identity)
+
+        return self._add_rule(design, ExclusionRule(design.levels, identities=identities)) if identities else None
+
+    def _add_rule(self, design: Design, rule: ExclusionRule) -> State | None:
+        earlier_rules = design.exclusions or []
+        rules = [*earlier_rules, rule]
+        leverage_rules = sum(bool(each.grams) for each in rules)
+        if rule in earlier_rules or len(rules) > _MAX_RULES or leverage_rules > _MAX_LEVERAGE_RULES:
+            return None
+        if self._variant.omitted:  # the smaller model of a test must have the full model's rows
+            return None
+
+        narrowed = replace(design, exclusions=rules)
+        if not self._can_do_without(self._list_redundant(narrowed)):
+            return None
+        if self._list_design_columns(design) and not self._list_design_columns(narrowed):
+            return None
+
+        # Without these people, a level may have become rare.
+        return self._start_counting(narrowed).to_state()
+
+    def _can_do_without(self, names: Sequence[str]) -> bool:
+        """Return whether the answer is safe without these redundant columns of the design matrix."""
+        return True
+
+    def list_redundant_columns(self, state: State) -> list[str]:
+        """Return the columns of the design matrix that have no coefficient, because the others determine them."""
+        design = self._read_design(state)
+        return self._list_redundant(design) if design.stage == "query" else []
+
+    # Counting the people.
+
+    def first(self) -> State:
+        """Return the initial public state."""
+        state = super().first()
+        if not self._variant.exclusions:
+            return state
+        return replace(self._read_design(state), exclusions=list(self._variant.exclusions)).to_state()
+
+    def select_rows(self, state: State) -> RowSelection | None:
+        design = self._read_design(state)
+        selection = super().select_rows(replace(design, exclusions=[]).to_state(state))
+        if selection is None or not design.exclusions:
+            return selection
+
+        row_filter = RowFilter(_describe(design.exclusions), lambda table: self._select_rows(table, design)[0])
+        return dataclasses.replace(selection, filters=[*selection.filters, row_filter])
+
+    def _counts_people(self, state: State) -> bool:
+        """Return whether this is the first of the model's own rounds, and some rule applies."""
+        if len(state) > 1:
+            return False
+
+        design = self._read_design(state)
+        return design.stage == "query" and bool(design.exclusions)
+
+    def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
+        shapes = super().shapes(state)
+        return {**shapes, _PEOPLE: (2,)} if self._counts_people(state) else shapes
+
+    def sums(self, table: Table, state: State) -> Sums:
+        sums = super().sums(table, state)
+        if not self._counts_people(state):
+            return sums
+
+        design = self._read_design(state)
+        is_used, _, _ = self._select_rows(table, design)
+        is_eligible, _, _ = self._select_rows(table, replace(design, exclusions=[]))
+        people = [count_people(table.persons, mask) for mask in (is_eligible & ~is_used, is_used)]
+        return {**sums, _PEOPLE: np.array(people, np.float64)}
+
+    def next(self, state: State, total: Sums) -> State | Answer:
+        """Return the next round's public state, or the answer, from the aggregated sums."""
+        if self._counts_people(state):
+            state = _report_people(self._read_design(state), total).to_state()
+        return super().next(state, total)
+
+    # A party's side.
+
+    def find_excluded_rows(self, table: Table, fit: Fit, weights: Array | None = None) -> Array:
+        """Return the mask of the rows whose person a fit has left out. ``weights`` replace the table's."""
+        return self._apply_rules(table, fit.exclusions, fit.knots, weights)
+
+    def _select_rows(self, table: Table, design: Design) -> tuple[Array, dict[str, Array], Array]:
+        rules = design.exclusions
+        if not rules:
+            return super()._select_rows(table, design)
+
+        is_excluded = table.remember(
+            "excluded rows", (self, self._variant, rules), lambda: self._apply_rules(table, rules, self._variant.knots)
+        )
+        mask, codes, weights = super()._select_rows(table, replace(design, exclusions=[]))
+        remains = ~is_excluded[mask]
+        return mask & ~is_excluded, {name: column[remains] for name, column in codes.items()}, weights[remains]
+
+    def _apply_rules(
+        self,
+        table: Table,
+        rules: Sequence[ExclusionRule],
+        knots: Mapping[str, list[float]] | None,
+        weights: Array | None = None,
+    ) -> Array:
+        """Return the mask of all rows of the people whom the rules exclude.
+
+        Raises:
+            MessageRefused: the rules do not suit this model.
+        """
+        if len(rules) > _MAX_RULES:
+            raise MessageRefused("the server leaves people out of a model too often")
+
+        full_model = self.vary(knots=knots, omitted=frozenset())
+        is_excluded = np.zeros(len(table), bool)
+        for index, rule in enumerate(rules):
+            design = Design(stage="query", levels=rule.levels, exclusions=list(rules[:index]))
+            is_excluded |= full_model._apply_rule(table, design, rule, weights)
+
+        persons = table.persons
+        return is_excluded if persons is None else np.isin(persons, persons[is_excluded])
+
+    def _apply_rule(self, table: Table, design: Design, rule: ExclusionRule, weights: Array | None) -> Array:
+        """Return the mask of the rows that a rule finds in the design for which it was made."""
+        mask, codes, _ = self._select_rows(table, design)
+        if count_people(table.persons, mask) < rule.min_site_people:
+            return mask
+
+        is_found = np.zeros(len(table), bool)
+        columns = self._index_columns(design)
+        for identity in rule.identities:
+            if not set(identity.labels) <= columns.keys():
+                raise MessageRefused("the server leaves people out for a column that the model lacks")
+
+            values = self._fill_matrix(table, design, [columns[label] for label in identity.labels], mask, codes)
+            terms = values * identity.coefficients
+            is_found[mask] |= np.abs(terms.sum(axis=1) - identity.constant) > _TOLERANCE * np.abs(terms).sum(axis=1)
+
+        for support in select_designs(self._declare_supports(design, design.to_state())):
+            if support.name in rule.grams:
+                is_found |= support.find_isolated_rows(table, np.array(rule.grams[support.name]), weights)
+        return is_found
+
+    def _index_columns(self, design: Design) -> dict[str, DesignColumn]:
+        """Return the columns that the output checker judges, other than the outcome, by name."""
+        return {column.name: column for column in (*self._list_design_columns(design), *self._list_margins(design))}
+
+
+def _describe(rules: Sequence[ExclusionRule]) -> str:
+    """Return the phrase that completes "left out for"."""
+    covariates = dict.fromkeys(name for rule in rules for name in rule.covariates)
+    reasons = []
+    if covariates:
+        reasons.append(f"an extreme or rare value of {' or '.join(covariates)}")
+    if any(rule.min_site_people for rule in rules):
+        reasons.append("being at a very small site")
+    return ", or for ".join(reasons) or "a rare value"
+
+
+def _report_people(design: Design, total: Sums) -> Design:
+    """Return the design with a first remark on the people who are left out.
+
+    Raises:
+        DisclosureError: they are more than a few.
+    """
+    excluded, used = np.rint(total[_PEOPLE]).astype(int).tolist()
+    if not excluded:
+        return design
+
+    reason = _describe(design.exclusions or ())
+    if excluded >= get_min_rows(total) and excluded > _MAX_SHARE * (excluded + used):
+        raise DisclosureError(
+            f"more than {_MAX_SHARE:.0%} of the people would have to be left out for {reason}",
+            remedy="take the logarithm of a skewed covariate, and merge or remove rare ones",
+        )
+
+    subject = "1 person is" if excluded == 1 else f"{excluded} people are"
+    remark = f"{subject} left out of this model for {reason}, because the estimates would reveal their data."
+    return replace(design, remarks=[remark, *design.remarks])
