@@ -315,12 +315,11 @@ def test_model_by_site_needs_no_secure_sum_if_each_site_has_enough_rows():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strata", [("site", "recorded"), ("recorded",)], ids="+".join)
-def test_nodes_leave_out_a_covariate_that_varies_in_one_row_of_a_stratum(strata):
+def test_nodes_refuse_a_covariate_that_varies_in_one_row_of_a_stratum(strata):
     frame = COHORT.assign(recorded=COHORT.female)
     frame.loc[frame.days.where(frame.site == "a").idxmax(), "recorded"] ^= 1
-    answer = ask_nodes(make_query("age + female", strata=strata, grid=(20, 40, 60, 90), ridge=1.0), frame)
-    assert np.isnan(answer.columns["coefficient"]).tolist() == [False, True]
-    assert "female is left out" in " ".join(answer.sentences)
+    with pytest.raises(RunError, match="'female.* single"):
+        ask_nodes(make_query("age + female", strata=strata, grid=(20, 40, 60, 90), ridge=1.0), frame)
 
 
 @pytest.mark.slow

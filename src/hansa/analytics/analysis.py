@@ -35,6 +35,7 @@ from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import Any, Final, final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from hansa._compat.queries.flags import PLAIN_SUMS_ONLY, settle_peers
@@ -500,6 +501,8 @@ class Analysis(Protocol):
         """Run a plain query, with a checkpoint after each round, and return its answer and the parties that it covers."""
         initial_state = self._make_initial_state(setup, me)
         checkpoint = await self._start_or_resume(aggregation, me, initial_state.to_tensors())
+        if not setup.can_continue(PublicState.from_tensors(checkpoint.state)):
+            checkpoint = replace(checkpoint, state=initial_state.to_tensors(), accounting=UNSET)
 
         while True:
             round = checkpoint.round + 1

@@ -1,4 +1,4 @@
-"""A column that singles out a patient costs only itself: the answer equals that of the query without it."""
+"""A column that singles out a patient costs a table its line and a model that patient, and refuses a joint fit."""
 
 from dataclasses import replace
 
@@ -33,12 +33,29 @@ QUERIES = {
 
 
 @pytest.mark.parametrize(
-    "name", ["regression", *(pytest.param(name, marks=pytest.mark.slow) for name in list(QUERIES)[1:])]
+    "name", ["regression", *(pytest.param(name, marks=pytest.mark.slow) for name in ("weighted", "cox", "mixed"))]
 )
+def test_patient_for_whom_two_columns_differ_is_left_out(name):
+    answer = ask(QUERIES[name](("planned", "given", "age")), variables={"given": "2 * given"})
+    expected = ask(QUERIES[name](("planned", "age")), age=lambda table: table.age.where(table.index > 0))
+    for column in expected.names:
+        assert answer[column] == pytest.approx(expected[column] | {"given": np.nan}, nan_ok=True)
+    assert "1 person is left out" in answer._repr_html_()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["components", "k-means", "mixture"])
+def test_joint_fit_is_refused(name):
+    refused = run(QUERIES[name](("planned", "given", "age")), variables={"given": "2 * given"})
+    assert "'given' gives one person so much leverage" in refused.cause
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["correlation", "statistics", "table", "balance"])
 def test_column_that_differs_from_another_for_one_patient_is_left_out(name):
     answer = ask(QUERIES[name](("planned", "given", "age")), variables={"given": "2 * given"})
     expected = ask(QUERIES[name](("planned", "age")))
-    empty = {} if name in ("k-means", "mixture", "table") else {"given": np.nan}
+    empty = {} if name == "table" else {"given": np.nan}
     for column in expected.names:
         assert answer[column] == pytest.approx(expected[column] | empty, nan_ok=True)
     assert "given" in answer._repr_html_()
@@ -70,7 +87,7 @@ def test_model_without_any_other_covariate_fails():
 def test_remark_does_not_name_the_site_of_an_interaction():
     flag = (np.arange(PATIENTS) % 3 != 1) & (np.arange(PATIENTS) < 120) | (np.arange(PATIENTS) == 1)
     answer = ask(an.Regression(formula="cd4 ~ age + C(site) * flag"), flag=1 * flag)
-    assert "is left out, with" in " ".join(answer.sentences)
+    assert ":flag has no estimate" in " ".join(answer.sentences)
     assert "south" not in str(answer)
 
 

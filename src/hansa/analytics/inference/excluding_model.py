@@ -168,6 +168,12 @@ class ExcludingModel(RegressionQuery):
 
     # A party's side.
 
+    def sum_without_isolated(self, table: Table, state: State, grams: Mapping[str, Array]) -> Sums:
+        """Return a round's sums without the people who have too much leverage in these Gram matrices."""
+        design = self._read_design(state)
+        rule = ExclusionRule(design.levels, grams={name: gram.tolist() for name, gram in grams.items()})
+        return self.sums(table, replace(design, exclusions=[*(design.exclusions or ()), rule]).to_state(state))
+
     def find_excluded_rows(self, table: Table, fit: Fit, weights: Array | None = None) -> Array:
         """Return the mask of the rows whose person a fit has left out. ``weights`` replace the table's."""
         return self._apply_rules(table, fit.exclusions, fit.knots, weights)
@@ -196,7 +202,7 @@ class ExcludingModel(RegressionQuery):
         Raises:
             MessageRefused: the rules do not suit this model.
         """
-        if len(rules) > _MAX_RULES:
+        if len(rules) > _MAX_RULES + 1:  # sum_without_isolated adds one
             raise MessageRefused("the server leaves people out of a model too often")
 
         full_model = self.vary(knots=knots, omitted=frozenset())

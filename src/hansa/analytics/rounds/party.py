@@ -16,6 +16,7 @@ from hansa.analytics import spelling_rules
 from hansa.analytics.disclosure.leverage_checks import select_designs, select_unflagged
 from hansa.analytics.disclosure.output_checks import FLAGS, PARTIAL, PublicState
 from hansa.analytics.disclosure.roll_call import COVERAGE, ROLL_CALL, SMALL_SITES, answer_roll_call
+from hansa.analytics.inference.excluding_model import ExcludingModel
 from hansa.analytics.rounds.person_sums import sum_over_persons
 from hansa.analytics.rounds.setup import SPELLING_FLAGS, QuerySetup, RoundSetup
 from hansa.analytics.rounds.small_sites import may_join_secure_sum
@@ -277,11 +278,15 @@ def _compute_query_sums(round: RoundSetup, data: PartyRows, table: Table) -> dic
         return sums
 
     pooled = state.findings if setup.is_secure else None
+    flags = _flag_leverage(round, checker, table) if pooled else {}
+    grams = {name: state.findings[name] for name, is_blamed in flags.items() if is_blamed.any()}
+    if grams and isinstance(query, ExcludingModel):
+        # The server discards these sums. With the person, their difference from the next ones would be that person's row.
+        remaining = query.sum_without_isolated(table, state.query, grams)
+        sums = {name: remaining.get(name, values) for name, values in sums.items()}
+
     release = _admit(setup, state, checker).release(sums, round.supports, table, pooled)
-    for design in select_unflagged(round.supports, pooled) if pooled else ():
-        release.sums[design.name] = np.zeros(len(design.labels))
-        if not checker.judges_locally(round.supports, table):
-            release.sums[design.name] += design.flag_columns(table, state.findings[design.name])
+    release.sums.update(flags)
 
     return {
         **release.sums,
@@ -289,6 +294,17 @@ def _compute_query_sums(round: RoundSetup, data: PartyRows, table: Table) -> dic
         FLAGS: checker.criteria.to_flags(peers=state.peers),
         PARTIAL: np.array(float(release.is_partial)),
     }
+
+
+def _flag_leverage(round: RoundSetup, checker: OutputChecker, table: Table) -> dict[str, Array]:
+    """Return the columns that the party blames in each design whose Gram matrix the server has just sent."""
+    findings = round.state.findings
+    flags = {}
+    for design in select_unflagged(round.supports, findings):
+        flags[design.name] = np.zeros(len(design.labels))
+        if not checker.judges_locally(round.supports, table):
+            flags[design.name] += design.flag_columns(table, findings[design.name])
+    return flags
 
 
 def _count_coverage(setup: QuerySetup, data: PartyRows, state: PublicState, table: Table) -> dict[str, Array]:

@@ -189,6 +189,14 @@ class QuerySetup:
             query = narrowed
         return replace(self, query=query, left_out=left_out)
 
+    def can_continue(self, state: PublicState) -> bool:
+        """Return whether a saved state is valid. A server of 0.5.0 may have removed a model's term, which must start again."""
+        try:
+            self.narrow(state.left_out)
+        except MessageRefused:
+            return False
+        return True
+
     def make_first_state(self, peers: Peers) -> PublicState:
         """Return the state of the query's first round, which asks only for sums that the ``peers`` support."""
         undecided = (SpellingRule.UNDECIDED,) * len(self.query.list_hashed_columns())

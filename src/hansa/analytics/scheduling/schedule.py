@@ -212,6 +212,11 @@ class Schedule:
 
         if not isinstance(setup.query, CompoundQuery):
             state = PublicState.from_tensors(run.state)
+            if not setup.can_continue(state):
+                state = server.begin_round(setup, setup.make_first_state(self.run.peers), UNSET)
+                run.phase = "consent"
+                run.state = state.to_tensors()
+                run.accounting = UNSET
             if run.phase == "tallies":
                 state = server.request_tallies(setup.narrow(state.left_out), state) or state
             yield run, Request(path, parts, run.phase, state)

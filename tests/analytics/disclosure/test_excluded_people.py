@@ -1,0 +1,200 @@
+"""A model keeps its terms: after a finding, it equals the unchecked model without the people whom it counts as left out."""
+
+from dataclasses import replace
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import hansa as hs
+from hansa import analytics as an
+from hansa.analytics.rounds import server
+from hansa.core.wire_features import Peers, WireFeature
+from tests.generated.disclosure.hospitals import POLICY, change_rules, make_plan, simulate_at_nodes
+from tests.generated.disclosure.patients import divide_among_sites
+
+pytestmark = pytest.mark.slow
+
+ROWS = 300
+INDEX = np.arange(ROWS)
+
+
+def make_patients():
+    rng = np.random.default_rng(3)
+    troponin = rng.lognormal(3, 0.6, ROWS)
+    treated = 1 * (rng.logistic(size=ROWS) < (troponin - 24) / 12)
+    treated[:6] = 1
+    return pd.DataFrame(
+        {
+            "treated": treated,
+            "troponin": np.where(INDEX == 0, 25_000, troponin),
+            "masked": np.select([INDEX == 0, INDEX == 1], [1e7, 25_000], troponin),
+            "age": rng.normal(65, 10, ROWS),
+            "dialysis": 1 * np.isin(INDEX, (3, 4, 5)),
+            "assigned": treated - (INDEX < 2),
+            "frail": 1 * ((INDEX < 2) | ((treated == 0) & (INDEX > 150))),
+            "ward": np.where(INDEX < 5, "a", rng.choice(["b", "c"], ROWS)),
+            "score": troponin + rng.normal(0, 10, ROWS),
+            "died": 1 * (rng.logistic(size=ROWS) < (troponin - 24) / 15),
+            "days": rng.integers(1, 700, ROWS),
+        }
+    )
+
+
+PATIENTS = make_patients()
+
+
+def run(query, patients=PATIENTS, policy=POLICY, **options):
+    return simulate_at_nodes(make_plan(query), hs.data.load(divide_among_sites(patients), **options), policy)
+
+
+def ask(query, **options):
+    return run(query, **options).raise_if_failed().results["server"]
+
+
+def ask_without(rows, query, patients=PATIENTS, **options):
+    tables = {site: table.drop(rows, errors="ignore") for site, table in divide_among_sites(patients).items()}
+    plan = hs.Plan(an.Analysis(query=query, min_rows=1), aggregation=hs.secure_sum())
+    run = hs.simulate(plan, hs.data.load(tables, **options), progress=False)
+    return run.raise_if_failed().results["server"]
+
+
+def assert_same_estimates(answer, expected):
+    for column in ("coefficient", "standard_error"):
+        shown = {name: value for name, value in answer[column].items() if not np.isnan(value)}
+        assert shown == pytest.approx(expected[column], rel=1e-5)
+
+
+MODELS = {
+    "linear": lambda terms: an.Regression(formula=f"score ~ {terms}"),
+    "weighted": lambda terms: an.Regression(formula=f"score ~ {terms}", weights="age", robust=True),
+    "logistic": lambda terms: an.Regression(formula=f"died ~ {terms}", family="logistic"),
+    "poisson": lambda terms: an.Regression(formula=f"days ~ {terms}", family="poisson"),
+    "cox by site": lambda terms: an.Cox(formula=f"Surv(days, died) ~ {terms}", strata="site"),
+    "cox on a grid": lambda terms: an.Cox(formula=f"Surv(days, died) ~ {terms}", grid=(200, 400, 700)),
+    "mixed": lambda terms: an.MixedModel(formula=f"score ~ {terms}"),
+}
+
+
+@pytest.mark.parametrize("model", MODELS)
+def test_every_model_keeps_its_confounder(model):
+    answer = ask(MODELS[model]("treated + troponin + dialysis"))
+
+    assert_same_estimates(answer, ask_without([0, 3, 4, 5], MODELS[model]("treated + troponin")))
+    assert [step.rows for step in answer.accounting.left_out] == [4]
+    assert (
+        "4 people are left out of this model for an extreme or rare value of dialysis or troponin"
+        in answer.sentences[0]
+    )
+    assert np.isnan(answer["coefficient"]["dialysis"])
+    assert not answer.fit.exclusions
+
+
+@pytest.mark.parametrize(
+    ("terms", "rows", "estimable"),
+    [
+        ("treated + masked", [0, 1], "treated + masked"),
+        ("treated + assigned", [0, 1], "treated"),
+        ("treated * frail", [0, 1], "treated + frail"),
+        ("age * dialysis", [3, 4, 5], "age"),
+        ("age + I(1 - dialysis)", [3, 4, 5], "age"),
+        ("ward + troponin", [0, 1, 2, 3, 4], "ward + troponin"),
+        ("0 + troponin + age", [0], "0 + troponin + age"),
+    ],
+)
+def test_estimates_equal_those_of_statsmodels_without_the_people(terms, rows, estimable):
+    formulas = pytest.importorskip("statsmodels.formula.api")
+    expected = (
+        formulas.ols(f"score ~ {estimable}", PATIENTS.drop(rows)).fit().params.rename({"Intercept": "(intercept)"})
+    )
+
+    answer = ask(MODELS["linear"](terms))
+    assert dict(zip(answer.fit.names, answer.fit.coefficients, strict=True)) == pytest.approx(expected.to_dict())
+    assert sum(step.rows for step in answer.accounting.left_out) == len(rows)
+
+
+@pytest.mark.parametrize("covariates", [("age", "dialysis"), ("age", "ward=a")])
+@pytest.mark.parametrize("profile", ["checked", "trusted"])
+def test_rare_flag_costs_its_people_under_each_profile(profile, covariates):
+    patients = PATIENTS.assign(ward=np.where(PATIENTS.dialysis, "a", "b"))
+    answer = ask(an.Regression(covariates, target="score"), patients=patients, policy=replace(POLICY, profile=profile))
+    assert_same_estimates(answer, ask_without([3, 4, 5], MODELS["linear"]("age")))
+
+
+@pytest.mark.parametrize("hide_empty_cells", [False, True])
+def test_flag_that_nobody_has_costs_nobody(hide_empty_cells):
+    policy = change_rules(POLICY, hide_empty_cells=hide_empty_cells)
+    answer = ask(MODELS["linear"]("age + dialysis"), patients=PATIENTS.assign(dialysis=0), policy=policy)
+    assert answer.fit.left_out == ["dialysis"]
+    assert answer.accounting.rows_used == ROWS
+
+
+def test_all_rows_of_a_person_are_left_out():
+    options = {"patients": PATIENTS.assign(id=INDEX % 150), "person": "id"}
+    query = MODELS["linear"]("treated + troponin")
+    answer = ask(query, **options)
+
+    assert_same_estimates(answer, ask_without([0, 150], query, **options))
+    assert [step.rows for step in answer.accounting.left_out] == [2]
+    assert "1 person is left out" in answer.sentences[0]
+
+
+def test_smaller_models_of_a_test_lack_the_same_people():
+    query = replace(MODELS["logistic"]("treated + troponin"), likelihood_ratio_tests=("treated", "troponin"))
+    answer, expected = (each.tables["likelihood ratio tests"] for each in (ask(query), ask_without([0], query)))
+    np.testing.assert_allclose(answer.values, expected.values, rtol=1e-6)
+
+
+@pytest.mark.parametrize("weights", [None, "age"])
+def test_residuals_do_not_give_her_outcome(weights):
+    model = an.Regression(formula="score ~ troponin", weights=weights)
+    analyses = {"model": model, "mean": an.Statistics(("error",), weights=weights)}
+    answer = ask(an.Study(analyses, variables={"error": an.ModelVariable("model", "residual")})).tables["mean"]
+    assert answer["mean"]["error"] == pytest.approx(0, abs=1e-6)
+
+
+def test_model_is_rounded_beside_a_mean_that_includes_her():
+    answer = ask(an.Study({"model": MODELS["linear"]("troponin"), "mean": an.Statistics(("score",))}))
+    assert all(answer.tables["model"].get_texts("coefficient"))
+
+
+def test_discarded_sums_lack_her_too(monkeypatch):
+    summaries = []
+    finish_round = server.finish_round
+
+    def record(setup, state, accounting, total, **options):
+        if "moments" in total:
+            summaries.append(total["moments"])
+        return finish_round(setup, state, accounting, total, **options)
+
+    monkeypatch.setattr(server, "finish_round", record)
+    ask(MODELS["linear"]("troponin"))
+    discarded, used = summaries
+    np.testing.assert_array_equal(discarded, used)
+
+
+def test_tail_that_never_ends_is_refused():
+    patients = PATIENTS.assign(troponin=np.where(INDEX < 6, 100.0 ** (8 - INDEX), PATIENTS.troponin))
+    assert "take its logarithm" in run(MODELS["linear"]("age + troponin"), patients).cause
+
+
+def test_more_than_a_few_people_are_not_left_out():
+    flags = {f"flag{index}": 1 * (index == INDEX // 4) for index in range(8)}
+    assert "10% of the people" in run(an.Regression(("age", *flags), target="score"), PATIENTS.assign(**flags)).cause
+
+
+def test_nobody_is_left_out_for_their_outcome():
+    assert "'assigned'" in run(an.Regression(formula="assigned ~ treated + age")).cause
+
+
+def test_site_that_judges_its_own_rows_is_not_dropped():
+    refused = run(MODELS["linear"]("troponin"), policy=change_rules(POLICY, scope="site"))
+    assert "the model would lack that site" in refused.cause
+
+
+def test_model_is_refused_if_a_machine_cannot_leave_people_out(monkeypatch):
+    support = Peers.support
+    monkeypatch.setattr(
+        Peers, "support", lambda peers, feature: feature is not WireFeature.EXCLUDED_PEOPLE and support(peers, feature)
+    )
+    assert "once all machines have release 0.6" in run(MODELS["linear"]("age + troponin")).cause
