@@ -49,6 +49,7 @@ A plan is a TOML file, or the equal Python value. A table selects a component by
 | `[inputs]` | Earlier runs or model files to start from, as `"run:NAME"` or `"file:PATH"` | yes |
 | `[cohort]` | The [criteria](../analyse/cohorts.md#subset-rows-by-inclusion-and-exclusion-criteria) that a row must meet, as SQL conditions | yes |
 | `[variables]` | [Derived columns](../analyse/cohorts.md#derive-and-recode-variables), as SQL expressions, recodings or bands | yes |
+| `[labels]` | The [labels and units](../analyse/study.md#label-the-variables) of columns and variables in the report of an analysis. Every machine of the run then needs 0.6.0 | yes |
 | `target`, `features` | [What a model predicts, and from what](../analyse/cohorts.md#train-on-a-study-cohort); by default as each site's source says | yes |
 | `optional_columns` | [Columns that some sites may lack](../analyse/cohorts.md#columns-that-some-sites-lack) | yes |
 | `[embeddings]` | The [frozen backbone](data-sources.md#embedded-columns) of each column of image paths or texts, as `"hf:NAME"` | yes |

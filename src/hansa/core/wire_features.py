@@ -63,6 +63,7 @@ class WireFeature(Enum):
     ROLE_OPTIONS = 5, "a vertical plan with modelling options other than ids and target"
 
     GROUPS_AS_PERSONS = 5, "a plan that splits by group"
+    LABELS = 5, "a plan's labels"
     EMBEDDINGS = 5, "a plan's [embeddings]"
     RIDGE_REGRESSION = 5, "mpc_regression without ridge = 0 and infer_classes = false"
     PRIVATE_SETUP = 5, "a private plan whose [codebook] does not list every column"

@@ -22,6 +22,7 @@ from hansa.core.learner import Learner
 from hansa.core.pipeline_typing import compose
 from hansa.core.protocol import Protocol, get_protocol_facts
 from hansa.core.study import STUDY_KEYS, parse_study
+from hansa.core.study.labels import separate_labels
 from hansa.errors import ConfigError, PlanError
 from hansa.plan.bundled_code import names_user_code, wrap_learner
 from hansa.plan.data_spec import DataSpec
@@ -37,7 +38,7 @@ ATTACK: Final = "attack"
 
 _PLAN_KEYS: Final = frozenset(
     {"name", "seed", "protocol", "learner", "aggregation", "data", "inputs", "codebook", "privacy", "code"}
-    | {"published_constructions_only", "defaults", "preparation", "purpose", "checkpoints", *STUDY_KEYS}
+    | {"published_constructions_only", "defaults", "preparation", "purpose", "checkpoints", "labels", *STUDY_KEYS}
 )
 
 
@@ -139,7 +140,9 @@ def _parse_fields(document: Mapping[str, Any], folder: Path | None, note: schema
         place = "deployment.require_same_classes"
         values["require_same_classes"] = schema.read(bool, deployment["require_same_classes"], place, note)
 
-    values |= parse_study(document, note).to_dict()
+    separated = separate_labels(document, note)
+    values["labels"] = separated["labels"]
+    values |= parse_study({**document, **separated}, note).to_dict()
     values["aggregation"] = _parse_aggregation(document, values.get("protocol"), note)
     if "data" in document:
         values["data"] = _parse_data_spec(document["data"], folder, note)

@@ -36,6 +36,7 @@ from hansa.core.privacy.construction import Construction
 from hansa.core.privacy.events import Mechanism
 from hansa.core.protocol import Aggregation, Protocol, get_protocol_facts
 from hansa.core.study import STUDY_KEYS, Study, parse_study
+from hansa.core.study.labels import separate_labels
 from hansa.core.table.column_survey import PrivateSetup
 from hansa.core.update import Update
 from hansa.errors import ConfigError, PlanError
@@ -117,6 +118,8 @@ class Plan:
         bundle: the files behind ``code``; None in a plan that was received from someone else.
         cohort: the SQL conditions that a row must meet, by name, such as ``{"adults": "age >= 18"}``.
         variables: derived columns by name, each a SQL expression or a recoding; see :class:`~hansa.core.study.Study`.
+        labels: how an analysis's report names columns and variables, such as
+            ``{"sex": "Sex", "sbp": {"label": "Blood pressure", "unit": "mmHg"}}``. An entry may also label ``levels``.
         target: the column or variable to predict, in place of the one that each party's source names.
         features: the columns and variables from which a model predicts; empty for all that the target does not depend on.
         optional_columns: the columns that some sites may lack. Such a site reads them as missing in every row.
@@ -161,6 +164,7 @@ class Plan:
     bundle: Bundle | None = field(default=None, kw_only=True, compare=False, repr=False)
     cohort: Mapping[str, str] = field(default_factory=dict, kw_only=True)
     variables: Mapping[str, str | Mapping[str, Any]] = field(default_factory=dict, kw_only=True)
+    labels: Mapping[str, str | Mapping[str, Any]] = field(default_factory=dict, kw_only=True)
     target: str = field(default="", kw_only=True)
     features: Sequence[str] = field(default=(), kw_only=True)
     optional_columns: Sequence[str] = field(default=(), kw_only=True)
@@ -328,8 +332,12 @@ class Plan:
     def _attach_study(self) -> list[str]:
         """Parse the cohort and the variables, and give their settings the form that TOML reads back. Return the errors."""
         errors: list[str] = []
-        written = {key: getattr(self, key) for key in STUDY_KEYS}
-        study = parse_study(written, lambda place, message: errors.append(f"[{place}] {message}"))
+
+        def note(place: str, message: str) -> None:
+            errors.append(f"[{place}] {message}")
+
+        self._set(**separate_labels(vars(self), note))
+        study = parse_study({key: getattr(self, key) for key in STUDY_KEYS}, note)
         if errors:
             return errors
 
@@ -702,6 +710,8 @@ def plain(plan: Plan, defaults: bool = False) -> dict[str, Any]:
     if plan.inputs:
         table["inputs"] = dict(plan.inputs)
     table |= plan.study.to_dict()
+    if plan.labels:
+        table["labels"] = dict(plan.labels)
     if plan.embeddings:  # their digests are under [checkpoints]
         table["embeddings"] = dict(plan.embeddings)
     if plan.preparation:

@@ -14,12 +14,13 @@ from hansa.presentation.answer_view import (
     INTERACTION,
     AnswerView,
     TablePath,
-    format_path,
 )
+from hansa.presentation.baseline_table import FORMATTED, make_baseline_table
 from hansa.presentation.effects import MODEL_KINDS, list_group_models, list_shown_remarks
 from hansa.presentation.html_blocks import EMPTY, paragraph, paragraphs, table
 from hansa.presentation.model_layout import arrange_model
 from hansa.presentation.number_formats import DASH, explain_mark, format_cell
+from hansa.presentation.plain_words import CHECK_CODING, PlainWords
 from hansa.presentation.plots.choice import (
     draw_table,
     get_part_query,
@@ -28,7 +29,7 @@ from hansa.presentation.plots.choice import (
 )
 from hansa.presentation.plots.inline_svg import make_document
 from hansa.presentation.shared_remarks import SharedRemarks, merge_line_remarks
-from hansa.presentation.short_tables import FORMATTED, format_statistic, shorten_table
+from hansa.presentation.short_tables import format_statistic, shorten_table
 from hansa.presentation.svg_charts import read_size
 from hansa.presentation.templating import render_macro, render_page
 
@@ -55,20 +56,24 @@ def render_for_notebook(answer: AnswerView, remarks: Sequence[str] = ()) -> str:
     return render_page("notebook/answer.html", content=content, remarks=remarks)
 
 
-def render_for_report(answer: AnswerView, query: Mapping[str, Any], captions: Mapping[str, str]) -> Markup:
+def render_for_report(
+    answer: AnswerView, query: Mapping[str, Any], captions: Mapping[str, str], *, words: PlainWords | None = None
+) -> Markup:
     """Render an answer for a page that has the report's style sheet.
 
     Args:
         answer: the answer.
         query: the name and the settings of its query.
         captions: what each analysis of a study estimates.
+        words: rewords the remarks for co-authors; None shows them as they are.
     """
-    return _Page(answer, _embed_in_report, captions).render_answer(answer, query, (), draw_table(answer, query))
+    page = _Page(answer, _embed_in_report, captions, words=words)
+    return page.render_answer(answer, query, (), draw_table(answer, query)) + page.render_rare_values()
 
 
-def render_further_tables(answer: AnswerView, query: Mapping[str, Any]) -> Markup:
+def render_further_tables(answer: AnswerView, query: Mapping[str, Any], words: PlainWords) -> Markup:
     """Render what :func:`render_for_report` shows below the answer's own table."""
-    return _Page(answer, _embed_in_report, {}).render_further_tables(answer, query, ())
+    return _Page(answer, _embed_in_report, {}, words=words).render_further_tables(answer, query, ())
 
 
 def explain_dashes(answer: AnswerView) -> Markup:
@@ -115,12 +120,37 @@ class _Page:
     """Renders the tables of one answer in their order. A notebook has no links, because it may show several answers."""
 
     def __init__(
-        self, answer: AnswerView, embed: Callable[[str], str], captions: Mapping[str, str], *, has_links: bool = True
+        self,
+        answer: AnswerView,
+        embed: Callable[[str], str],
+        captions: Mapping[str, str],
+        *,
+        has_links: bool = True,
+        words: PlainWords | None = None,
     ) -> None:
         self._embed = embed
         self._captions = captions
         self._has_links = has_links
-        self._remarks = SharedRemarks(map(_list_remarks, _list_shown_tables(answer)))
+        self._words = words
+        self._labels = answer.labels
+        self._rare_values = _find_rare_values(answer) if words and answer.kind in COLLECTIONS else {}
+        self._remarks = SharedRemarks(map(self._word_remarks, _list_shown_tables(answer)))
+
+    def _reword(self, text: str) -> str:
+        return self._labels.name_in_sentence(self._words.reword(text) if self._words else text)
+
+    def _word_remarks(self, answer: AnswerView) -> list[str]:
+        texts = [self._reword(remark) for remark in _list_remarks(answer) if remark not in self._rare_values]
+        return list(dict.fromkeys(filter(None, texts)))
+
+    def render_rare_values(self) -> Markup:
+        """Render the values that some sites lack, once. A rehearsal cannot find a real site that codes them otherwise."""
+        sentences = [
+            f"{self._reword(remark)} This concerns {', '.join(names)}." for remark, names in self._rare_values.items()
+        ]
+        if not sentences:
+            return EMPTY
+        return render_macro("answer.html", "further_table", "Values that are rare at some sites", paragraphs(sentences))
 
     def render_answer(
         self,
@@ -145,8 +175,9 @@ class _Page:
             plot_suffices = bool(charts) and (is_long or answer.kind == "meta_analysis")
             numbers = render_table(answer, is_folded=is_folded or plot_suffices)
 
-        remarks = [self._remarks.place(text, format_path(path)) for text in _list_remarks(answer)]
-        small_print = paragraphs([_describe_notes(answer), _describe_accounting(answer)], "faint")
+        title = self._labels.name_table(path)
+        remarks = [self._remarks.place(text, title) for text in self._word_remarks(answer)]
+        small_print = paragraphs([_describe_notes(answer), self._reword(_describe_accounting(answer))], "faint")
         small_print += render_macro("answer.html", "remarks", remarks, self._has_links)
 
         html = render_macro("answer.html", "analysis", numbers, small_print, map(self._embed, charts))
@@ -157,14 +188,19 @@ class _Page:
         blocks = []
         appendices = []
         for position, (name, further) in enumerate(_get_further_tables(answer).items(), 1):
-            title = format_path((*path, name))
+            title = self._labels.name_table((*path, name))
             if answer.is_covariance(name) or further.kind == CURVE:
                 appendices.append(render_macro("answer.html", "appendix", title, _render_cells(arrange_model(further))))
                 continue
 
+            if answer.kind == "table_one":  # its short form has the tests that matter
+                content = _render_cells(further) + paragraphs(further.remarks, "faint")
+                appendices.append(render_macro("answer.html", "appendix", title, content))
+                continue
+
             further_query = get_part_query(answer, query, name)
             charts = draw_table(further, further_query) if has_plots(answer, further) else []
-            is_shown_above = answer.kind == "table_one" or bool(list_group_models(answer))
+            is_shown_above = bool(list_group_models(answer))
             content = self.render_answer(further, further_query, (*path, name), charts, is_folded=is_shown_above)
 
             if answer.kind in COLLECTIONS and not path:
@@ -183,7 +219,20 @@ def _get_further_tables(answer: AnswerView) -> dict[str, AnswerView]:
     }
 
 
+def _find_rare_values(collection: AnswerView) -> dict[str, list[str]]:
+    """Return each remark on a value that some sites lack, with the analyses or groups that have it."""
+    names_by_remark: dict[str, list[str]] = {}
+    for name, part in collection.tables.items():
+        for remark in dict.fromkeys(remark for _, inner in part.walk() for remark in inner.remarks):
+            if remark.endswith(CHECK_CODING):
+                names_by_remark.setdefault(remark, []).append(name)
+    return names_by_remark
+
+
 def _list_shown_tables(answer: AnswerView) -> list[AnswerView]:
+    if answer.kind == "table_one":
+        return [answer]
+
     further = [part for own in _get_further_tables(answer).values() for part in _list_shown_tables(own)]
     return further if repeats_first_table(answer) else [answer, *further]
 
@@ -192,7 +241,7 @@ def _list_remarks(answer: AnswerView) -> list[str]:
     """Return a table's remarks, without those that a line of it, or a withheld part of it, already gives."""
     remarks = list(answer.remarks)
     if answer.kind == "table_one" and FORMATTED in answer.tables:
-        remarks += answer.tables[FORMATTED].remarks
+        remarks += make_baseline_table(answer).remarks
 
     shown = list_shown_remarks(answer)
     withheld = tuple(
@@ -205,6 +254,7 @@ def _list_remarks(answer: AnswerView) -> list[str]:
 def _describe_notes(answer: AnswerView) -> str:
     """Return the notes that the page shows nowhere else."""
     notes = {name: value for name, value in answer.marked_notes.items() if not name.endswith(INTERACTION)}
+    notes.pop("rounds", None)  # how long a fit took says nothing about its result
     if answer.accounting and notes.get("rows") == answer.accounting.rows_used:
         notes.pop("rows", None)
     return "; ".join(f"{_format_heading(name)}: {format_statistic(name, value)}" for name, value in notes.items())

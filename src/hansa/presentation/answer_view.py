@@ -10,6 +10,7 @@ import msgspec
 
 from hansa.core.renames.columns import to_standard_columns
 from hansa.presentation.accounting import Accounting
+from hansa.presentation.labels import Labels
 from hansa.presentation.rounded_numbers import MARK, Rounded, read_cell, stays_exact
 
 TablePath: TypeAlias = tuple[str, ...]
@@ -33,7 +34,7 @@ ASSUMES_INDEPENDENT_GROUPS: Final = "The test of interaction is valid only if no
 
 
 class AnswerView(msgspec.Struct, frozen=True):
-    """The fields of a :class:`hansa.analytics.Answer`, with empty values for those that are unset."""
+    """The fields of a :class:`hansa.analytics.Answer`, with empty values for those that are unset, and the plan's labels."""
 
     rows: list[str]
     names: list[str]
@@ -45,6 +46,7 @@ class AnswerView(msgspec.Struct, frozen=True):
     kind: str = ""
     tables: dict[str, AnswerView] = {}
     fit: dict[str, Any] = {}
+    labels: Labels = Labels()
 
     def __post_init__(self) -> None:
         lengths = {len(self.rows), *map(len, self.values), *map(len, self.texts.values())}

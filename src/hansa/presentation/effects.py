@@ -99,7 +99,7 @@ def list_model_lines(model: AnswerView) -> list[Effect]:
             lines += [Effect.of_text(f"{factor}: {reference}", REFERENCE), effect]
         else:
             lines.append(effect)
-    return list(dict.fromkeys(lines))
+    return [line._replace(label=model.labels.name_term(line.label)) for line in dict.fromkeys(lines)]
 
 
 def list_shown_remarks(model: AnswerView) -> set[str]:
@@ -156,7 +156,7 @@ def list_subgroup_lines(answer: AnswerView) -> list[Effect]:
         lines.append(heading._replace(is_heading=True))
         for group, model in answer.tables.items():
             lines.append(by_group.get(group, Effect.of_text(group, "no answer" if model.kind == "withheld" else DASH)))
-    return lines
+    return [line._replace(label=answer.labels.name_term(line.label)) for line in lines]
 
 
 def format_term(term: str) -> str:

@@ -5,15 +5,12 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from msgspec.structs import replace
-
 from hansa.presentation.answer_view import AnswerView
+from hansa.presentation.baseline_table import FORMATTED, make_baseline_table
 from hansa.presentation.effects import format_term, list_effects, make_model_table, tabulate_effects
 from hansa.presentation.number_formats import format_cell, format_estimate, format_interval, format_p_value
 from hansa.presentation.rounded_numbers import Rounded
 
-FORMATTED: Final = "formatted"
-"""The name of the further table that is the short form of a Table 1."""
 _P_VALUE: Final = re.compile(r"(.*[ _])?p_(value|kruskal|fisher)", re.DOTALL)
 _MAX_COLUMNS: Final = 9
 """A table of survival curves with more would not fit a page, so it keeps only its estimates."""
@@ -22,9 +19,7 @@ _MAX_COLUMNS: Final = 9
 def shorten_table(answer: AnswerView) -> AnswerView | None:
     """Return the short form of an answer's own table; None if it would show the same."""
     if answer.kind == "table_one" and FORMATTED in answer.tables:
-        # "age=<50" would read as "at most 50".
-        formatted = answer.tables[FORMATTED]
-        return replace(formatted, rows=[re.sub(r"(?<![<>])=", ": ", label, count=1) for label in formatted.rows])
+        return make_baseline_table(answer)
 
     model_table = make_model_table(answer)
     if model_table is not None:

@@ -15,6 +15,7 @@ from hansa.artifacts.saved_run import SavedRun
 from hansa.presentation.answer_view import AnswerView, format_path
 from hansa.presentation.exports.csv_files import render_csv_files
 from hansa.presentation.exports.latex import render_latex
+from hansa.presentation.exports.paper_view import prepare_for_paper
 from hansa.presentation.exports.sheets import make_file_stem, make_unique
 from hansa.presentation.exports.workbook import render_workbook
 from hansa.presentation.plots.chart import Plot
@@ -22,6 +23,7 @@ from hansa.presentation.plots.choice import draw_table, list_plots, walk_plotted
 from hansa.presentation.plots.inline_svg import make_document
 from hansa.reporting import facts
 from hansa.reporting.methods.paragraph import write_methods
+from hansa.reporting.wording import label_run_answer, make_plain_words
 
 ARCHIVE: Final = "answer.zip"
 """The name under which a browser downloads them all."""
@@ -30,7 +32,7 @@ ARCHIVE: Final = "answer.zip"
 def list_run_plots(run: SavedRun, answer: AnswerView) -> list[Plot]:
     """Return the plots of a run's answer, labelled from the settings of its query."""
     name, settings = facts.get_query(run)
-    return list_plots(answer, {**settings, "name": name})
+    return list_plots(label_run_answer(run, answer), {**settings, "name": name})
 
 
 def render_answer_files(run: SavedRun) -> dict[str, bytes]:
@@ -40,8 +42,15 @@ def render_answer_files(run: SavedRun) -> dict[str, bytes]:
         return {}
 
     files = render_csv_files(answer)
-    files["tables.xlsx"] = render_workbook(answer)
-    files["tables.tex"] = render_latex(answer).encode()
+    labelled = label_run_answer(run, answer)
+    words = make_plain_words(run)
+
+    # Programs read workbooks too, so the lines keep their keys unless the plan asks for labels.
+    has_labels = "labels" in facts.read_settings(run)
+    files["tables.xlsx"] = render_workbook(
+        prepare_for_paper(labelled, words, adds_estimates=True) if has_labels else answer
+    )
+    files["tables.tex"] = render_latex(prepare_for_paper(labelled, words)).encode()
 
     methods = write_methods(run)
     if methods:
@@ -49,7 +58,7 @@ def render_answer_files(run: SavedRun) -> dict[str, bytes]:
 
     name, settings = facts.get_query(run)
     figures = []
-    for path, table, query in walk_plotted_tables(answer, {**settings, "name": name}):
+    for path, table, query in walk_plotted_tables(labelled, {**settings, "name": name}):
         figures += [(path, svg) for svg in draw_table(table, query)]
 
     # The file's name says which table it shows, so the figure needs no caption.

@@ -18,10 +18,19 @@ from hansa.artifacts import result_table
 from hansa.artifacts.saved_run import SavedRun
 from hansa.config.built_in_entries import QUERIES
 from hansa.presentation.answer_html import explain_dashes, render_for_report, render_further_tables, render_table
-from hansa.presentation.answer_view import COLLECTIONS, AnswerView
+from hansa.presentation.answer_view import COLLECTIONS, AnswerView, format_path
 from hansa.presentation.effects import MODEL_KINDS
-from hansa.presentation.html_blocks import EMPTY, figures, key_value_table, paragraph, paragraphs, preformatted
+from hansa.presentation.html_blocks import (
+    EMPTY,
+    collapsible,
+    figures,
+    key_value_table,
+    paragraph,
+    paragraphs,
+    preformatted,
+)
 from hansa.presentation.number_formats import DASH
+from hansa.presentation.plain_words import PlainWords
 from hansa.presentation.plots.choice import draw_table, get_part_query
 from hansa.presentation.shared_remarks import merge_line_remarks
 from hansa.presentation.short_tables import format_statistic
@@ -31,6 +40,7 @@ from hansa.reporting.facts import format_setting
 from hansa.reporting.methods.estimators import describe_estimator
 from hansa.reporting.methods.paragraph import write_methods
 from hansa.reporting.methods.withheld import list_withheld
+from hansa.reporting.wording import label_query, label_run_answer, make_plain_words, read_labels
 
 CSV: Final = "answer.csv"
 """The name under which a browser downloads the answer."""
@@ -72,7 +82,11 @@ def render_answer(run: SavedRun, at: str) -> Markup:
         at: the URL prefix of its files; empty for a static page, which embeds the CSV file.
     """
     name, settings = facts.get_query(run)
-    lead = _describe_fleet_question(run) if fleet.is_fleet(run) else describe_question(name, settings)
+    lead = (
+        _describe_fleet_question(run)
+        if fleet.is_fleet(run)
+        else describe_question(name, label_query(settings, read_labels(run)))
+    )
     question = paragraph(lead, "lead")
     answer = result_table.read_answer(run.status)
     if answer is None:
@@ -81,39 +95,50 @@ def render_answer(run: SavedRun, at: str) -> Markup:
             return question + preformatted(printed) + _render_download(run, at)
         return question + paragraph(_explain_absence(run))
 
+    words = make_plain_words(run)
+    answer = label_run_answer(run, answer)
     query = {**settings, "name": name}
     file_locations = render_macro(_TEMPLATE, "file_locations", at, answer_files.ARCHIVE, result_table.ANSWER_FOLDER)
+    footer = file_locations + _render_advice(answer, words)
     if answer.kind in _STACKED_KINDS:
-        tables = render_for_report(answer, query, _write_captions(answer, query))
-        return question + _render_legend(run, answer) + tables + _render_download(run, at) + file_locations
+        tables = render_for_report(answer, query, _write_captions(answer, query), words=words)
+        return question + explain_dashes(answer) + tables + _render_download(run, at) + footer
 
-    notes = [(key.replace("_", " "), format_statistic(key, value), "") for key, value in answer.marked_notes.items()]
+    notes = [
+        (key.replace("_", " "), format_statistic(key, value), "")
+        for key, value in answer.marked_notes.items()
+        if key != "rounds"
+    ]
+    remarks = map(words.reword, merge_line_remarks(answer.remarks, answer.rows))
     summary = (
-        figures(notes) + _render_accounting(run) + paragraphs(merge_line_remarks(answer.remarks, answer.rows), "faint")
+        figures(notes) + _render_accounting(run) + paragraphs(map(answer.labels.name_in_sentence, remarks), "faint")
     )
-    numbers = render_table(answer) + _render_legend(run, answer) + _render_download(run, at)
+    numbers = render_table(answer) + explain_dashes(answer) + _render_download(run, at)
     main = render_macro(_TEMPLATE, "side_by_side", draw_table(answer, query), numbers)
-    return question + summary + main + render_further_tables(answer, query) + file_locations
+    return question + summary + main + render_further_tables(answer, query, words) + footer
 
 
 def _write_captions(answer: AnswerView, query: Mapping[str, Any]) -> dict[str, str]:
     """Return a sentence on each analysis of a study, because its table names neither its outcome nor its method."""
+    variables = facts.get_table(label_query(query, answer.labels), "variables")
     captions = {}
     for name in facts.get_table(query, "analyses") if answer.kind == "study" else ():
-        phrase = describe_estimator(get_part_query(answer, query, name), facts.get_table(query, "variables"))
+        part_query = label_query(get_part_query(answer, query, name), answer.labels)
+        phrase = describe_estimator(part_query, variables)
         captions[name] = f"{phrase[:1].upper()}{phrase[1:]}."
     return captions
 
 
-def _render_legend(run: SavedRun, answer: AnswerView) -> Markup:
-    """Explain what a reader who has not seen the plan cannot know."""
-    legend = explain_dashes(answer)
-    if any("min_rows" in remark for _, table in answer.walk() for remark in table.remarks):
-        legend += paragraph(
-            f"In the remarks, min_rows is the minimum cell size, which is {facts.get_min_rows(run)} in this plan.",
-            "faint",
-        )
-    return legend
+def _render_advice(answer: AnswerView, words: PlainWords) -> Markup:
+    """Render the full text of each remark that the page rewords, folded away."""
+    titles_by_remark: dict[str, list[str]] = {}
+    for path, part in answer.walk():
+        for remark in part.remarks:
+            if words.reword(remark) != remark:
+                titles_by_remark.setdefault(remark, []).append(format_path(path) or "answer")
+
+    rows = [(", ".join(titles), remark) for remark, titles in titles_by_remark.items()]
+    return collapsible("For the analyst: the remarks with their settings and remedies", key_value_table(rows))
 
 
 def render_withheld(run: SavedRun) -> Markup:
@@ -122,7 +147,9 @@ def render_withheld(run: SavedRun) -> Markup:
     if answer is None:
         return EMPTY
 
-    rows = list_withheld(answer, may_suppress=facts.get_min_rows(run) > 1)
+    words = make_plain_words(run)
+    entries = list_withheld(label_run_answer(run, answer), may_suppress=facts.get_min_rows(run) > 1)
+    rows = [(title, words.reword(reason)) for title, reason in entries]
     return key_value_table(rows) or paragraph("Nothing was withheld.")
 
 
@@ -134,7 +161,9 @@ def render_methods(run: SavedRun) -> Markup:
 
     # As one paragraph, the methods of a large study would fill a page.
     parts = [part for text in methods for part in re.split(r" (?=The analysis “)", text)]
-    return paragraphs(parts) + key_value_table(definitions, ("Variable", "Definition"))
+    return paragraphs(parts) + collapsible(
+        "Definitions of the variables", key_value_table(definitions, ("Variable", "Definition"))
+    )
 
 
 def _describe_definition(definition: object) -> str:
@@ -154,7 +183,10 @@ def _render_accounting(run: SavedRun) -> Markup:
     """Render the rows and sites behind the answer as tiles; empty if they were not counted."""
     lines = result_table.get_answer(run.status, "accounting").splitlines()
     counts = [row for row in csv.reader(lines[1:]) if len(row) == 2]
-    return figures((step, count or DASH, "" if count else "withheld") for step, count in counts)
+    labels = read_labels(run)
+    return figures(
+        (labels.name_in_sentence(step), count or DASH, "" if count else "withheld") for step, count in counts
+    )
 
 
 def _render_download(run: SavedRun, at: str) -> Markup:

@@ -8,7 +8,7 @@ started and whether a message was sent therefore have three values: True, False,
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from markupsafe import Markup
@@ -18,6 +18,7 @@ from hansa.artifacts.saved_run import SavedRun
 from hansa.core.plurals import format_count
 from hansa.core.protocol import OBSERVER
 from hansa.presentation.html_blocks import EMPTY, key_value_table, paragraph
+from hansa.presentation.plain_words import PlainWords
 from hansa.presentation.templating import render
 from hansa.privacy.statement import Disclosure, Statement
 from hansa.reporting import facts
@@ -43,10 +44,16 @@ def render_disclosures(run: SavedRun) -> Markup:
     lead, possible_verb = _introduce(run, any_sent=bool(sent), any_possible=bool(possible))
 
     cards = _list_cards(run, sent, "received") + _list_cards(run, possible, possible_verb)
-    guarantee = _render_guarantee(statement, "Guarantee" if started else "Planned guarantee")
+
+    # An analysis's report goes to co-authors.
+    reword: Callable[[str], str] = str
+    if facts.get_kind(run).output == "answer":
+        reword = PlainWords(facts.get_min_rows(run)).replace_settings
+
+    guarantee = _render_guarantee(statement, "Guarantee" if started else "Planned guarantee", reword)
     exposure = facts.summarize_exposure(run)
     if exposure:
-        guarantee = paragraph(exposure) + guarantee
+        guarantee = paragraph(reword(exposure)) + guarantee
     return guarantee + render("report/disclosures.html", lead=lead, cards=cards, effects=facts.list_stage_effects(run))
 
 
@@ -141,14 +148,14 @@ def _describe_source(run: SavedRun, disclosure: Disclosure, shared: bool) -> str
     return senders + volume
 
 
-def _render_guarantee(statement: Statement, label: str) -> Markup:
+def _render_guarantee(statement: Statement, label: str, reword: Callable[[str], str]) -> Markup:
     """Render the guarantee: as a table of its DP claims, or else as a sentence with its warnings."""
     rating = statement.rating
-    rows = [(name.strip(), value) for name, value in statement.rows()] if statement.dp else []
+    rows = [(name.strip(), reword(value)) for name, value in statement.rows()] if statement.dp else []
     return render(
         "report/guarantee.html",
         label=label,
         tone="good" if rating.is_strong else "open",
         claims=key_value_table(rows),
-        sentences=[f"{statement.guarantee}.", *rating.warnings, *statement.warnings],
+        sentences=map(reword, [f"{statement.guarantee}.", *rating.warnings, *statement.warnings]),
     )

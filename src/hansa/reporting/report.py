@@ -198,6 +198,18 @@ def _render_header(run: SavedRun, live: bool) -> Markup:
     planned = _get_planned_rounds(run)
     line, cause = _describe_status(run, status, done, in_progress)
 
+    remedy = run.status.get("remedy")
+    advice = EMPTY
+    if cause and facts.get_kind(run).output == "answer":
+        from hansa.reporting.wording import make_plain_words
+
+        words = make_plain_words(run)
+        full_text = f"{cause}. Hint: {remedy}" if remedy else cause
+        if words.replace_settings(full_text) != full_text:
+            advice = collapsible("For the analyst: the cause with its settings and remedy", paragraph(full_text))
+            cause = words.reword(cause)
+            remedy = None
+
     return render(
         "report/header.html",
         name=run.name,
@@ -210,7 +222,9 @@ def _render_header(run: SavedRun, live: bool) -> Markup:
         done=done,
         planned=planned,
         estimate=_estimate_remaining_time(run, done, planned) if in_progress else "",
-        remedy=run.status.get("remedy"),
+        remedy=remedy,
+        advice=advice,
+        purpose=facts.read_settings(run).get("purpose"),
         is_snapshot=not (live or run.virtual or status in facts.ENDED),
     )
 
@@ -533,10 +547,8 @@ def _render_configuration(run: SavedRun) -> Markup:
     rows["Rounds"] = _describe_rounds(run, protocol, query_settings)
     rows["Submitted by"] = run.table("settings").get("owner")
     rows["Run ID"] = run.table("settings").get("run")
-    if query:  # an answer means nothing without its question
-        return definition_list(rows)
 
-    visible = {label: rows.pop(label) for label in ("Model", "Data")}
+    visible = {label: rows.pop(label, "") for label in ("Model", "Query", "Minimum cell size", "Data")}
     return definition_list(visible) + collapsible("Main settings", definition_list(rows))
 
 

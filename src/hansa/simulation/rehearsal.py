@@ -16,6 +16,7 @@ from hansa.config.built_in_entries import OFFLINE_NODE
 from hansa.core.disclosure import OutputChecker
 from hansa.core.disclosure.checker import NEW_NODE_CHECKER
 from hansa.core.editions import LATEST_EDITION
+from hansa.core.study.definitions import fold_name
 from hansa.data import FederatedData
 from hansa.errors import ConfigError, PolicyRefused, join_names
 from hansa.monitoring.notes import get_topic, split_notes
@@ -24,6 +25,7 @@ from hansa.plan.deadlines import find_deadline, has_default_deadline
 from hansa.plan.queries import only_queries
 from hansa.presentation.answer_view import COLLECTIONS, AnswerView, format_path
 from hansa.presentation.incomplete_answers import INCOMPLETE
+from hansa.presentation.plain_words import CHECK_CODING, drop_advice
 from hansa.simulation.engine.scheduler import Failure
 from hansa.simulation.estimates import list_estimates
 from hansa.simulation.plan_data import MAX_SITES, has_site_tables, is_rehearsal, list_queried_columns
@@ -147,6 +149,7 @@ class Rehearsal:
 
         details = [f"refused: {obstacle}" for obstacle in obstacles]
         details += [*self.losses, *remarks, *self._compare_with_deadline(only_risks=False)]
+        details += _check_labels(self.plan, self.role_data)
         details += [f"note: {note}" for data in self.role_data.values() for note in data.origin.notes]
 
         nodes = "new nodes" if self.node is None else "nodes with these settings"
@@ -193,6 +196,19 @@ class Rehearsal:
         return () if only_risks else (f"{measured}, well within the deadline of {deadline:g} s",)
 
 
+def _check_labels(plan: Plan, role_data: Mapping[str, FederatedData]) -> list[str]:
+    """Return a line on the labels that the report cannot show, which are usually misspelt."""
+    if not plan.labels:
+        return []
+    if plan.protocol.question is None:
+        return ["note: only the report of an analysis shows labels, so those of this plan have no effect"]
+
+    columns = [column for data in role_data.values() for column in list_queried_columns(plan, data)]
+    mentions = fold_name(" ".join([str(schema.write(plan.protocol)), *plan.variables, *columns]))
+    unused = [name for name in plan.labels if not re.search(rf"(?<!\w){re.escape(fold_name(name))}(?!\w)", mentions)]
+    return [f"check: no analysis uses {join_names(unused)}; correct the name in [labels]"] if unused else []
+
+
 def list_losses(history: Sequence[RoundRecord], answer: AnswerView | None, failures: Sequence[Failure]) -> list[str]:
     """Return what the output checkers stopped, withheld or changed in a run, with the remedies."""
     sites_by_error: dict[str, set[str]] = {}
@@ -225,14 +241,19 @@ def _list_answer_losses(answer: AnswerView) -> Iterator[str]:
     """Yield each reason for which tables of an answer are missing or incomplete, once, with those tables."""
     missing: dict[str, list[str]] = {}
     changed: dict[str, list[str]] = {}
+    to_check: dict[str, list[str]] = {}
     for path, table in answer.walk():
         name = format_path(path) or "answer"
         if table.kind == "withheld":
             missing.setdefault(" ".join(table.remarks), []).append(name)
         elif table.kind not in COLLECTIONS:  # a collection repeats the failures of its parts
             for remark in table.remarks:
-                if _MIN_ROWS in remark or remark.startswith(INCOMPLETE):
+                if remark.endswith(CHECK_CODING):
+                    to_check.setdefault(remark, []).append(name)
+                elif _MIN_ROWS in remark or remark.startswith(INCOMPLETE):
                     changed.setdefault(remark, []).append(name)
+                elif drop_advice(remark) != remark:  # the report folds the advice away
+                    to_check.setdefault(remark, []).append(name)
 
     named = {name for names in (*missing.values(), *changed.values()) for name in names}
 
@@ -242,7 +263,7 @@ def _list_answer_losses(answer: AnswerView) -> Iterator[str]:
     if with_gaps:
         changed["Some values or counts are suppressed or undefined."] = with_gaps
 
-    for label, names_by_reason in (("withheld", missing), ("changed", changed)):
+    for label, names_by_reason in (("withheld", missing), ("check", to_check), ("changed", changed)):
         for reason, names in names_by_reason.items():
             yield f"{label}: {', '.join(names)}: {reason}"
     if changed:

@@ -265,9 +265,12 @@ def analyze(
     elif plot is not None:
         query = run.statement.settings["protocol"]["query"]
 
+        from hansa.presentation.labelled_view import label_answer
+        from hansa.presentation.labels import Labels
         from hansa.presentation.plots.choice import list_plots
 
-        plots = list_plots(make_view(answer), query)
+        labelled = label_answer(make_view(answer), query, Labels.of(plan.labels, plan.variables))
+        plots = list_plots(labelled, query)
         if not plots:
             hint("the answer has nothing to plot")
 

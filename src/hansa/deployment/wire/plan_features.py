@@ -38,6 +38,7 @@ def _list_used_features(plan: Plan) -> Iterator[WireFeature]:
         WireFeature.DRIVERS: bool(protocol.driver),
         WireFeature.DEFINITIONS: bool(plan.study),
         WireFeature.QUERY_CRITERIA: bool(list_query_criteria(plan)),
+        WireFeature.LABELS: bool(plan.labels),
         WireFeature.EMBEDDINGS: bool(plan.embeddings),
         WireFeature.HELD_OUT_DATA: plan.held_out is not None,
         WireFeature.CALIBRATION: plan.sends_calibration,

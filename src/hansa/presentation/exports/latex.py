@@ -47,6 +47,9 @@ _REPLACEMENTS: Final = {
     "±": r"$\pm$",
     "α": r"$\alpha$",
     "β": r"$\beta$",
+    "γ": r"$\gamma$",
+    "Δ": r"$\Delta$",
+    "κ": r"$\kappa$",
     "δ": r"$\delta$",
     "ε": r"$\varepsilon$",
     "η": r"$\eta$",
@@ -56,6 +59,8 @@ _REPLACEMENTS: Final = {
     "τ": r"$\tau$",
     "χ": r"$\chi$",
     "μ": r"$\mu$",
+    **{raised: f"$^{{{plain}}}$" for raised, plain in zip("⁰¹²³⁴⁵⁶⁷⁸⁹⁺⁻", "0123456789+-", strict=True)},
+    **{lowered: f"$_{digit}$" for digit, lowered in enumerate("₀₁₂₃₄₅₆₇₈₉")},
     DASH: "--",
 }
 

@@ -51,7 +51,8 @@ def make_sheet(answer: AnswerView, path: TablePath = ()) -> Sheet:
     """Return an answer's own table, without its further ones."""
     notes = list(answer.marked_notes.items())
     if answer.accounting is not None:
-        notes += [(step, math.nan if count is None else count) for step, count in answer.accounting.list_counts()]
+        for step, count in answer.accounting.list_counts():
+            notes.append((answer.labels.name_in_sentence(step), math.nan if count is None else count))
 
     rows = [list(row) for row in zip(answer.rows, *answer.list_cells(), strict=True)]
     return Sheet(path=path, header=["", *answer.headings], rows=rows, notes=notes, remarks=answer.remarks)

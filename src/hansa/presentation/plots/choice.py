@@ -10,7 +10,8 @@ from typing import Any, Final
 from hansa.config import registry
 from hansa.presentation.accounting import Accounting
 from hansa.presentation.answer_view import COLLECTIONS, CURVE, AnswerView, TablePath
-from hansa.presentation.effects import MODEL_KINDS
+from hansa.presentation.effects import MODEL_KINDS, format_term
+from hansa.presentation.labels import Labels
 from hansa.presentation.plots import descriptive
 from hansa.presentation.plots.attrition import plot_attrition, plot_cohort
 from hansa.presentation.plots.balance import plot_balance
@@ -142,7 +143,15 @@ def _list_charts(answer: AnswerView, query: Mapping[str, Any]) -> list[Chart]:
         return []
 
     plot = PLOTS.get(get_kind(answer, query), descriptive.plot_columns)
-    return plot(answer, query)[:_MAX_PLOTS]
+    return plot(answer, _label_titles(query, answer.labels))[:_MAX_PLOTS]
+
+
+def _label_titles(query: Mapping[str, Any], labels: Labels) -> Mapping[str, Any]:
+    """Return a query with labels in the settings from which plots take their titles and the names of their axes."""
+    titles: dict[str, Any] = {key: labels.name_line(str(query[key])) for key in ("time", "column") if key in query}
+    if isinstance(query.get("terms"), list):
+        titles["terms"] = [labels.name_term(format_term(str(term))) for term in query["terms"]]
+    return {**query, **titles}
 
 
 def _plot_study(study: AnswerView, query: Mapping[str, Any]) -> list[Chart]:

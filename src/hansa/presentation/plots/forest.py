@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
 _MAX_ROWS: Final = 100
-_MAX_LABEL_LENGTH: Final = 44
+_MAX_LABEL_LENGTH: Final = 72
 _PLOT_WIDTH: Final = 250
 _ROW_HEIGHT: Final = 20
 

@@ -30,7 +30,7 @@ _PLOT_WIDTH: Final = 400
 _PLOT_HEIGHT: Final = 220
 _MIN_COLUMN_WIDTH: Final = 36
 _ROW_HEIGHT: Final = 15
-_MAX_NAME_LENGTH: Final = 28
+_MAX_NAME_LENGTH: Final = 60
 _MAX_MARKERS: Final = 25
 
 
@@ -63,7 +63,10 @@ def plot_survival(answer: AnswerView, settings: Mapping[str, Any]) -> list[Chart
 
     if len(prefixes) > STYLES:
         title += f", first {STYLES} groups"
-    groups = {prefix: make_label(prefix.strip() or "all rows", _MAX_NAME_LENGTH) for prefix in prefixes[:STYLES]}
+    groups = {
+        prefix: make_label(prefix.strip().removesuffix(",") or "all rows", _MAX_NAME_LENGTH)
+        for prefix in prefixes[:STYLES]
+    }
     draw = partial(_draw, answer, kind, times, groups, str(settings.get("time", "time")))
     return [Chart(title, "; ".join(groups.values()), (_PLOT_WIDTH, _PLOT_HEIGHT), draw)]
 

@@ -80,13 +80,9 @@ def _describe_protection(run: SavedRun, statement: Statement, is_secure: bool) -
 
     min_rows = facts.get_min_rows(run)
     if min_rows <= 1:
-        return [
-            "No noise was added, and small cells were not suppressed (min_rows = 1), so a result may rest on a single record."
-        ]
+        return ["No noise was added, and small cells were not suppressed, so a result may rest on a single record."]
 
-    sentences = [
-        f"No noise was added, and results that rest on fewer than {min_rows} records were suppressed (min_rows = {min_rows})."
-    ]
+    sentences = [f"No noise was added, and results that rest on fewer than {min_rows} records were suppressed."]
     if is_secure:
         sentences.append("The server could see such small counts in the totals.")
     sentences.append("The numbers of missing values and of excluded records were exempt from suppression.")

@@ -20,6 +20,7 @@ from hansa.reporting.methods.estimators import (
     describe_risk_ratios,
     describe_variable,
 )
+from hansa.reporting.wording import label_query, read_labels
 
 
 def write_methods(run: SavedRun) -> list[str]:
@@ -31,15 +32,17 @@ def write_methods(run: SavedRun) -> list[str]:
 
     query = {**settings, "name": name}
     analyses = _list_analyses(query, answer)
-    variables = facts.get_table(query, "variables")
+    labels = read_labels(run)
+    variables = facts.get_table(label_query(query, labels), "variables")
 
     methods = [_describe_setting(run, analyses), *_describe_cohort(run)]
     for analysis in analyses:
         if analysis.answer.kind != "withheld":
             subject = f"The analysis “{analysis.name}”" if analysis.name else "The analysis"
-            methods.append(f"{subject} computed {describe_estimator(analysis.query, variables)}.")
+            labelled_query = label_query(analysis.query, labels)
+            methods.append(f"{subject} computed {describe_estimator(labelled_query, variables)}.")
             methods += describe_risk_ratios(analysis.answer)
-            methods += describe_clusters(analysis.query, analysis.answer)
+            methods += describe_clusters(labelled_query, analysis.answer)
 
     answered = {analysis.name for analysis in analyses if analysis.answer.kind != "withheld"}
     for variable in variables:

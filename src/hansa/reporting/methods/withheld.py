@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 
 from hansa.core.plurals import format_count
-from hansa.presentation.answer_view import COLLECTIONS, DISPLAY_TABLES, AnswerView, TablePath, format_path
-from hansa.presentation.effects import format_term
+from hansa.presentation.answer_view import COLLECTIONS, DISPLAY_TABLES, AnswerView, TablePath
+from hansa.presentation.effects import MODEL_KINDS, format_term
 from hansa.reporting.facts import format_setting
 
 
@@ -35,7 +35,7 @@ def list_withheld(answer: AnswerView, path: TablePath = (), *, may_suppress: boo
                 f"These counts are below the minimum cell size, or would reveal one that is: {'; '.join(steps)}."
             )
 
-    entries = [(format_path(path) or "answer", " ".join(reasons))] if reasons else []
+    entries = [(answer.labels.name_table(path) or "answer", " ".join(reasons))] if reasons else []
     for name, table in answer.tables.items():
         # Other further tables, such as those of tests, have empty cells by design, and share the gaps of the main one.
         if answer.kind in COLLECTIONS or table.kind not in ("", *DISPLAY_TABLES) or name == "calibration":
@@ -50,4 +50,5 @@ def _list_rows_with_gaps(answer: AnswerView) -> list[str]:
     # A meta-analysis has columns that apply only to sites or only to pooled estimates.
     columns = ["coefficient"] if answer.kind == "meta_analysis" else None
     rows = zip(answer.rows, answer.get_matrix(columns), strict=True)
-    return [format_term(label) for label, values in rows if any(map(math.isnan, values))]
+    names = [format_term(label) for label, values in rows if any(map(math.isnan, values))]
+    return list(map(answer.labels.name_term, names)) if answer.kind in MODEL_KINDS else names
