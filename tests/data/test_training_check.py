@@ -10,7 +10,7 @@ from msgspec import structs
 import hansa as hs
 from hansa.core.disclosure.checker import NEW_NODE_CHECKER
 from hansa.data import training_check
-from hansa.data.training_check import needs_check, neutralize_features
+from hansa.data.training_check import check_table, needs_check, neutralize_features
 from hansa.deployment.worker.data import binding, output_checks, signatures
 from hansa.deployment.worker.data.training_checks import guard_training
 from hansa.learners import BoostedTrees, Linear
@@ -128,4 +128,34 @@ def test_rehearsal_names_the_column():
     plan = hs.Plan(PLAN.protocol, Linear(), defaults="0.5")
     run = hs.simulate(plan, data.partition(hs.data.ByColumn("file"), test=0.0), progress=False).raise_if_failed()
 
-    assert "changed: single people stand out in 'planted'" in str(run)
+    assert "changed: single people stand out in 'planted', so training left out 1 person at 1 site" in str(run)
+
+
+@pytest.mark.parametrize("visits", [1, 6])
+@pytest.mark.parametrize("kind", PLANTED)
+def test_planted_person_is_left_out_and_no_value_changes(kind, visits):
+    shard = make_shard(make_table(kind, visits=visits))
+    checked = check_table(shard, ["planted"])
+
+    assert (checked.people_left_out, len(checked.train)) == (1, 100 - visits)
+    assert np.array_equal(checked.train.x, shard.train.x[np.isin(shard.train.persons, checked.train.persons)])
+    assert compute_max_leverage(checked.train) < 0.9
+
+
+def test_site_keeps_its_people_if_many_stand_out():
+    flags = pd.DataFrame(np.eye(100, 20)).add_prefix("mutation_")
+    checked = check_table(make_shard(make_table("flag").join(flags)), ())
+
+    assert (checked.people_left_out, len(checked.train)) == (0, 100)
+    assert compute_max_leverage(checked.train) < 0.9
+
+
+def test_run_of_0_5_resumes_with_all_its_people(tmp_path):
+    table = make_table("flag")
+    entries = {"source": "csv:north.csv", binding.SIGNATURE: str(tmp_path / "run")}
+    signatures.record(load(table), "north", entries)
+    assert len(guard_training(make_shard(table), PLAN, entries).train) == 99
+
+    (tmp_path / "run" / "checks.json").write_text('["leverage"]')
+    signatures.record(load(table), "north", entries)
+    assert len(guard_training(make_shard(table), PLAN, entries).train) == 100

@@ -112,7 +112,7 @@ def test_law_of_the_network_applies_the_same_rules():
 
 
 def test_small_site_is_mentioned():
-    run = ask(Statistics(("age",), by="site"), defaults="0.5", west=4).raise_if_failed()
+    run = ask(Regression(formula="age ~ died + site"), defaults="0.5", west=4).raise_if_failed()
 
     assert find_line(run, "1 of 3 sites is missing")
 

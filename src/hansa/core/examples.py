@@ -448,9 +448,10 @@ class Shard(msgspec.Struct, frozen=True, gc=False):
         data_version: the :class:`~hansa.deployment.wire.data_version.DataVersion` of the rows; None in a simulation.
         recipe: how a table's columns became the features; see :mod:`hansa.data.readers.inference_rows`.
         unshared_columns: the columns of a training table whose names may not leave the site.
-        neutralized: the columns in which :mod:`hansa.data.training_check` has replaced some training values.
+        neutralized: the columns in which :mod:`hansa.data.training_check` has found training values that single people out.
         has_unchecked_peers: whether a server knows that no party has an output checker, as in a plain simulation.
         row_problems: what did not fit, if the rows were encoded for a finished model; otherwise None.
+        people_left_out: the number of people whom that check has left out; 0 if it has replaced their values instead.
     """
 
     train: Examples
@@ -470,6 +471,7 @@ class Shard(msgspec.Struct, frozen=True, gc=False):
     neutralized: tuple[str, ...] = ()
     has_unchecked_peers: bool = False
     row_problems: RowProblems | None = None
+    people_left_out: int = 0
 
 
 def attach_site(shard: Shard, site: Site) -> Shard:

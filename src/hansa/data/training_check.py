@@ -4,8 +4,11 @@ A gradient is a sum with one term per person, like the sums of a regression. So 
 features, rests on one person, a single round of training reveals that person's target (:mod:`hansa.core.disclosure.leverage`).
 
 Each site checks its own rows, once, when it loads them. That works under every protocol, and discloses no cross-products.
-It can only overstate a pooled leverage, so a finding must cost little: the site replaces that person's values in the blamed
-columns by those that the other people predict. It keeps every row, and everyone else's values.
+The site leaves those people out and counts them, so that the model is that of the remaining rows.
+
+A site's own rows can only overstate a pooled leverage, and in a wide table of rare flags most people stand out. If they are
+more than a few, the site therefore keeps them, and replaces their values in the blamed columns by those that the other people
+predict. The run's note says which of the two has happened.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ import numpy as np
 from msgspec import structs
 
 from hansa.core.disclosure.leverage import MAX_LEVERAGE, compute_gram, find_blamed_columns, find_isolated_rows
+from hansa.core.disclosure.tallies import count_people
 from hansa.core.examples import Examples, LocalData, Shard
 from hansa.core.learner import TreeLearner
 from hansa.core.study.embeddings import collapse_features, find_embedded_column
@@ -34,6 +38,8 @@ _MAX_CELLS: Final = 2**23
 """A larger table is checked in parts, to bound the memory. Each part counts as a site."""
 _MAX_PASSES: Final = 10
 _BLOCK: Final = 256
+_MAX_LEFT_OUT: Final = 0.1
+"""The largest fraction of its people that a site leaves out. It can always leave out one."""
 
 
 def needs_check(plan: Plan, shard: Shard) -> bool:
@@ -46,6 +52,51 @@ def needs_check(plan: Plan, shard: Shard) -> bool:
 
     is_table = shard.recipe is not None and "reading" in shard.recipe and not isinstance(shard.train, LocalData)
     return is_table and shard.train.total > 0
+
+
+def check_table(shard: Shard, declared: Collection[str], *, keeps_rows: bool = False) -> Shard:
+    """Return the shard without the few people whom its training features single out, or else with their values replaced.
+
+    Args:
+        shard, declared: as for :func:`neutralize_features`.
+        keeps_rows: whether the run began with release 0.5.0, which always replaced values.
+    """
+    neutralized = neutralize_features(shard, declared)
+    if keeps_rows or neutralized is shard:
+        return neutralized
+
+    all_people = _count_people(shard.train)
+    remaining = shard
+    checked = neutralized
+    columns: dict[str, None] = {}
+
+    # Without these people others may stand out, so the remaining rows must pass the check themselves.
+    for _ in range(_MAX_PASSES):
+        columns |= dict.fromkeys(checked.neutralized)
+        remaining = structs.replace(shard, train=_drop_changed_people(remaining.train, checked.train))
+        left_out = all_people - _count_people(remaining.train)
+        if left_out > max(1, _MAX_LEFT_OUT * all_people) or not remaining.train.total:
+            break
+
+        checked = neutralize_features(remaining, declared)
+        if checked is remaining:
+            return structs.replace(remaining, neutralized=tuple(columns), people_left_out=left_out)
+    return neutralized
+
+
+def _count_people(train: Examples) -> int:
+    return count_people(train.persons, np.ones(len(train), bool))
+
+
+def _drop_changed_people(train: Examples, checked: Examples) -> Examples:
+    """Return the examples without all rows of the people whose features differ in ``checked``."""
+    is_changed = ((train.x != checked.x) & ~np.isnan(checked.x)).any(axis=1)
+    if train.persons is not None:
+        is_changed = np.isin(train.persons, train.persons[is_changed])
+
+    remaining = train.subset(~is_changed)
+    remaining.site = train.site
+    return remaining
 
 
 def neutralize_features(shard: Shard, declared: Collection[str]) -> Shard:

@@ -23,7 +23,7 @@ from hansa.data.federated import Packed
 from hansa.data.forms import add_table
 from hansa.data.lazy.parties import LocalDataset, restore_former_parties
 from hansa.data.readers.arrow import is_frame
-from hansa.data.training_check import needs_check, neutralize_features
+from hansa.data.training_check import check_table, needs_check
 from hansa.errors import DataError, PlanError
 from hansa.plan import Plan
 from hansa.plan.plan import avoid_retraining
@@ -103,7 +103,9 @@ class Federation:
             shard = replace(shard, output_checker=self.checker)
             if self.plan is not None and needs_check(self.plan, shard):
                 if (role, index) not in self._checked:
-                    self._checked[role, index] = neutralize_features(shard, self.plan.codebook)
+                    self._checked[role, index] = check_table(
+                        shard, self.plan.codebook, keeps_rows=self.plan.keeps_former_request
+                    )
                 shard = self._checked[role, index]
         return shard if self.public is None else replace(shard, public=self.public)
 

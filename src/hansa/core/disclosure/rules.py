@@ -66,9 +66,9 @@ class DisclosureRules:
 
             **The training table** is checked unless the profile is ``"trusted"`` or the run has DP noise. One round
             reveals the target of a person whom the features single out. So before round 1, each site looks for people
-            with a leverage above 0.9 among its own rows, and replaces their values in the responsible columns by those
-            that the other people predict. If that does not suffice, it makes the feature constant at that site. It
-            keeps every row.
+            with a leverage above 0.9 among its own rows, and leaves them out. The note counts them. If they are several,
+            and over a tenth of its people, it replaces their values in the responsible columns by those that the other
+            people predict, or makes the feature constant at that site. That can bias the model, as the note says.
 
             - A level that is rare at this site passes if the sites inferred the column's levels, because another site
               has it too. One from a codebook or a variable does not.
@@ -82,7 +82,8 @@ class DisclosureRules:
             **Metrics** and training losses are withheld if they cover fewer than ``min_rows`` people.
             ``metrics_withheld`` marks such metrics, whereas under secure aggregation the loss is absent without a note.
             A metric that may rest on one class, such as recall or ROC AUC, is also withheld if a class or one of its
-            counts is that small. Scripts and Flower apps are judged by the number of examples that they report.
+            counts is that small. The other sites' values are then not pooled, because the outcome has selected them.
+            Scripts and Flower apps are judged by the number of examples that they report.
 
             **Scores for a pooled AUC or R²** go into the secure sum as they are, even from a site with few rows or
             events, and the server applies ``min_rows`` to the total. Under ``scope = "site"``, or without that sum,

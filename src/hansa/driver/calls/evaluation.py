@@ -22,6 +22,7 @@ from hansa.driver.metric_sums import bind_to_call, collect_metrics, collect_name
 from hansa.driver.replies import describe_failures, list_failures, require_quorum
 from hansa.errors import ConfigError, QuorumNotReached
 from hansa.learners.evaluation.metric_distribution import distribution
+from hansa.learners.evaluation.partial_metrics import drop_metrics, find_partial_metrics
 from hansa.learners.metrics import WITHHELD, own_metrics, values
 
 
@@ -41,7 +42,7 @@ async def evaluate(
         require_replies(coordinator, "evaluates at some of the parties")
 
     scores, failures = await _collect_scores(coordinator, model, parties, settings, per_party)
-    summary = distribution(scores, own_metrics(limits.learner))
+    summary = distribution(drop_metrics(scores, find_partial_metrics(scores)), own_metrics(limits.learner))
     measured = {name: values(own) for name, own in scores.items() if own["examples"]}
     names = dict.fromkeys(name for own in measured.values() for name in own)
     metrics = {name: summary[f"party_{name}"] for name in names if f"party_{name}" in summary}

@@ -62,7 +62,8 @@ class PooledChecks(NamedTuple):
             )
         if self.altering_parties:
             changes.append(
-                f"{self.altering_parties} of the parties merged their own small bins, or counted people instead of rows"
+                f"{self.altering_parties} of the parties merged their own small bins and left out their small leaves and classes,"
+                " or counted people instead of rows"
             )
         return changes
 

@@ -44,8 +44,8 @@ NOTICE_PREFIX: Final = "notice:"
 
 _POOLED_ROC: Final = "pooled_roc_auc"
 _NOTE: Final = (
-    "min_rows: some metrics would rest on too few rows, so their nodes withheld or coarsened them; the reported ones"
-    " cover the other sites"
+    "min_rows: some metrics would rest on too few rows, so their nodes withheld or coarsened them; a pooled metric may"
+    " then be absent, or lack the sites with too few held-out people"
 )
 
 

@@ -6,6 +6,7 @@ One site's refusal applies to all, because its metric would follow from the pool
 from __future__ import annotations
 
 import math
+import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
@@ -17,6 +18,7 @@ from msgspec.structs import replace
 from hansa.core.disclosure import Released
 from hansa.core.examples import Shard
 from hansa.core.patterns.progress import SPREAD_SUFFIXES, attach_assessments, pack_sums
+from hansa.core.plurals import format_count
 from hansa.core.protocol import Progress
 from hansa.core.tensor import Array
 from hansa.errors import join_names
@@ -28,6 +30,7 @@ from hansa.learners.evaluation.metric_distribution import (
     pool_sums,
     select_measured,
 )
+from hansa.learners.evaluation.partial_metrics import drop_metrics, find_partial_metrics, recover_metrics
 from hansa.learners.evaluation.pooled_roc import attach_counts, pool_counts
 from hansa.learners.evaluation.pooled_totals import PooledScores, pool_open_totals
 from hansa.learners.evaluation.site_totals import drop_totals
@@ -37,6 +40,7 @@ Reports = Mapping[str, Mapping[str, float]]
 
 POOLED_ONLY: Final = f"{NOTICE_PREFIX}pooled_only"
 _NEUTRALIZED: Final = f"{NOTICE_PREFIX}neutralized:"
+_LEFT_OUT: Final = f"{NOTICE_PREFIX}left_out:"
 _MAX_NAMED_COLUMNS: Final = 50
 POOLED_NOTE: Final = "the metrics of single sites are omitted unless every node's policy has per_site_output = true"
 
@@ -49,6 +53,8 @@ def hides_own_metrics(shard: Shard) -> bool:
 def add_notices(metrics: Released, shard: Shard) -> Released:
     """Return a site's metrics with the entries that tell the server to pool them, and which columns were neutralized."""
     notices = [f"{_NEUTRALIZED}{column}" for column in shard.neutralized[:_MAX_NAMED_COLUMNS]]
+    if shard.people_left_out:  # the count is in the name, because a site may send only names before a secure sum
+        notices.append(f"{_LEFT_OUT}{shard.people_left_out}")
     if metrics and hides_own_metrics(shard):
         notices.append(POOLED_ONLY)
     return add_flags(metrics, notices)
@@ -60,16 +66,36 @@ def must_pool(reports: Iterable[Mapping[str, float]]) -> bool:
 
 
 def describe_notices(reports: Collection[Mapping[str, float]]) -> dict[str, str]:
-    """Return the notes for the submitter that the sites' notices call for, by topic."""
+    """Return the notes for the submitter that the sites' notices call for, by topic, given one report of each."""
     notes = {"per_site_output": POOLED_NOTE} if must_pool(reports) else {}
 
     keys = set[str]().union(*reports)
     columns = sorted(repr(key.removeprefix(_NEUTRALIZED)) for key in keys if key.startswith(_NEUTRALIZED))
     if columns:
         notes["leverage"] = (
-            f"single people stand out in {join_names(columns)}, so training used typical values in place of theirs"
+            f"single people stand out in {join_names(columns)}, so training {_describe_changes(reports)}"
         )
     return notes
+
+
+def _describe_changes(reports: Collection[Mapping[str, float]]) -> str:
+    """Return what the sites did about the people who stand out in their training tables."""
+    affected = [report for report in reports if any(key.startswith(_NEUTRALIZED) for key in report)]
+    counts = [
+        int(match[1])
+        for report in affected
+        for key in report
+        if (match := re.fullmatch(rf"{_LEFT_OUT}(\d{{1,9}})", key))
+    ]
+
+    changes = []
+    if counts:
+        people = "1 person" if sum(counts) == 1 else f"{sum(counts)} people"
+        changes.append(f"left out {people} at {format_count(len(counts), 'site')}")
+    if len(affected) > len(counts):
+        sites = format_count(len(affected) - len(counts), "site")
+        changes.append(f"used typical values in place of theirs at {sites}, which can bias the model in those columns")
+    return ", and ".join(changes)
 
 
 def list_poolable(reports: Reports, n_sites: int) -> list[str]:
@@ -183,6 +209,7 @@ def summarize_group(
         is_pooled: whether some site of the run does not consent to output per site.
         joint: the secure sum of the reports, which then hold only names.
     """
+    partial = find_partial_metrics(reports) - set(() if scores is None else scores.metrics)
     reports = {site: drop_totals(report) for site, report in reports.items()}
     by_site = {} if is_pooled else {site: values(report) for site, report in select_measured(reports).items()}
     is_made_up = scores is not None and scores.makes_up_for(reports)
@@ -193,12 +220,14 @@ def summarize_group(
     elif is_pooled:
         summands = keep_poolable(reports, n_sites)
 
+    summands = drop_metrics(summands, partial)
     metrics = distribution(summands, custom_metrics)
     if is_pooled:
         metrics = hide_spread(metrics) | count_parties(reports)
 
     if scores is not None:
-        for name, value in scores.metrics.items():
+        recovered = recover_metrics(partial, scores, custom_metrics, n_sites=len(reports))
+        for name, value in (scores.metrics | recovered).items():
             metrics[f"party_{name}"] = value
             for suffix in SPREAD_SUFFIXES:
                 metrics.setdefault(f"party_{name}{suffix}", math.nan)

@@ -97,7 +97,7 @@ def record(data: FederatedData, party: str, table: Mapping[str, Any]) -> None:
     folder.mkdir(mode=0o700, exist_ok=True)
     (folder / _LISTING).unlink(missing_ok=True)  # so that a crash leaves no digest of the previous file
     if not (folder / prediction.FILE).exists():
-        write_atomically(folder / _CHECKED, b'["leverage"]')
+        write_atomically(folder / _CHECKED, b'["leverage", "leaves out people"]')
     write_atomically(folder / prediction.FILE, prediction.serialize_schema(signature))
     folder_digests.write_listing(folder, folder / _LISTING)
 
@@ -109,6 +109,15 @@ def began_unchecked(table: Mapping[str, Any]) -> bool:
 
     folder = Path(table[SIGNATURE])
     return (folder / prediction.FILE).exists() and not (folder / _CHECKED).exists()
+
+
+def began_with_replaced_values(table: Mapping[str, Any]) -> bool:
+    """Return whether release 0.5.0 began the run, whose check of the training table left nobody out."""
+    if SIGNATURE not in table:
+        return False
+
+    file = Path(table[SIGNATURE]) / _CHECKED
+    return file.exists() and file.read_bytes() == b'["leverage"]'
 
 
 def _has_features(data: FederatedData) -> bool:

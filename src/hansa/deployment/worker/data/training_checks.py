@@ -9,10 +9,10 @@ from typing import Any
 from msgspec import structs
 
 from hansa.core.examples import Shard
-from hansa.data.training_check import needs_check, neutralize_features
+from hansa.data.training_check import check_table, needs_check
 from hansa.deployment.worker.data import binding
 from hansa.deployment.worker.data.output_checks import ASKS_OWNER
-from hansa.deployment.worker.data.signatures import began_unchecked
+from hansa.deployment.worker.data.signatures import began_unchecked, began_with_replaced_values
 from hansa.plan import Plan
 
 
@@ -26,4 +26,4 @@ def guard_training(shard: Shard, plan: Plan, entries: Mapping[str, Any]) -> Shar
     # A codebook that the binding names by its path may declare any column.
     codebook = binding.read_serialized(entries).source_options.get("codebook") or {}
     declared = codebook if isinstance(codebook, Mapping) else (shard.recipe or {}).get("columns", ())
-    return neutralize_features(shard, declared)
+    return check_table(shard, declared, keeps_rows=began_with_replaced_values(entries))
