@@ -26,7 +26,7 @@ from hansa.errors import ConfigError, RunError
 from hansa.learners.evaluation.calibration import tabulate_calibration
 from hansa.learners.evaluation.metric_distribution import TOTAL_WEIGHT, distribution, pool_sums
 from hansa.learners.evaluation.pooled_totals import FOLD_TOTALS, pool_folds
-from hansa.learners.metrics import own_metrics, values
+from hansa.learners.metrics import WITHHELD, own_metrics, values
 from hansa.plan import Plan
 from hansa.simulation.parties import assign_to_roles
 from hansa.simulation.plan_data import load_role_data
@@ -152,6 +152,11 @@ def _tabulate_horizontal(plan: Plan, runs: Mapping[str, Run]) -> Answer:
     pooled = distribution(measured, own_metrics(plan.learner))
     pooled_row = {name: pooled.get(f"party_{name}", math.nan) for name in names}
     pooled_row["examples"] = sum(report["examples"] for report in reports.values())
+
+    # A metric is withheld where events are few, so the other runs alone would misstate it.
+    for label, report in measured.items():
+        if any(name.endswith(WITHHELD) for name in evaluations[label].metrics):
+            pooled_row |= dict.fromkeys(metric_names - report.keys(), math.nan)
 
     # A metric of ranks has no sums of its own, but follows from the runs' histograms.
     from_totals = pool_folds([evaluations[label].sums.get(FOLD_TOTALS, ()) for label in measured])

@@ -231,18 +231,18 @@ async def _serve(protocol: CrossSiteEvaluation, agreement: ScalingAgreement, me:
 
     # Each evaluation is a round of messages of its own. The results are keyed by (the model's owner, the site).
     results: dict[tuple[str, str], dict[str, float]] = {}
-    received: list[Mapping[str, float]] = []
+    received: dict[str, dict[str, float]] = {}
     for round, owner in enumerate(shuffled_owners, 2):  # training was round 1
         metrics_by_site = await _evaluate_at_sites(protocol, me, models[owner], round)
-        received.extend(metrics_by_site.values())
         for site, metrics in metrics_by_site.items():
             results[owner, site] = values(metrics)
+            received.setdefault(site, {}).update(metrics)
 
     owners = sorted(models, key=lambda owner: (owner == COMMON, owner))  # the global model comes last
     table = _build_table(owners, me.roster["client"], results)
-    notes = scaling_notes | describe_notices(received)
+    notes = scaling_notes | describe_notices(received.values())
     await me.send(OBSERVER, note_withheld(Progress(1, table.means(), note=_join_notes(notes))))
-    return _blank_table(table) if must_pool(received) else table
+    return _blank_table(table) if must_pool(received.values()) else table
 
 
 async def _evaluate_only(protocol: CrossSiteEvaluation, learner: Learner, me: Party, model: Params) -> CrossSiteTable:

@@ -50,7 +50,7 @@ class Accounting(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         people_used: the people in those rows; unset unless some have several. A person at two sites counts twice.
         sites: the number of sites that answered.
         contributing_sites: the number of those with a usable row. A node whose policy hides empty cells counts itself
-            only if it has ``min_rows`` usable rows.
+            only if it has ``min_rows`` usable rows. A small site that joins a secure sum always counts.
         absent_labels: the plan's labels that some sites do not hold.
     """
 

@@ -109,13 +109,21 @@ async def _collect_scores(
         else:
             names, failures = await collect_names(limits, me, asked, call.round)
             pooled, contributors = await collect_metrics(limits, me, names, call.round, bind_to_call(call))
-            scores, failures = {"": pooled}, list_failures(asked, contributors, failures)
+            partial = find_partial_metrics({party: _outline_report(names[party]) for party in contributors})
+            scores = {"": {key: value for key, value in pooled.items() if key.partition(":")[0] not in partial}}
+            failures = list_failures(asked, contributors, failures)
     except QuorumNotReached as missed:
         skip_or_raise(coordinator, missed)
         return {}, dict.fromkeys(parties, "the evaluation was skipped")
 
     reported = {name: own for name, own in scores.items() if own["examples"] or WITHHELD in own}
     return reported, failures | list_departed(parties, asked)
+
+
+def _outline_report(names: Sequence[str]) -> dict[str, float]:
+    """Return a report with a party's names and no values. It has no examples if the party withheld every metric."""
+    has_metrics = bool(set(names) - {WITHHELD, "examples"})
+    return {**dict.fromkeys(names, 0.0), "examples": float(has_metrics)}
 
 
 def _count_evaluation(coordinator: Coordinator) -> int:

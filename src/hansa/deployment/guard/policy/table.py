@@ -686,7 +686,7 @@ class PolicyRule:
 
     A rule takes the settings of :class:`Policy` as keywords, and None inherits. Lifetime budgets and trust in the hub are no
     part of a rule: they hold across all submitters. ``disclosure`` replaces the policy's whole table, so an entry that it
-    omits has its safe default.
+    omits has the strictest default of any edition.
 
     Args:
         submitters, data: the runs to which the rule applies; ``"*"`` matches any name.
