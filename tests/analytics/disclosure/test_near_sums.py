@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from hansa.analytics import Contingency, Regression, Statistics, Study, TableOne
+from hansa.analytics import Contingency, Cox, Regression, Statistics, Study, TableOne
 from hansa.analytics.disclosure.footprints import FootprintLayout
 from hansa.analytics.table import Table
 from hansa.core.party import Party
@@ -111,6 +111,36 @@ def test_the_sizes_of_groups_are_counts_of_an_outcome():
     study = ask(Study({"ages": Statistics(("age",), by="ill"), "model": model}))
     assert list_rounded(study) == ["model"]
     assert np.isnan(study.tables["model"].notes["events"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_new_node", [True, False])
+@pytest.mark.parametrize(
+    ("model", "exact_lines"),
+    [
+        (Cox(formula="bmi + sex", time="planned", event="ill", strata="site"), 2),
+        (Cox(formula="bmi * sex", time="planned", event="ill", strata="site"), 0),
+        (Cox(formula="arm + sex", time="planned", event="ill", strata="site"), 0),
+        (Regression(formula="ill ~ bmi + sex", family="poisson", exposure="planned"), 2),
+        (Regression(formula="ill ~ bmi + sex", family="poisson"), 0),
+    ],
+    ids=["cox", "interaction", "only factors", "rates", "no follow-up"],
+)
+def test_a_table_of_a_covariate_does_not_round_the_slopes_of_a_survival_model(model, exact_lines, is_new_node):
+    policy = POLICY if is_new_node else change_rules(POLICY, check_implied_counts=True)
+    study = ask(Study({"groups": Statistics(("age",), by="sex"), "model": model}), policy=policy)
+    assert study.tables["model"].get_texts("coefficient").count("") == (exact_lines if is_new_node else 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("checks_implied_counts", "decimals"), [(True, 0), (False, 1)])
+def test_new_nodes_keep_the_second_digit_of_the_standard_error(checks_implied_counts, decimals):
+    policy = change_rules(POLICY, check_implied_counts=checks_implied_counts)
+    model = ask(Study({"mean": MEAN, "model": MODEL}), policy=policy).tables["model"]
+
+    slope, _ = np.polyfit(PATIENTS.bmi[1:], PATIENTS.cd4[1:], 1)
+    assert 1 < model["standard_error"]["bmi"] < 10
+    assert model["coefficient"]["bmi"] == round(slope, decimals)
 
 
 def test_only_the_variant_of_a_column_is_rounded():

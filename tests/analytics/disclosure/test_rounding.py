@@ -50,6 +50,31 @@ def test_a_mean_moves_by_at_most_half_its_standard_error(unit):
     assert ((errors > 0) & (errors <= deviations / 20)).all()
 
 
+def test_fine_rounding_keeps_three_digits_of_a_ratio():
+    rounded = round_answer(make_model(), "of a test", is_fine=True)
+    assert rounded.get_texts("coefficient") == ["~-0.71", "~0.0213"]
+    assert rounded.get_texts("odds_ratio") == ["~0.494", "~1.022"]
+
+
+@pytest.mark.parametrize("is_fine", [False, True])
+def test_coefficients_and_ratios_move_by_at_most_half_a_standard_error(is_fine):
+    values = np.random.default_rng(0).normal(0, 2, 300)
+    errors = np.geomspace(1e-4, 3, 300)
+    estimates = Estimates(list(map(str, range(300))), values, np.diag(errors**2), ratio="odds_ratio")
+    rounded = round_answer(Answer.of(estimates.names, estimates.tabulate()), "of a test", is_fine=is_fine).columns
+
+    assert (np.abs(rounded["coefficient"] - values) <= errors / 2).all()
+    assert (np.abs(np.log(rounded["odds_ratio"]) - values) <= errors / 2).all()
+
+
+def test_precise_estimates_without_a_printed_error_keep_more_than_two_digits():
+    matrix = Answer.of(["a", "b"], {"a": [1, 0.98462], "b": [0.98462, 1]}, {"rows": 400})
+    assert round_answer(matrix, "of a test")["a"]["b"] == 0.985
+
+    metrics = Answer.of(["model"], {"rows": [2000], "rmse": [10.432], "r_squared": [0.95432]})
+    assert round_answer(metrics, "of a test").values == [[2000], [10.4], [0.9543]]
+
+
 def test_a_proportion_does_not_give_its_count():
     def round_flag(events):
         flags = np.arange(100) < events

@@ -56,6 +56,12 @@ def test_a_level_without_one_patient_does_not_give_her_residual(is_checked, othe
     assert guess == pytest.approx(0 if is_checked else abs(ward.iloc[0] - ward.mean()))
 
 
+def test_the_exact_coefficients_tell_nothing_of_the_clusters():
+    clustered = fit(Regression(formula="linear ~ dose", cluster="unit"), "ward + 0", is_checked=True)
+    assert clustered.columns["coefficient"] == pytest.approx(np.polyfit(PATIENTS.dose, PATIENTS.linear, 1)[::-1])
+    assert all(clustered.get_texts("standard_error") + clustered.get_texts("low"))
+
+
 def test_wald_tests_are_rounded_too():
     query = Regression(formula="linear ~ dose", cluster="unit", likelihood_ratio_tests=("dose",))
     tests = fit(query, "number + 0", is_checked=True).tables["likelihood ratio tests"]

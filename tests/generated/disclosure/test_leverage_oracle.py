@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from hansa.analytics import Correlation, GroupComparison, Regression, Statistics, Study, TableOne
+from hansa.analytics import Correlation, Cox, GroupComparison, Regression, Statistics, Study, TableOne
 from tests.generated.disclosure.hospitals import POLICY, SITES, make_plan, simulate_at_nodes
 from tests.generated.disclosure.patients import PATIENTS, divide_among_sites, make_patients
 
@@ -114,6 +114,26 @@ def test_one_approval_gives_no_exact_value(first, second, aggregation):
 @pytest.mark.parametrize(("first", "second"), [("mean", "missing covariate"), ("alone", "similar covariates")])
 def test_oracle_finds_her_value_under_the_trusted_profile(first, second):
     assert measure_query(first, second, "secure", replace(POLICY, profile="trusted")) > 0.99
+
+
+@pytest.mark.parametrize("first", ["table", "model"])
+@pytest.mark.parametrize("terms", ["cd4 + bmi", "cd4 * sex + bmi", "younger", "copy"])
+@pytest.mark.parametrize("family", ["cox", "poisson"])
+def test_slopes_of_survival_models_give_no_exact_value(first, terms, family):
+    def make_model(terms):
+        if family == "cox":
+            return Cox(formula=terms, time="planned", event="died", strata="site")
+        return Regression(formula=f"died ~ {terms}", family="poisson", exposure="planned")
+
+    with_her = Statistics(("cd4",), by="sex") if first == "table" else make_model("cd4")
+    plan = make_plan(Study({"first": with_her, "second": make_model(terms)}), variables=VARIABLES)
+
+    def release(patients):
+        patients = patients.assign(died=1 * (patients.index % 5 < 2))
+        run = simulate_at_nodes(plan, hs.data.load(divide_among_sites(patients)))
+        return list_numbers(run.raise_if_failed().results["server"])
+
+    assert 0 < measure_leverage(release, step=1e-3, tolerance=1e-4) < 0.9
 
 
 @pytest.mark.parametrize("profile", ["checked", "trusted"])

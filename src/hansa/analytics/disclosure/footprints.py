@@ -10,7 +10,7 @@ They accompany the counts of the accounting, and only if the run has something t
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, cached_property, partial
 from hashlib import shake_256
@@ -18,10 +18,12 @@ from typing import Final, NamedTuple, final
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from hansa.analytics.factors.labels import encode_levels, factorize
 from hansa.analytics.factors.query import FactorQuery
-from hansa.analytics.query import Query, State, Sums, get_weights
+from hansa.analytics.inference.newton import INTERCEPT
+from hansa.analytics.query import Answer, Query, State, Sums, get_weights
 from hansa.analytics.table import SITE, SITE_ALIAS, Label, Table
 from hansa.analytics.vectors import Shapes
 from hansa.core.disclosure.tallies import count_people
@@ -69,6 +71,9 @@ class Footprint(msgspec.Struct, frozen=True, omit_defaults=True):
         is_derived: whether the plan defines the column.
         path: the names of the analyses that lead to the answer.
         counted_variable: the covariate whose counts per level give this sum away; empty if the estimates do.
+        is_fine: whether the sites allow fine rounding.
+        is_centred: whether the numbers would be the same if a constant were added to the column, so that they lack its sum.
+        line: the only line of a model that gives the sum; empty if any may.
     """
 
     column: str
@@ -80,6 +85,9 @@ class Footprint(msgspec.Struct, frozen=True, omit_defaults=True):
     is_derived: bool = False
     path: tuple[str, ...] = ()
     counted_variable: str = ""
+    is_fine: bool = False
+    is_centred: bool = False
+    line: str = ""
 
 
 class _Sum(NamedTuple):
@@ -242,6 +250,21 @@ class FootprintLayout:
             is_derived,
             counted_variable=term.counted_variable,
         )
+
+
+def narrow_to_intercept(
+    footprints: Sequence[Footprint], covariates: Collection[str], answer: Answer
+) -> list[Footprint]:
+    """Return the footprints of a model in which only the intercept, if it has one, gives the sums of these covariates."""
+    of_model = []
+    of_intercept = []
+    for footprint in footprints:
+        is_centred = footprint.column in covariates and not footprint.counted_variable
+        of_model.append(replace(footprint, is_centred=is_centred))
+        if is_centred and INTERCEPT in answer.rows:
+            of_intercept.append(replace(footprint, line=INTERCEPT))
+
+    return of_model + of_intercept
 
 
 def _identify_rows(table: Table, key: bytes) -> tuple[Array, Array, Array]:

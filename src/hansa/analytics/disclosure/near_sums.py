@@ -62,11 +62,13 @@ def merge_groups(groups: Mapping[str, Outcome]) -> list[Footprint]:
             has_gap = own.column in gaps if own.has_own_line else bool(gaps)
             footprint = replace(own, rank=WITH_GAPS) if has_gap else own
             merged.append(replace(footprint, within=f"{label}, {footprint.within}"))
-            terms_by_sum[footprint.path, footprint.column, footprint.within, own.counted_variable].append(footprint)
+            terms_by_sum[own.path, own.column, own.within, own.counted_variable, own.line].append(footprint)
 
     for terms in terms_by_sum.values():
         checksums = [sum(bucket) % MODULUS for bucket in zip(*(term.checksums for term in terms), strict=False)]
-        merged.append(replace(terms[0], people=round(sum(term.people for term in terms), 6), checksums=checksums))
+        people = round(sum(term.people for term in terms), 6)
+        is_centred = all(term.is_centred for term in terms)
+        merged.append(replace(terms[0], people=people, checksums=checksums, is_centred=is_centred))
     return merged
 
 
@@ -102,7 +104,7 @@ def round_near_sums(outcome: Outcome, min_rows: int, earlier: Sequence[Footprint
 
     members: dict[tuple[int, _Unit], list[int]] = defaultdict(list)
     for index, footprint in enumerate(outcome.footprints, start=len(earlier)):
-        line = footprint.column if footprint.has_own_line else ""
+        line = footprint.column if footprint.has_own_line else footprint.line
         members[footprint.rank, _Unit(footprint.path, line)].append(index)
 
     comparison = Comparison(footprints, min_rows)
@@ -111,14 +113,19 @@ def round_near_sums(outcome: Outcome, min_rows: int, earlier: Sequence[Footprint
     causes: dict[_Path, dict[str, Footprint]] = defaultdict(dict)
     for rank, unit in sorted(members, key=lambda key: (key[0], -widths[key])):
         indices = members[rank, unit]
+        if footprints[indices[0]].line and "" in causes.get(unit.path, ()):  # the whole model is already rounded
+            continue
+
         cause = None if rank == GROUP_SIZES else comparison.find_near(indices, is_exact)
         if cause is None:
             is_exact[indices] = True
         else:
             causes[unit.path][unit.line] = cause
 
+    is_fine = all(footprint.is_fine for footprint in footprints)
     for path, cause_by_line in causes.items():
-        answer = _round_at(answer, path, list(cause_by_line), _explain(path, list(cause_by_line.values())))
+        reason = _explain(path, list(cause_by_line.values()))
+        answer = _round_at(answer, path, list(cause_by_line), reason, is_fine)
 
     has_several_analyses = len({footprint.path for footprint in footprints}) > 1
     if has_several_analyses and not comparison.has_checksums:
@@ -142,6 +149,7 @@ class Comparison:
         self._groups = _enumerate([footprint.within for footprint in footprints])
         self._is_total = np.array([not footprint.within for footprint in footprints])
         self._has_gaps = np.array([footprint.rank == WITH_GAPS for footprint in footprints])
+        self._is_centred = np.array([footprint.is_centred for footprint in footprints])
         self._is_derived = np.array([footprint.is_derived for footprint in footprints])
 
     def find_near(self, indices: Sequence[int], is_exact: Array) -> Footprint | None:
@@ -174,7 +182,11 @@ class Comparison:
         # Two flags often agree by chance in a small group, and so do two rare ones of a table.
         are_totals = self._is_total & self._is_total[index]
         may_be_variant = is_other_analysis | self._is_derived | self._is_derived[index]
-        return np.asarray((is_same_column & is_other_analysis) | (are_totals & may_be_variant))
+        is_comparable = (is_same_column & is_other_analysis) | (are_totals & may_be_variant)
+
+        # A slope cannot be subtracted from its covariate's sum, but it can from the slope of a variant of that covariate.
+        is_slope_and_sum = is_same_column & (self._is_centred != self._is_centred[index])
+        return np.asarray(is_comparable & ~is_slope_and_sum)
 
 
 def _enumerate(names: Sequence[str]) -> Array:
@@ -188,15 +200,15 @@ def _explain(path: _Path, causes: Sequence[Footprint]) -> str:
     return f"their difference from those of {listing} would reveal the values of fewer than min_rows people"
 
 
-def _round_at(answer: Answer, path: _Path, lines: Sequence[str], reason: str) -> Answer:
+def _round_at(answer: Answer, path: _Path, lines: Sequence[str], reason: str, is_fine: bool) -> Answer:
     """Return the answer with some lines of one analysis rounded, in each of its groups. An empty line stands for all."""
     if answer.kind == "withheld":
         return answer
     if answer.kind == "groups":
-        tables = {label: _round_at(table, path, lines, reason) for label, table in answer.tables.items()}
+        tables = {label: _round_at(table, path, lines, reason, is_fine) for label, table in answer.tables.items()}
         return replace(answer, tables=tables, notes=round_notes(answer.notes))
     if path and path[0] in answer.tables:
-        table = _round_at(answer.tables[path[0]], path[1:], lines, reason)
+        table = _round_at(answer.tables[path[0]], path[1:], lines, reason, is_fine)
         return replace(answer, tables={**answer.tables, path[0]: table})
 
     # Even in a rounded curve, the times of the steps would tell when the one person who is left out had an event.
@@ -208,4 +220,4 @@ def _round_at(answer: Answer, path: _Path, lines: Sequence[str], reason: str) ->
         answer = replace(answer, notes=answer.notes | hidden)
 
     has_lines = answer.kind == "table_one" or set(lines) <= set(answer.rows)
-    return round_answer(answer, reason, lines=lines if has_lines else None)
+    return round_answer(answer, reason, lines=lines if has_lines else None, is_fine=is_fine)

@@ -15,6 +15,9 @@ a quartile in a Table 1                        the place of its mean
 a number of rows, a median survival time       nothing
 any other number                               two significant digits
 =============================================  ==========================================================
+
+*Fine* rounding, which new nodes allow, gives an estimate that is printed with a standard error the place of that error's second
+digit, and a ratio at least three digits. Means, proportions and curves gain no digit, because a plain subtraction would use it.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from hansa.analytics.fit import Fit
-from hansa.analytics.query import Answer, format_date
+from hansa.analytics.query import CHECKS_IMPLIED_COUNTS, Answer, Sums, format_date
 from hansa.presentation.answer_view import CURVE
 from hansa.presentation.rounded_numbers import MARK, stays_exact
 
@@ -44,6 +47,9 @@ _MAX_DIGITS: Final = 12
 _INTERVAL_IN_ERRORS: Final = 3.92
 _COUNT: Final = re.compile(r"(.*[ _])?(count|events|censored|at_risk)|\d+/\d+")
 _TEST_STATISTIC: Final = re.compile(r"t|f|Q|.*chi_squared")
+_RATIO: Final = re.compile(r".*_ratio(_low|_high)?")
+_POSITIVE_METRICS: Final = ("rmse", "mae", "brier", "observed/expected", "calibration_slope")
+_BOUNDED_METRICS: Final = ("concordance", "r_squared")
 _TABLE_ONE_LINE: Final = re.compile(r"(.*) (mean|sd|q25|q50|q75|n|%)", re.DOTALL)
 _FORMATTED_LINES: Final = {
     ", mean (SD)": ("{} ({})", ("mean", "sd")),
@@ -53,7 +59,12 @@ _FORMATTED_LINES: Final = {
 """For the end of a label in a formatted Table 1, the form of its cells and the statistics in them."""
 
 
-def round_answer(answer: Answer, reason: str, *, lines: Collection[str] | None = None) -> Answer:
+def allows_fine_rounding(total: Sums) -> bool:
+    """Return whether every site of a round allows fine rounding."""
+    return CHECKS_IMPLIED_COUNTS not in total
+
+
+def round_answer(answer: Answer, reason: str, *, lines: Collection[str] | None = None, is_fine: bool = False) -> Answer:
     """Return the answer with rounded and marked numbers, also in its notes, its further tables and its fit.
 
     >>> means = Answer.of(["weight"], {"count": [100], "mean": [79.7], "deviation": [15.26]})
@@ -67,13 +78,14 @@ def round_answer(answer: Answer, reason: str, *, lines: Collection[str] | None =
         reason: a clause that completes "because".
         lines: the labels of the lines to round, or the variables of a Table 1; None for all. A matrix also has the columns
             of these names rounded. The notes depend on every line, and are always rounded.
+        is_fine: whether to use fine rounding.
     """
     subject = "Numbers" if lines is None else f"The numbers of {', '.join(lines)}"
     remark = f"{subject} are rounded to their statistical precision ({MARK}), because {reason}."
 
     if answer.kind == "table_one":
         return _round_table_one(answer, lines, remark)
-    return _round_table(answer, lines).with_remarks(remark)
+    return _round_table(answer, lines, is_fine).with_remarks(remark)
 
 
 def round_notes(notes: Numbers) -> dict[str, float]:
@@ -81,7 +93,7 @@ def round_notes(notes: Numbers) -> dict[str, float]:
     return {name: _round_number(value, _choose_place(name, notes))[0] for name, value in notes.items()}
 
 
-def _round_table(answer: Answer, lines: Collection[str] | None) -> Answer:
+def _round_table(answer: Answer, lines: Collection[str] | None, is_fine: bool = False) -> Answer:
     if answer.kind == CURVE:
         answer = _thin_curve(answer)
 
@@ -89,16 +101,20 @@ def _round_table(answer: Answer, lines: Collection[str] | None) -> Answer:
     holds_counts = all(float(value).is_integer() for value in shown) and max(shown, default=0) > 1
     is_matrix = answer.rows == answer.names
 
-    places = {}
+    places: dict[tuple[int, str], int | None] = {}
     for row, label in enumerate(answer.rows):
         numbers = {name: column[row] for name, column in answer.columns.items()}
         for name, value in numbers.items():
-            if lines is None or label in lines or (is_matrix and name in lines):
-                places[row, name] = _find_place(value, 2) if is_matrix else _choose_place(name, numbers, holds_counts)
+            is_selected = lines is None or label in lines or (is_matrix and name in lines)
+            if is_selected and is_matrix:
+                places[row, name] = _choose_matrix_place(value, answer.notes.get("rows", 0))
+            elif is_selected:
+                places[row, name] = _choose_place(name, numbers, holds_counts, is_fine)
 
     # Another table's lines, such as contrasts, may depend on any of these.
     tables = {
-        name: _round_table(table, lines if table.rows == answer.rows else None) for name, table in answer.tables.items()
+        name: _round_table(table, lines if table.rows == answer.rows else None, is_fine)
+        for name, table in answer.tables.items()
     }
     rounded = replace(_round_cells(answer, places), notes=round_notes(answer.notes), tables=tables)
 
@@ -134,7 +150,15 @@ def _round_fit(fit: Fit, rounded: Answer) -> Fit:
     return replace(fit, coefficients=coefficients)
 
 
-def _choose_place(name: str, numbers: Numbers, holds_counts: bool = False) -> int | None:
+def _choose_matrix_place(value: float, rows: float) -> int:
+    """Return the place of a covariance, or of a correlation, whose matrix states its number of rows."""
+    two_digits = _find_place(value, 2)
+    if rows > 0 and abs(value) < 1 - 1e-9:
+        return min(two_digits, _find_place((1 - value**2) / math.sqrt(rows), 1))
+    return two_digits
+
+
+def _choose_place(name: str, numbers: Numbers, holds_counts: bool = False, is_fine: bool = False) -> int | None:
     """Return the place of one of a line's numbers; None if it stays exact."""
     value = numbers[name]
     two_digits = _find_place(value, 2)
@@ -155,11 +179,32 @@ def _choose_place(name: str, numbers: Numbers, holds_counts: bool = False) -> in
     if holds_counts or _COUNT.fullmatch(name):
         return _TENS
 
-    if name.endswith(("_ratio", "_ratio_low", "_ratio_high")) and numbers.get("standard_error", 0) > 0:
-        return min(two_digits, _find_place(value * numbers["standard_error"], 1))
+    return _choose_estimate_place(name, numbers, is_fine)
+
+
+def _choose_estimate_place(name: str, numbers: Numbers, is_fine: bool) -> int:
+    """Return a place whose unit is at most the standard error, so that rounding moves the estimate by at most half of it."""
+    value = numbers[name]
+    two_digits = _find_place(value, 2)
+    error_digits = 2 if is_fine else 1
+
+    if _RATIO.fullmatch(name):
+        place = _find_place(value, error_digits + 1)
+
+        # The standard error is that of the logarithm, so half of it is a shorter step downwards than upwards.
+        step_down = -value * math.expm1(-numbers.get("standard_error", 0) / 2)
+        return min(place, _find_place(2 * step_down, 1)) if step_down > 0 else place
 
     error = _find_standard_error(name, numbers)
-    return _find_place(error, 1) if error > 0 else two_digits
+    if error > 0:
+        return _find_place(error, error_digits)
+
+    curve_error = _find_curve_error(name, numbers)
+    if curve_error > 0:
+        return _find_place(curve_error, 1)
+
+    metric_error = _approximate_metric_error(name, numbers)
+    return min(two_digits, _find_place(metric_error, 1)) if metric_error > 0 else two_digits
 
 
 def _find_standard_error(name: str, numbers: Numbers) -> float:
@@ -167,12 +212,27 @@ def _find_standard_error(name: str, numbers: Numbers) -> float:
     if name in ("coefficient", "estimate", "low", "high") and "standard_error" in numbers:
         return numbers["standard_error"]
 
+    estimate = re.sub(r"_(low|high)$", "", name)
+    return numbers.get(f"{estimate}_standard_error", math.nan)
+
+
+def _find_curve_error(name: str, numbers: Numbers) -> float:
+    """Return the standard error of a survival curve's point, from its interval; NaN for any other number."""
     group = re.sub(r"(survival|incidence|low|high)$", "", name)
     if {f"{group}at_risk", f"{group}low", f"{group}high"} <= numbers.keys():
         return (numbers[f"{group}high"] - numbers[f"{group}low"]) / _INTERVAL_IN_ERRORS
+    return math.nan
 
-    estimate = re.sub(r"_(low|high)$", "", name)
-    return numbers.get(f"{estimate}_standard_error", math.nan)
+
+def _approximate_metric_error(name: str, numbers: Numbers) -> float:
+    """Return the rough size of the standard error of a performance metric that is printed without one; else NaN."""
+    value = numbers[name]
+    rows = numbers.get("rows", 0)
+    if rows > 0 and name in _POSITIVE_METRICS:
+        return value / (2 * math.sqrt(rows))
+    if rows > 0 and name in _BOUNDED_METRICS:
+        return value * (1 - value) / math.sqrt(rows)
+    return math.nan
 
 
 def _choose_moment_places(count: float, mean: float, deviation: float) -> tuple[int, int]:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from hansa.analytics.cluster_robust import CLUSTERED
 from hansa.analytics.disclosure.flags import find_flag_values
 from hansa.analytics.disclosure.footprints import FLAG_CODES
+from hansa.analytics.disclosure.rounding import allows_fine_rounding
 from hansa.analytics.factors.labels import format_level
 from hansa.analytics.factors.query import Design
 from hansa.analytics.formulas.coding import DesignColumn
@@ -47,6 +48,8 @@ THREAT_MODEL: Final = ThreatModel(
     ),
 )
 
+_NEGLIGIBLE_SLOPE: Final = 0.01
+"""With a smaller slope per standard deviation, a covariate gives all people nearly the same risk."""
 _NOT_CHECKED: Final = (
     "The model is not checked for small counts that it implies, because a machine of the run may have a release before"
     f" {WireFeature.MODEL_CELLS.release}."
@@ -107,7 +110,7 @@ class CheckedModel(ExcludingModel):
 
         result = self._complete_round(state, total, super().next(state, total))
         if isinstance(result, Answer):
-            answer = protect(self._add_curves(result, state), Finding.read(state))
+            answer = protect(self._add_curves(result, state), Finding.read(state), is_fine=allows_fine_rounding(total))
             return self._prepare_display(answer, state)
 
         is_summary_round = "centre" in result and "centre" not in state
@@ -192,6 +195,30 @@ class CheckedModel(ExcludingModel):
 
     def _needs_judging(self, total: Sums) -> bool:
         return get_min_rows(total) > 1 or self.adjusts_for_site
+
+    def _list_centred_covariates(self, state: State) -> list[str]:
+        """Return the covariates whose sums the slopes of a fitted model of event times or rates do not give.
+
+        Slopes and their variances ignore a shift of a plain covariate. They give no sum of squares and no count either, if
+        they weight each person by their follow-up and by the risk from a continuous covariate.
+        """
+        model = self.model_settings
+        is_rate_model = model.family == "poisson" and self._formula.has_intercept and state.get("has offset", False)
+        if not (model.family == "cox" or is_rate_model) or model.ridge:
+            return []
+
+        # An interaction, a spline or a second term of one column would locate that column's mean.
+        columns = self._list_design_columns(self._read_design(state))
+        sources = [name for variable in self._formula.variables for name in variable.columns]
+        has_interaction = any(len(column.parts) > 1 for column in columns)
+        if has_interaction or self._formula.splines or len(set(sources)) < len(sources):
+            return []
+
+        slopes = state["at"][1:] if is_rate_model else state["at"]
+        for slope, mean, deviation in zip(slopes, state["centre"], state["scale"], strict=False):
+            if abs(slope) > _NEGLIGIBLE_SLOPE and find_flag_values(mean, deviation**2) is None:
+                return [name for name in sources if name not in model.outcome_columns]
+        return []
 
     def _request_counts(self, state: State, summary: Sums) -> State:
         """Return the state after the summary round, with the request for the counts if the model has cells."""

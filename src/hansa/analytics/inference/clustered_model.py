@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from hansa.analytics import cluster_robust
 from hansa.analytics.cluster_robust import CLUSTERED
+from hansa.analytics.disclosure.rounding import allows_fine_rounding
 from hansa.analytics.factors.query import Design
 from hansa.analytics.inference import cluster_counts
 from hansa.analytics.inference.checked_model import CheckedModel
@@ -41,7 +42,9 @@ class ClusteredModel(CheckedModel):
     cluster: str | None = None
 
     def facts(self) -> QueryFacts:
-        return dataclasses.replace(super().facts(), may_cluster=True)
+        return dataclasses.replace(
+            super().facts(), may_cluster=True, list_centred_covariates=self._list_centred_covariates
+        )
 
     @property
     def _cluster_column(self) -> str | None:
@@ -110,7 +113,9 @@ class ClusteredModel(CheckedModel):
         if not isinstance(result, Answer) or CLUSTERED not in state:
             return result
 
-        return protect_clusters(result) if cluster_counts.needs_rounding(total) else result
+        if cluster_counts.needs_rounding(total):
+            return protect_clusters(result, is_fine=allows_fine_rounding(total))
+        return result
 
     def _complete_round(self, state: State, total: Sums, result: State | Answer) -> State | Answer:
         if isinstance(result, Answer):

@@ -22,6 +22,8 @@ from hansa.analytics.query import Answer
 from hansa.presentation.rounded_numbers import MARK
 
 _EXACT: Final = "@exact"
+_FINE: Final = "@fine"
+"""An empty table of the exact answer, which says that whatever is computed from it may have fine rounding."""
 _TOTALS: Final = ("rows", "sites", "clusters", "events", "weighted_events")
 """The notes that do not depend on how the events are divided among the cells."""
 LAST_DIGITS: Final = "further digits would give a count below min_rows"
@@ -29,7 +31,7 @@ CHOSEN_CLUSTERS: Final = "the difference from a fit with slightly different clus
 _SMALLEST_P_VALUE: Final = 0.0005
 
 
-def protect(exact: Answer, finding: Finding) -> Answer:
+def protect(exact: Answer, finding: Finding, *, is_fine: bool = False) -> Answer:
     """Return the answer without what a finding forbids, and with remarks on that."""
     if finding == Finding():
         return exact
@@ -52,30 +54,52 @@ def protect(exact: Answer, finding: Finding) -> Answer:
         remark = f"The covariance matrix is left out, because it would give a count below min_rows{place}."
         answer = replace(answer, tables=tables).with_remarks(remark)
     if finding.rounds:
-        answer = round_answer(answer, LAST_DIGITS)
+        answer = round_answer(answer, LAST_DIGITS, is_fine=is_fine)
 
+    return _attach_exact(answer, exact, is_fine)
+
+
+def _attach_exact(answer: Answer, exact: Answer, is_fine: bool) -> Answer:
+    if is_fine:
+        exact = replace(exact, tables={**exact.tables, _FINE: Answer.of([], {})})
     return replace(answer, tables={**answer.tables, _EXACT: exact})
 
 
-def protect_clusters(answer: Answer) -> Answer:
+def protect_clusters(answer: Answer, *, is_fine: bool = False) -> Answer:
     """Round the answer of a model whose clusters the plan chooses, since merging i and j adds s_i s_j^T + s_j s_i^T."""
-    rounded = round_for_clusters(drop_exact(answer))
+    rounded = round_for_clusters(drop_exact(answer), is_fine=is_fine)
+
+    # Only a mixed model's coefficients depend on the clusters. Any other's are those of a fit without clusters.
+    if is_fine and answer.kind != "mixed_model":
+        rounded = _restore_coefficients(rounded, answer)
+
     totals = {name: value for name, value in answer.notes.items() if name in _TOTALS}
-    return replace(rounded, notes=rounded.notes | totals, tables={**rounded.tables, _EXACT: get_exact(answer)})
+    return _attach_exact(replace(rounded, notes=rounded.notes | totals), get_exact(answer), is_fine)
 
 
-def round_for_clusters(answer: Answer) -> Answer:
+def _restore_coefficients(rounded: Answer, original: Answer) -> Answer:
+    """Return a rounded model with the coefficients that it had before."""
+    columns = rounded.columns | {"coefficient": original.columns["coefficient"]}
+    texts = {**(rounded.texts or {}), "coefficient": original.get_texts("coefficient")}
+    nonempty_texts = {name: column for name, column in texts.items() if any(column)}
+    return replace(rounded, values=list(columns.values()), texts=nonempty_texts or UNSET, fit=original.fit)
+
+
+def round_for_clusters(answer: Answer, *, is_fine: bool = False) -> Answer:
     """Round any answer whose variances rest on clusters that the plan chooses."""
-    rounded = _round_small_p_values(round_answer(answer, CHOSEN_CLUSTERS))
+    rounded = _round_small_p_values(round_answer(answer, CHOSEN_CLUSTERS, is_fine=is_fine))
     small = [name for name, value in rounded.notes.items() if name.endswith("p_value") and value < _SMALLEST_P_VALUE]
     return replace(rounded, notes=rounded.notes | dict.fromkeys(small, 0.0))
 
 
 def round_like(table: Answer, models: Collection[Answer]) -> Answer:
     """Return a table that was computed from the exact fits of some models, rounded if one of their answers is."""
+    protected = [get_exact(model) for model in models if _EXACT in model.tables]
+    is_fine = bool(protected) and all(_FINE in exact.tables for exact in protected)
+
     if any(CHOSEN_CLUSTERS in remark for model in models for remark in model.sentences):
-        return round_for_clusters(table)
-    return round_answer(table, LAST_DIGITS) if any(map(is_rounded, models)) else table
+        return round_for_clusters(table, is_fine=is_fine)
+    return round_answer(table, LAST_DIGITS, is_fine=is_fine) if any(map(is_rounded, models)) else table
 
 
 def _round_small_p_values(table: Answer) -> Answer:
@@ -99,7 +123,7 @@ def get_exact(answer: Answer) -> Answer:
 
 def drop_exact(answer: Answer) -> Answer:
     """Return any answer as it may leave the server."""
-    tables = {name: drop_exact(table) for name, table in answer.tables.items() if name != _EXACT}
+    tables = {name: drop_exact(table) for name, table in answer.tables.items() if name not in (_EXACT, _FINE)}
     fit = replace(answer.fit, exclusions=[]) if answer.fit else answer.fit
     return replace(answer, tables=tables, fit=fit)
 
@@ -110,8 +134,8 @@ def list_shown(answer: Answer) -> list[str]:
 
 
 def is_rounded(answer: Answer) -> bool:
-    """Return whether a model's answer has rounded coefficients."""
-    return any(answer.get_texts("coefficient"))
+    """Return whether a model's answer has rounded coefficients or standard errors."""
+    return any(answer.get_texts("coefficient")) or any(answer.get_texts("standard_error"))
 
 
 def hide_lines(table: Answer, labels: Collection[str]) -> Answer:

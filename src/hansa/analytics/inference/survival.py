@@ -30,6 +30,7 @@ import numpy as np
 
 from hansa.analytics import cluster_robust, wide_sums
 from hansa.analytics.cluster_robust import CLUSTERED, SEVERAL_ROWS
+from hansa.analytics.disclosure.rounding import allows_fine_rounding
 from hansa.analytics.factors.labels import Label, format_level, format_number, normalize_labels
 from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design, FactorQuery
 from hansa.analytics.inference import (
@@ -583,7 +584,9 @@ class Survival(Weightable, FactorQuery):
             kind="survival",
             tables={"summary": summary, **self._tabulate_for_figure(report, groups, state, total)},
         )
-        return round_for_clusters(answer) if cluster_counts.needs_rounding(total) else answer
+        if cluster_counts.needs_rounding(total):
+            return round_for_clusters(answer, is_fine=allows_fine_rounding(total))
+        return answer
 
     def _tabulate_for_figure(
         self, report: CurveReport, groups: Sequence[str], state: State, total: Sums

@@ -16,10 +16,9 @@ from msgspec.structs import replace
 from hansa.analytics.compound.groups import Group, list_groups
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
 from hansa.analytics.disclosure.declarations import declare_complete_rows, read_variables
-from hansa.analytics.disclosure.rounding import round_answer
 from hansa.analytics.fit import Fit
 from hansa.analytics.inference.clustered_model import ClusteredModel
-from hansa.analytics.inference.model_output import LAST_DIGITS, get_exact, is_rounded
+from hansa.analytics.inference.model_output import get_exact, round_like
 from hansa.analytics.multilevel import linear, logistic
 from hansa.analytics.multilevel.estimates import RESIDUAL_VARIANCE, SITE_VARIANCE, VARIANCE_COMPONENTS
 from hansa.analytics.p_values import tabulate_coefficients
@@ -168,6 +167,5 @@ class WithSiteEffects(CompoundQuery):
 
         answer = outcomes[_MODEL]
         table = Answer.of(outcomes.sites, columns, remarks=remarks)
-        if is_rounded(answer):
-            table = round_answer(table, LAST_DIGITS)
+        table = round_like(table, [answer])
         return replace(answer, tables={**answer.tables, "site effects": table})

@@ -18,7 +18,7 @@ from hansa.analytics.accounting.census import withhold_counts, withhold_totals
 from hansa.analytics.attrition import Attrition
 from hansa.analytics.cluster_robust import warn_of_repeated_people
 from hansa.analytics.disclosure import output_checks
-from hansa.analytics.disclosure.footprints import Footprint, FootprintLayout
+from hansa.analytics.disclosure.footprints import Footprint, FootprintLayout, narrow_to_intercept
 from hansa.analytics.disclosure.leverage_checks import judge_flags, select_designs
 from hansa.analytics.disclosure.output_checks import FLAGS, PARTIAL, PublicState
 from hansa.analytics.disclosure.roll_call import (
@@ -46,6 +46,7 @@ from hansa.analytics.spelling_rules import SpellingRule
 from hansa.analytics.vectors import snap_to_integers
 from hansa.core.disclosure import Criteria, DisclosureError, assess
 from hansa.core.disclosure.supports import SingledOut
+from hansa.core.query_facts.lookup import get_query_facts
 from hansa.core.tensor import Array
 from hansa.core.wire_features import WireFeature
 from hansa.errors import RunError
@@ -236,14 +237,20 @@ def update_footprints(
     setup: QuerySetup, state: PublicState, total: Sums, result: NextRound | Answer, known: list[Footprint]
 ) -> list[Footprint]:
     """Return a query's footprints after a round with this total and result, given those of the earlier rounds."""
-    if not _read_criteria(setup, total).check_inference:
+    criteria = _read_criteria(setup, total)
+    if not criteria.check_inference:
         return known
 
     layout = setup.plan_footprints(state)
     if layout is not None:
-        return layout.read(total)
+        return [replace(footprint, is_fine=not criteria.check_implied_counts) for footprint in layout.read(total)]
     if isinstance(result, Answer) and setup.compares_sums and not state.sends_footprints:
         return estimate_footprints(FootprintLayout(setup.query, state.query, setup.min_rows), result)
+
+    if isinstance(result, Answer) and not criteria.check_implied_counts:
+        list_centred = get_query_facts(setup.query).list_centred_covariates
+        if list_centred is not None:
+            return narrow_to_intercept(known, list_centred(state.query), result)
     return known
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, final
 
 if TYPE_CHECKING:
     from hansa.core.study import Definition
+    from hansa.core.tensor import Array
 
 
 @final
@@ -31,6 +32,7 @@ class QueryFacts:
         weight_column: the column that the query's setting ``weights`` names; None if there is none.
         criterion: the query's setting ``where``, parsed; None if there is none. The policy treats it like one of the cohort.
         list_covariates: returns the columns that a model's terms read; None if the query fits no model.
+        list_centred_covariates: returns, for the last state of a fit, those whose sums only an intercept gives away.
         is_linear_model: whether that model is linear, so that its coefficients can be solved for the sums behind them.
         may_cluster: whether the query may need further rounds for cluster-robust standard errors.
         has_robust_setting: whether setting ``robust=True`` gives sandwich standard errors, which propensity weights need.
@@ -49,6 +51,7 @@ class QueryFacts:
     weight_column: str | None = None
     criterion: Definition | None = None
     list_covariates: Callable[[], Sequence[str]] | None = None
+    list_centred_covariates: Callable[[Mapping[str, Array]], Sequence[str]] | None = None
     is_linear_model: bool = False
     may_cluster: bool = False
     has_robust_setting: bool = False
