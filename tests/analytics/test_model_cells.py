@@ -148,6 +148,26 @@ def test_the_cells_of_an_interaction_are_judged():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    "query",
+    [
+        logistic("bleed ~ age + frail + renal"),
+        Regression(formula="bleed ~ age + frail + renal", family="poisson"),
+        Cox(formula="age + frail + renal", time="days", event="bleed", strata="site"),
+    ],
+)
+def test_a_rare_pair_of_covariates_costs_only_the_covariance_matrix(query):
+    trial = draw_trial(20).eval("renal = 1 * (57 <= index < 150)")
+    answer = ask(query, trial)
+    earlier = ask(query, trial, change_rules(CHECKED, check_implied_counts=True))
+
+    np.testing.assert_allclose(answer.values, ask(query, trial, TRUSTED).values)
+    assert "covariance" not in answer.tables and "covariance" not in earlier.tables
+    assert "frail by renal" in " ".join(answer.sentences)
+    assert all(earlier.get_texts("coefficient"))
+
+
+@pytest.mark.slow
 def test_events_are_counted_in_people():
     trial = draw_trial().assign(mrn=np.arange(ROWS))
     visits = pd.concat([trial] * 3)

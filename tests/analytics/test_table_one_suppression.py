@@ -11,6 +11,7 @@ from scipy import optimize, stats
 
 from hansa.analytics import TableOne
 from tests.analytics.simulation import ask
+from tests.generated.disclosure.hospitals import POLICY, change_rules
 
 pd = pytest.importorskip("pandas")
 
@@ -205,6 +206,34 @@ def test_one_missing_value_costs_nothing():
     np.testing.assert_allclose(answer.values, exact.values)
     for name in ("p_value", "smd"):
         assert answer.tables["tests"][name] == pytest.approx(exact.tables["tests"][name])
+
+
+def make_outcomes(relapses):
+    """Return a trial whose outcome is missing for the lost patients. Their line is merged with the few who withdrew."""
+    rows = []
+    for arm, lost, withdrew in (("a", 8, 4), ("b", 11, 2)):
+        rows += [(arm, "completed", "yes")] * relapses + [(arm, "completed", "no")] * 300 + [(arm, "died", "yes")] * 42
+        rows += [(arm, "lost", None)] * lost + [(arm, "withdrew", "no")] * withdrew
+    trial = pd.DataFrame(rows, columns=["arm", "status", "failure"])
+    return trial.assign(hospital=np.resize(["north", "south", "west"], len(trial)))
+
+
+@pytest.mark.parametrize("relapses", [0, 70])
+def test_lost_patients_cost_an_outcome_only_its_missing_line_and_last_digit(relapses):
+    query = TableOne(("status", "failure"), "arm")
+    rows = make_outcomes(relapses)
+    column = ask(query, rows, at_nodes=True)["arm=a"]
+    earlier = ask(query, rows, at_nodes=True, policy=change_rules(POLICY, check_implied_counts=True))["arm=a"]
+
+    assert np.isnan([column["failure missing"], column["status=lost n"]]).all()
+    assert (column["failure=yes n"], column["failure=no n"]) == (relapses + 40, 300)
+    assert np.isnan([earlier["failure=yes n"], earlier["failure=no n"]]).all()
+
+
+def test_variable_that_merges_suppressed_levels_is_not_merely_rounded():
+    rows = make_outcomes(0)
+    rows["failure"] = rows.failure.fillna("yes")
+    assert np.isnan(ask(TableOne(("status", "failure"), "arm"), rows, at_nodes=True)["arm=a"]["failure=yes n"])
 
 
 def test_weight_of_one_row_with_a_missing_value_stays_hidden():

@@ -144,7 +144,7 @@ class TableOne(Weightable, FactorQuery):
     ``54.4 (9.0)``. Weights count as frequencies. If people have several rows, it gives their number and prints no p-values.
 
     With ``min_rows > 1`` the query needs secure aggregation. Small cells are then suppressed jointly, so that the table's
-    totals, percentages, means and tests do not reveal one. Levels with such cells are merged if that leaves two lines
+    totals, percentages, means and tests do not give one by subtraction. Levels with such cells are merged if that leaves two lines
     to compare. The number of missing values is no secret.
 
     Args:

@@ -307,8 +307,8 @@ def _suppress_linked_variables(
     levels of the other, or is missing for some of its levels. Such a *block* has the same total in both tables. That is news
     only if a table has suppressed cells in several blocks, and then the variable with fewer categories gives way.
 
-    It loses its line of missing values, and the answer then rounds its other counts, which would give that line by
-    subtraction. It loses all counts if rounding is too weak, or under ``check_implied_counts``.
+    If its missing values make the link, it loses only their line. The answer then rounds its other counts, which would give
+    that line by subtraction. Otherwise, and under ``check_implied_counts``, it loses all counts.
 
     Args:
         hidden: each variable's mask, which this function updates.
@@ -327,22 +327,32 @@ def _suppress_linked_variables(
         if not _reveal_each_other(hidden[finer], hidden[coarser], overlaps):
             continue
 
-        # A variable with suppressed counts of its own is not rounded, and rounding leaves a zero exact.
-        is_filled = has_people[lines[coarser]][:MISSING]
-        has_zero = not is_filled[is_filled.any(axis=1)].all()
-        can_be_rounded = not has_zero and not hidden[coarser][:MISSING].any()
-        needs_all_hidden = not can_be_rounded and _reveal_each_other(
-            hidden[finer], hidden[coarser][:MISSING], overlaps[:, :MISSING]
-        )
-
-        if criteria.check_implied_counts or needs_all_hidden:
+        is_filled = has_people[lines[coarser]]
+        if criteria.check_implied_counts or _is_linked_by_values(hidden[finer], hidden[coarser], overlaps, is_filled):
             # That no value is missing stays visible, as it is for other variables.
             has_missing_values = overlaps[:, MISSING].any()
             hidden[coarser][: None if has_missing_values else MISSING] = True
             is_withheld[coarser] = True
         else:
             hidden[coarser][MISSING] = True
-            is_withheld[coarser] = can_be_rounded
+
+
+def _is_linked_by_values(finer: Array, coarser: Array, overlaps: Array, is_filled: Array) -> bool:
+    """Return whether two variables reveal each other even without the coarser one's line of missing values.
+
+    Args:
+        finer, coarser: the masks of their suppressed cells.
+        overlaps: for each category of the finer one and each of the coarser one, whether some row has both.
+        is_filled: the mask of the coarser one's cells that are not empty.
+    """
+    has_rows = is_filled[:MISSING].any(axis=1)
+    has_zero = not is_filled[:MISSING][has_rows].all()
+
+    # Rounding covers the rows without a value. But it leaves a zero exact, and skips a variable with suppressed counts.
+    if not has_zero and not coarser[:MISSING].any():
+        has_only_missing = overlaps[:, MISSING] & ~overlaps[:, :MISSING].any(axis=1)
+        finer = finer & ~has_only_missing[:, None]
+    return _reveal_each_other(finer, coarser[:MISSING], overlaps[:, :MISSING])
 
 
 def _reveal_each_other(first: Array, second: Array, overlaps: Array) -> bool:
