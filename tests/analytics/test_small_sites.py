@@ -1,5 +1,6 @@
 """A site with fewer than min_site_rows people joins only sums that hide it, and does not stop the others."""
 
+import io
 from dataclasses import replace
 
 import numpy as np
@@ -21,6 +22,10 @@ from hansa.analytics import (
 from hansa.analytics.disclosure.roll_call import ROLL_CALL, answer_roll_call, require_enough_sites
 from hansa.core.disclosure import DisclosureError
 from hansa.errors import RunError
+from hansa.presentation.answer_view import make_view
+from hansa.presentation.exports.csv_files import render_csv_files
+from hansa.presentation.exports.latex import render_latex
+from hansa.presentation.exports.workbook import render_workbook
 from hansa.simulation import rehearsal
 
 SECURE = hs.clip(1.0) | hs.secure_sum()
@@ -129,3 +134,19 @@ def test_total_and_lines_per_site_are_not_both_exact(name, set_rules):
     assert "1 of 4 sites is missing" in " ".join(answer.tables[name].sentences)
     assert f"incomplete in '{name}'" in " ".join(answer.sentences)
     assert ("~" in str(answer)) == (name != "flow")
+
+
+@pytest.mark.slow
+def test_missing_sites_come_first_in_every_form(set_rules):
+    set_rules(check_implied_counts=True)
+    study = ask(Study({"model": Regression(formula="age ~ arm")}), (40, 40, 4, 4))
+    gap = "The answer is incomplete: 2 of 4 sites are missing"
+    assert str(study).startswith(gap)
+    assert f"== model ==\n{gap}" in str(study)
+
+    model = study.tables["model"]
+    view = make_view(model)
+    assert gap in model._repr_html_().partition("<table")[0]
+    assert gap in render_latex(view).partition(r"\begin{")[0]
+    assert gap in render_csv_files(view)["notes.csv"].decode().splitlines()[1]
+    assert gap in pd.read_excel(io.BytesIO(render_workbook(view)), header=None).iloc[0, 0]

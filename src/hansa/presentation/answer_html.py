@@ -18,6 +18,7 @@ from hansa.presentation.answer_view import (
 from hansa.presentation.baseline_table import FORMATTED, make_baseline_table
 from hansa.presentation.effects import MODEL_KINDS, list_group_models, list_shown_remarks
 from hansa.presentation.html_blocks import EMPTY, paragraph, paragraphs, table
+from hansa.presentation.incomplete_answers import drop_gaps, select_gaps
 from hansa.presentation.model_layout import arrange_model
 from hansa.presentation.number_formats import DASH, explain_mark, format_cell
 from hansa.presentation.plain_words import CHECK_CODING, PlainWords
@@ -162,8 +163,9 @@ class _Page:
         is_folded: bool = False,
     ) -> Markup:
         """Render an answer's table, notes, remarks and ``charts``, and then its further tables."""
+        gaps = paragraphs(map(self._reword, select_gaps(answer.remarks)), "above")
         if repeats_first_table(answer):
-            return self.render_further_tables(answer, query, path)
+            return gaps + self.render_further_tables(answer, query, path)
 
         if answer.kind == "study" and self._has_links and not path and answer.rows == list(answer.tables):
             sizes = map(format_cell, answer.get_column("rows"))
@@ -181,7 +183,7 @@ class _Page:
         small_print += render_macro("answer.html", "remarks", remarks, self._has_links)
 
         html = render_macro("answer.html", "analysis", numbers, small_print, map(self._embed, charts))
-        return html + self.render_further_tables(answer, query, path)
+        return gaps + html + self.render_further_tables(answer, query, path)
 
     def render_further_tables(self, answer: AnswerView, query: Mapping[str, Any], path: TablePath) -> Markup:
         """Render an answer's further tables. Those that serve further computation come last, and are collapsed."""
@@ -239,7 +241,7 @@ def _list_shown_tables(answer: AnswerView) -> list[AnswerView]:
 
 def _list_remarks(answer: AnswerView) -> list[str]:
     """Return a table's remarks, without those that a line of it, or a withheld part of it, already gives."""
-    remarks = list(answer.remarks)
+    remarks = drop_gaps(answer.remarks)
     if answer.kind == "table_one" and FORMATTED in answer.tables:
         remarks += make_baseline_table(answer).remarks
 

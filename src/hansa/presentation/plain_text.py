@@ -8,6 +8,7 @@ import textwrap
 from typing import Final
 
 from hansa.presentation.answer_view import CURVE, DISPLAY_TABLES, AnswerView, TablePath, format_path
+from hansa.presentation.incomplete_answers import drop_gaps, select_gaps
 from hansa.presentation.model_layout import arrange_model
 from hansa.presentation.rounded_numbers import Rounded
 
@@ -29,11 +30,12 @@ def format_answer(answer: AnswerView, *, complete: bool = False) -> str:
 def _list_blocks(answer: AnswerView, path: TablePath, complete: bool) -> list[str]:
     """Return the text of an answer, followed by those of its further tables."""
     lines = [f"== {format_path(path)} =="] if path else []
+    lines += select_gaps(answer.remarks)
     lines += _format_table(arrange_model(answer))
     lines += [f"{name}: {_format_cell(value)}" for name, value in answer.marked_notes.items()]
     if answer.accounting:
         lines.append(str(answer.accounting))
-    lines += answer.remarks
+    lines += drop_gaps(answer.remarks)
     if complete and answer.fit:
         lines += textwrap.wrap(f"fit: {json.dumps(answer.fit, ensure_ascii=False)}", MAX_WIDTH)
 

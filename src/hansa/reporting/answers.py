@@ -29,6 +29,7 @@ from hansa.presentation.html_blocks import (
     paragraphs,
     preformatted,
 )
+from hansa.presentation.incomplete_answers import drop_gaps, select_gaps
 from hansa.presentation.number_formats import DASH
 from hansa.presentation.plain_words import PlainWords
 from hansa.presentation.plots.choice import draw_table, get_part_query
@@ -109,13 +110,14 @@ def render_answer(run: SavedRun, at: str) -> Markup:
         for key, value in answer.marked_notes.items()
         if key != "rounds"
     ]
-    remarks = map(words.reword, merge_line_remarks(answer.remarks, answer.rows))
+    remarks = map(words.reword, merge_line_remarks(drop_gaps(answer.remarks), answer.rows))
     summary = (
         figures(notes) + _render_accounting(run) + paragraphs(map(answer.labels.name_in_sentence, remarks), "faint")
     )
     numbers = render_table(answer) + explain_dashes(answer) + _render_download(run, at)
     main = render_macro(_TEMPLATE, "side_by_side", draw_table(answer, query), numbers)
-    return question + summary + main + render_further_tables(answer, query, words) + footer
+    gaps = paragraphs(map(words.reword, select_gaps(answer.remarks)), "above")
+    return question + gaps + summary + main + render_further_tables(answer, query, words) + footer
 
 
 def _write_captions(answer: AnswerView, query: Mapping[str, Any]) -> dict[str, str]:

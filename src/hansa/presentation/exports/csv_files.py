@@ -9,6 +9,7 @@ from typing import Final
 from hansa.core.csv_output import format_csv, is_formula
 from hansa.presentation.answer_view import AnswerView
 from hansa.presentation.exports.sheets import Sheet, is_missing, list_sheets, make_file_stem, make_unique
+from hansa.presentation.incomplete_answers import drop_gaps, select_gaps
 from hansa.presentation.number_formats import explain_mark
 from hansa.presentation.rounded_numbers import Rounded
 
@@ -47,6 +48,8 @@ def render_csv_files(answer: AnswerView, stem: str = "") -> dict[str, bytes]:
     files = {}
     notes: list[list[float | str]] = []
     for sheet, file_stem in zip(sheets, stems, strict=True):
+        # A line above the header would keep programs from reading the table, so these lead its notes.
+        notes += [[sheet.title, "remark", gap] for gap in select_gaps(sheet.remarks)]
         has_table = bool(sheet.rows) or len(sheet.header) > 1
         if has_table:
             files[f"{file_stem}.csv"] = _render_table(sheet.header, sheet.rows)
@@ -66,7 +69,7 @@ def _list_notes(sheet: Sheet) -> list[list[float | str]]:
         remarks = [f"These values are rounded: {', '.join(rounded)}.", *remarks]
 
     rows: list[list[float | str]] = [[sheet.title, name, value] for name, value in sheet.notes]
-    return rows + [[sheet.title, "remark", remark] for remark in remarks]
+    return rows + [[sheet.title, "remark", remark] for remark in drop_gaps(remarks)]
 
 
 def _render_table(header: Sequence[str], rows: Iterable[Iterable[float | str]]) -> bytes:

@@ -11,6 +11,7 @@ from typing import Final
 from hansa.presentation.answer_view import DISPLAY_TABLES, AnswerView
 from hansa.presentation.effects import make_model_table
 from hansa.presentation.exports.sheets import Sheet, list_sheets, make_sheet
+from hansa.presentation.incomplete_answers import drop_gaps, select_gaps
 from hansa.presentation.model_layout import arrange_model
 from hansa.presentation.number_formats import DASH, explain_mark, format_cell
 
@@ -76,7 +77,8 @@ def render_latex(answer: AnswerView) -> str:
 
         model_table = make_model_table(table)
         if model_table is not None:
-            blocks.append(_render_sheet(make_sheet(model_table), f"{sheet.title}: estimates"))
+            estimates = make_sheet(model_table)._replace(remarks=select_gaps(sheet.remarks))
+            blocks.append(_render_sheet(estimates, f"{sheet.title}: estimates"))
         blocks.append(_render_sheet(make_sheet(table, sheet.path), sheet.title))
     return "\n\n".join(blocks) + "\n"
 
@@ -97,7 +99,7 @@ def escape(text: str) -> str:
 
 def _render_sheet(sheet: Sheet, title: str) -> str:
     """Render a table in as many parts as its width needs, followed by its notes and remarks."""
-    blocks = []
+    blocks = [rf"\noindent {escape(gap)}\par" for gap in select_gaps(sheet.remarks)]
     if sheet.rows:
         # Wrap as little as the smallest number of parts allows.
         splits = {width: _split_columns(sheet, width) for width in _CELL_WIDTHS}
@@ -112,7 +114,7 @@ def _render_sheet(sheet: Sheet, title: str) -> str:
     sentences = []
     if sheet.notes:
         sentences.append("; ".join(f"{escape(name)}: {_format_cell(value)}" for name, value in sheet.notes) + ".")
-    sentences += map(escape, sheet.remarks)
+    sentences += map(escape, drop_gaps(sheet.remarks))
     if sheet.has_missing_values:
         sentences.append(escape(explain_mark(DASH)))
     if sentences:

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from hansa.presentation.answer_view import AnswerView
 from hansa.presentation.baseline_table import FORMATTED, make_baseline_table
 from hansa.presentation.effects import list_shown_remarks, make_model_table
+from hansa.presentation.incomplete_answers import select_gaps
 from hansa.presentation.plain_words import PlainWords
 
 _ESTIMATES = "estimates"
@@ -24,7 +25,8 @@ def prepare_for_paper(
     """
     tables = dict(answer.tables)
     if answer.kind == "table_one" and FORMATTED in tables:
-        tables[FORMATTED] = make_baseline_table(answer)
+        baseline = make_baseline_table(answer)
+        tables[FORMATTED] = replace(baseline, remarks=[*select_gaps(answer.remarks), *baseline.remarks])
     tables = {name: prepare_for_paper(table, words, adds_estimates=adds_estimates) for name, table in tables.items()}
 
     references = list_shown_remarks(answer)  # a model's short form is made from these

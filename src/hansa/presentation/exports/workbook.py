@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from hansa.presentation.answer_view import AnswerView
 from hansa.presentation.exports.sheets import Sheet, is_missing, list_sheets, make_unique
+from hansa.presentation.incomplete_answers import drop_gaps, select_gaps
 from hansa.presentation.number_formats import DASH, explain_mark
 from hansa.presentation.rounded_numbers import MARK, Rounded
 
@@ -53,7 +54,7 @@ def _name_tab(sheet: Sheet) -> str:
 
 
 def _add_worksheet(workbook: Any, sheet: Sheet, tab: str) -> None:
-    remarks = list(sheet.remarks)
+    remarks = drop_gaps(sheet.remarks)
     if sheet.has_missing_values:
         remarks.append(explain_mark(DASH))
     if tab != sheet.title.replace(" / ", ", "):
@@ -61,6 +62,8 @@ def _add_worksheet(workbook: Any, sheet: Sheet, tab: str) -> None:
 
     rows: list[Sequence[float | str]] = [sheet.header, *sheet.rows, []] if len(sheet.header) > 1 or sheet.rows else []
     has_header = bool(rows)
+    gaps = select_gaps(sheet.remarks)
+    rows[:0] = [[gap] for gap in gaps]
     rows += sheet.notes
     rows += [[remark] for remark in remarks]
 
@@ -72,7 +75,7 @@ def _add_worksheet(workbook: Any, sheet: Sheet, tab: str) -> None:
     worksheet = workbook.add_worksheet(tab)
     _set_widths(worksheet, sheet)
     for row, cells in enumerate(rows):
-        text_format = heading_format if has_header and row == 0 else value_format
+        text_format = heading_format if has_header and row == len(gaps) else value_format
         for column, cell in enumerate(cells):
             if isinstance(cell, Rounded):
                 worksheet.write_number(row, column, cell, workbook.add_format({"num_format": _describe_digits(cell)}))
