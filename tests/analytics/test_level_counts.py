@@ -102,6 +102,14 @@ def test_counts_yield_to_a_nearly_equal_sum_and_round_nothing(missing, is_shown,
     assert str(answer) == str(ask(study, frame, CHECKED, missing="keep"))
 
 
+def test_cox_counts_yield_to_a_nearly_equal_sum():
+    frame = draw_trial(20)
+    frame["days"] = frame.days.mask(frame.index == 0)
+    model = Cox(time="days", event="bleed", formula="frail + age", strata="site")
+    answer = ask(Study({"model": model, "means": Statistics(("frail",))}), frame, missing="keep")
+    assert not read_counts(answer.tables["model"])
+
+
 def test_two_models_do_not_count_levels_that_differ_in_one_person():
     frame = draw_trial(20).assign(weak=1 * (np.arange(600) < 61))
     answer = ask(Study({name: logistic(f"bleed ~ arm + {name} + age") for name in ("frail", "weak")}), frame)

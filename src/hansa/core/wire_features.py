@@ -96,6 +96,7 @@ class WireFeature(Enum):
     REPEATED_PEOPLE = 4, "accounting for people with several rows"
     RELEVANT_LABELS = 4, "checking only the labels that a query reads"
     HAZARDS_TEST_RESIDUALS = 4, "the test of proportional hazards with strata by site or robust errors"
+    FRACTIONS_AT_RISK = 4, "counting a row for a part of a Cox model's merged interval"
     WORD_SUMS = 4, "the compact secure sums of a compound query"
 
     IMPLIED_COUNTS_FLAG = 5, "leaving out the check of implied counts"

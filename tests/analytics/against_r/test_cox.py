@@ -161,4 +161,4 @@ def test_daily_grid_is_exact_unless_the_answer_says_that_it_was_merged(oracle, n
     merged = CASES[name].ask(oracle, grid=tuple(range(5300)), defaults="0.5")
     assert "grid was merged" in str(merged)
     differences = np.subtract(merged.columns["coefficient"], expected["coefficient"])
-    assert (np.abs(differences) < expected["standard_error"]).all()
+    assert (np.abs(differences) < np.divide(expected["standard_error"], 2)).all()

@@ -513,8 +513,8 @@ class Cox(ClusteredModel):
             )
 
         state = self._start_pooled_fit(design.to_state(arrays), by_stratum, total)
-        has_start_stop_rows = self.entry is not None and REPEATED_PEOPLE in total
-        return cox_merging.add_starts(state, counts) if "merged" in state and has_start_stop_rows else state
+        counts_fractions = read_peers(total).support(WireFeature.FRACTIONS_AT_RISK)
+        return cox_merging.add_starts(state, counts) if "merged" in state and counts_fractions else state
 
     def _check_summary(self, total: Sums, rows: float) -> None:
         """Check that the pooled data have enough rows, a coefficient to fit, and events.

@@ -1,8 +1,8 @@
 """The risk sets of a Cox model after the output checker has merged times of its grid. All times are indices into the grid.
 
-Times are usually rounded up to the merged ones. That would bias a model of start-stop rows, because a row of a few days
-would count for a whole merged interval. Such a row instead counts by the fraction of the interval in which it is at risk,
-which gives the estimates of a piecewise exponential model. The state then has the entry ``starts``.
+Rounding the times up to the merged ones would bias the model, because a row that leaves early would count for a whole
+interval. So each row counts by the fraction of the interval in which it is at risk, which gives the estimates of a
+piecewise exponential model. The state then has the entry ``starts``. Only a run with a machine of 0.4.0 rounds up.
 """
 
 from __future__ import annotations

@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from functools import partial
+from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from hansa.presentation.answer_view import ASSUMES_INDEPENDENT_GROUPS, AnswerView
@@ -22,7 +23,7 @@ from hansa.presentation.effects import (
     name_ratio,
     name_scale,
 )
-from hansa.presentation.number_formats import format_decimals, format_estimate, state_p_value
+from hansa.presentation.number_formats import DASH, format_decimals, format_estimate, state_p_value
 from hansa.presentation.plots.chart import (
     BLUE,
     Chart,
@@ -33,6 +34,7 @@ from hansa.presentation.plots.chart import (
 )
 from hansa.presentation.plots.effect_axis import choose_range, draw_effect_axis
 from hansa.presentation.plots.splines import plot_splines
+from hansa.presentation.rounded_numbers import MARK
 from hansa.presentation.svg_charts import estimate_width, is_plottable
 
 if TYPE_CHECKING:
@@ -42,6 +44,8 @@ _MAX_ROWS: Final = 100
 _MAX_LABEL_LENGTH: Final = 72
 _PLOT_WIDTH: Final = 250
 _ROW_HEIGHT: Final = 20
+_APPROXIMATE: Final = "The estimates are therefore approximate"
+"""Part of the remark on a Cox model's merged times, of which an answer has no other record."""
 
 
 class _Row(NamedTuple):
@@ -74,7 +78,7 @@ def plot_model(answer: AnswerView, _: Mapping[str, Any]) -> list[Chart]:
 def plot_subgroups(answer: AnswerView, _: Mapping[str, Any]) -> list[Chart]:
     """Plot a model's coefficients in all groups, each below a heading with its test of interaction."""
     models = list_group_models(answer)
-    rows = [_Row(effect, effect.p_text) for effect in list_subgroup_lines(answer)]
+    rows = [_Row(effect, effect.p_text) for effect in _mark_hidden_counts(list_subgroup_lines(answer))]
     if not rows:
         return []
 
@@ -95,9 +99,10 @@ def plot_meta_analysis(answer: AnswerView, settings: Mapping[str, Any]) -> list[
     weights = answer.get_column("weight")
     largest_weight = max((weight for weight in weights if 0 < weight < math.inf), default=1.0)
 
+    effects = _mark_hidden_counts(list_effects(answer))
     rows = []
     variances = []
-    for effect, weight, tau2 in zip(list_effects(answer), weights, answer.get_column("tau2"), strict=True):
+    for effect, weight, tau2 in zip(effects, weights, answer.get_column("tau2"), strict=True):
         if 0 <= weight < math.inf:
             marker_size = max(3.0, 13 * math.sqrt(weight / largest_weight))
             rows.append(_Row(effect, f"{format_decimals(weight, 1)}%", marker_size))
@@ -137,9 +142,34 @@ def _make_forest(
     if not any(is_plottable(row.effect.coefficient) for row in rows):
         return make_empty_chart(title)
 
+    footer = [*footer, *_explain_protection(answer, rows)]
     description = "; ".join(f"{row.effect.label}: {row.effect.text}" for row in rows[:10])
     size = (_PLOT_WIDTH, _ROW_HEIGHT * (len(rows) + 0.7))
     return Chart(title, description, size, partial(_draw, answer, rows, last_heading, footer))
+
+
+def _explain_protection(answer: AnswerView, rows: Sequence[_Row]) -> list[str]:
+    """Return the footnotes on disclosure control, since a figure is often read without its table."""
+    notes = []
+    if any(MARK in row.effect.text for row in rows):
+        notes.append(f"{MARK} Rounded to protect individuals.")
+    if any(DASH in (row.effect.text, *row.effect.counts) for row in rows):
+        notes.append(f"{DASH} Hidden to protect individuals, or not available.")
+    if any(_APPROXIMATE in remark for remark in answer.remarks):
+        notes.append("The estimates are approximate, because event times were merged to protect individuals.")
+    return notes
+
+
+def _mark_hidden_counts(effects: Sequence[Effect]) -> list[Effect]:
+    """Return the lines of groups or sites with dashes where counts are missing that others under their heading have."""
+    sections = list(accumulate(int(effect.is_heading) for effect in effects))
+    counted_sections = {section for section, effect in zip(sections, effects, strict=True) if any(effect.counts)}
+
+    marked = []
+    for section, effect in zip(sections, effects, strict=True):
+        is_hidden = section in counted_sections and not effect.is_heading and not any(effect.counts)
+        marked.append(effect._replace(counts=(DASH, DASH)) if is_hidden else effect)
+    return marked
 
 
 def _draw(answer: AnswerView, rows: Sequence[_Row], last_heading: str, footer: Sequence[str], axes: Axes) -> None:

@@ -19,6 +19,7 @@ from hansa.presentation.plots.chart import (
     write_below,
 )
 from hansa.presentation.risk_table import choose_columns, lay_out_axis
+from hansa.presentation.rounded_numbers import MARK, Rounded
 from hansa.presentation.svg_charts import STYLES, estimate_width, is_plottable, number
 
 if TYPE_CHECKING:
@@ -157,8 +158,12 @@ def _draw_numbers_at_risk(
         for column in columns:
             write_below(axes, positions[column], depth, format_cell(values[column], 4), ha="center")
 
-    if note:
-        write_below(axes, left, depth + _ROW_HEIGHT + 4, note, color=FAINT)
+    notes = [note] if note else []
+    if any(isinstance(values[column], Rounded) for _, values in table for column in columns):
+        notes.append(f"{MARK} Rounded to protect individuals.")
+    for line in notes:
+        depth += _ROW_HEIGHT
+        write_below(axes, left, depth + 4, line, color=FAINT)
 
 
 def _drop_crowded(columns: Sequence[int], positions: Sequence[float]) -> list[int]:
