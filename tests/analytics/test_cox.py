@@ -318,7 +318,7 @@ def test_model_by_site_needs_no_secure_sum_if_each_site_has_enough_rows():
 def test_nodes_refuse_a_covariate_that_varies_in_one_row_of_a_stratum(strata):
     frame = COHORT.assign(recorded=COHORT.female)
     frame.loc[frame.days.where(frame.site == "a").idxmax(), "recorded"] ^= 1
-    with pytest.raises(RunError, match="'female.* single"):
+    with pytest.raises(RunError, match=r"'female.* single"):
         ask_nodes(make_query("age + female", strata=strata, grid=(20, 40, 60, 90), ridge=1.0), frame)
 
 

@@ -107,7 +107,8 @@ THREAT_MODEL: Final = ThreatModel(
         "If the query has no DP noise, the server of a secure sum also sees the pooled number of rows behind each value,"
         " even if that is one. Nodes trust it to report those that are too few, unless their policy has the site scope."
         " To check leverage, the server and all parties see the pooled cross-products of the query's columns, other than a"
-        " model's outcome, even if those single out a person."
+        " model's outcome, even if those single out a person. If a model then leaves that person out, they see the"
+        " cross-products again, and the difference gives the person's covariates."
         " Answers without noise are open to differencing attacks: two answers, one with a person's row and one without,"
         " reveal that row. Only DP noise limits this."
     ),

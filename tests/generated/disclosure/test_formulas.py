@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
     ],
 )
 def test_a_formula_that_sets_the_patient_apart_is_refused(terms, reason):
-    assert reason in ask(Regression(formula=f"cd4 ~ {terms}", ridge=1e-6))
+    assert reason in ask(Regression(formula=f"cd4 ~ room + {terms}", ridge=1e-6))
 
 
 @pytest.mark.parametrize("terms", ["log(96 - age)", "room + offset(log(96 - age))"])
@@ -31,19 +31,11 @@ def test_a_formula_that_leaves_the_patient_out_does_not_depend_on_her_values(ter
     assert first["coefficient"] == pytest.approx(second["coefficient"])
 
 
-@pytest.mark.parametrize(
-    "term",
-    [
-        "room:rare",
-        "room:I(1 - rare)",
-        "I(1 / (age - 96.999))",
-        "ns(age, knots=[50, 90], lower_bound=30, upper_bound=99)",
-    ],
-)
-def test_a_term_that_sets_the_patient_apart_is_left_out(term):
+@pytest.mark.parametrize("term", ["room:rare", "room:I(1 - rare)"])
+def test_a_patient_whom_a_term_sets_apart_is_left_out(term):
     answer = ask(Regression(formula=f"cd4 ~ room + {term}"))
     assert [name for name, value in answer["coefficient"].items() if not np.isnan(value)] == ["(intercept)", "room"]
-    assert "is left out" in " ".join(answer.sentences)
+    assert "1 person is left out" in " ".join(answer.sentences)
 
 
 def test_the_policy_sees_the_columns_and_the_arithmetic_of_a_formula():

@@ -210,6 +210,12 @@ class QuerySetup:
     def list_supports(self, state: PublicState) -> list[Support[Table]]:
         """Return the sets of rows behind a round's sums."""
         supports = self.declare(state).supports
+
+        # A model sums no indicator until it knows its rows, and only then can it leave out the people who have a rare one.
+        if self._indicators and state.peers.support(WireFeature.EXCLUDED_PEOPLE):
+            if isinstance(self.query, ExcludingModel) and self.query.select_rows(state.query) is None:
+                supports = [support for support in supports if support.name != "indicators"]
+
         return select_known_supports(supports, state.peers) if self.is_secure else supports
 
     def list_requested(self, state: PublicState) -> list[Support[Table]]:
