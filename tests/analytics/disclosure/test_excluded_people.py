@@ -151,6 +151,15 @@ def test_residuals_do_not_give_her_outcome(weights):
     analyses = {"model": model, "mean": an.Statistics(("error",), weights=weights)}
     answer = ask(an.Study(analyses, variables={"error": an.ModelVariable("model", "residual")})).tables["mean"]
     assert answer["mean"]["error"] == pytest.approx(0, abs=1e-6)
+    assert "1 person is left out of the model 'model'" in " ".join(answer.sentences)
+
+
+def test_smaller_cox_model_may_have_only_a_redundant_column():
+    query, estimable = (
+        replace(MODELS["cox by site"](terms), likelihood_ratio_tests=("age",)) for terms in ("age + dialysis", "age")
+    )
+    answers = ask(query), ask_without([3, 4, 5], estimable)
+    np.testing.assert_allclose(*(answer.tables["likelihood ratio tests"].values for answer in answers), rtol=1e-6)
 
 
 def test_model_is_rounded_beside_a_mean_that_includes_her():

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Final
 
 import numpy as np
@@ -89,10 +89,9 @@ class CheckedModel(ExcludingModel):
         reads_site_elsewhere = SITE in others or SITE_ALIAS in others
         return bool(sites) and not has_levels and not reads_site_elsewhere
 
-    def _can_do_without(self, names: Sequence[str]) -> bool:
-        # A covariate that nearly equals a site's column would take its place, and its coefficient would describe that site.
+    def _is_site_column(self, name: str) -> bool:
         prefixes = tuple(f"{variable.name}[" for variable in self._list_site_variables())
-        return not any(name.startswith(prefixes) and "]:" not in name for name in names)
+        return name.startswith(prefixes) and "]:" not in name
 
     def shapes(self, state: State) -> Mapping[str, tuple[int, ...]]:
         shapes = super().shapes(state)

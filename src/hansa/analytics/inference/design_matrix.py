@@ -383,7 +383,11 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
     @property
     def has_coefficients(self) -> bool:
         formula = self._fitted_formula
-        return bool(formula.terms) or (self._has_intercept and formula.has_intercept)
+        has_columns = bool(formula.terms)
+        if rules := self._variant.exclusions:
+            design = Design(stage="query", levels=rules[-1].levels, exclusions=list(rules))
+            has_columns = bool(self._list_design_columns(design))
+        return has_columns or (self._has_intercept and formula.has_intercept)
 
     # Columns that the others determine, once a few people are left out.
 
@@ -520,8 +524,8 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
             mask, _, _ = self._select_rows(table, design)
             return mask
 
-        redundant = self._list_redundant(design)
-        settled = [term.argument for term in formula.variables if isinstance(term, Computed) and term.name in redundant]
+        constant = [identity.labels[0] for identity in _list_identities(design) if len(identity.labels) == 1]
+        settled = [term.argument for term in formula.variables if isinstance(term, Computed) and term.name in constant]
         computed = [number for number in formula.computed if number not in settled]
         knots = {spline: self._get_knots(spline) for spline in formula.splines}
         for support in (

@@ -13,6 +13,7 @@ because the sites use only rows that satisfy the identity. Any other finding ref
 from __future__ import annotations
 
 import dataclasses
+from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import Final
 
@@ -42,6 +43,7 @@ _MAX_LEVERAGE_RULES: Final = 3
 _MAX_SHARE: Final = 0.1
 """The largest share of its people that a model leaves out, unless they are fewer than ``min_rows``."""
 _TOLERANCE: Final = 1e-6
+_LEFT_OUT: Final = "left out of this model"
 _PEOPLE: Final = "people left out and used"
 
 
@@ -93,6 +95,7 @@ class ExcludingModel(RegressionQuery):
         return self._add_rule(design, ExclusionRule(design.levels, identities=identities)) if identities else None
 
     def _add_rule(self, design: Design, rule: ExclusionRule) -> State | None:
+        rule = replace(rule, identities=list(map(self._put_sites_first, rule.identities)))
         earlier_rules = design.exclusions or []
         rules = [*earlier_rules, rule]
         leverage_rules = sum(bool(each.grams) for each in rules)
@@ -102,7 +105,7 @@ class ExcludingModel(RegressionQuery):
             return None
 
         narrowed = replace(design, exclusions=rules)
-        if not self._can_do_without(self._list_redundant(narrowed)):
+        if any(map(self._is_site_column, self._list_redundant(narrowed))):
             return None
         if self._list_design_columns(design) and not self._list_design_columns(narrowed):
             return None
@@ -110,9 +113,15 @@ class ExcludingModel(RegressionQuery):
         # Without these people, a level may have become rare.
         return self._start_counting(narrowed).to_state()
 
-    def _can_do_without(self, names: Sequence[str]) -> bool:
-        """Return whether the answer is safe without these redundant columns of the design matrix."""
-        return True
+    def _put_sites_first(self, identity: LinearIdentity) -> LinearIdentity:
+        """Make a covariate the redundant column. In place of a site's column, its coefficient would describe that site."""
+        coefficients = dict(zip(identity.labels, identity.coefficients, strict=True))
+        labels = sorted(coefficients, key=lambda label: not self._is_site_column(label))
+        return LinearIdentity(labels, [coefficients[label] for label in labels], identity.constant)
+
+    @abstractmethod
+    def _is_site_column(self, name: str) -> bool:
+        """Return whether a column of the design matrix is the indicator of a site."""
 
     def list_redundant_columns(self, state: State) -> list[str]:
         """Return the columns of the design matrix that have no coefficient, because the others determine them."""
@@ -240,6 +249,11 @@ class ExcludingModel(RegressionQuery):
         return {column.name: column for column in (*self._list_design_columns(design), *self._list_margins(design))}
 
 
+def describe_excluded_people(model: Answer, place: str) -> list[str]:
+    """Return a model's remark on whom it leaves out, for a result that uses it. ``place`` completes "left out of"."""
+    return [remark.replace(_LEFT_OUT, f"left out of {place}") for remark in model.sentences if _LEFT_OUT in remark]
+
+
 def _describe(rules: Sequence[ExclusionRule]) -> str:
     """Return the phrase that completes "left out for"."""
     covariates = dict.fromkeys(name for rule in rules for name in rule.covariates)
@@ -269,5 +283,5 @@ def _report_people(design: Design, total: Sums) -> Design:
         )
 
     subject = "1 person is" if excluded == 1 else f"{excluded} people are"
-    remark = f"{subject} left out of this model for {reason}, because the estimates would reveal their data."
+    remark = f"{subject} {_LEFT_OUT} for {reason}, because the estimates would reveal their data."
     return replace(design, remarks=[remark, *design.remarks])

@@ -59,7 +59,8 @@ def drop_redundant_columns(setup: QuerySetup, state: PublicState) -> PublicState
     if not isinstance(setup.query, ExcludingModel) or not state.peers.support(WireFeature.EXCLUDED_PEOPLE):
         return state
 
-    query_state = setup.query.drop_redundant_columns(state.query, state.findings["leverage"])
+    gram = state.findings.get("leverage")
+    query_state = None if gram is None else setup.query.drop_redundant_columns(state.query, gram)
     return state if query_state is None else _restart(state, query_state)
 
 

@@ -17,6 +17,7 @@ from hansa.analytics.compound.groups import count_rows_used
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
 from hansa.analytics.fit import Fit
 from hansa.analytics.inference.balance import Balance
+from hansa.analytics.inference.excluding_model import describe_excluded_people
 from hansa.analytics.inference.model_output import get_exact
 from hansa.analytics.inference.regression import Regression
 from hansa.analytics.query import Answer, Query
@@ -148,6 +149,9 @@ class Study(CompoundQuery):
 
         tables = outcomes.collect(names)
         for name in outcomes.answers:
+            for model in self._list_models(name):
+                place = f"the model '{model}' and of the variables that it defines"
+                tables[name] = tables[name].with_remarks(*describe_excluded_people(outcomes[model], place))
             if self._has_invalid_errors(self.analyses[name]):
                 tables[name] = tables[name].with_remarks(_NO_ROBUST_ERRORS)
 
