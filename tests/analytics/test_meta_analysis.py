@@ -10,6 +10,7 @@ from scipy import optimize, special, stats
 import hansa as hs
 from hansa.analytics import Analysis, Cox, MetaAnalysis, Regression, Statistics
 from hansa.analytics.multilevel import pooling
+from hansa.analytics.multilevel.site_covariates import omit_covariates
 from hansa.errors import ConfigError, HansaError, RunError
 from tests.analytics.simulation import ask
 from tests.generated.disclosure.hospitals import POLICY, simulate_at_nodes
@@ -159,6 +160,21 @@ def test_spline_with_knots_from_each_site_is_not_pooled():
     answer = ask(MetaAnalysis(Regression(formula="y ~ z + cr(x, df=3)")), rows[rows.hospital < "h2"])
     assert not answer.tables and "those of z" in answer.sentences[0]
     assert any("own knots" in remark for remark in answer.sentences)
+
+
+@pytest.mark.slow
+def test_site_without_a_covariate_fits_the_rest_of_the_formula():
+    rows = draw_sites().assign(**{"bed days": lambda rows: rows.index % 7, "z": lambda rows: rows.index % 5})
+    rows["z"] = rows.z.mask(rows.hospital == "h0")
+    rest = "log(days) ~ `bed days` + poly(x, 2, raw=TRUE) + C(ward, Treatment('b')) + ill + offset(y / 2)"
+    model = Regression(formula=f"{rest} + ill * z", factors=("z",))
+
+    own_rows = rows[rows.hospital == "h0"]
+    expected = ask(Regression(formula=rest), own_rows)["coefficient"]
+    assert ask(omit_covariates(model, ["z"]), own_rows)["coefficient"] == pytest.approx(expected)
+
+    answer = ask(MetaAnalysis(model, terms=("bed days", "ill")), rows)
+    assert list_pooled_sites(answer) == {"bed days": SITES, "ill": SITES[1:]}
 
 
 def test_invalid_settings_are_rejected():

@@ -212,11 +212,11 @@ def test_other_queries_on_two_flags_give_no_small_cell(events):
 
 
 @pytest.mark.slow
-def test_a_meta_analysis_leaves_a_site_out_for_its_sparse_term_only():
+def test_a_meta_analysis_hides_lines_of_its_sparse_term_only():
     tables = ask(MetaAnalysis(logistic("bleed ~ arm + frail")), draw_trial(14), PER_SITE).tables
 
-    assert "west" in tables["arm"].rows
-    assert tables["frail"].rows[:3] == ["north", "south", "fixed"]
+    assert "west" in list_shown(tables["arm"])
+    assert list_shown(tables["frail"])[:2] == ["south", "fixed"]
 
 
 @pytest.mark.slow

@@ -5,6 +5,11 @@ from __future__ import annotations
 import msgspec
 
 from hansa.analytics.exclusions import ExclusionRule
+from hansa.errors import RunError
+
+
+class NoEstimate(RunError):
+    """The rows determine no finite estimate, whatever the disclosure rules are."""
 
 
 class Fit(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -15,6 +15,8 @@ from hansa.analytics.compound.selected import Selected
 from hansa.analytics.compound.weighted import Weighted, read_weights
 from hansa.analytics.factors.labels import encode_levels
 from hansa.analytics.factors.query import FactorQuery
+from hansa.analytics.multilevel.meta_analysis import MetaAnalysis
+from hansa.analytics.multilevel.site_covariates import CovariateSurvey, omit_covariates
 from hansa.analytics.query import Query, get_weights
 from hansa.analytics.row_selection import RowSelection
 from hansa.analytics.studies.study import Study
@@ -42,6 +44,9 @@ def list_row_sets(query: Query, shard: Shard, by: tuple[str, ...] = (), weights:
         by = (*by, query.column)
     elif isinstance(query, Weighted):
         weights = query.column
+    elif isinstance(query, MetaAnalysis):
+        with contextlib.suppress(HansaError):
+            yield from _list_second_fit(query, shard, by, weights)
     elif isinstance(query, Study):  # its models are not fitted yet, so a constant stands for each of its variables
         table = Table(shard)
         placeholders = dict.fromkeys(query.variables, np.full(len(table), 0.5))
@@ -60,6 +65,16 @@ def _list_selected_row_sets(query: Selected, shard: Shard, by: tuple[str, ...], 
 
     for row_set in list_row_sets(query.query, narrowed, by, weights):
         yield dataclasses.replace(row_set, criteria=((query.criterion, is_selected), *row_set.criteria))
+
+
+def _list_second_fit(query: MetaAnalysis, shard: Shard, by: tuple[str, ...], weights: str) -> Iterator[RowSet]:
+    """Yield the rows of this site's model without the covariates that it lacks, if it lacks any."""
+    table = Table(shard)
+    survey = CovariateSurvey.of(query.site_model)
+    omitted = survey.list_lacking(table)
+    model = omit_covariates(query.site_model, omitted)
+    if omitted and model is not None:
+        yield from list_row_sets(model, shard, by, weights)
 
 
 def _find_row_set(query: Query, shard: Shard, by: tuple[str, ...], weights: str) -> RowSet:

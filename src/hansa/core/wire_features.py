@@ -106,6 +106,8 @@ class WireFeature(Enum):
     LEVEL_COUNTS = 5, "the people and events per level of a model"
     FULL_CURVES = 5, "a survival curve between its reported times"
 
+    SITE_COVARIATES = 5, "omitting a covariate that one site of a meta-analysis lacks"
+
     SCORE_TOTALS = 5, "the pooled evaluation of scores"
     PSI_PROGRESS = 5, "reporting the progress of a long PSI"
     MEMBER_SCORES = 5, "scoring a coalition's model on its members' rows"

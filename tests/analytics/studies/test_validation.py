@@ -85,7 +85,8 @@ def test_a_withheld_fold_does_not_follow_from_the_last_row():
     answer = ask_nodes(Validation(Regression(("age",), "ill", "logistic"), by="site"), PER_SITE_POLICY, frame)
 
     assert np.isnan(answer["events"][f"site={SITES[2]}"])
-    assert answer["events"][ALL] == frame.ill[~is_last_site].sum()
+    assert answer["events"][ALL] == frame.ill.sum()
+    assert np.isnan(answer.columns["events"]).sum() == 2
 
 
 @pytest.mark.parametrize(

@@ -213,7 +213,16 @@ def _combine_groups(query: Query, groups: Sequence[Group], outcomes: Outcomes, l
     answer = Answer.of(
         labels, {"rows": sizes}, kind="groups", tables=tables, remarks=outcomes.describe_failures(labels)
     )
-    return query.compare_groups(answer, levels) if isinstance(query, ComparesGroups) else answer
+    if not isinstance(query, ComparesGroups):
+        return answer
+
+    withheld = [label for label in labels if outcomes.may_be_withheld(label)]
+    if withheld:
+        return answer.with_remarks(
+            f"There is no test of interaction, because it would leave out {', '.join(withheld)}. Merge groups, or fit one"
+            " model with an interaction term."
+        )
+    return query.compare_groups(answer, levels)
 
 
 def count_rows_used(answer: Answer) -> float:

@@ -21,9 +21,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, NoReturn, TypeAlias, final
 
+from hansa.analytics.fit import NoEstimate
 from hansa.analytics.query import Answer, Query, State, Sums
 from hansa.analytics.table import Table
+from hansa.core.disclosure import DisclosureError
 from hansa.core.tensor import Array
+from hansa.core.wire_features import UNKNOWN_PEERS, Peers
 from hansa.errors import RunError
 
 Inputs: TypeAlias = Any
@@ -62,11 +65,15 @@ class Outcomes:
         sites: the names of the parties, which are the values of the column :data:`~hansa.analytics.table.SITE`.
         answers: the answers, by the name of the part.
         failures: the errors of the parts that have no answer, because of the data or of a site's policy.
+        peers: what all machines of the run support.
+        checks_outputs: whether the parts' sums pass the output checker.
     """
 
     sites: Sequence[str]
     answers: Mapping[str, Answer] = field(default_factory=dict)
     failures: Mapping[str, RunError] = field(default_factory=dict)
+    peers: Peers = field(default=UNKNOWN_PEERS, kw_only=True)
+    checks_outputs: bool = field(default=False, kw_only=True)
 
     def __contains__(self, name: str) -> bool:
         """Return whether a part has finished, with an answer or without."""
@@ -81,6 +88,13 @@ class Outcomes:
         if name in self.failures:
             raise self.failures[name]
         return self.answers[name]
+
+    def may_be_withheld(self, name: str) -> bool:
+        """Return whether a part has failed, and a disclosure rule may be the cause. No estimate may then do without it."""
+        error = self.failures.get(name)
+        if error is None or isinstance(error, NoEstimate):
+            return False
+        return self.checks_outputs or isinstance(error, DisclosureError)
 
     def collect(self, names: Sequence[str]) -> dict[str, Answer]:
         """Return the answers of these parts. That of a failed one is empty, of the kind ``withheld``, and gives the reason.

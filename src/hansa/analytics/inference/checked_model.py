@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Mapping
-from typing import Final
+from typing import Final, Self
 
 import numpy as np
 from msgspec.structs import replace
@@ -62,6 +63,14 @@ class CheckedModel(ExcludingModel):
     The subclass's summary round has the sum ``moments``, which begins with the design matrix's columns and the response,
     and adds ``centre`` to the state. Its Newton steps apply :func:`~.model_cells.list_penalties`.
     """
+
+    _always_counts_cells = False
+
+    def tolerate_empty_cells(self) -> Self:
+        """Return the model in which a cell without events costs only its own lines, even without disclosure control."""
+        tolerant = copy.copy(self)
+        object.__setattr__(tolerant, "_always_counts_cells", True)
+        return tolerant
 
     def _describe_outcome(self, is_flag: bool) -> Outcome:
         """Return how the model treats its outcome."""
@@ -193,7 +202,7 @@ class CheckedModel(ExcludingModel):
         return {**state, level_counts.PASSED: counts}
 
     def _needs_judging(self, total: Sums) -> bool:
-        return get_min_rows(total) > 1 or self.adjusts_for_site
+        return get_min_rows(total) > 1 or self.adjusts_for_site or self._always_counts_cells
 
     def _list_centred_covariates(self, state: State) -> list[str]:
         """Return the covariates whose sums the slopes of a fitted model of event times or rates do not give.

@@ -13,6 +13,7 @@ from hansa.analytics.p_values import tabulate_coefficients
 from hansa.analytics.query import Answer
 from hansa.core.tensor import Array
 
+PERFECT_FIT: Final = "The fit is essentially perfect in the rows that determine"
 _RELATIVE_ROUNDING: Final = 1e-15
 """The rounding error of a stored number, relative to its size. R's ``summary.lm`` warns of a perfect fit below it too."""
 
@@ -55,7 +56,7 @@ class Estimates(NamedTuple):
             )
         else:
             remark = (
-                f"The fit is essentially perfect in the rows that determine {', '.join(names)}, which therefore get a"
+                f"{PERFECT_FIT} {', '.join(names)}, which therefore get a"
                 " standard error of zero and no p-value. Check whether the response is constant in a group."
             )
         return [remark]

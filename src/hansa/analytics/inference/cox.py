@@ -43,7 +43,7 @@ from hansa.analytics import wide_sums
 from hansa.analytics.cluster_robust import CLUSTERED
 from hansa.analytics.factors.labels import Label
 from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design
-from hansa.analytics.fit import Fit
+from hansa.analytics.fit import Fit, NoEstimate
 from hansa.analytics.formulas.special_terms import move_special_terms
 from hansa.analytics.inference import (
     cox_by_site,
@@ -532,12 +532,13 @@ class Cox(ClusteredModel):
             )
 
         if not total["died"] > 0.5:  # also true for a suppressed count, which is NaN
+            error_class = RunError if np.isnan(total["died"]) else NoEstimate
             if self.grid:
-                raise RunError(
+                raise error_class(
                     "Cox: too few rows have an event within the grid",
                     remedy="check event_value, or extend the grid to later times",
                 )
-            raise RunError("Cox: too few rows have an event", remedy="check event_value")
+            raise error_class("Cox: too few rows have an event", remedy="check event_value")
 
     def _start_pooled_fit(self, state: State, by_stratum: Sequence[cox_pooled.EventCounts], total: Sums) -> State:
         """Return the state of the first Newton step on pooled risk sets."""

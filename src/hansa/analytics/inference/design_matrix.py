@@ -664,14 +664,18 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
             if self._is_factor(design, variable)
         }
 
+    def find_variables(self, fit: Fit, name: str) -> set[Variable]:
+        """Return the variables of a coefficient's term. The intercept has none."""
+        columns = self._list_design_columns(Design(stage="query", levels=fit.levels))
+        return {variable for column in columns if column.name == name for variable, _ in column.parts}
+
     def list_coding_dependencies(self, fit: Fit, name: str) -> tuple[list[str], list[str]]:
         """Return the factors whose reference levels, and the splines whose fitted knots, decide what a coefficient means.
 
         They are those in the coefficient's own term, and in every interaction that contains that term.
         """
         design = Design(stage="query", levels=fit.levels)
-        columns = [column for column in self._list_design_columns(design) if column.name == name]
-        variables = {variable for column in columns for variable, _ in column.parts}  # the intercept has none
+        variables = self.find_variables(fit, name)
         related = [variable for term in self._formula.terms if variables <= set(term) for variable in term]
 
         factors = [variable.columns[0] for variable in related if self._is_factor(design, variable)]

@@ -16,17 +16,18 @@ from typing import Final
 import numpy as np
 from msgspec.structs import replace
 
+from hansa.analytics.compound.groups import count_rows_used
 from hansa.analytics.disclosure.rounding import round_notes
 from hansa.analytics.inference.design_matrix import RegressionQuery
-from hansa.analytics.inference.model_output import get_exact, is_rounded, list_shown
+from hansa.analytics.inference.model_output import get_exact, hide_further, is_infinite, is_rounded, list_shown
 from hansa.analytics.p_values import compute_q, run_chi_squared_test
 from hansa.analytics.query import Answer
 from hansa.presentation.answer_view import ASSUMES_INDEPENDENT_GROUPS, INTERACTION
 from hansa.presentation.effects import INTERCEPT, name_spline_term
 
 _METHOD: Final = (
-    "The test of interaction is Cochran's Q, a Wald test that a coefficient is the same in independent groups. It covers only"
-    " the groups in which that coefficient is shown."
+    "The test of interaction is Cochran's Q, a Wald test that a coefficient is the same in independent groups. It includes"
+    " any groups whose lines are hidden."
 )
 
 
@@ -53,7 +54,8 @@ def add_interaction_tests(answer: Answer, query: RegressionQuery, levels: Answer
             " term instead."
         )
 
-    notes, remarks = _test_coefficients(query, models)
+    groups_by_name = _list_estimating_groups(answer.tables)
+    notes, remarks = _test_coefficients(query, answer.tables, groups_by_name)
     if notes:
         remarks.append(_METHOD)
         has_clusters = query.model_settings.cluster or models[0].kind == "mixed_model"
@@ -62,7 +64,10 @@ def add_interaction_tests(answer: Answer, query: RegressionQuery, levels: Answer
 
     if any(map(is_rounded, models)):
         notes = round_notes(notes)
-    return replace(answer, notes=notes).with_remarks(*remarks)
+
+    tested = {name: labels for name, labels in groups_by_name.items() if name + INTERACTION in notes}
+    remarks += _describe_absent_groups(answer.tables, tested)
+    return replace(answer, notes=notes, tables=_hide_second_lines(answer.tables, tested)).with_remarks(*remarks)
 
 
 def _find_overlap(levels: Answer, models: list[Answer]) -> bool | None:
@@ -81,22 +86,64 @@ def _read_counts(answer: Answer) -> tuple[float, float]:
     return answer.accounting.rows_used, answer.accounting.people_used or answer.accounting.rows_used
 
 
-def _test_coefficients(query: RegressionQuery, models: list[Answer]) -> tuple[dict[str, float], list[str]]:
-    """Return the p-values, and a remark on the coefficients that cannot be compared."""
-    # A test that included a hidden coefficient would give it away.
-    fits_by_name: dict[str, list[Answer]] = {}
-    for model in models:
-        exact = get_exact(model)
-        for name in list_shown(model):
-            if name != INTERCEPT and not name_spline_term(name) and exact["standard_error"][name] > 0:
-                fits_by_name.setdefault(name, []).append(exact)
+def _list_estimating_groups(models: Mapping[str, Answer]) -> dict[str, list[str]]:
+    """Return the groups that have a finite estimate of each coefficient, whether or not they show it."""
+    groups_by_name: dict[str, list[str]] = {}
+    for label, model in models.items():
+        # The terms of sites that allow no output per site are not among the rows, and so get no test.
+        for name in model.rows:
+            has_estimate = get_exact(model)["standard_error"][name] > 0 and not is_infinite(model, name)
+            if has_estimate and name != INTERCEPT and not name_spline_term(name):
+                groups_by_name.setdefault(name, []).append(label)
+    return groups_by_name
 
+
+def _describe_absent_groups(models: Mapping[str, Answer], tested: Mapping[str, list[str]]) -> list[str]:
+    """Return a remark on the tests that lack a group."""
+    names_by_groups: dict[str, list[str]] = {}
+    for name, labels in tested.items():
+        absent = [label for label in models if label not in labels]
+        if absent:
+            names_by_groups.setdefault(", ".join(absent), []).append(name)
+
+    return [
+        f"The test of interaction for {', '.join(names)} leaves out {groups}, where there is no finite estimate."
+        for groups, names in names_by_groups.items()
+    ]
+
+
+def _hide_second_lines(models: Mapping[str, Answer], tested: Mapping[str, list[str]]) -> dict[str, Answer]:
+    """Return the groups' answers, in which no tested coefficient is hidden in one group alone."""
+    names_by_group: dict[str, list[str]] = {}
+    for name, labels in tested.items():
+        showing = [label for label in labels if name in list_shown(models[label])]
+        if len(showing) == len(labels) - 1:
+            smallest = min(showing, key=lambda label: count_rows_used(models[label]))
+            names_by_group.setdefault(smallest, []).append(name)
+
+    protected = dict(models)
+    for label, names in names_by_group.items():
+        protected[label] = hide_further(models[label], names).with_remarks(
+            f"The lines of {', '.join(names)} are hidden here too, so that the test of interaction does not give away those"
+            " of another group."
+        )
+    return protected
+
+
+def _test_coefficients(
+    query: RegressionQuery, models: Mapping[str, Answer], groups_by_name: Mapping[str, list[str]]
+) -> tuple[dict[str, float], list[str]]:
+    """Return the p-values, and a remark on the coefficients that cannot be compared."""
     p_values = {}
     incomparable = []
-    for name, fits in fits_by_name.items():
+    revealing = []
+    for name, labels in groups_by_name.items():
+        fits = [get_exact(models[label]) for label in labels]
         codings = [_read_coding(query, fit, name) for fit in fits]
         if any(coding != codings[0] for coding in codings):
             incomparable.append(name)
+        elif any(is_infinite(model, name) and is_rounded(model) for model in models.values()):
+            revealing.append(name)  # the test would have to name the group with the empty cell
         elif len(fits) > 1:
             estimates, errors = np.array([(fit["coefficient"][name], fit["standard_error"][name]) for fit in fits]).T
             p_values[name + INTERACTION] = run_chi_squared_test(compute_q(estimates, errors**2), len(fits) - 1)[
@@ -107,7 +154,13 @@ def _test_coefficients(query: RegressionQuery, models: list[Answer]) -> tuple[di
         f"There is no test of interaction for {', '.join(incomparable)}, because the groups have different reference levels"
         " or knots. Set those in the plan."
     )
-    return p_values, [remark] if incomparable else []
+    remarks = [remark] if incomparable else []
+    if revealing:
+        remarks.append(
+            f"There is no test of interaction for {', '.join(revealing)}, because a group has too few people with or"
+            " without the outcome. Merge groups or levels."
+        )
+    return p_values, remarks
 
 
 def _read_coding(query: RegressionQuery, model: Answer, name: str) -> Mapping[str, object]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection
+from itertools import compress
 from typing import Final
 
 import numpy as np
@@ -19,11 +20,19 @@ from hansa.analytics.inference.contrasts import parse_contrast
 from hansa.analytics.inference.model_cells import Finding
 from hansa.analytics.inference.newton import INTERCEPT
 from hansa.analytics.query import Answer
+from hansa.presentation.answer_view import LEVEL_COUNTS
 from hansa.presentation.rounded_numbers import MARK
 
 _EXACT: Final = "@exact"
 _FINE: Final = "@fine"
 """An empty table of the exact answer, which says that whatever is computed from it may have fine rounding."""
+_INFINITE: Final = "@infinite"
+"""The table of an exact answer whose rows are the coefficients that only the penalty of a finding keeps finite."""
+_DIVERGED: Final = 7.0
+"""That penalty stops such a coefficient at about 10 to 16. With an event in its cell, it would mean a ratio above 1,000."""
+SPARSE_LEVEL: Final = "A level of "
+NO_COVARIANCE: Final = "The covariance matrix is left out"
+"""The beginnings of the remarks on what a small count hides."""
 _TOTALS: Final = ("rows", "sites", "clusters", "events", "weighted_events")
 """The notes that do not depend on how the events are divided among the cells."""
 LAST_DIGITS: Final = "further digits would give a count below min_rows"
@@ -43,7 +52,7 @@ def protect(exact: Answer, finding: Finding, *, is_fine: bool = False) -> Answer
         answer = _remove_sites(answer, finding)
     if finding.sparse_lines:
         answer = answer.with_remarks(
-            f"A level of {' and of '.join(finding.sparse_terms)} has fewer than min_rows people with or without the outcome,"
+            f"{SPARSE_LEVEL}{' and of '.join(finding.sparse_terms)} has fewer than min_rows people with or without the outcome,"
             " or none. The model still includes it, but the lines and measures of fit that would give that count are"
             " hidden. To see more, merge levels or choose a common reference level."
         )
@@ -51,11 +60,15 @@ def protect(exact: Answer, finding: Finding, *, is_fine: bool = False) -> Answer
     if finding.drops_covariance:
         tables = {name: table for name, table in answer.tables.items() if name != "covariance"}
         place = f" in the table of {finding.pairs[0]}" if finding.pairs else ""
-        remark = f"The covariance matrix is left out, because it would give a count below min_rows{place}."
+        remark = f"{NO_COVARIANCE}, because it would give a count below min_rows{place}."
         answer = replace(answer, tables=tables).with_remarks(remark)
     if finding.rounds:
         answer = round_answer(answer, LAST_DIGITS, is_fine=is_fine)
 
+    if finding.penalty:
+        sizes = np.fmax(np.abs(exact.columns["coefficient"]), exact.columns["standard_error"])
+        infinite = [name for name in compress(exact.rows, sizes > _DIVERGED) if name in finding.sparse_lines]
+        exact = replace(exact, tables={**exact.tables, _INFINITE: Answer.of(infinite, {})})
     return _attach_exact(answer, exact, is_fine)
 
 
@@ -133,18 +146,46 @@ def list_shown(answer: Answer) -> list[str]:
     return [name for name, value in answer["coefficient"].items() if not math.isnan(value)]
 
 
+def is_infinite(answer: Answer, name: str) -> bool:
+    """Return whether a hidden coefficient has no finite estimate, because one of its cells has a single outcome."""
+    infinite = get_exact(answer).tables.get(_INFINITE)
+    return infinite is not None and name in infinite.rows
+
+
+def hide_further(answer: Answer, names: Collection[str]) -> Answer:
+    """Return a model's finished answer without some more coefficients, and without the tests and counts that would give them away."""
+    hidden = _hide_coefficients(drop_exact(answer), {INTERCEPT, *names})
+    tables = {**hidden.tables, _EXACT: get_exact(answer)}
+    tables.pop(LEVEL_COUNTS, None)
+    for title, table in hidden.tables.items():
+        if title == "likelihood ratio tests":
+            tables[title] = hide_lines(table, table.rows)
+    return replace(hidden, tables=tables)
+
+
 def is_rounded(answer: Answer) -> bool:
     """Return whether a model's answer has rounded coefficients or standard errors."""
-    return any(answer.get_texts("coefficient")) or any(answer.get_texts("standard_error"))
+    has_marks = any(answer.get_texts("coefficient")) or any(answer.get_texts("standard_error"))
+
+    # An answer whose lines are all hidden has only the remark.
+    return has_marks or any(LAST_DIGITS in remark for remark in answer.sentences)
 
 
 def hide_lines(table: Answer, labels: Collection[str]) -> Answer:
     """Return a table with NaN in the rows of these labels, and in a matrix also in their columns."""
+    if not table.names:
+        return table
+
     is_hidden = [label in labels for label in table.rows]
     values = np.where(is_hidden, np.nan, table.values)
     if table.names == table.rows:
         values[is_hidden] = np.nan
-    return replace(table, values=values.tolist())
+
+    texts = {}
+    for name, column in (table.texts or {}).items():
+        is_hidden_column = table.names == table.rows and name in labels
+        texts[name] = np.where(np.logical_or(is_hidden, is_hidden_column), "", column).tolist()
+    return replace(table, values=values.tolist(), texts=texts or UNSET)
 
 
 def _hide_coefficients(answer: Answer, names: set[str]) -> Answer:

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from hansa.analytics.fit import NoEstimate
 from hansa.analytics.query import State, Sums
 from hansa.core.tensor import Array
 from hansa.errors import RunError
@@ -85,7 +86,7 @@ def step(state: State, total: Sums, names: Sequence[str], *, may_diverge: bool =
     steps = int(state["steps"]) + 1
     likelihood = float(total["likelihood"])
     if steps > MAX_STEPS:
-        raise RunError(
+        raise NoEstimate(
             f"the fit did not converge in {MAX_STEPS} steps; {_name_largest(beta, names)} has the largest effect",
             remedy="check it for outliers and separation, or set ridge",
         )
@@ -204,7 +205,7 @@ def _build_collinearity_error(information: Array, names: Sequence[str]) -> RunEr
     loadings = np.linalg.norm(null_space, axis=1)
     collinear = [name for name, loading in zip(names, loadings, strict=True) if loading > 1e-4 and name != INTERCEPT]
 
-    return RunError(
+    return NoEstimate(
         f"the columns {', '.join(collinear)} are collinear or constant", remedy="remove one of them, or set ridge"
     )
 
@@ -220,7 +221,7 @@ def _name_largest(direction: Array, names: Sequence[str], fraction: float = 1.0)
 
 def build_separation_error(direction: Array, names: Sequence[str]) -> RunError:
     """Build the error for a likelihood that rises without end along ``direction``."""
-    return RunError(
+    return NoEstimate(
         f"perfect separation (complete or quasi-complete) by {_name_largest(direction, names, fraction=0.1)}: "
         "the maximum likelihood estimate is infinite, or too large to determine",
         remedy="remove the column or level, or set ridge",

@@ -35,7 +35,7 @@ import numpy as np
 from hansa.analytics.cluster_robust import CLUSTERED, sum_by_cluster
 from hansa.analytics.factors.labels import Label
 from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design
-from hansa.analytics.fit import Fit
+from hansa.analytics.fit import Fit, NoEstimate
 from hansa.analytics.formulas.special_terms import move_special_terms
 from hansa.analytics.inference import events, families, firth, newton
 from hansa.analytics.inference.clustered_model import ClusteredModel
@@ -475,9 +475,9 @@ class Regression(ClusteredModel):
 
         remedy = "check the column, and event_value"
         if mean == 0 and self.family != "linear":
-            raise RunError(f"no row has the event in '{self.target}'", remedy=remedy)
+            raise NoEstimate(f"no row has the event in '{self.target}'", remedy=remedy)
         if mean == 1 and self.family == "logistic":
-            raise RunError(f"every row has the event in '{self.target}'", remedy=remedy)
+            raise NoEstimate(f"every row has the event in '{self.target}'", remedy=remedy)
 
     def _choose_standardization(self, moments: Moments) -> tuple[Array, Array]:
         """Return the centre and the scale of each covariate, of the response and of the offset."""

@@ -17,17 +17,29 @@ from typing import Final, NamedTuple, final
 import numpy as np
 from msgspec.structs import replace
 
-from hansa.analytics.compound.groups import PerSite, count_rows_used, list_groups
+from hansa.analytics.compound.groups import PerSite, count_rows_used
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
-from hansa.analytics.compound.selected import Selectable
-from hansa.analytics.fit import Fit
-from hansa.analytics.inference.coefficients import add_ratios
+from hansa.analytics.compound.selected import Selectable, Selected
+from hansa.analytics.inference.coefficients import PERFECT_FIT, add_ratios
 from hansa.analytics.inference.cox import Cox
-from hansa.analytics.inference.model_output import CHOSEN_CLUSTERS, LAST_DIGITS, get_exact, list_shown, round_like
+from hansa.analytics.inference.model_output import (
+    CHOSEN_CLUSTERS,
+    LAST_DIGITS,
+    NO_COVARIANCE,
+    SPARSE_LEVEL,
+    get_exact,
+    hide_lines,
+    is_infinite,
+    is_rounded,
+    list_shown,
+    round_like,
+)
 from hansa.analytics.inference.newton import INTERCEPT
 from hansa.analytics.inference.regression import Regression
 from hansa.analytics.multilevel import pooling
 from hansa.analytics.multilevel.site_counts import add_site_columns
+from hansa.analytics.multilevel.site_covariates import list_omitted_terms
+from hansa.analytics.multilevel.site_fits import SiteFit, SiteFits
 from hansa.analytics.p_values import compute_q, run_chi_squared_test, tabulate_coefficients
 from hansa.analytics.query import Answer, Query
 from hansa.analytics.table import SITE, SITE_ALIAS, Table
@@ -36,7 +48,8 @@ from hansa.core.privacy.threat_model import ThreatModel
 from hansa.errors import ConfigError, RunError, nearest
 
 THREAT_MODEL: Final = ThreatModel(
-    "The server sees each site's whole fit, with the sums of every step, and not only the terms that are pooled.",
+    "The server sees each site's whole fit, with the sums of every step, and not only the terms that are pooled. It also"
+    " learns which covariates a site lacks.",
     extends="hansa.analytics.compound.groups",
 )
 
@@ -44,16 +57,12 @@ _FIXED: Final = "fixed"
 _REML: Final = "REML"
 _METHODS: Final = (_FIXED, "DerSimonian-Laird", _REML)
 _WALD_COLUMNS: Final = ("coefficient", "standard_error", "p_value", "low", "high")
+_MIN_HIDDEN_LINES: Final = 2
+"""A single hidden estimate would follow from the pooled one and those that are shown."""
+_ON_HIDDEN_LINES: Final = (SPARSE_LEVEL, NO_COVARIANCE, PERFECT_FIT)
+"""The beginnings of the remarks that would tell which of the hidden sites has the small count."""
+_INFINITE_ADVICE: Final = "Such a site has a group with only one outcome, which a model of all sites together can use"
 _RATIO_BY_FAMILY: Final = {"logistic": "odds_ratio", "poisson": "rate_ratio"}
-
-
-class _SiteFit(NamedTuple):
-    """One site's answer, its parameters, and the reference level that each factor has in it."""
-
-    site: str
-    answer: Answer
-    fit: Fit
-    references: Mapping[str, str]
 
 
 class _Coding(NamedTuple):
@@ -69,8 +78,9 @@ class MetaAnalysis(Selectable, CompoundQuery):
     """Each site's own estimate of a regression's coefficients, pooled with a fixed effect and with random effects.
 
     The answer has a row for each site, and the rows ``fixed``, ``DerSimonian-Laird`` and ``REML``. With several terms it shows
-    the first, and its ``tables`` have all. A site whose fit fails, or whose coefficient has another meaning, is left out with a
-    remark. Every site's policy must set ``per_site_output = true``.
+    the first, and its ``tables`` have all. A site omits a covariate that it lacks. The pooled rows include the sites whose
+    own rows are hidden, and the query is refused if a disclosure rule withholds a whole fit. A site that has no finite estimate,
+    or whose coefficient has another meaning, is left out with a remark. Every site's policy must set ``per_site_output = true``.
 
     Args:
         model: the :class:`Regression` or :class:`Cox` that each site fits.
@@ -97,28 +107,38 @@ class MetaAnalysis(Selectable, CompoundQuery):
         return self.model
 
     @property
-    def _per_site(self) -> PerSite:
+    def site_model(self) -> Regression | Cox:
+        """The model that a site fits if it has every covariate."""
         model = self._regression
 
         # Within one site, a stratum per site changes no estimate, and it keeps the event times from the server.
         if isinstance(model, Cox) and not {SITE, SITE_ALIAS} & set(model.strata):
-            return PerSite(dataclasses.replace(model, strata=(SITE, *model.strata)))
-        return PerSite(model)
+            return dataclasses.replace(model, strata=(SITE, *model.strata))
+        return model
+
+    def expand(self) -> Query:
+        # What a site lacks depends on the rows that the model selects.
+        criterion = self._regression.where_criterion
+        if criterion is None:
+            return self
+        return Selected(dataclasses.replace(self, model=dataclasses.replace(self._regression, where=None)), criterion)
 
     def list_stages(self) -> Sequence[Sequence[Query]]:
-        return self._per_site.list_stages()
+        # A fit that lacks a covariate fails by its first step, so the rounds of one fit suffice for the second too.
+        return [[self.site_model]]
 
     def check(self, table: Table) -> None:
-        self._per_site.check(table)
+        PerSite(self.site_model).check(table)
 
     def list_parts(self, outcomes: Outcomes) -> Mapping[str, Inputs]:
-        return self._per_site.list_parts(outcomes)
+        return SiteFits(self.site_model).list_parts(outcomes)
 
     def make_part(self, name: str, inputs: Inputs) -> Part:
-        return self._per_site.make_part(name, inputs)
+        return SiteFits(self.site_model).make_part(name, inputs)
 
     def combine(self, outcomes: Outcomes) -> Answer:
-        fits, remarks = self._collect_fits(outcomes)
+        fits, remarks = SiteFits(self.site_model).collect(outcomes)
+        remarks += _merge_remarks(fits)
         coding = _Coding(_choose_references(fits), _choose_key(fits))
 
         for spline in self._regression.list_open_splines():
@@ -126,43 +146,20 @@ class MetaAnalysis(Selectable, CompoundQuery):
 
         tables = {}
         for term in self._list_terms(fits, coding):
-            tables[term] = self._pool_term(term, fits, coding)
+            tables[term] = self._pool_term(term, fits, coding).with_remarks(*remarks)
 
         models = {site_fit.site: site_fit.answer for site_fit in fits}
         tables = {term: add_site_columns(table, term, models, len(outcomes.sites)) for term, table in tables.items()}
 
         pooled_tables = [table for table in tables.values() if table.rows]
         if not pooled_tables:
-            reasons = " ".join([*next(iter(tables.values())).sentences, *remarks])
+            reasons = " ".join(next(iter(tables.values())).sentences)
             raise RunError(f"no term can be pooled. {reasons.removesuffix('.')}")
 
-        answer = pooled_tables[0].with_remarks(*remarks)
+        answer = pooled_tables[0]
         return replace(answer, tables=tables) if len(tables) > 1 else answer
 
-    def _collect_fits(self, outcomes: Outcomes) -> tuple[list[_SiteFit], list[str]]:
-        """Return the fits of the sites that have one, and the remarks on the fits and on the other sites.
-
-        Raises:
-            RunError: no site has a fit.
-        """
-        labels = [group.label for group in list_groups(SITE, outcomes.sites)]
-        outcomes.collect(labels)
-
-        fits = []
-        remarks = []
-        for site, label in zip(outcomes.sites, labels, strict=True):
-            if label in outcomes.failures:
-                remarks.append(f"The site {site} is left out: {outcomes.failures[label]}.")
-                continue
-
-            answer = outcomes[label]
-            fit = get_exact(answer).fit
-            assert isinstance(fit, Fit)
-            fits.append(_SiteFit(site, answer, fit, self._regression.list_reference_levels(fit)))
-
-        return fits, remarks + _merge_remarks(fits)
-
-    def _list_terms(self, fits: Sequence[_SiteFit], coding: _Coding) -> list[str]:
+    def _list_terms(self, fits: Sequence[SiteFit], coding: _Coding) -> list[str]:
         """Return the names of the coefficients to pool.
 
         Raises:
@@ -187,9 +184,13 @@ class MetaAnalysis(Selectable, CompoundQuery):
             terms += matches
         return list(dict.fromkeys(terms))
 
-    def _find_other_scale(self, site_fit: _SiteFit, name: str, coding: _Coding) -> str:
+    def _find_other_scale(self, site_fit: SiteFit, name: str, coding: _Coding) -> str:
         """Return why a site's coefficient does not mean what it does at the other sites; empty if it does."""
-        factors, splines = self._regression.list_coding_dependencies(site_fit.fit, name)
+        variables = site_fit.model.find_variables(site_fit.fit, name)
+        if any(variables <= set(term) for term in list_omitted_terms(self._regression, site_fit.omitted)):
+            return f"that coefficient has another meaning without {', '.join(site_fit.omitted)}"
+
+        factors, splines = site_fit.model.list_coding_dependencies(site_fit.fit, name)
         if splines:
             return f"it chooses its own knots for {splines[0]}; give the knots and their bounds in the formula"
 
@@ -199,44 +200,76 @@ class MetaAnalysis(Selectable, CompoundQuery):
                 return f"its reference level of {column} is {level}, and not {coding.references[column]}"
         return ""
 
-    def _pool_term(self, term: str, fits: Sequence[_SiteFit], coding: _Coding) -> Answer:
+    def _pool_term(self, term: str, fits: Sequence[SiteFit], coding: _Coding) -> Answer:
         """Return the meta-analysis of one coefficient; an empty answer if fewer than two sites estimate it."""
         rows = {}
+        hidden = []
         remarks = []
         for site_fit in fits:
             name = next((name for name in site_fit.fit.names if coding.key(name) == coding.key(term)), None)
             if name is None:
-                reason = "its fit lacks that term, as it does if a level has too few rows"
-            elif name not in list_shown(site_fit.answer):
-                reason = (
-                    "a level has too few people with or without the outcome there, which can bias the pooled estimate"
-                )
-            elif not 0 < site_fit.answer["standard_error"][name] < math.inf:
+                reason = "its fit lacks that term, for which it has no people or only a few"
+            elif is_infinite(site_fit.answer, name) and not is_rounded(site_fit.answer):
+                reason = f"its estimate is infinite. {_INFINITE_ADVICE}"
+            elif (
+                not is_infinite(site_fit.answer, name)
+                and not 0 < get_exact(site_fit.answer)["standard_error"][name] < math.inf
+            ):
                 reason = "its estimate has no standard error"
             else:
                 reason = self._find_other_scale(site_fit, name, coding)
 
             if reason or name is None:
                 remarks.append(f"The site {site_fit.site} is left out for {term}, because {reason}.")
-            else:
-                row = {column: get_exact(site_fit.answer)[column][name] for column in _WALD_COLUMNS}
-                rows[site_fit.site] = row | {
-                    "rows": site_fit.answer.notes.get("rows", count_rows_used(site_fit.answer))
-                }
+                continue
 
-        if len(rows) < 2:
-            lead = f"Pooling {term} needs at least 2 sites with an estimate, and there are {len(rows)}."
+            row = {column: get_exact(site_fit.answer)[column][name] for column in _WALD_COLUMNS}
+            if is_infinite(site_fit.answer, name):
+                row["standard_error"] = math.inf
+            rows[site_fit.site] = row | {"rows": site_fit.answer.notes.get("rows", count_rows_used(site_fit.answer))}
+            if name not in list_shown(site_fit.answer):
+                hidden.append(site_fit.site)
+
+        estimating = [site for site, row in rows.items() if math.isfinite(row["standard_error"])]
+        if len(estimating) < len(rows):
+            remarks.append(
+                f"At {len(rows) - len(estimating)} of the sites with hidden lines, the estimate is infinite and is left out."
+                f" {_INFINITE_ADVICE}."
+            )
+        if len(estimating) < 2:
+            lead = f"Pooling {term} needs at least 2 sites with an estimate, and there are {len(estimating)}."
             return Answer.of([], {}, kind="withheld", remarks=[lead, *remarks])
 
         model = self._regression
         ratio = "hazard_ratio" if isinstance(model, Cox) else _RATIO_BY_FAMILY.get(model.family, "")
-        table = _tabulate(term, rows, ratio).with_remarks(*remarks)
+        table = _tabulate(term, rows, ratio, is_coarse=bool(hidden)).with_remarks(*remarks)
+        if hidden:
+            table = _hide_sites(table, list(rows), hidden)
 
         # The pooled estimates and the weights would restore the digits of a single rounded site.
         return round_like(table, [site_fit.answer for site_fit in fits if site_fit.site in rows])
 
 
-def _choose_references(fits: Sequence[_SiteFit]) -> dict[str, str]:
+def _hide_sites(table: Answer, sites: Sequence[str], sparse_sites: Sequence[str]) -> Answer:
+    """Return a term's table without the estimates of some sites, and of the smallest others that must cover them."""
+    weights = table["weight"]
+    labels = list(map(_label_site, sparse_sites))
+    for label in sorted(map(_label_site, sites), key=table["rows"].__getitem__):
+        if label not in labels and sum(weights[other] > 0 for other in labels) < _MIN_HIDDEN_LINES:
+            labels.append(label)
+
+    columns = hide_lines(table, labels).columns | {"rows": table.columns["rows"]}
+    return replace(table, values=list(columns.values())).with_remarks(
+        f"The lines of {len(labels)} sites are hidden, because some would describe very few people. The pooled estimates"
+        " include them, and are accurate to a quarter of a standard error. Weights and heterogeneity are approximate."
+    )
+
+
+def _label_site(site: str) -> str:
+    return f"site={site}" if site in _METHODS else site
+
+
+def _choose_references(fits: Sequence[SiteFit]) -> dict[str, str]:
     """Return each factor's reference level: the most common among the sites that have the most levels of it."""
     references = {}
     for column in dict.fromkeys(column for site_fit in fits for column in site_fit.references):
@@ -249,7 +282,7 @@ def _choose_references(fits: Sequence[_SiteFit]) -> dict[str, str]:
     return references
 
 
-def _choose_key(fits: Sequence[_SiteFit]) -> Callable[[str], str]:
+def _choose_key(fits: Sequence[SiteFit]) -> Callable[[str], str]:
     """Return what identifies a name across sites. They may spell a level in different case, unless one has both spellings."""
     for site_fit in fits:
         name_lists: list[Sequence[float | str]] = [site_fit.fit.names, *site_fit.fit.levels.values()]
@@ -268,13 +301,13 @@ def _match_term(term: str, names: Sequence[str]) -> list[str]:
     return [name for name in names if name.startswith(prefixes) and "]:" not in name]
 
 
-def _merge_remarks(fits: Sequence[_SiteFit]) -> list[str]:
+def _merge_remarks(fits: Sequence[SiteFit]) -> list[str]:
     """Return the remarks of the sites' fits, each once, and with the sites' names unless all have it."""
     sites_by_remark: dict[str, list[str]] = {}
     for site_fit in fits:
         for remark in site_fit.answer.sentences:
-            # Each term's table says for itself whether it is rounded.
-            if LAST_DIGITS not in remark and CHOSEN_CLUSTERS not in remark:
+            # Each term's table says for itself whether it is rounded, or has hidden lines.
+            if not remark.startswith(_ON_HIDDEN_LINES) and LAST_DIGITS not in remark and CHOSEN_CLUSTERS not in remark:
                 sites_by_remark.setdefault(remark, []).append(site_fit.site)
 
     return [
@@ -283,16 +316,27 @@ def _merge_remarks(fits: Sequence[_SiteFit]) -> list[str]:
     ]
 
 
-def _tabulate(term: str, sites: Mapping[str, Mapping[str, float]], ratio: str) -> Answer:
+def _tabulate(term: str, sites: Mapping[str, Mapping[str, float]], ratio: str, *, is_coarse: bool) -> Answer:
     """Return the table of one term, given each site's row, and the name of the coefficient's exponential if it has one."""
-    estimates = np.array([row["coefficient"] for row in sites.values()])
-    variances = np.array([row["standard_error"] for row in sites.values()]) ** 2
-    between_variances = (
+    errors = np.array([row["standard_error"] for row in sites.values()])
+    is_finite = np.isfinite(errors)
+    estimates = np.array([row["coefficient"] for row in sites.values()])[is_finite]
+    variances = errors[is_finite] ** 2
+    between_variances = [
         0.0,
         pooling.estimate_dersimonian_laird(estimates, variances),
         pooling.estimate_reml(estimates, variances),
-    )
+    ]
     pooled = [pooling.pool(estimates, variances, tau2) for tau2 in between_variances]
+    q = compute_q(estimates, variances)
+
+    if is_coarse:
+        q = float(round(q))
+        decimals = -math.floor(math.log10(np.median(variances)))  # a smaller tau^2 hardly changes a weight
+        between_variances = [round(tau2, decimals) for tau2 in between_variances]
+        pooled = [
+            pooling.coarsen(result, variances, tau2) for result, tau2 in zip(pooled, between_variances, strict=True)
+        ]
     reml = pooled[-1]
 
     pooled_estimates = np.array([result.estimate for result in pooled])
@@ -304,17 +348,18 @@ def _tabulate(term: str, sites: Mapping[str, Mapping[str, float]], ratio: str) -
     sizes = [row["rows"] for row in sites.values()]
     site_gaps = [math.nan] * len(sites)
     columns["rows"] = sizes + [sum(sizes)] * len(pooled)
-    columns["weight"] = (100 * reml.weights).tolist() + [math.nan] * len(pooled)
+    weights = np.zeros(len(sites))
+    weights[is_finite] = 100 * reml.weights
+    columns["weight"] = weights.tolist() + [math.nan] * len(pooled)
     columns["tau2"] = [*site_gaps, *between_variances]
     columns["hartung_knapp_margin"] = [*site_gaps, math.nan, *(result.hartung_knapp_margin for result in pooled[1:])]
     columns["prediction_margin"] = [*site_gaps, math.nan, *(result.prediction_margin for result in pooled[1:])]
 
-    q = compute_q(estimates, variances)
-    degrees = len(sites) - 1
+    degrees = len(estimates) - 1
     i_squared = 1 - degrees / q if q > degrees else 0.0
     notes = {"Q": q, "p_value": run_chi_squared_test(q, degrees)["p_value"], "I2": i_squared}
 
-    labels = [f"site={site}" if site in _METHODS else site for site in sites]
+    labels = list(map(_label_site, sites))
     remarks = [f"The estimates are those of {term}, and the weights those of REML.", _describe_intervals(reml, ratio)]
     return Answer.of([*labels, *_METHODS], columns, notes, remarks=remarks, kind="meta_analysis")
 

@@ -18,7 +18,7 @@ from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
 from hansa.analytics.disclosure.declarations import declare_complete_rows, read_variables
 from hansa.analytics.fit import Fit
 from hansa.analytics.inference.clustered_model import ClusteredModel
-from hansa.analytics.inference.model_output import get_exact, round_like
+from hansa.analytics.inference.model_output import get_exact, hide_lines, round_like
 from hansa.analytics.multilevel import linear, logistic
 from hansa.analytics.multilevel.estimates import RESIDUAL_VARIANCE, SITE_VARIANCE, VARIANCE_COMPONENTS
 from hansa.analytics.p_values import tabulate_coefficients
@@ -167,5 +167,12 @@ class WithSiteEffects(CompoundQuery):
 
         answer = outcomes[_MODEL]
         table = Answer.of(outcomes.sites, columns, remarks=remarks)
+
+        # The effects add up to about zero, so a single hidden one would follow from the others.
+        if sum(map(outcomes.may_be_withheld, labels)) == 1 and not np.isnan(errors).all():
+            site = outcomes.sites[int(np.nanargmax(errors))]
+            table = hide_lines(table, [site]).with_remarks(
+                f"The effect of {site} is hidden too, or the missing one would follow."
+            )
         table = round_like(table, [answer])
         return replace(answer, tables={**answer.tables, "site effects": table})

@@ -20,6 +20,7 @@ from hansa.analytics.compound.selected import Selected
 from hansa.analytics.disclosure.footprints import Footprint
 from hansa.analytics.disclosure.near_sums import Outcome, add_to_path, mark_incomplete, merge_groups
 from hansa.analytics.disclosure.output_checks import PublicState
+from hansa.analytics.fit import NoEstimate
 from hansa.analytics.query import Answer, Sums
 from hansa.analytics.rounds import server
 from hansa.analytics.rounds.party import REFUSALS_SUM
@@ -43,14 +44,23 @@ class Failure(msgspec.Struct, frozen=True):
     what: str
     remedy: str
     is_withheld: bool
+    has_no_estimate: bool = False
 
     @staticmethod
     def of(error: RunError) -> Failure:
         """Record an error."""
-        return Failure(error.what, error.remedy, is_withheld=isinstance(error, DisclosureError))
+        return Failure(
+            error.what,
+            error.remedy,
+            is_withheld=isinstance(error, DisclosureError),
+            has_no_estimate=isinstance(error, NoEstimate),
+        )
 
     def to_error(self) -> RunError:
         """Return the error again."""
+        if self.has_no_estimate:
+            return NoEstimate(self.what, remedy=self.remedy)
+
         error_class = DisclosureError if self.is_withheld else RunError
         return error_class(self.what, remedy=self.remedy)
 
@@ -202,7 +212,7 @@ class Schedule:
     def _list_outcomes(self, run: PartRun) -> Outcomes:
         answers = {part.step.name: part.answer for part in run.parts if part.answer is not None}
         failures = {part.step.name: part.failure.to_error() for part in run.parts if part.failure is not None}
-        return Outcomes(self.sites, answers, failures)
+        return Outcomes(self.sites, answers, failures, peers=self.run.peers, checks_outputs=self.root.checks_outputs)
 
     def _find_running(
         self, run: PartRun, setup: QuerySetup, path: Sequence[PartName], parts: Sequence[ResolvedPart]

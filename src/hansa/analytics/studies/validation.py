@@ -18,7 +18,7 @@ from typing import Final, final
 import msgspec
 import numpy as np
 
-from hansa.analytics.compound.groups import LEVELS, Levels
+from hansa.analytics.compound.groups import LEVELS, Levels, count_rows_used
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
 from hansa.analytics.compound.selected import Selectable, Selected
 from hansa.analytics.factors.labels import encode_levels
@@ -47,8 +47,6 @@ _DEFAULT_FOLDS: Final = 5
 _PREDICTION: Final = "@prediction"
 _OUTCOME: Final = "@outcome"
 _ALL: Final = "all predictions"
-_SCORED: Final = "predictions of the scored folds"
-"""The part that replaces :data:`_ALL` if a fold has no scores, since they would follow from the others' by subtraction."""
 _FIT: Final = "fit without "
 """The prefix of the name of the part that fits the model for a fold."""
 
@@ -165,12 +163,6 @@ class Validation(Selectable, CompoundQuery):
         have_fits_ended = all(_FIT + label in outcomes for label in labels)
         if have_fits_ended and any(fits):
             parts[_ALL] = _FoldInputs(levels, None, fits)
-
-        have_scores_ended = have_fits_ended and all(label in outcomes for label in labels if label in parts)
-        are_some_scored = any(label in outcomes.answers for label in labels)
-        if have_scores_ended and are_some_scored and any(label in outcomes.failures for label in labels):
-            scored_fits = [fit if label in outcomes.answers else None for label, fit in zip(labels, fits, strict=True)]
-            parts[_SCORED] = _FoldInputs(levels, None, scored_fits)
         return parts
 
     def make_part(self, name: str, inputs: Inputs) -> Part:
@@ -202,9 +194,21 @@ class Validation(Selectable, CompoundQuery):
                 " without the outcome, which the model's predictions would reveal",
                 remedy="merge levels",
             )
-        pooled = outcomes[_SCORED if _SCORED in outcomes else _ALL]
+        for label in labels:
+            if outcomes.may_be_withheld(_FIT + label):
+                raise DisclosureError(
+                    f"the rows of {label} would have no predictions: without them, {outcomes.failures[_FIT + label].what}",
+                    remedy="use smaller folds, or a smaller model",
+                )
 
-        scores = [*map(outcomes.answers.get, labels), pooled]
+        pooled = outcomes[_ALL]
+
+        # The scores of a fold that has none would follow from the pooled ones and the other folds' by subtraction.
+        scored = [label for label in labels if label in outcomes.answers]
+        if any(map(outcomes.may_be_withheld, labels)):
+            scored.remove(min(scored, key=lambda label: count_rows_used(outcomes[label])))
+
+        scores = [*(outcomes[label] if label in scored else None for label in labels), pooled]
         columns = {
             measure: [math.nan if score is None else score.columns[measure][0] for score in scores]
             for measure in pooled.names
@@ -228,8 +232,13 @@ class Validation(Selectable, CompoundQuery):
                     f"The rows of {label} have no predictions, because the fit without them failed: {cause}."
                 )
         remarks += outcomes.describe_failures(labels)
-        if any(label not in outcomes.answers for label in labels):
-            remarks.append(f"The row '{_ALL}' covers only the folds that have scores.")
+        if any(_FIT + label in outcomes.failures for label in labels):
+            remarks.append(f"The row '{_ALL}' covers only the folds that have predictions.")
+        if any(map(outcomes.may_be_withheld, labels)):
+            remarks.append(
+                f"The row '{_ALL}' includes the folds without a line. The smallest other fold is hidden too, so that"
+                " subtraction does not give them away."
+            )
 
         # A remark that every fold shares stands once.
         shared = pooled.sentences
