@@ -161,8 +161,12 @@ def test_answer_equals_r(tmp_path, monkeypatch, real_data, profile):
 
     numbers = compare_with_r(study, run_on_nodes(study, tmp_path, policy))
 
+    # Checked nodes merge the grid of this Cox model, and its answer says that the estimates are approximate.
+    is_merged = (numbers.analysis == "cox") & (profile == "checked")
+    assert numbers.number[is_merged].tolist() == pytest.approx(numbers.value[is_merged].tolist(), abs=1e-4)
+
     # The ranks come from bins of at least 2 * min_rows rows, as those of the AUC do, so this test is approximate too.
-    different = numbers[numbers.verdict == "different"]
+    different = numbers[(numbers.verdict == "different") & ~is_merged]
     assert different[["row", "column"]].to_numpy().tolist() == [["AGE", "p_kruskal"]]
     assert different.number.item() == pytest.approx(different.value.item(), abs=1e-4)
 
@@ -173,4 +177,5 @@ def test_answer_equals_r(tmp_path, monkeypatch, real_data, profile):
         assert not hidden
         assert "rounded" not in set(numbers.verdict)
     else:
-        assert hidden == {"meta": 6, "country": 6, "curves_conscious": 9}
+        assert hidden == {"meta": 6, "country": 6, "curves_conscious": 6}
+        assert numbers.verdict.isin(["rounded", "hidden"]).sum() <= 106
