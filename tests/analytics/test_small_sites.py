@@ -149,4 +149,4 @@ def test_missing_sites_come_first_in_every_form(set_rules):
     assert gap in model._repr_html_().partition("<table")[0]
     assert gap in render_latex(view).partition(r"\begin{")[0]
     assert gap in render_csv_files(view)["notes.csv"].decode().splitlines()[1]
-    assert gap in pd.read_excel(io.BytesIO(render_workbook(view)), header=None).iloc[0, 0]
+    assert gap in pd.read_excel(io.BytesIO(render_workbook(view)), header=None, engine="openpyxl").iloc[0, 0]
