@@ -68,7 +68,7 @@ def test_analyses_of_one_study_do_not_differ_in_the_patient(name):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SIBLINGS)
 def test_analyses_differ_in_the_patient_without_rounding(name, monkeypatch):
-    monkeypatch.setattr("hansa.analytics.analysis.round_near_sums", lambda outcome, *_: outcome)
+    monkeypatch.setattr("hansa.analytics.disclosure.near_sums._Comparison.find_near", lambda *_: None)
     assert recovers_secret(name)
 
 
@@ -91,7 +91,7 @@ def test_later_run_that_differs_in_the_patient_is_held(name, layout):
 @pytest.mark.parametrize("narrowed", ["model", "summary"])
 def test_residuals_in_other_rows_than_the_fit_do_not_give_the_patient(narrowed, selection, has_rule, monkeypatch):
     if not has_rule:
-        monkeypatch.setattr("hansa.analytics.studies.fitted_rows._find_near_model", lambda *_: None)
+        monkeypatch.setattr("hansa.analytics.scheduling.fitted_rows._find_near_model", lambda *_: None)
 
     analyses = {"model": Regression(("female",), "cd4"), "summary": Statistics(("residual",))}
     analyses[narrowed] = replace(analyses[narrowed], **selection)

@@ -26,8 +26,8 @@ from hansa.analytics.rounds import server
 from hansa.analytics.rounds.party import REFUSALS_SUM
 from hansa.analytics.rounds.setup import QuerySetup
 from hansa.analytics.scheduling.batch import MAX_PARTS, Phase, Request
+from hansa.analytics.scheduling.fitted_rows import add_implied_sums
 from hansa.analytics.scheduling.parts import PartName, ResolvedPart, resolve_part
-from hansa.analytics.studies.fitted_rows import add_implied_sums
 from hansa.analytics.studies.study import Study
 from hansa.core.disclosure import REFUSALS, DisclosureError, has_limits
 from hansa.core.message import Message

@@ -7,15 +7,13 @@ thus changes nothing, an erasure or an addition changes one bucket, and a correc
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, final
+from typing import Final, final
 
 import numpy as np
 
+from hansa.core.expressions import Expression
 from hansa.core.rng import mix_bits
 from hansa.core.tensor import Array
-
-if TYPE_CHECKING:
-    from hansa.core.study import Definition
 
 CHECKSUM_TYPE: Final = "<u2"
 _BUCKETS: Final = 1024
@@ -41,7 +39,7 @@ class RowSet:
     selected: Array
     factors: tuple[str, ...] = ()
     weights: str = ""
-    criteria: tuple[tuple[Definition, Array], ...] = ()
+    criteria: tuple[tuple[Expression, Array], ...] = ()
 
 
 @final

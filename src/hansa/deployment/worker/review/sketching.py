@@ -68,14 +68,14 @@ def _sketch_cohorts(site: _Site, study: Study, cohort: Table, row_sets: Sequence
 
     by_criteria: dict[tuple[Definition, ...], list[RowSet]] = {}
     for row_set in row_sets:
-        criteria = tuple(criterion for criterion, _ in row_set.criteria)
+        criteria = tuple(Definition(where.text, where, written=where.text) for where, _ in row_set.criteria)
         by_criteria.setdefault(criteria, []).append(row_set)
 
     parts = []
     for criteria, members in by_criteria.items():
         table = cohort
-        for criterion, is_met in members[0].criteria:
-            table = table.narrow_cohort(criterion.name, is_met)
+        for where, is_met in members[0].criteria:
+            table = table.narrow_cohort(where.text, is_met)
         narrowed_study = dataclasses.replace(study, cohort=(*study.cohort, *criteria))
         parts.append(_Cohort(site, narrowed_study, table).sketch(members))
 
