@@ -118,7 +118,8 @@ BY_SITE = {
     "each": PerSite(Statistics(("age",))),
     "table": TableOne(("age",), by="site"),
     "term": Regression(formula="age ~ arm + site"),
-    "mixed": MixedModel(formula="age ~ arm", site_effects=True),
+    "mixed": MixedModel(formula="age ~ arm"),
+    "effects": MixedModel(formula="age ~ arm", site_effects=True),
     "meta": MetaAnalysis(Regression(formula="age ~ arm")),
     "flow": Attrition(by_site=True),
 }

@@ -178,6 +178,11 @@ class Query(ABC):
         return False
 
     @property
+    def separates_sites(self) -> bool:
+        """Whether the server may be able to work out each site's share even from secure sums."""
+        return False
+
+    @property
     def adjusts_for_site(self) -> bool:
         """Whether the query reads the site only as a term of a model, which it hides unless every site allows it."""
         return False

@@ -175,6 +175,10 @@ class MixedModel(RandomInterceptModel):
         )
 
     @property
+    def separates_sites(self) -> bool:
+        return True
+
+    @property
     def _is_by_site(self) -> bool:
         """Whether each site is one cluster. The plan alone decides this, because it determines what is disclosed."""
         return self.cluster in (None, SITE, SITE_ALIAS)

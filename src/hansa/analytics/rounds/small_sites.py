@@ -29,6 +29,4 @@ def may_join_secure_sum(checker: OutputChecker, analysis: Sequence[Query], table
 
 def _separates_sites(query: Query, header: Table) -> bool:
     """Return whether a query has a term for each site, which it can have without reading the site's name."""
-    from hansa.analytics.multilevel.mixed_model import MixedModel  # only a small site needs to load it
-
-    return isinstance(query, MixedModel) or any(map(header.is_site, get_query_facts(query).analysed_columns))
+    return query.separates_sites or any(map(header.is_site, get_query_facts(query).analysed_columns))
