@@ -120,7 +120,6 @@ BY_SITE = {
     "term": Regression(formula="age ~ arm + site"),
     "mixed": MixedModel(formula="age ~ arm"),
     "effects": MixedModel(formula="age ~ arm", site_effects=True),
-    "meta": MetaAnalysis(Regression(formula="age ~ arm")),
     "flow": Attrition(by_site=True),
 }
 
@@ -151,3 +150,10 @@ def test_missing_sites_come_first_in_every_form(set_rules):
     assert gap in render_latex(view).partition(r"\begin{")[0]
     assert gap in render_csv_files(view)["notes.csv"].decode().splitlines()[1]
     assert gap in pd.read_excel(io.BytesIO(render_workbook(view)), header=None, engine="openpyxl").iloc[0, 0]
+
+
+@pytest.mark.slow
+def test_meta_analysis_does_not_pool_without_a_small_site(set_rules):
+    set_rules()
+    with pytest.raises(RunError, match="site3, and pooling only the other sites could bias"):
+        ask(MetaAnalysis(Regression(formula="age ~ arm")), (40, 40, 40, 1))
