@@ -14,7 +14,8 @@ from hansa.core.message import Message
 from hansa.core.renames.columns import to_standard_columns
 from hansa.core.tensor import Array
 from hansa.presentation.accounting import Accounting
-from hansa.presentation.answer_view import make_view
+from hansa.presentation.answer_view import AnswerView, make_view
+from hansa.presentation.labels import Labels
 from hansa.presentation.plain_text import format_answer
 from hansa.presentation.rounded_numbers import read_cell
 
@@ -169,39 +170,43 @@ class Answer(Message, frozen=True, omit_defaults=True):
             return write_files(target.parent, render_csv_files(make_view(self), target.stem))
         return write_files(target, render_csv_files(make_view(self)))
 
-    def to_excel(self, path: str | Path) -> Path:
+    def to_excel(self, path: str | Path, *, labels: Mapping[str, Any] | None = None) -> Path:
         """Write an ``.xlsx`` workbook with one sheet per table, and return its path. The notes follow each table.
 
         Numbers have full precision, and a suppressed or undefined one is a dash. Every text is stored as a string, so Excel
-        neither evaluates nor converts it.
+        neither evaluates nor converts it. With ``labels``, such as ``plan.labels``, the tables are those of a paper.
 
         Raises:
             ConfigError: the file cannot be written.
         """
+        from hansa.presentation.exports.paper_view import prepare_for_paper
         from hansa.presentation.exports.workbook import render_workbook
         from hansa.presentation.exports.writing import write_file
 
-        return write_file(path, render_workbook(make_view(self)))
+        view = prepare_for_paper(self._label(labels), adds_estimates=True) if labels else make_view(self)
+        return write_file(path, render_workbook(view))
 
-    def to_latex(self, path: str | Path | None = None) -> str:
+    def to_latex(self, path: str | Path | None = None, *, labels: Mapping[str, Any] | None = None) -> str:
         """Return every table with its notes as LaTeX, for the packages booktabs and longtable; also write it to ``path``.
 
         Numbers have four significant digits. A model's table follows the short form that papers print, such as
         ``3.48 (2.11 to 5.75)``, which gets further decimals until the three numbers differ and show whether the interval
         excludes no effect. Special characters are escaped, and scripts other than Latin need XeLaTeX or LuaLaTeX.
+        ``labels``, such as ``plan.labels``, replace the names of variables.
 
         Raises:
             ConfigError: the file cannot be written.
         """
         from hansa.presentation.exports.latex import render_latex
+        from hansa.presentation.exports.paper_view import prepare_for_paper
         from hansa.presentation.exports.writing import write_file
 
-        latex = render_latex(make_view(self))
+        latex = render_latex(prepare_for_paper(self._label(labels)))
         if path is not None:
             write_file(path, latex.encode())
         return latex
 
-    def plot(self, path: str | Path | None = None) -> Figure:
+    def plot(self, path: str | Path | None = None, *, labels: Mapping[str, Any] | None = None) -> Figure:
         """Return the plots that suit the answer as one figure; also save it as the SVG, PDF or PNG file ``path``.
 
         A model or a meta-analysis gets a forest plot, a spline its curve, a balance table a Love plot, a validation a
@@ -209,7 +214,7 @@ class Answer(Message, frozen=True, omit_defaults=True):
 
         A survival curve has a step at every time that may be shown. On a coarse grid, straight lines join its estimates,
         because steps would overstate survival. An answer does not hold its query's settings, so only the figures of a
-        run and of ``hansa analyze`` take axis labels from them.
+        run and of ``hansa analyze`` take axis labels from them. ``labels`` are as for :meth:`to_latex`.
 
         Raises:
             ConfigError: the answer has nothing to plot, or the file cannot be written.
@@ -217,10 +222,15 @@ class Answer(Message, frozen=True, omit_defaults=True):
         from hansa.presentation.figure import make_figure
         from hansa.presentation.plots.choice import list_plots
 
-        figure = make_figure(list_plots(make_view(self), {}))
+        figure = make_figure(list_plots(self._label(labels), {}))
         if path is not None:
             figure.save(path)
         return figure
+
+    def _label(self, labels: Mapping[str, Any] | None) -> AnswerView:
+        from hansa.presentation.labelled_view import label_answer
+
+        return label_answer(make_view(self), {}, Labels.of(labels or {}))
 
     def _repr_html_(self) -> str:
         """Render the tables and plots for notebooks."""

@@ -14,9 +14,11 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from hansa.presentation.answer_view import CURVE, CURVE_PREFIX, AnswerView
+from hansa.presentation.answer_view import CURVE, CURVE_PREFIX, FULL_CURVE, LEVEL_COUNTS, TERM_ORDER, AnswerView
+from hansa.presentation.baseline_table import FORMATTED
 from hansa.presentation.effects import MODEL_KINDS, format_term
 from hansa.presentation.labels import Labels
+from hansa.presentation.model_layout import arrange_model
 from hansa.presentation.plots.choice import get_kind, get_part_query
 
 _KEEPS_ROWS: Final = (
@@ -36,16 +38,18 @@ def label_answer(answer: AnswerView, query: Mapping[str, Any], labels: Labels) -
     kind = answer.kind or get_kind(answer, query)
     tables = {}
     for name, table in answer.tables.items():
-        if answer.is_covariance(name) or table.kind in ("term_order", "level_counts"):
+        if answer.is_covariance(name) or table.kind in (TERM_ORDER, LEVEL_COUNTS):
             tables[name] = table
         elif table.kind == CURVE and table.rows:
             title, curve = _label_curve(name, table, labels)
             tables[name if title in tables else title] = curve
-        elif (kind, name) == ("table_one", "formatted"):
+        elif (kind, name) == ("table_one", FORMATTED):
             tables[name] = _rename_columns(replace(table, labels=labels), partial(_name_arm, labels))
         elif kind in MODEL_KINDS and not table.kind:
-            rows = _rename(table.rows, partial(_name_term, labels))
-            tables[name] = replace(table, rows=rows, labels=labels)
+            arranged = arrange_model(table)  # the order of its lines is recorded by their keys
+            rows = _rename(arranged.rows, partial(_name_term, labels))
+            further = {key: inner for key, inner in table.tables.items() if inner.kind != TERM_ORDER}
+            tables[name] = replace(arranged, tables=further, rows=rows, labels=labels)
         else:
             tables[name] = label_answer(table, get_part_query(answer, query, name), labels)
 
@@ -59,12 +63,14 @@ def _label_table(table: AnswerView, kind: str) -> AnswerView:
         table = replace(table, rows=_rename(table.rows, name_group if kind in _HAS_GROUPS else labels.name_line))
 
     if kind in _HAS_VARIABLES_AS_COLUMNS:
-        return _rename_columns(table, labels.name_line)
+        return _rename_columns(
+            table, lambda key: labels.name_with_unit(key) if key in labels else labels.name_in_sentence(key)
+        )
     if kind == "table_one":
         return _rename_columns(table, partial(_name_arm, labels))
     if kind in ("", "contingency"):
         return _rename_columns(table, lambda key: name_group(key) if " " in key else key)
-    if kind not in ("survival", "full_curve"):
+    if kind not in ("survival", FULL_CURVE):
         return table
 
     def name_statistic(key: str) -> str:

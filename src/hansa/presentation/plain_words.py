@@ -15,11 +15,12 @@ from typing import Final, final
 CHECK_CODING: Final = "; check how the column is coded there."
 """The end of a remark on a value of the plan that is rare or absent at some sites."""
 
-_VERBS: Final = "add|ask|check|choose|correct|end|extend|give|invite|leave|list|lower|merge|pass|raise|remove|set|take|upgrade|use|write"
+_VERBS: Final = "add|ask|check|choose|correct|end|exclude|extend|give|invite|leave|list|lower|merge|pass|raise|remove|set|take|upgrade|use|write"
 _ADVICE: Final = re.compile(
-    rf"(?:(?:to|for|if) [^,]+, )?(?:the nodes' owners can )?(?:{_VERBS}) (?!(?:is|are|was|has|have|of)\b)",
+    rf"(?:(?:to|for|if) [^,]+, )?(?:the nodes' owners can )?(?:{_VERBS}) (?!of |(?:\w+ ){{0,2}}(?:is|are|was|were|has|have) )",
     re.IGNORECASE,
 )
+"""The start of an imperative. If another verb follows closely, as in "Lower limits are hidden", it is none."""
 _VALUE: Final = r"""(?: ?= ?(?:"[^"]*"|\[[^]]*\]|\w+(?:\.\d+)?))"""
 _PHRASES: Final = {
     rf"\[policy[\w.]*\] \w+{_VALUE}?": "a site's policy",

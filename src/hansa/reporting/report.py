@@ -538,7 +538,8 @@ def _render_configuration(run: SavedRun) -> Markup:
     else:
         for key, value in query_settings.items():
             if value is not None:
-                rows[key.replace("_", " ").capitalize()] = facts.format_setting(value)
+                label = "Repeated query" if key == "query" else key.replace("_", " ").capitalize()
+                rows[label] = facts.format_setting(value)
 
     if query:
         rows["Minimum cell size"] = facts.get_min_rows(run)
@@ -548,7 +549,8 @@ def _render_configuration(run: SavedRun) -> Markup:
     rows["Submitted by"] = run.table("settings").get("owner")
     rows["Run ID"] = run.table("settings").get("run")
 
-    visible = {label: rows.pop(label, "") for label in ("Model", "Query", "Minimum cell size", "Data")}
+    unfolded = ("Query", "Minimum cell size", "Data") if query else ("Model", "Data")
+    visible = {label: rows.pop(label) for label in unfolded}
     return definition_list(visible) + collapsible("Main settings", definition_list(rows))
 
 
