@@ -50,7 +50,7 @@ def test_withheld_lists_failures_and_suppressed_cells() -> None:
 @pytest.mark.slow
 def test_aggregation_and_minimum_are_those_of_the_plan(tmp_path: Path) -> None:
     secure = simulate(tmp_path / "secure", AGES, min_rows=7)
-    assert "only their totals" in secure and "min_rows = 7" in secure
+    assert "only their totals" in secure and "fewer than 7 records" in secure
     assert "3 sites" in secure and "adults (age >= 45)" in secure
 
     plain = simulate(tmp_path / "plain", AGES, secure=False, min_rows=1)

@@ -21,6 +21,7 @@ from hansa.core.disclosure.rules import DisclosureRules
 from hansa.deployment.guard.policy.table import Policy
 from hansa.errors import PlanError
 from hansa.plan import parse
+from hansa.presentation.answer_html import render_for_report
 from hansa.presentation.answer_view import make_view
 from hansa.presentation.labels import Labels
 from hansa.presentation.plain_words import PlainWords
@@ -201,6 +202,25 @@ def test_labels_leave_the_definitions_alone_and_survive_a_round_trip():
 def test_invalid_label_is_rejected(line, message):
     with pytest.raises(PlanError, match=message):
         parse(PROTOCOL + line, {})
+
+
+def test_people_left_out_are_named_below_every_model():
+    model = analytics.Answer.of([], {}, remarks=["1 person is left out of this model."])
+    study = analytics.Answer.of([], {}, kind="study", tables={"crude": model, "adjusted": model})
+    page = render_for_report(make_view(study), {}, {}, words=PlainWords(5))
+    assert OpenPage(str(page)).text.count("1 person is left out") == 2
+
+
+@pytest.mark.slow
+def test_failed_analysis_gives_its_cause_in_words(tmp_path):
+    plan = hs.Plan(
+        Analysis(query=TableOne(("age",), by="ward"), min_rows=400), aggregation=hs.clip(1.0) | hs.secure_sum()
+    )
+    assert "min_rows" in str(hs.simulate(plan, hs.data.load(draw_sites()), folder=tmp_path, progress=False).error)
+
+    html = render_report(saved_run.read_run(tmp_path))
+    assert compile_settings().findall(OpenPage(html).text) == []
+    assert "too few rows" in OpenPage(html).text and "min_rows" in html
 
 
 def test_word_that_only_equals_a_variable_stays():

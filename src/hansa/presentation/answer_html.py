@@ -16,7 +16,7 @@ from hansa.presentation.answer_view import (
     TablePath,
 )
 from hansa.presentation.baseline_table import FORMATTED, make_baseline_table
-from hansa.presentation.effects import MODEL_KINDS, list_group_models, list_shown_remarks
+from hansa.presentation.effects import MODEL_KINDS, format_term, list_group_models, list_shown_remarks
 from hansa.presentation.html_blocks import EMPTY, paragraph, paragraphs, table
 from hansa.presentation.incomplete_answers import drop_gaps, select_gaps
 from hansa.presentation.model_layout import arrange_model
@@ -190,12 +190,14 @@ class _Page:
         blocks = []
         appendices = []
         for position, (name, further) in enumerate(_get_further_tables(answer).items(), 1):
-            title = self._labels.name_table((*path, name))
+            is_pooled_term = answer.kind == further.kind == "meta_analysis"
+            shown_name = self._labels.name_term(format_term(name)) if is_pooled_term else name
+            title = self._labels.name_table((*path, shown_name))
             if answer.is_covariance(name) or further.kind == CURVE:
                 appendices.append(render_macro("answer.html", "appendix", title, _render_cells(arrange_model(further))))
                 continue
 
-            if answer.kind == "table_one":  # its short form has the tests that matter
+            if answer.kind == "table_one":  # its short form has the lines and tests that matter
                 content = _render_cells(further) + paragraphs(further.remarks, "faint")
                 appendices.append(render_macro("answer.html", "appendix", title, content))
                 continue
@@ -203,7 +205,7 @@ class _Page:
             further_query = get_part_query(answer, query, name)
             charts = draw_table(further, further_query) if has_plots(answer, further) else []
             is_shown_above = bool(list_group_models(answer))
-            content = self.render_answer(further, further_query, (*path, name), charts, is_folded=is_shown_above)
+            content = self.render_answer(further, further_query, (*path, shown_name), charts, is_folded=is_shown_above)
 
             if answer.kind in COLLECTIONS and not path:
                 anchor = f"analysis-{position}" if self._has_links else None
@@ -214,11 +216,7 @@ class _Page:
 
 
 def _get_further_tables(answer: AnswerView) -> dict[str, AnswerView]:
-    return {
-        name: part
-        for name, part in answer.tables.items()
-        if (answer.kind, name) != ("table_one", FORMATTED) and part.kind not in DISPLAY_TABLES
-    }
+    return {name: part for name, part in answer.tables.items() if part.kind not in DISPLAY_TABLES}
 
 
 def _find_rare_values(collection: AnswerView) -> dict[str, list[str]]:

@@ -18,7 +18,7 @@ _FORMULA_TOKEN: Final = re.compile(
     r"""'[^']*'|"[^"]*"|(?P<name>`[^`]+`|[^\W\d][\w.]*+)(?!\(|\s*=[^=])(?:\[(?:T\.)?(?P<level>[^]]*)\])?|\[[^]]*\]|\w+"""
 )
 """A column's name with any level, or else a string, a function or a keyword, which is to be skipped."""
-_BEFORE_NAMES: Final = r"(?:\b(?:of|in|by|[Ff]or|whose|among|are|minus|lacks?|omits?) |criterion \")"
+_BEFORE_NAMES: Final = r"(?:\b(?:of|in|by|[Ff]or|whose|among|are|minus|without|lacks?|omits?) |criterion \")"
 _REMARK_WORDS: Final = frozenset(
     {"a", "rows", "people", "events", "sites", "fit", "weights", "means", "counts", "steps"}
 )

@@ -15,7 +15,7 @@ from typing import Final, final
 CHECK_CODING: Final = "; check how the column is coded there."
 """The end of a remark on a value of the plan that is rare or absent at some sites."""
 
-_VERBS: Final = "add|ask|check|choose|correct|end|exclude|extend|give|invite|leave|list|lower|merge|pass|raise|remove|set|take|upgrade|use|write"
+_VERBS: Final = "add|ask|check|choose|correct|end|exclude|extend|fit|give|invite|leave|list|lower|merge|pass|raise|remove|set|take|upgrade|use|write"
 _ADVICE: Final = re.compile(
     rf"(?:(?:to|for|if) [^,]+, )?(?:the nodes' owners can )?(?:{_VERBS}) (?!of |(?:\w+ ){{0,2}}(?:is|are|was|were|has|have) )",
     re.IGNORECASE,

@@ -5,7 +5,10 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable
-from typing import NamedTuple, final
+from typing import Final, NamedTuple, final
+
+_CHANGES_SCOPE: Final = re.compile(r"(?<!matrix is )left out|leaves out|excluded|restricted to|not adjusted|omits")
+"""A remark on whom or what an estimate lacks. A reference is easy to miss, so it stands in full below every table."""
 
 
 class Remark(NamedTuple):
@@ -37,7 +40,7 @@ class SharedRemarks:
 
     def place(self, text: str, title: str) -> Remark:
         """Return how a remark appears below the table of this title. Call it in the order of the page."""
-        if self._counts[text] < 2:
+        if self._counts[text] < 2 or _CHANGES_SCOPE.search(text):
             return Remark(text)
         if text in self._stated:
             return self._stated[text]

@@ -54,7 +54,7 @@ def _draw_bars(rows: Sequence[tuple[str, float]], format_value: Callable[[float]
         end = (max(0.0, lengths[row]), row)
         axes.annotate(format_value(value), end, (4, -4), textcoords="offset points", color=FAINT, annotation_clip=False)
 
-    label_rows(axes, [label for label, _ in rows], 24)
+    label_rows(axes, [label for label, _ in rows], 48)
     axes.set_xlim(left=min(0.0, *lengths))
     axes.set_xticks([])
     axes.spines["bottom"].set_visible(False)
@@ -120,7 +120,7 @@ def _draw_intervals(rows: Mapping[str, Sequence[float]], tooltips: Sequence[str]
     (dots,) = axes.plot(estimates, range(len(rows)), "o", color=BLUE)
     set_tooltips(dots, tooltips)
 
-    label_rows(axes, list(rows), 22)
+    label_rows(axes, list(rows), 48)
     axes.margins(x=0.1)
     axes.set_xlabel(make_label(x_label))
 

@@ -82,7 +82,7 @@ def label_rows(axes: Axes, names: Sequence[str], length: int) -> None:
 
 def draw_legend(axes: Axes, handles: Sequence[Artist], names: Sequence[str]) -> None:
     """Draw a legend above the axes, in as many columns as fit."""
-    labels = [make_label(name, 40) for name in names]
+    labels = [make_label(name, 60) for name in names]
     entry_width = 40 + max(map(estimate_width, labels))
     n_columns = max(1, int(axes.bbox.width / entry_width))
     axes.legend(handles, labels, loc="lower left", bbox_to_anchor=(0, 1), ncols=n_columns)
