@@ -191,6 +191,6 @@ def test_study_with_a_cohort_and_variables_needs_one_approval_at_each_hospital(r
     model = formula.logit("disease ~ age10 + sex + C(cp, Treatment(3)) + exang + oldpeak + reserve", rows)
     pooled = model.fit(disp=False)
 
-    # Two covariates have a small cell, so each coefficient is rounded at the first digit of its standard error.
-    expected = [round(pooled.params[name], -int(np.floor(np.log10(error)))) for name, error in pooled.bse.items()]
-    np.testing.assert_allclose(sorted(fitted.columns["coefficient"]), sorted(expected), rtol=1e-6)
+    # Two covariates have a small cell, which costs only the covariance matrix.
+    assert "covariance" not in fitted.tables
+    np.testing.assert_allclose(sorted(fitted.columns["coefficient"]), sorted(pooled.params), rtol=1e-6)
