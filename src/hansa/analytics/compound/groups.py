@@ -46,6 +46,10 @@ LEVELS: Final = "@levels"
 class ComparesGroups(Protocol):
     """A query that tests whether its answer differs between groups."""
 
+    def protect_groups(self, answer: Answer) -> Answer:
+        """Return the groups' answer without what would give one group's hidden numbers by subtraction."""
+        ...
+
     def compare_groups(self, answer: Answer, levels: Answer | None) -> Answer:
         """Return the groups' answer with those tests. ``levels`` is that of :class:`Levels`, or None for sites."""
         ...
@@ -216,6 +220,7 @@ def _combine_groups(query: Query, groups: Sequence[Group], outcomes: Outcomes, l
     if not isinstance(query, ComparesGroups):
         return answer
 
+    answer = query.protect_groups(answer)
     withheld = [label for label in labels if outcomes.may_be_withheld(label)]
     if withheld:
         return answer.with_remarks(

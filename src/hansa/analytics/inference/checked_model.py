@@ -128,11 +128,14 @@ class CheckedModel(ExcludingModel):
         """Return a round's result with whatever a subclass adds before the answer is protected."""
         return result
 
+    def protect_groups(self, answer: Answer) -> Answer:
+        """Return the answer of this model by group without the counts that would give those of a sparse group."""
+        return replace(answer, tables=level_counts.hide_complements(answer.tables, len(answer.rows)))
+
     def compare_groups(self, answer: Answer, levels: Answer | None) -> Answer:
         """Return the answer of this model by group with the tests of interaction."""
         from hansa.analytics.inference.interaction import add_interaction_tests
 
-        answer = replace(answer, tables=level_counts.hide_complements(answer.tables, len(answer.rows)))
         return add_interaction_tests(answer, self, levels)
 
     def _add_curves(self, answer: Answer, state: State) -> Answer:
