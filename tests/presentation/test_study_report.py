@@ -77,14 +77,15 @@ def test_rounded_model_has_few_rounded_points_and_no_extreme_value():
 
     models = {"sum": "died ~ ns(age, df=2) + ward", "product": f"died ~ {SPLINE} * ward"}
     answer = ask(Study({name: Regression(formula=text) for name, text in models.items()}), sites, defaults="0.5")
-    (curve,) = answer.tables["sum"].tables.values()  # the covariance is withheld
+    assert list(answer.tables["sum"].tables) == ["curve of age", "term_order"]  # the covariance is withheld
+    curve = answer.tables["sum"].tables["curve of age"]
     points, _ = read_points(curve)
 
     low, high = pd.concat(sites.values()).age.quantile([0.04, 0.96])
     assert len(points) == 7 and low < points[0] < points[-1] < high
     assert all(text.startswith("~") for name in curve.names for text in curve.texts[name])
     assert "marked points" in answer.tables["sum"].plot().svg
-    assert list(answer.tables["product"].tables) == ["curve of age at ward=a"]
+    assert list(answer.tables["product"].tables) == ["curve of age at ward=a", "term_order"]
 
 
 @pytest.mark.slow

@@ -19,9 +19,9 @@ def observe_table(outcome):
     numbers = np.concatenate([np.ravel(outcome.values), list(outcome.notes.values()), counts])
     text = repr((outcome.rows, re.sub(r"\d", "", " ".join(outcome.sentences)), np.isnan(numbers).tolist()))
 
-    # A covariance matrix would make the pairs too many, so only the tables of a compound query are read.
-    if outcome.kind in ("groups", "study"):
-        for table in outcome.tables.values():
+    # A covariance matrix would make the pairs too many, so only the tables of a compound query and counts are read.
+    for table in outcome.tables.values():
+        if outcome.kind in ("groups", "study") or table.kind == "level_counts":
             table_text, table_numbers = observe_table(table)
             text += table_text
             numbers = np.concatenate([numbers, table_numbers])

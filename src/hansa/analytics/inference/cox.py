@@ -508,7 +508,7 @@ class Cox(ClusteredModel):
         if n_times < np.count_nonzero(counts):
             arrays["merged"] = np.array(1)
             design = design.add_remarks(
-                f"The grid was merged into {n_times} times with at least min_rows events each, which ties more events."
+                f"The grid was merged into {n_times} times with at least min_rows events each."
                 ' The estimates are therefore approximate; a model with strata = "site" needs no grid.'
             )
 

@@ -91,7 +91,8 @@ def plot_quality(answer: AnswerView, _: Mapping[str, Any]) -> list[Chart]:
     """Plot every column but the total number of rows."""
     names = [name for name in answer.names if name != "rows"]
     return [
-        make_bars(f"Number of values: {name.replace('_', ' ')}", answer.rows, answer.get_column(name)) for name in names
+        make_bars(f"{name.replace('_', ' ').capitalize()} (number of values)", answer.rows, answer.get_column(name))
+        for name in names
     ]
 
 

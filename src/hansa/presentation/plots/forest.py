@@ -82,11 +82,7 @@ def plot_subgroups(answer: AnswerView, _: Mapping[str, Any]) -> list[Chart]:
     if not rows:
         return []
 
-    footer = (
-        ["Interaction: Wald test of equal coefficients in the groups with an estimate (Cochran's Q)."]
-        if answer.notes
-        else []
-    )
+    footer = ["Interaction: Wald test of equal coefficients in the groups (Cochran's Q)."] if answer.notes else []
     if ASSUMES_INDEPENDENT_GROUPS in answer.remarks:
         footer.append(ASSUMES_INDEPENDENT_GROUPS)
 

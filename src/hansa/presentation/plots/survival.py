@@ -64,12 +64,17 @@ def plot_survival(answer: AnswerView, settings: Mapping[str, Any]) -> list[Chart
 
     if len(prefixes) > STYLES:
         title += f", first {STYLES} groups"
-    groups = {
-        prefix: make_label(prefix.strip().removesuffix(",") or "all rows", _MAX_NAME_LENGTH)
-        for prefix in prefixes[:STYLES]
-    }
+    groups = {prefix: _name_group(prefix, settings.get("by")) for prefix in prefixes[:STYLES]}
     draw = partial(_draw, answer, kind, times, groups, str(settings.get("time", "time")))
     return [Chart(title, "; ".join(groups.values()), (_PLOT_WIDTH, _PLOT_HEIGHT), draw)]
+
+
+def _name_group(prefix: str, column: str | None) -> str:
+    """Return the name of a curve, such as ``stage: late``. The prefix of a group with a label ends in a comma."""
+    name = prefix.strip()
+    if column and name.startswith(f"{column} ") and not name.endswith(","):
+        name = f"{column}:{name.removeprefix(column)}"
+    return make_label(name.removesuffix(",") or "all rows", _MAX_NAME_LENGTH)
 
 
 def _draw(
