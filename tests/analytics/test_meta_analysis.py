@@ -169,9 +169,8 @@ def test_site_without_a_covariate_fits_the_rest_of_the_formula():
     rest = "log(days) ~ `bed days` + poly(x, 2, raw=TRUE) + C(ward, Treatment('b')) + ill + offset(y / 2)"
     model = Regression(formula=f"{rest} + ill * z", factors=("z",))
 
-    own_rows = rows[rows.hospital == "h0"]
-    expected = ask(Regression(formula=rest), own_rows)["coefficient"]
-    assert ask(omit_covariates(model, ["z"]), own_rows)["coefficient"] == pytest.approx(expected)
+    expected = ask(Regression(formula=rest), rows)["coefficient"]
+    assert ask(omit_covariates(model, ["z"]), rows)["coefficient"] == pytest.approx(expected)
 
     answer = ask(MetaAnalysis(model, terms=("bed days", "ill")), rows)
     assert list_pooled_sites(answer) == {"bed days": SITES, "ill": SITES[1:]}

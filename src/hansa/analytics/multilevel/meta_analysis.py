@@ -149,7 +149,8 @@ class MetaAnalysis(Selectable, CompoundQuery):
             tables[term] = self._pool_term(term, fits, coding).with_remarks(*remarks)
 
         models = {site_fit.site: site_fit.answer for site_fit in fits}
-        tables = {term: add_site_columns(table, term, models, len(outcomes.sites)) for term, table in tables.items()}
+        n_sites = SiteFits(self.site_model).count_sites_with_covariates(outcomes)
+        tables = {term: add_site_columns(table, term, models, n_sites) for term, table in tables.items()}
 
         pooled_tables = [table for table in tables.values() if table.rows]
         if not pooled_tables:

@@ -134,6 +134,11 @@ class SiteFits:
             raise self._build_refusal(withheld, outcomes)
         return fits, remarks
 
+    def count_sites_with_covariates(self, outcomes: Outcomes) -> int:
+        """Return the number of sites that have the values for some term, whether or not they have a fit."""
+        missing_by_site = [_list_flagged(outcomes, site.label, MISSING) for site in list_groups(SITE, outcomes.sites)]
+        return sum(omit_covariates(self.model, missing) is not None for missing in missing_by_site)
+
     def _build_refusal(self, withheld: Mapping[str, RunError], outcomes: Outcomes) -> DisclosureError:
         one_stage_model = 'a Cox model with strata = "site"'
         if isinstance(self.model, Regression):
