@@ -64,7 +64,7 @@ def _list_selected_row_sets(query: Selected, shard: Shard, by: tuple[str, ...], 
     narrowed = replace(shard, table=table.to_typed().narrow_cohort(query.criterion.name, is_selected))
 
     for row_set in list_row_sets(query.query, narrowed, by, weights):
-        yield dataclasses.replace(row_set, criteria=((query.criterion.expression, is_selected), *row_set.criteria))
+        yield dataclasses.replace(row_set, criteria=((query.criterion.expression.text, is_selected), *row_set.criteria))
 
 
 def _list_second_fit(query: MetaAnalysis, shard: Shard, by: tuple[str, ...], weights: str) -> Iterator[RowSet]:

@@ -68,7 +68,7 @@ def test_analyses_of_one_study_do_not_differ_in_the_patient(name):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SIBLINGS)
 def test_analyses_differ_in_the_patient_without_rounding(name, monkeypatch):
-    monkeypatch.setattr("hansa.analytics.disclosure.near_sums._Comparison.find_near", lambda *_: None)
+    monkeypatch.setattr("hansa.analytics.disclosure.near_sums.Comparison.find_near", lambda *_: None)
     assert recovers_secret(name)
 
 

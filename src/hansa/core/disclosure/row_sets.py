@@ -11,7 +11,6 @@ from typing import Final, final
 
 import numpy as np
 
-from hansa.core.expressions import Expression
 from hansa.core.rng import mix_bits
 from hansa.core.tensor import Array
 
@@ -39,7 +38,7 @@ class RowSet:
     selected: Array
     factors: tuple[str, ...] = ()
     weights: str = ""
-    criteria: tuple[tuple[Expression, Array], ...] = ()
+    criteria: tuple[tuple[str, Array], ...] = ()
 
 
 @final

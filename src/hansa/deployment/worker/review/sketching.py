@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from hansa.core.disclosure.row_sets import ContentSketcher, RowSet
 from hansa.core.examples import Shard
-from hansa.core.expressions import Expression, select_column
+from hansa.core.expressions import Expression, parse_expression, select_column
 from hansa.core.expressions.tree import Call, walk
 from hansa.core.protocol import get_protocol_facts
 from hansa.core.rng import mix_bits
@@ -68,14 +68,14 @@ def _sketch_cohorts(site: _Site, study: Study, cohort: Table, row_sets: Sequence
 
     by_criteria: dict[tuple[Definition, ...], list[RowSet]] = {}
     for row_set in row_sets:
-        criteria = tuple(Definition(where.text, where, written=where.text) for where, _ in row_set.criteria)
+        criteria = tuple(Definition(where, parse_expression(where), written=where) for where, _ in row_set.criteria)
         by_criteria.setdefault(criteria, []).append(row_set)
 
     parts = []
     for criteria, members in by_criteria.items():
         table = cohort
         for where, is_met in members[0].criteria:
-            table = table.narrow_cohort(where.text, is_met)
+            table = table.narrow_cohort(where, is_met)
         narrowed_study = dataclasses.replace(study, cohort=(*study.cohort, *criteria))
         parts.append(_Cohort(site, narrowed_study, table).sketch(members))
 
