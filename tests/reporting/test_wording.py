@@ -220,7 +220,7 @@ def test_failed_analysis_gives_its_cause_in_words(tmp_path):
 
     html = render_report(saved_run.read_run(tmp_path))
     assert compile_settings().findall(OpenPage(html).text) == []
-    assert "too few rows" in OpenPage(html).text and "min_rows" in html
+    assert "no value in 400 rows" in OpenPage(html).text and "min_rows" in html
 
 
 def test_word_that_only_equals_a_variable_stays():
