@@ -9,6 +9,7 @@ from __future__ import annotations
 from hansa.core.protocol import get_protocol_facts
 from hansa.core.query_facts.lookup import get_query_facts
 from hansa.core.study import Definition
+from hansa.core.study.definitions import parse_criterion
 from hansa.plan.plan import Plan
 
 
@@ -35,7 +36,7 @@ def list_query_criteria(plan: Plan) -> tuple[Definition, ...]:
     protocols = [plan.protocol, *(analysis for analysis, _ in plan.protocol.list_analyses(plan.aggregation))]
     queries = [query for protocol in protocols for query in get_protocol_facts(protocol).analysis.list_subqueries()]
     criteria = {get_query_facts(query).criterion for query in queries}
-    return tuple(sorted(filter(None, criteria), key=lambda criterion: criterion.name))
+    return tuple(parse_criterion(text) for text in sorted(filter(None, criteria)))
 
 
 def has_queries(plan: Plan) -> bool:

@@ -51,7 +51,7 @@ def derive_query_facts(query: object) -> QueryFacts:
         group_column=_read_name(query, "by"),
         treatment_column=_read_name(query, "treatment"),
         weight_column=_read_name(query, "weights"),
-        criterion=getattr(query, "where_criterion", None),
+        criterion=_read_name(getattr(query, "where_criterion", None), "name"),
         list_covariates=list_covariates,
         is_linear_model=list_covariates is not None and _read_name(query, "family") == "linear",
         may_cluster=hasattr(query, "cluster"),

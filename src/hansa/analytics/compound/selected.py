@@ -12,9 +12,9 @@ from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
 from hansa.analytics.query import Answer, Query
 from hansa.analytics.table import Table
 from hansa.config.schema import SHARED
-from hansa.core.expressions import parse_expression
 from hansa.core.query_facts.record import QueryFacts
 from hansa.core.study import Definition, find_exclusions
+from hansa.core.study.definitions import parse_criterion
 from hansa.core.table import IN_COHORT
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
@@ -40,13 +40,13 @@ class Selectable(Query):
             return None
 
         try:
-            expression = parse_expression(self.where)
+            return parse_criterion(self.where)
         except ConfigError as error:
             raise ConfigError(f"{type(self).__name__}.where: {error}") from None
-        return Definition(expression.text, expression, written=expression.text)
 
     def facts(self) -> QueryFacts:
-        return replace(super().facts(), criterion=self.where_criterion)
+        criterion = self.where_criterion
+        return replace(super().facts(), criterion=None if criterion is None else criterion.name)
 
     def resolve(self) -> Query:
         criterion = self.where_criterion
@@ -70,7 +70,9 @@ class Selected(CompoundQuery):
     criterion: Definition
 
     def facts(self) -> QueryFacts:
-        return replace(super().facts(), further_columns=self.criterion.expression.columns, criterion=self.criterion)
+        return replace(
+            super().facts(), further_columns=self.criterion.expression.columns, criterion=self.criterion.name
+        )
 
     def find_rows(self, table: Table) -> Array:
         """Return the mask of the rows that meet the criterion.

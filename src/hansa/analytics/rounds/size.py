@@ -53,7 +53,7 @@ def _list_terms(
     """Yield each derived term with its stored columns. ``factors`` are the enclosing weights, conditions and groups."""
     facts = get_query_facts(query)
     if facts.criterion is not None:
-        factors += (facts.criterion.name,)
+        factors += (facts.criterion,)
     if facts.weight_column is not None:
         factors += (facts.weight_column,)
     if facts.group_column is not None and fold_name(facts.group_column) in sources:

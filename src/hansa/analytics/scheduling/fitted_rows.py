@@ -58,7 +58,7 @@ def _list_selections(study: Study, analysis: str) -> set[tuple[str, str]]:
     for query in walk_queries(study.analyses[analysis]):
         criterion = get_query_facts(query).criterion
         if criterion is not None:
-            selections.add(("where", criterion.name))
+            selections.add(("where", criterion))
         if isinstance(query, Weighted) and query.column not in study.variables:
             selections.add(("weights", query.column))
     return selections

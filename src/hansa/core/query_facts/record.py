@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, final
 
 if TYPE_CHECKING:
-    from hansa.core.study import Definition
     from hansa.core.tensor import Array
 
 
@@ -30,7 +29,7 @@ class QueryFacts:
         group_column: the column by whose values the answer is divided; None if there is none.
         treatment_column: the column whose arms the query compares; None if there is none.
         weight_column: the column that the query's setting ``weights`` names; None if there is none.
-        criterion: the query's setting ``where``, parsed; None if there is none. The policy treats it like one of the cohort.
+        criterion: the canonical text of the query's ``where``; None if there is none. The policy treats it like one of the cohort.
         list_covariates: returns the columns that a model's terms read; None if the query fits no model.
         list_centred_covariates: returns, for the last state of a fit, those whose sums only an intercept gives away.
         is_linear_model: whether that model is linear, so that its coefficients can be solved for the sums behind them.
@@ -49,7 +48,7 @@ class QueryFacts:
     group_column: str | None = None
     treatment_column: str | None = None
     weight_column: str | None = None
-    criterion: Definition | None = None
+    criterion: str | None = None
     list_covariates: Callable[[], Sequence[str]] | None = None
     list_centred_covariates: Callable[[Mapping[str, Array]], Sequence[str]] | None = None
     is_linear_model: bool = False

@@ -82,6 +82,16 @@ def parse_definitions(table: object, place: str, note: Note, *, max_entries: int
     return tuple(definitions)
 
 
+def parse_criterion(text: str) -> Definition:
+    """Return a query's ``where`` as a criterion, whose name is its canonical text.
+
+    Raises:
+        ConfigError: the text is no valid expression.
+    """
+    expression = parse_expression(text)
+    return Definition(expression.text, expression, written=expression.text)
+
+
 def fold_name(name: str) -> str:
     """Return the key under which names are equal if they differ only in case or whitespace, as column names do."""
     return " ".join(name.casefold().split())

@@ -14,12 +14,12 @@ from msgspec.structs import replace
 
 from hansa.core.disclosure.row_sets import ContentSketcher, RowSet
 from hansa.core.examples import Shard
-from hansa.core.expressions import Expression, parse_expression, select_column
+from hansa.core.expressions import Expression, select_column
 from hansa.core.expressions.tree import Call, walk
 from hansa.core.protocol import get_protocol_facts
 from hansa.core.rng import mix_bits
 from hansa.core.study import Definition, Study, select_cohort
-from hansa.core.study.definitions import fold_name
+from hansa.core.study.definitions import fold_name, parse_criterion
 from hansa.core.study.selection import add_variables
 from hansa.core.table import IN_COHORT, Column, Table
 from hansa.core.tensor import Array
@@ -68,7 +68,7 @@ def _sketch_cohorts(site: _Site, study: Study, cohort: Table, row_sets: Sequence
 
     by_criteria: dict[tuple[Definition, ...], list[RowSet]] = {}
     for row_set in row_sets:
-        criteria = tuple(Definition(where, parse_expression(where), written=where) for where, _ in row_set.criteria)
+        criteria = tuple(parse_criterion(where) for where, _ in row_set.criteria)
         by_criteria.setdefault(criteria, []).append(row_set)
 
     parts = []
