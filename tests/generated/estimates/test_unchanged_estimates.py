@@ -34,7 +34,7 @@ def test_no_estimate_is_changed(number):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("design", "max_share"), [("pooled", 0.15), ("meta", 0.4), ("subgroups", 0.4)])
+@pytest.mark.parametrize(("design", "max_share"), [("pooled", 0.05), ("meta", 0.2), ("subgroups", 0.2)])
 def test_most_studies_get_their_main_result(design, max_share):
     """The test above would pass if every model were hidden or refused."""
     numbers = range(DESIGNS.index(design), STUDIES, len(DESIGNS))[:40]
