@@ -111,8 +111,9 @@ def _draw(
 
 def _choose_style(answer: AnswerView, kind: _Curve, prefixes: Sequence[str]) -> tuple[bool, str]:
     """Return whether the curves are drawn as steps, and the note on what that simplifies."""
-    if FULL_CURVE in answer.tables:
-        return True, " ".join(answer.tables[FULL_CURVE].remarks)
+    full_curve = answer.tables.get(FULL_CURVE, answer)
+    if set(full_curve.rows) - set(answer.rows):
+        return True, " ".join(full_curve.remarks)
     if all(_has_events_only_at_its_times(answer, kind, prefix) for prefix in prefixes):
         return True, ""
     if len(answer.rows) > _MAX_MARKERS:
@@ -147,7 +148,7 @@ def _draw_numbers_at_risk(
     tick_times = [times[column] for column in columns]
     are_columns_ticks = len(columns) > 1 and (has_few_times or set(tick_times) <= set(round_times))
     if are_columns_ticks:
-        tick_times += [time for time in round_times if time > times[-1] + (end - start) / 10]
+        tick_times += [time for time in round_times if time > times[-1] + (end - start) / 14]
     else:
         tick_times = round_times
         table = [("at time", times), *table]
