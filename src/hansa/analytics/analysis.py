@@ -47,10 +47,10 @@ from hansa.analytics.attrition import Attrition
 from hansa.analytics.compound.query import CompoundQuery
 from hansa.analytics.disclosure import output_checks
 from hansa.analytics.disclosure.footprints import Footprint, derive_key
-from hansa.analytics.disclosure.near_counts import protect_near_sums
 from hansa.analytics.disclosure.near_sums import Outcome
 from hansa.analytics.disclosure.output_checks import POSITION, PublicState
 from hansa.analytics.inference.model_output import drop_exact
+from hansa.analytics.inference.near_counts import protect_near_sums
 from hansa.analytics.noise import Noise
 from hansa.analytics.query import Answer, Query, State, Sums
 from hansa.analytics.rounds import party, server

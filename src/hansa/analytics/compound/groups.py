@@ -16,7 +16,6 @@ from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
 from hansa.analytics.compound.selected import Selectable
 from hansa.analytics.factors.labels import Label, encode_levels, format_level
 from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design, FactorQuery
-from hansa.analytics.inference.level_counts import hide_complements
 from hansa.analytics.query import Answer, Query, Reveals, State, Sums
 from hansa.analytics.table import SITE, SITE_ALIAS, Table
 from hansa.config.settings import coerce_fields
@@ -213,7 +212,7 @@ class PerSite(Selectable, CompoundQuery):
 def _combine_groups(query: Query, groups: Sequence[Group], outcomes: Outcomes, levels: Answer | None) -> Answer:
     """Return the table of the groups' sizes, with each group's own answer among its ``tables``."""
     labels = [group.label for group in groups]
-    tables = hide_complements(outcomes.collect(labels), len(labels))
+    tables = outcomes.collect(labels)
     sizes = [count_rows_used(table) for table in tables.values()]
     answer = Answer.of(
         labels, {"rows": sizes}, kind="groups", tables=tables, remarks=outcomes.describe_failures(labels)

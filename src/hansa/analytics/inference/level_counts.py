@@ -6,7 +6,7 @@ all or not at all. They are left out if
 - one of them, or a number of people without the event, is small;
 - some of its levels have nearly the same people as some levels of an earlier variable;
 - the model is one of several groups or sites, and they would complete another's hidden counts to a total;
-- they nearly equal the sums of another analysis (see :mod:`hansa.analytics.disclosure.near_counts`).
+- they nearly equal the sums of another analysis (see :mod:`hansa.analytics.inference.near_counts`).
 """
 
 from __future__ import annotations
