@@ -162,6 +162,11 @@ def test_smaller_cox_model_may_have_only_a_redundant_column():
     np.testing.assert_allclose(*(answer.tables["likelihood ratio tests"].values for answer in answers), rtol=1e-6)
 
 
+def test_validation_says_whom_its_fits_leave_out():
+    answer = ask(an.Validation(MODELS["logistic"]("troponin"), folds=2))
+    assert "1 person is left out of one or more of the folds' fits" in " ".join(answer.sentences)
+
+
 def test_model_is_rounded_beside_a_mean_that_includes_her():
     answer = ask(an.Study({"model": MODELS["linear"]("troponin"), "mean": an.Statistics(("score",))}))
     assert all(answer.tables["model"].get_texts("coefficient"))

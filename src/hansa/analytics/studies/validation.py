@@ -23,6 +23,7 @@ from hansa.analytics.compound.query import CompoundQuery, Inputs, Outcomes, Part
 from hansa.analytics.compound.selected import Selectable, Selected
 from hansa.analytics.factors.labels import encode_levels
 from hansa.analytics.fit import Fit
+from hansa.analytics.inference.excluding_model import describe_excluded_people
 from hansa.analytics.inference.model_output import get_exact, list_shown
 from hansa.analytics.inference.regression import Regression
 from hansa.analytics.performance.query import Performance
@@ -231,6 +232,8 @@ class Validation(Selectable, CompoundQuery):
                 remarks.append(
                     f"The rows of {label} have no predictions, because the fit without them failed: {cause}."
                 )
+            else:
+                remarks += describe_excluded_people(outcomes[_FIT + label], "one or more of the folds' fits")
         remarks += outcomes.describe_failures(labels)
         if any(_FIT + label in outcomes.failures for label in labels):
             remarks.append(f"The row '{_ALL}' covers only the folds that have predictions.")
