@@ -5,7 +5,7 @@ import pandas as pd
 import pytest
 
 from hansa.analytics import Cox
-from tests.analytics.test_model_cells import SITES, ask
+from tests.analytics.sparse_trial import SITES, ask
 
 pytestmark = pytest.mark.slow
 

@@ -8,7 +8,7 @@ from hansa.analytics.disclosure.footprints import FootprintLayout
 from hansa.analytics.rounds.setup import QuerySetup
 from hansa.core.wire_features import Peers
 from tests.analytics import simulation
-from tests.analytics.test_model_cells import CHECKED, PER_SITE, TRUSTED, ask, draw_trial, in_both_profiles, logistic
+from tests.analytics.sparse_trial import CHECKED, PER_SITE, TRUSTED, ask, draw_trial, in_both_profiles, logistic
 
 pytestmark = pytest.mark.slow
 

@@ -6,9 +6,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-import hansa as hs
 from hansa.analytics import (
-    Analysis,
     Correlation,
     Cox,
     GroupComparison,
@@ -25,41 +23,8 @@ from hansa.analytics.rounds.setup import QuerySetup
 from hansa.core.wire_features import Peers, WireFeature
 from hansa.errors import HansaError
 from hansa.privacy.threat_models import Situation, find_threat_model
-from tests.generated.disclosure.hospitals import POLICY, SITES, change_rules, simulate_at_nodes
-
-CHECKED = replace(POLICY, min_rows=5, profile="checked")
-TRUSTED = replace(CHECKED, profile="trusted")
-PER_SITE = replace(CHECKED, per_site_output=True)
-ROWS = 600
-in_both_profiles = pytest.mark.parametrize("policy", [CHECKED, TRUSTED], ids=["checked", "trusted"])
-
-
-def draw_trial(frail_events=2):
-    """Return a trial in which 60 frail patients, who are those of the ward "d", have this many events."""
-    rng = np.random.default_rng(0)
-    index = np.arange(ROWS)
-    is_frail = index < 60
-    return pd.DataFrame(
-        {
-            "hospital": np.array(SITES)[index % 3],
-            "arm": index % 2,
-            "frail": 1 * is_frail,
-            "ward": np.where(is_frail, "d", rng.choice(["a", "b", "c"], ROWS, p=[0.4, 0.4, 0.2])),
-            "age": rng.normal(60, 10, ROWS),
-            "days": rng.integers(1, 300, ROWS),
-            "bleed": 1 * np.where(is_frail, index < frail_events, rng.random(ROWS) < 0.3),
-        }
-    )
-
-
-def ask(query, frame, policy=CHECKED, *, is_secure=True, **options):
-    tables = {name: rows.drop(columns="hospital") for name, rows in frame.groupby("hospital")}
-    plan = hs.Plan(Analysis(query=query), aggregation=hs.clip(1.0) | hs.secure_sum() if is_secure else hs.mean())
-    return simulate_at_nodes(plan, hs.data.load(tables, **options), policy).raise_if_failed().results["server"]
-
-
-def logistic(formula, **settings):
-    return Regression(formula=formula, family="logistic", **settings)
+from tests.analytics.sparse_trial import CHECKED, PER_SITE, ROWS, TRUSTED, ask, draw_trial, in_both_profiles, logistic
+from tests.generated.disclosure.hospitals import SITES, change_rules
 
 
 def fit_pooled(formula, frame):

@@ -6,7 +6,7 @@ from hansa.analytics import MetaAnalysis, Regression
 from hansa.presentation.answer_view import make_view
 from hansa.reporting.methods.estimators import describe_risk_ratios
 from tests.analytics.simulation import ask
-from tests.analytics.test_model_cells import draw_trial
+from tests.analytics.sparse_trial import draw_trial
 
 pytestmark = pytest.mark.slow
 TRIAL = draw_trial(20).rename(columns={"arm": "aspirin", "age": "lactate"})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from typing import Final
 
@@ -9,11 +10,21 @@ from hansa.errors import join_names
 
 INCOMPLETE: Final = "The answer is incomplete"
 """The start of such a remark."""
+_OMISSION: Final = re.compile(r"\d+ (?:person is|people are) left out|is left out for| is not adjusted for ")
 
 
 def select_gaps(remarks: Iterable[str]) -> list[str]:
     """Return the remarks that stand above a table."""
     return [remark for remark in remarks if remark.startswith(INCOMPLETE)]
+
+
+def states_omission(remark: str) -> bool:
+    """Return whether a remark says which sites, people or covariates an estimate lacks.
+
+    >>> states_omission("2 people are left out of this model for an extreme or rare value of troponin.")
+    True
+    """
+    return remark.startswith(INCOMPLETE) or _OMISSION.search(remark) is not None
 
 
 def drop_gaps(remarks: Iterable[str]) -> list[str]:

@@ -24,7 +24,7 @@ from hansa.plan import Plan
 from hansa.plan.deadlines import find_deadline, has_default_deadline
 from hansa.plan.queries import only_queries
 from hansa.presentation.answer_view import COLLECTIONS, AnswerView, format_path
-from hansa.presentation.incomplete_answers import INCOMPLETE
+from hansa.presentation.incomplete_answers import states_omission
 from hansa.presentation.plain_words import CHECK_CODING, drop_advice
 from hansa.simulation.engine.scheduler import Failure
 from hansa.simulation.estimates import list_estimates
@@ -250,7 +250,7 @@ def _list_answer_losses(answer: AnswerView) -> Iterator[str]:
             for remark in table.remarks:
                 if remark.endswith(CHECK_CODING):
                     to_check.setdefault(remark, []).append(name)
-                elif _MIN_ROWS in remark or remark.startswith(INCOMPLETE):
+                elif _MIN_ROWS in remark or states_omission(remark):
                     changed.setdefault(remark, []).append(name)
                 elif drop_advice(remark) != remark:  # the report folds the advice away
                     to_check.setdefault(remark, []).append(name)

@@ -50,7 +50,7 @@ def ask(query, rows, **settings):
     return simulate_at_nodes(plan, hs.data.load(tables), NEW_NODE).raise_if_failed().results["server"]
 
 
-def assert_equals_metafor(answer, rows, model=GLM, tolerance=0.051):
+def assert_equals_metafor(answer, rows, model=GLM, tolerance=0.0051):
     expected = run_r(POOL % model, rows=rows)
     np.testing.assert_allclose(answer.columns["coefficient"][-3:], expected["estimates"], atol=tolerance)
     np.testing.assert_allclose(answer.columns["standard_error"][-3:], expected["errors"], atol=tolerance)
@@ -68,15 +68,6 @@ def test_a_sparse_site_is_pooled_and_hidden_with_another(model, in_r):
     assert_equals_metafor(answer, rows, in_r)
     assert list_hidden(answer) == ["h0", "h2"]
     assert np.isnan(answer["weight"]["h2"]) and "h2" not in " ".join(answer.sentences)
-
-
-def test_the_table_is_the_same_for_another_hidden_count():
-    query = MetaAnalysis(Regression(formula="died ~ arm", family="logistic"))
-    first = ask(query, draw_trial((20, 19), (18, 18), (5, 3)))
-    second = ask(query, draw_trial((19, 18), (18, 18), (6, 4)))
-
-    np.testing.assert_array_equal(first.values, second.values)
-    assert first.notes == second.notes
 
 
 def test_an_infinite_estimate_gets_no_weight_although_its_robust_error_is_small():

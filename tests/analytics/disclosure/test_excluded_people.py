@@ -212,3 +212,8 @@ def test_model_is_refused_if_a_machine_cannot_leave_people_out(monkeypatch):
         Peers, "support", lambda peers, feature: feature is not WireFeature.EXCLUDED_PEOPLE and support(peers, feature)
     )
     assert "once all machines have release 0.6" in run(MODELS["linear"]("age + troponin")).cause
+
+
+def test_the_forest_plot_says_whom_the_model_leaves_out():
+    answer = ask(an.Regression(formula="score ~ treated + troponin"))
+    assert "1 person is left out" in answer.plot().svg

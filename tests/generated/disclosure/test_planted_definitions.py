@@ -13,7 +13,7 @@ import pandas as pd
 import pytest
 
 from hansa.analytics import Answer, GroupComparison, Regression, Statistics
-from tests.deployment.guard.histories import History
+from tests.generated.disclosure.approved_requests import ask_approved, for_all_worlds, has_concern
 from tests.generated.disclosure.definition_attempts import PAIRS, QUESTIONS, SINGLES, Request, in_cohort, of_variable
 from tests.generated.disclosure.hospitals import POLICY, ask, change_rules, make_tables
 from tests.generated.disclosure.leak_oracle import REFUSALS, WORLDS, find_leak, observe
@@ -31,24 +31,6 @@ SINGLE_CASES += [(name, *setting) for name, setting in zip(SINGLES, cycle(OTHER_
 PAIR_CASES = [(name, layout) for name in PAIRS for layout in ("plain", "visits")]
 
 
-def ask_approved(request, world=0, secrets=0, layout="plain", aggregation="secure"):
-    """Return the outcome of a request that the owners have approved."""
-    policy = change_rules(POLICY, scope="site") if aggregation == "site" else POLICY
-    return ask(request.query, world, secrets, layout, aggregation != "mean", policy, **request.study)
-
-
-def has_concern(request, earlier, world, secrets, layout):
-    """Return whether any site holds a request for its owner, after the ``earlier`` requests were answered."""
-    options = {"person": "mrn"} if layout == "visits" else {}
-    for frame in make_tables(world, secrets, layout).values():
-        with History(frame, POLICY, **options) as history:
-            for each in (*earlier, request):
-                history.ask(each.query, **each.study)
-            if history.was_held:
-                return True
-    return False
-
-
 def ask_in_turn(requests, world, secrets, layout, *, checks_history=True):
     """Return what unattended nodes give for several requests: the sums behind all their means, or the first refusal."""
     sums = []
@@ -62,10 +44,6 @@ def ask_in_turn(requests, world, secrets, layout, *, checks_history=True):
         sums += (np.array(outcome.columns["count"]) * outcome.columns["mean"]).tolist()
 
     return Answer.of([str(index) for index in range(len(sums))], {"sum": sums})
-
-
-def for_all_worlds(ask_in_world):
-    return [[ask_in_world(world, secrets) for world in WORLDS] for secrets in (0, 1)]
 
 
 def switch_off_study_rules(monkeypatch):

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 from hansa.analytics import Answer, GroupComparison, ModelVariable, Regression, Statistics, Study
+from tests.generated.disclosure.approved_requests import ask_approved, for_all_worlds, has_concern
 from tests.generated.disclosure.definition_attempts import PAIRS, SINGLES, Request
 from tests.generated.disclosure.hospitals import PLANTED_SECRETS, ask
 from tests.generated.disclosure.leak_oracle import WORLDS, find_leak
-from tests.generated.disclosure.test_planted_definitions import ask_approved, for_all_worlds, has_concern
 
 pytestmark = pytest.mark.filterwarnings("ignore:at site .* never equals")
 

@@ -95,9 +95,8 @@ class Census:
         # If empty cells are hidden, a site with one usable row must look like a site with none.
         min_people = rules.min_rows if rules.hide_empty_cells else 1
         if table.checker is not None and table.checker.is_small_site(table) and not judges_locally:
-            min_people = (
-                0  # it has joined the sum, and must neither look absent nor tell whether its few rows are usable
-            )
+            # The site has joined the sum, and must neither look absent nor tell whether its few rows are usable.
+            min_people = 0
 
         is_shown = ~withheld
         return {

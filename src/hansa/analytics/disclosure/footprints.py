@@ -22,7 +22,6 @@ from msgspec.structs import replace
 
 from hansa.analytics.factors.labels import encode_levels, factorize
 from hansa.analytics.factors.query import FactorQuery
-from hansa.analytics.inference.newton import INTERCEPT
 from hansa.analytics.query import Answer, Query, State, Sums, get_weights
 from hansa.analytics.table import SITE, SITE_ALIAS, Label, Table
 from hansa.analytics.vectors import Shapes
@@ -33,6 +32,7 @@ from hansa.core.query_facts.lookup import get_query_facts
 from hansa.core.query_facts.record import QueryFacts
 from hansa.core.rng import mix_bits
 from hansa.core.tensor import Array
+from hansa.presentation.effects import INTERCEPT
 
 THREAT_MODEL: Final = ThreatModel(
     "The server learns how many people are behind each sum of a run, and in about how many two of them differ. In a set of"

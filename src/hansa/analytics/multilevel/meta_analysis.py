@@ -49,7 +49,8 @@ from hansa.errors import ConfigError, RunError, nearest
 
 THREAT_MODEL: Final = ThreatModel(
     "The server sees each site's whole fit, with the sums of every step, and not only the terms that are pooled. It also"
-    " learns which covariates a site lacks.",
+    " learns which covariates a site lacks. The pooled estimates include hidden sites, whose counts a reader may find by"
+    " trying all possible ones.",
     extends="hansa.analytics.compound.groups",
 )
 
@@ -243,7 +244,7 @@ class MetaAnalysis(Selectable, CompoundQuery):
 
         model = self._regression
         ratio = "hazard_ratio" if isinstance(model, Cox) else _RATIO_BY_FAMILY.get(model.family, "")
-        table = _tabulate(term, rows, ratio, is_coarse=bool(hidden)).with_remarks(*remarks)
+        table = _tabulate(term, rows, ratio).with_remarks(*remarks)
         if hidden:
             table = _hide_sites(table, list(rows), hidden)
 
@@ -262,7 +263,7 @@ def _hide_sites(table: Answer, sites: Sequence[str], sparse_sites: Sequence[str]
     columns = hide_lines(table, labels).columns | {"rows": table.columns["rows"]}
     return replace(table, values=list(columns.values())).with_remarks(
         f"The lines of {len(labels)} sites are hidden, because some would describe very few people. The pooled estimates"
-        " include them, and are accurate to a quarter of a standard error. Weights and heterogeneity are approximate."
+        " include them."
     )
 
 
@@ -317,7 +318,7 @@ def _merge_remarks(fits: Sequence[SiteFit]) -> list[str]:
     ]
 
 
-def _tabulate(term: str, sites: Mapping[str, Mapping[str, float]], ratio: str, *, is_coarse: bool) -> Answer:
+def _tabulate(term: str, sites: Mapping[str, Mapping[str, float]], ratio: str) -> Answer:
     """Return the table of one term, given each site's row, and the name of the coefficient's exponential if it has one."""
     errors = np.array([row["standard_error"] for row in sites.values()])
     is_finite = np.isfinite(errors)
@@ -330,14 +331,6 @@ def _tabulate(term: str, sites: Mapping[str, Mapping[str, float]], ratio: str, *
     ]
     pooled = [pooling.pool(estimates, variances, tau2) for tau2 in between_variances]
     q = compute_q(estimates, variances)
-
-    if is_coarse:
-        q = float(round(q))
-        decimals = -math.floor(math.log10(np.median(variances)))  # a smaller tau^2 hardly changes a weight
-        between_variances = [round(tau2, decimals) for tau2 in between_variances]
-        pooled = [
-            pooling.coarsen(result, variances, tau2) for result, tau2 in zip(pooled, between_variances, strict=True)
-        ]
     reml = pooled[-1]
 
     pooled_estimates = np.array([result.estimate for result in pooled])

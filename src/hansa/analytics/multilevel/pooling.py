@@ -22,8 +22,6 @@ from hansa.core.tensor import Array
 
 _GRID_POINTS: Final = 400
 _BISECTIONS: Final = 60
-_MAX_STEP: Final = 0.5
-"""The largest unit of a coarse estimate, in standard errors."""
 
 
 class Pooled(NamedTuple):
@@ -95,22 +93,3 @@ def estimate_reml(estimates: Array, variances: Array) -> float:
         else:
             high = middle
     return low
-
-
-def coarsen(pooled: Pooled, variances: Array, tau2: float) -> Pooled:
-    """Return a pooled estimate whose digits do not give back a hidden site's counts. ``tau2`` is already rounded.
-
-    Counts are integers, so a reader can try them all, and every number that is rounded on its own rules some out. Only the
-    estimate, its standard error and Hartung and Knapp's margin are therefore rounded, and the rest follows from them.
-    """
-    error = float(f"{pooled.standard_error:.2g}")
-    unit = 10.0 ** math.floor(math.log10(error * _MAX_STEP))
-    step = max((factor * unit for factor in (2, 5) if factor * unit <= error * _MAX_STEP), default=unit)
-
-    return Pooled(
-        estimate=step * round(pooled.estimate / step),
-        standard_error=error,
-        weights=error**2 / (variances + tau2),
-        hartung_knapp_margin=2 * step * math.ceil(pooled.hartung_knapp_margin / (2 * step)),
-        prediction_margin=compute_critical_t(len(variances) - 2) * math.sqrt(tau2 + error**2),
-    )

@@ -6,6 +6,7 @@ The row labels are on the left, the intervals in the middle, and the numbers on 
 from __future__ import annotations
 
 import math
+import textwrap
 from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import accumulate
@@ -23,7 +24,9 @@ from hansa.presentation.effects import (
     name_ratio,
     name_scale,
 )
+from hansa.presentation.incomplete_answers import states_omission
 from hansa.presentation.number_formats import DASH, format_decimals, format_estimate, state_p_value
+from hansa.presentation.plain_words import drop_advice
 from hansa.presentation.plots.chart import (
     BLUE,
     Chart,
@@ -42,6 +45,7 @@ if TYPE_CHECKING:
 
 _MAX_ROWS: Final = 100
 _MAX_LABEL_LENGTH: Final = 72
+_NOTE_WIDTH: Final = 100
 _PLOT_WIDTH: Final = 250
 _ROW_HEIGHT: Final = 20
 _APPROXIMATE: Final = "The estimates are therefore approximate"
@@ -153,6 +157,15 @@ def _explain_protection(answer: AnswerView, rows: Sequence[_Row]) -> list[str]:
         notes.append(f"{DASH} Hidden to protect individuals, or not available.")
     if any(_APPROXIMATE in remark for remark in answer.remarks):
         notes.append("The estimates are approximate, because event times were merged to protect individuals.")
+
+    remarks = list(answer.remarks)
+    if answer.kind == "groups":
+        for group, model in answer.tables.items():
+            remarks += [f"{answer.labels.name_line(group)}: {remark}" for remark in model.remarks]
+
+    for remark in filter(states_omission, remarks):
+        sentence = answer.labels.name_in_sentence(drop_advice(remark))
+        notes += [make_label(line, _NOTE_WIDTH) for line in textwrap.wrap(sentence, _NOTE_WIDTH)]
     return notes
 
 

@@ -214,3 +214,9 @@ def test_removing_a_strict_rule_is_a_relaxation():
     strict = replace(lenient, rules=(PolicyRule(submitters=("ada",), data=("hearts",), min_rows=20),))
     assert list_relaxed_settings(strict, lenient) == ["min_rows"]
     assert list_relaxed_settings(lenient, strict) == []
+
+
+@pytest.mark.parametrize(("edition", "is_weaker"), [("0.5", True), ("0.6", False)])
+def test_visible_zeros_are_a_weakness_only_where_any_zero_is_shown(home, edition, is_weaker):
+    policy = load(home, f'[policy]\ndefaults = "{edition}"\ndisclosure.hide_empty_cells = false\n').policy
+    assert ("disclosure.hide_empty_cells" in [each.name for each in list_weaker_settings(policy)]) == is_weaker

@@ -66,6 +66,12 @@ def list_weaker_settings(policy: Policy) -> list[WeakerSetting]:
         safe_value = attrgetter(name)(defaults)
         if declared.risk and declared.is_weaker(safe_value, value):
             weaker.append(WeakerSetting(name, inline(value), inline(safe_value), declared.risk))
+
+    # A new node also lacks this rule, but shows only the zeros between large totals.
+    shows_any_zero = not policy.disclosure.hide_empty_cells and not policy.output_checker.criteria.hide_empty_cells
+    if shows_any_zero and policy.profile != "trusted":
+        risk = "a query can test whether any row has a given value"
+        weaker.append(WeakerSetting("disclosure.hide_empty_cells", "false", "true", risk))
     return weaker
 
 
