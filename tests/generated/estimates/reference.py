@@ -76,7 +76,6 @@ def _list_kinds(rows, covariates):
     def find_rare(column):
         return rows.groupby(column)[column].transform("size") < MIN_ROWS
 
-    yield "small site|too few people to take part", find_rare("centre")
     yield "stage", find_rare("stage")
     yield "dialysis", find_rare("dialysis")
 

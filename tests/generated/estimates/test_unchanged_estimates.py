@@ -9,11 +9,31 @@ from functools import cache
 
 import pytest
 
+from hansa.presentation.incomplete_answers import select_gaps
 from tests.generated.estimates.studies import DESIGNS, draw_case
 from tests.generated.estimates.verdicts import HIDDEN, REFUSED, judge_means, judge_model, run_study
 
 STUDIES = 300
 MAIN_UNITS = {"pooled": "all", "meta": "fixed", "subgroups": "interaction"}
+
+
+def assert_everyone_is_counted(answer, people):
+    """No model here has a term per site, so even the smallest centre must add its rows to each table."""
+    if answer.kind == "withheld":
+        return
+
+    assert not select_gaps(answer.sentences), answer
+    accounting = answer.accounting
+    if accounting:
+        steps = [*accounting.excluded, *accounting.left_out]
+        assert accounting.rows_read == accounting.rows_used + sum(step.rows for step in steps) == people, answer
+        assert not any("site" in step.reason for step in accounting.left_out), answer
+
+    if answer.kind == "groups":
+        for table in answer.tables.values():
+            assert_everyone_is_counted(table, people)
+    else:
+        assert accounting or answer.kind == "meta_analysis"
 
 
 @cache
@@ -23,7 +43,8 @@ def judge_study(number):
     checked, exact = (answer.tables for answer in run_study(case))
     verdicts = judge_model(case, checked["model"], exact["model"])
 
-    assert checked["means"].accounting.rows_read == len(case.patients), "some centres are in no count"
+    for answer in checked.values():
+        assert_everyone_is_counted(answer, len(case.patients))
     return verdicts | judge_means(checked["means"], exact["means"])
 
 

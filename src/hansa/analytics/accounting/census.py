@@ -17,8 +17,10 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from hansa.analytics.accounting.absent_labels import PlanLabel, flag_absent_labels, list_absent_labels
+from hansa.analytics.accounting.absent_people import AT_ABSENT_SITE, read_absent_people
 from hansa.analytics.accounting.row_counts import READ, USED, RowCounts, RowFlow
 from hansa.analytics.query import Sums
+from hansa.analytics.row_selection import RowSelection
 from hansa.analytics.table import Table
 from hansa.analytics.vectors import Shapes
 from hansa.core.disclosure import Criteria
@@ -108,6 +110,15 @@ class Census:
             _ABSENT_LABELS: flag_absent_labels(self.labels, table, rules.min_rows, names_read),
         }
 
+    def count_until_cohort(self, table: Table) -> dict[str, Array]:
+        """Return the sums of a small site that stays out: the rows that it has read, and those that each criterion excludes."""
+        counts = RowFlow(self.flow.criteria, RowSelection(), applies_weights=False).count(table)
+        steps = self.flow.criteria_positions.stop
+
+        rows = np.zeros(self.flow.size)
+        rows[:steps] = counts.rows[:steps]
+        return {_ROWS: self._place_in_slot(rows, table.position)}
+
     def _place_in_slot(self, counts: Array, position: int) -> Array:
         """Return the counts of the site at ``position`` in its row of a matrix with a row for each slot."""
         if self.slots == 1:
@@ -138,7 +149,12 @@ class Census:
         counts = [None if np.isnan(count) else int(count) for count in pooled]
 
         excluded = map(Exclusion, self.flow.criteria, counts[self.flow.criteria_positions])
-        left_out = map(Exclusion, self.flow.reasons, counts[self.flow.reason_positions])
+        left_out = list(map(Exclusion, self.flow.reasons, counts[self.flow.reason_positions]))
+        absent = read_absent_people(total)
+        if absent.sites:
+            # Beside few used rows, the count would tell a cohort of one person from an empty one.
+            left_out.insert(0, Exclusion(AT_ABSENT_SITE, None if counts[USED] is None else absent.rows))
+
         people = round(total[_PEOPLE][:, USED].sum())
         has_repeated_people = people < round(total[_ROWS][:, USED].sum())
         return Accounting(

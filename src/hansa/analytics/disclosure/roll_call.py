@@ -21,6 +21,7 @@ from typing import Final, TypeAlias, final
 
 import numpy as np
 
+from hansa.analytics.accounting.absent_people import read_absent_people
 from hansa.analytics.query import Query, State, Sums, get_weights
 from hansa.analytics.table import Table
 from hansa.core.disclosure import DisclosureError, OutputChecker
@@ -136,7 +137,14 @@ def describe_small_sites(total: Sums) -> list[str]:
         return []
 
     sites = f"{roll_call.small_sites} of {roll_call.all_sites} sites {'is' if roll_call.small_sites == 1 else 'are'}"
-    return [f"{INCOMPLETE}: {sites} missing, with too few people to take part. Those people are in no count."]
+    remark = f"{INCOMPLETE}: {sites} missing, with too few people to take part."
+
+    uncounted_sites = roll_call.small_sites - read_absent_people(total).sites
+    if uncounted_sites == roll_call.small_sites:
+        remark += " Those people are in no count."
+    elif uncounted_sites:
+        remark += f" The people of {uncounted_sites} of them are in no count."
+    return [remark]
 
 
 def _read_roll_call(total: Sums) -> RollCall:

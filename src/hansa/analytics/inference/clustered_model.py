@@ -43,7 +43,10 @@ class ClusteredModel(CheckedModel):
 
     def facts(self) -> QueryFacts:
         return dataclasses.replace(
-            super().facts(), may_cluster=True, list_centred_covariates=self._list_centred_covariates
+            super().facts(),
+            may_cluster=True,
+            block_settings=("strata", "cluster"),
+            list_centred_covariates=self._list_centred_covariates,
         )
 
     @property

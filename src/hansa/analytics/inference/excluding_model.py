@@ -45,6 +45,10 @@ _MAX_SHARE: Final = 0.1
 _TOLERANCE: Final = 1e-6
 _LEFT_OUT: Final = "left out of this model"
 _PEOPLE: Final = "people left out and used"
+SMALL_SITES_REMEDY: Final = (
+    "fit a model without a term or a random intercept per site, such as a Regression, or a Cox model with"
+    ' strata = "site"'
+)
 
 
 class ExcludingModel(RegressionQuery):
@@ -254,6 +258,14 @@ def describe_excluded_people(model: Answer, place: str) -> list[str]:
     return [remark.replace(_LEFT_OUT, f"left out of {place}") for remark in model.sentences if _LEFT_OUT in remark]
 
 
+def require_small_share(share: float, reason: str, remedy: str) -> None:
+    """Raise ``DisclosureError`` if a model may not leave out this share of its people."""
+    if share > _MAX_SHARE:
+        raise DisclosureError(
+            f"more than {_MAX_SHARE:.0%} of the people would have to be left out for {reason}", remedy=remedy
+        )
+
+
 def _describe(rules: Sequence[ExclusionRule]) -> str:
     """Return the phrase that completes "left out for"."""
     covariates = dict.fromkeys(name for rule in rules for name in rule.covariates)
@@ -276,11 +288,11 @@ def _report_people(design: Design, total: Sums) -> Design:
         return design
 
     reason = _describe(design.exclusions or ())
-    if excluded >= get_min_rows(total) and excluded > _MAX_SHARE * (excluded + used):
-        raise DisclosureError(
-            f"more than {_MAX_SHARE:.0%} of the people would have to be left out for {reason}",
-            remedy="take the logarithm of a skewed covariate, and merge or remove rare ones",
-        )
+    remedy = "take the logarithm of a skewed covariate, and merge or remove rare ones"
+    if any(rule.min_site_people for rule in design.exclusions or ()):
+        remedy = SMALL_SITES_REMEDY
+    if excluded >= get_min_rows(total):
+        require_small_share(excluded / (excluded + used), reason, remedy)
 
     subject = "1 person is" if excluded == 1 else f"{excluded} people are"
     remark = f"{subject} {_LEFT_OUT} for {reason}, because the estimates would reveal their data."

@@ -185,6 +185,7 @@ class Survival(Weightable, FactorQuery):
         return replace(
             super().facts(),
             analysed_columns=drop_unset(self.by, self.time, self.event, self.entry, *self.strata),
+            block_settings=("strata", "cluster"),
             further_columns=drop_site(self.strata),
             group_column=self.by,
             may_cluster=True,

@@ -61,7 +61,8 @@ THREAT_MODEL: Final = ThreatModel(
     " depends on its size in a known, nonlinear way, and the server sees the total at 5 to 20 parameter values. With up to"
     " about ten sites, assume that it can solve for each site's number of rows and the means of its outcome and covariates,"
     " or in a logistic model its number of events. The sums carry no names, but a site's size usually identifies it. A site"
-    " with fewer than ``min_rows`` complete rows therefore takes no part. The parties receive the pooled means and standard"
+    " with fewer than ``min_rows`` complete rows therefore takes no part if the clusters are the sites."
+    " The parties receive the pooled means and standard"
     " deviations, and the parameters of every step. With clusters within the sites, the server can likewise separate the"
     " clusters by their number of rows, so assume that it learns the means of the outcome and the covariates of a cluster,"
     " or a person, whose number of rows no other has, though not whose they are.",
@@ -176,7 +177,7 @@ class MixedModel(RandomInterceptModel):
 
     @property
     def separates_sites(self) -> bool:
-        return True
+        return self._is_by_site
 
     @property
     def _is_by_site(self) -> bool:
@@ -265,8 +266,15 @@ class MixedModel(RandomInterceptModel):
         min_local_rows = _ROWS_PER_COEFFICIENT * coefficients
         rows = self._declare_rows(design, parameters=coefficients + 1, min_local_rows=min_local_rows)
 
-        # The server can separate the sites' terms, so each must rest on enough rows of its own.
-        site_rows = replace(self._declare_rows(design), name="site rows", excluded=None, levels=0, is_local=True)
+        # The server can separate the clusters' terms, so a site that is one cluster needs enough rows of its own.
+        site_rows = replace(
+            self._declare_rows(design),
+            name="site rows",
+            excluded=None,
+            levels=0,
+            is_local=self._is_by_site,
+            is_local_if_strict=True,
+        )
         return [rows, site_rows, *self._declare_matrix(design, self.target, outcome_index=0)]
 
     def _compute_sums(self, table: Table, design: Design, state: State) -> Sums:

@@ -142,7 +142,7 @@ class SiteFits:
     def _build_refusal(self, withheld: Mapping[str, RunError], outcomes: Outcomes) -> DisclosureError:
         one_stage_model = 'a Cox model with strata = "site"'
         if isinstance(self.model, Regression):
-            one_stage_model = "a regression that adjusts for site"
+            one_stage_model = "a regression that adjusts for site (or that does not, to include very small sites)"
 
         remedy = (
             f"fit all sites together, as {one_stage_model}, or choose the sites by a criterion other than their results"

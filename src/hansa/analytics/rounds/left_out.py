@@ -10,16 +10,18 @@ import math
 import re
 from typing import Final
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
+from hansa.analytics.accounting.absent_people import AT_ABSENT_SITE, read_absent_people
 from hansa.analytics.disclosure.output_checks import PARTIAL, PublicState
-from hansa.analytics.inference.excluding_model import ExcludingModel
+from hansa.analytics.inference.excluding_model import SMALL_SITES_REMEDY, ExcludingModel, require_small_share
 from hansa.analytics.query import Answer, State, Sums
 from hansa.analytics.rounds.setup import QuerySetup
 from hansa.core.disclosure.supports import DisclosureError, SingledOut
 from hansa.core.wire_features import WireFeature
 from hansa.errors import MessageRefused
+from hansa.presentation.accounting import Accounting
 
 _EMPTY_LINE: Final = "@empty line/"
 """Begins a note that stands for a line, until no compound query computes with the answer any more."""
@@ -80,6 +82,28 @@ def require_all_sites(setup: QuerySetup, state: PublicState, total: Sums) -> Pub
 
     refusal = DisclosureError(cause, remedy='simplify the model, or ask the owners for the disclosure scope "pooled"')
     return _restart_model(setup, state, model.exclude_small_sites(state.query, setup.min_rows), refusal)
+
+
+def require_few_absent_people(setup: QuerySetup, accounting: Accounting | UnsetType, total: Sums) -> None:
+    """Raise ``DisclosureError`` if the small sites that stay out of a model hold more than a few of its people."""
+    absent = read_absent_people(total)
+    if not isinstance(setup.query, ExcludingModel) or absent.people < setup.min_rows:
+        return
+
+    if accounting and accounting.rows_used:
+        cohort_rows = accounting.rows_used + sum(step.rows or 0 for step in accounting.left_out)
+        require_small_share(absent.rows / cohort_rows, AT_ABSENT_SITE, SMALL_SITES_REMEDY)
+
+
+def describe_absent_people(setup: QuerySetup, accounting: Accounting | UnsetType, total: Sums) -> list[str]:
+    """Return the remark on the people of the small sites that stay out, if the accounting counts some."""
+    people = read_absent_people(total).people
+    if not people or not accounting or accounting.rows_used is None:
+        return []
+
+    subject = "1 person is" if people == 1 else f"{people} people are"
+    place = "model" if isinstance(setup.query, ExcludingModel) else "analysis"
+    return [f"{subject} left out of this {place} for {AT_ABSENT_SITE}."]
 
 
 def _restart_model(

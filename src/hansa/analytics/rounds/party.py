@@ -13,16 +13,18 @@ from msgspec import structs
 from hansa.aggregation.statistics.exact_sum import ExactSum
 from hansa.aggregation.statistics.word_sum import WordSum
 from hansa.analytics import spelling_rules
+from hansa.analytics.accounting.absent_people import ABSENT_PEOPLE, AbsentPeople
 from hansa.analytics.disclosure.leverage_checks import select_designs, select_unflagged
 from hansa.analytics.disclosure.output_checks import FLAGS, PARTIAL, PublicState
 from hansa.analytics.disclosure.roll_call import COVERAGE, ROLL_CALL, SMALL_SITES, answer_roll_call
 from hansa.analytics.inference.excluding_model import ExcludingModel
 from hansa.analytics.rounds.person_sums import sum_over_persons
 from hansa.analytics.rounds.setup import SPELLING_FLAGS, QuerySetup, RoundSetup
-from hansa.analytics.rounds.small_sites import may_join_secure_sum
+from hansa.analytics.rounds.small_sites import may_join_secure_sum, trusts_secure_sum
 from hansa.analytics.table import SITE, Table
 from hansa.analytics.vectors import Shapes, count_elements, flatten
 from hansa.core.disclosure import REFUSALS, Criteria, DisclosureRefusal, OutputChecker
+from hansa.core.disclosure.tallies import count_people
 from hansa.core.examples import Shard
 from hansa.core.party import Party
 from hansa.core.table import Table as TypedTable
@@ -136,9 +138,12 @@ def _sum_rows(round: RoundSetup, data: PartyRows) -> ReleasedSums:
     table = open_table(setup, data, state)
     checker = get_checker(data.shard, setup.min_rows)
     if _stays_out(setup, state, checker, table):
-        return _add_nothing(checker, setup.list_shapes(state, round.parties))
+        zeros = _add_nothing(checker, setup.list_shapes(state, round.parties))
+        return ReleasedSums({**zeros, **_count_absent_people(round, data, checker, table)})
 
     sums = _compute_query_sums(round, data, table)
+    if setup.admits_small_sites(state):
+        sums[ABSENT_PEOPLE] = np.array(AbsentPeople(), np.float64)
 
     sums |= _compute_footprints(round, data, table, sums)
     if state.counts_rows and setup.may_leave_out:
@@ -246,6 +251,22 @@ def _add_nothing(checker: OutputChecker, shapes: Shapes) -> ReleasedSums:
     """Return the sums of a small site that stays out."""
     zeros = {name: np.zeros(shape) for name, shape in shapes.items()}
     return ReleasedSums({**zeros, ROLL_CALL: answer_roll_call(checker.min_parties, is_small=True)})
+
+
+def _count_absent_people(round: RoundSetup, data: PartyRows, checker: OutputChecker, table: Table) -> dict[str, Array]:
+    """Return the terms by which the people of a small site that stays out enter the accounting, if its rules allow that."""
+    setup = round.setup
+    if not setup.admits_small_sites(round.state) or not trusts_secure_sum(checker) or setup.counts_by_site:
+        return {}
+
+    # If the rows are selected by site, their count could be this site's alone.
+    if SITE in data.columns_read:
+        return {ABSENT_PEOPLE: np.array(AbsentPeople(sites=1), np.float64)}
+
+    checker.require_allowed_columns(data.columns_read)
+    absent = AbsentPeople(sites=1, rows=len(table), people=count_people(table.persons, np.ones(len(table), bool)))
+    census_sums = {} if round.census is None else round.census.count_until_cohort(table)
+    return {**census_sums, ABSENT_PEOPLE: np.array(absent, np.float64)}
 
 
 def _sum_products(setup: QuerySetup, data: PartyRows, state: PublicState, table: Table) -> dict[str, Array]:

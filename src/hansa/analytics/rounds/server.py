@@ -39,7 +39,14 @@ from hansa.analytics.query import (
     State,
     Sums,
 )
-from hansa.analytics.rounds.left_out import drop_redundant_columns, leave_out, mark_left_out, require_all_sites
+from hansa.analytics.rounds.left_out import (
+    describe_absent_people,
+    drop_redundant_columns,
+    leave_out,
+    mark_left_out,
+    require_all_sites,
+    require_few_absent_people,
+)
 from hansa.analytics.rounds.person_sums import PERSONS_COUNT_ONCE
 from hansa.analytics.rounds.setup import SPELLING_FLAGS, QuerySetup
 from hansa.analytics.spelling_rules import SpellingRule
@@ -209,6 +216,7 @@ def finish_round(
         state = dataclasses.replace(state, findings=findings)
 
     accounting = accounting or _build_accounting(setup, state, total, len(sites))
+    require_few_absent_people(setup, accounting, total)
     if accounting and accounting.people_used and state.peers.support(WireFeature.REPEATED_PEOPLE):
         total = {**total, REPEATED_PEOPLE: np.array(float(accounting.people_used))}
 
@@ -217,7 +225,8 @@ def finish_round(
         next_state = dataclasses.replace(_carry_over(setup, state, result), spelling_rules=rules)
         return NextRound(next_state, accounting)
 
-    result = result.with_remarks(*describe_small_sites(total), *state.coverage_remarks)
+    site_remarks = [*describe_small_sites(total), *describe_absent_people(setup, accounting, total)]
+    result = result.with_remarks(*site_remarks, *state.coverage_remarks)
     result = mark_left_out(setup, state, result).with_remarks(*_describe_leverage(setup, state, total))
     if setup.has_noise:
         result = replace(result, remarks=[describe_noise(noise), *result.sentences])

@@ -13,6 +13,7 @@ from hansa._compat.queries.tallies import select_known_supports
 from hansa.aggregation.statistics.limb_encoding import PRECISION_BITS
 from hansa.analytics import spelling_rules
 from hansa.analytics.accounting.absent_labels import PlanLabel, list_plan_labels
+from hansa.analytics.accounting.absent_people import ABSENT_PEOPLE, AbsentPeople
 from hansa.analytics.accounting.census import Census
 from hansa.analytics.accounting.row_counts import RowFlow
 from hansa.analytics.attrition import Attrition
@@ -288,6 +289,8 @@ class QuerySetup:
             for design in select_unflagged(self.list_supports(state), state.findings):
                 shapes[design.name] = (len(design.labels),)
 
+        if self.admits_small_sites(state):
+            shapes[ABSENT_PEOPLE] = (len(AbsentPeople._fields),)
         if state.asks_for_spellings:
             shapes[SPELLING_FLAGS] = (len(self.query.list_hashed_columns()), spelling_rules.FLAG_COUNT)
         footprints = self.plan_footprints(state)

@@ -253,7 +253,10 @@ class OutputChecker:
 
     def judges_locally(self, supports: Sequence[Support[Source]], source: Source) -> bool:
         """Return whether the site judges its own rows before a secure sum: by its scope, or because they fail a local support."""
-        local_supports = [support for support in supports if support.is_local]
+        is_strict = self.rules.check_implied_counts
+        local_supports = [
+            support for support in supports if support.is_local or (is_strict and support.is_local_if_strict)
+        ]
         return self.rules.scope == "site" or not self.passes_locally(local_supports, source)
 
     def _withhold_locally(self, sums: Sums, supports: Sequence[Support[Source]], source: Source) -> dict[str, Array]:

@@ -44,8 +44,9 @@ class DisclosureRules:
             0 for no limit.
 
             With the defaults of edition 0.6, such a site adds its rows to a secure sum, unless the analysis has lines,
-            terms or strata per site, or is a mixed model. Small sites then count towards ``min_parties`` as one for every
-            ``min_rows`` of their people. With ``check_implied_counts`` or ``scope = "site"``, it never adds them.
+            terms or a random intercept per site, in which case its people are only counted. Small sites that add their rows
+            count towards ``min_parties`` as one for every ``min_rows`` of their people.
+            With ``check_implied_counts`` or ``scope = "site"``, it never adds them.
 
             Otherwise, the other sites answer if they are enough for the ``min_parties`` of each, and the first line of
             the answer says how many are missing. A query with a small site fails if a ``min_parties`` exceeds 15.

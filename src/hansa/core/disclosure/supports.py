@@ -119,6 +119,7 @@ class Support(FormerSupportFields, Generic[Source]):
         guards_inference: whether it belongs to the rule ``check_inference``, and so passes where that rule is off.
         is_local: whether a site whose own rows fail it sends nothing, even to a secure sum. This is for sums that the
             server can split into the sites' terms.
+        is_local_if_strict: the same, but only at a site with the rule ``check_implied_counts``.
         tally_key: equals that of an earlier support of this name only if both have the same tally on the same rows, so
             that a site may reuse it; None if it may not.
         wire_feature: the feature with which Hansa added it to one of its queries; None if every machine declares it. A
@@ -131,6 +132,7 @@ class Support(FormerSupportFields, Generic[Source]):
     is_fixed: bool = False
     guards_inference: bool = False
     is_local: bool = False
+    is_local_if_strict: bool = False
     tally_key: object = None
     wire_feature: WireFeature | None = None
 

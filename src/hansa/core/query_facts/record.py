@@ -22,6 +22,7 @@ class QueryFacts:
         analysed_columns: the columns and variables whose values enter the answer, other than weights and clusters. The output
             checker tests that none of them singles out a few people. Its sums follow this order, so all sites need the same.
         listed_columns: those that the query treats alike, such as the variables of a table of means.
+        block_settings: the settings that name strata or clusters. If those are the sites, no sum has a slot for each.
         non_column_settings: the settings whose text is not the name of a column, such as a formula.
         further_columns: the columns that the query names in those settings, or in settings of another type.
         expressions: the text of each term that the query computes from columns, with those columns. The policy treats such
@@ -42,6 +43,7 @@ class QueryFacts:
 
     analysed_columns: tuple[str, ...] = ()
     listed_columns: tuple[str, ...] = ()
+    block_settings: tuple[str, ...] = ()
     non_column_settings: tuple[str, ...] = ()
     further_columns: tuple[str, ...] = ()
     expressions: Mapping[str, Sequence[str]] = field(default_factory=dict)
