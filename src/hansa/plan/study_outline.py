@@ -6,9 +6,11 @@ from collections.abc import Mapping
 from typing import Any
 
 from hansa.core import expressions
+from hansa.core.expressions.tree import Call, Constant, Name, Node
 from hansa.core.study import Study
 from hansa.core.study.definitions import fold_name
 from hansa.core.table import ComparedLabel, StudyOutline
+from hansa.core.table.monomials import STORED_COLUMN, Monomial, combine_monomials
 
 
 def outline_study(study: Study, codebook: Mapping[str, Mapping[str, Any]]) -> StudyOutline:
@@ -23,6 +25,7 @@ def outline_study(study: Study, codebook: Mapping[str, Mapping[str, Any]]) -> St
         has_optional_columns=bool(study.optional_columns),
         strings=tuple(sorted({text for variable in study.variables for text in variable.expression.strings})),
         sources=tuple(_trace_sources(study).items()),
+        monomials=tuple(_trace_monomials(study).items()),
     )
 
 
@@ -34,6 +37,25 @@ def _trace_sources(study: Study) -> dict[str, tuple[str, ...]]:
         columns = {column for name in names for column in sources.get(name, (name,))}
         sources[fold_name(variable.name)] = tuple(sorted(columns))
     return sources
+
+
+def _trace_monomials(study: Study) -> dict[str, Monomial | None]:
+    """Return the form of each variable in terms of the stored columns."""
+    forms: dict[str, Monomial | None] = {}
+
+    def find_form(node: Node) -> Monomial | None:
+        match node:
+            case Name():
+                return forms.get(fold_name(node.name), STORED_COLUMN)
+            case Constant(value=int() | float() as number):
+                return Monomial(scale=number)
+            case Call():
+                return combine_monomials(node.operation, list(map(find_form, node.operands)))
+        return None
+
+    for variable in study.variables:
+        forms[fold_name(variable.name)] = find_form(variable.expression.tree) if variable.link is None else None
+    return forms
 
 
 def _trace_labels(study: Study) -> dict[ComparedLabel, frozenset[str] | None]:

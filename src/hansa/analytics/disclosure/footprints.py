@@ -74,6 +74,7 @@ class Footprint(msgspec.Struct, frozen=True, omit_defaults=True):
         is_fine: whether the sites allow fine rounding.
         is_centred: whether the numbers would be the same if a constant were added to the column, so that they lack its sum.
         line: the only line of a model that gives the sum; empty if any may.
+        is_nearly_implied: whether a model implies a nearly equal sum, such as that its residuals add up to zero.
     """
 
     column: str
@@ -88,6 +89,7 @@ class Footprint(msgspec.Struct, frozen=True, omit_defaults=True):
     is_fine: bool = False
     is_centred: bool = False
     line: str = ""
+    is_nearly_implied: bool = False
 
 
 class _Sum(NamedTuple):

@@ -122,10 +122,12 @@ def round_near_sums(outcome: Outcome, min_rows: int, earlier: Sequence[Footprint
         else:
             causes[unit.path][unit.line] = cause
 
+    # With fine rounding, a sum that would be zero with one more person shows the sign of that person's residual.
+    coarse_paths = {footprint.path for footprint in footprints if footprint.is_nearly_implied}
     is_fine = all(footprint.is_fine for footprint in footprints)
     for path, cause_by_line in causes.items():
         reason = _explain(path, list(cause_by_line.values()))
-        answer = _round_at(answer, path, list(cause_by_line), reason, is_fine)
+        answer = _round_at(answer, path, list(cause_by_line), reason, is_fine and path not in coarse_paths)
 
     has_several_analyses = len({footprint.path for footprint in footprints}) > 1
     if has_several_analyses and not comparison.has_checksums:

@@ -154,7 +154,8 @@ def _choose_matrix_place(value: float, rows: float) -> int:
     """Return the place of a covariance, or of a correlation, whose matrix states its number of rows."""
     two_digits = _find_place(value, 2)
     if rows > 0 and abs(value) < 1 - 1e-9:
-        return min(two_digits, _find_place((1 - value**2) / math.sqrt(rows), 1))
+        # Near zero, two digits would be far more precise than the standard error.
+        return min(max(two_digits, -2), _find_place((1 - value**2) / math.sqrt(rows), 1))
     return two_digits
 
 

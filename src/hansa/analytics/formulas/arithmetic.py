@@ -18,6 +18,8 @@ from typing import Any, Final, final
 import numpy as np
 
 from hansa.analytics.table import Table
+from hansa.core.study.definitions import fold_name
+from hansa.core.table.monomials import STORED_COLUMN, Monomial, combine_monomials
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 
@@ -40,6 +42,14 @@ _OPERATORS: Final[Mapping[type, Callable[..., Array]]] = {
     ast.Pow: np.power,
     ast.UAdd: np.positive,
     ast.USub: np.negative,
+}
+_SQL_NAMES: Final[Mapping[Callable[..., Array], str]] = {
+    np.add: "+",
+    np.subtract: "-",
+    np.multiply: "*",
+    np.divide: "/",
+    np.power: "POWER",
+    np.negative: "NEGATE",
 }
 _MAX_NODES: Final = 200
 """The maximum size of one variable's syntax tree, which bounds the work per row."""
@@ -219,6 +229,21 @@ class Arithmetic:
     def is_column(self) -> bool:
         """Whether it is a column as it stands."""
         return len(self.steps) == 1
+
+    def is_monomial(self, variables: Mapping[str, Monomial | None]) -> bool:
+        """Return whether it is a unit conversion or a ratio, given the forms of the plan's variables by folded name."""
+        stack: list[Monomial | None] = []
+        for step in self.steps:
+            if isinstance(step, tuple):
+                function, arity = step
+                if function is not np.positive:
+                    stack[-arity:] = [combine_monomials(_SQL_NAMES.get(function, ""), stack[-arity:])]
+            elif isinstance(step, str):
+                is_indicator = "=" in step
+                stack.append(None if is_indicator else variables.get(fold_name(step), STORED_COLUMN))
+            else:
+                stack.append(Monomial(scale=step))
+        return stack[0] is not None
 
     def evaluate(self, table: Table) -> Array:
         """Return each row's value; NaN if an operand is missing, or the result is undefined or infinite."""

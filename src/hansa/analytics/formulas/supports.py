@@ -20,6 +20,7 @@ from hansa.core.disclosure import Subset, Support, Variation
 from hansa.core.disclosure.study_supports import Extremes
 from hansa.core.tensor import Array
 
+FORMULA_EXTREMES: Final = "formula extremes"
 WITHIN_STRATUM: Final = " within a stratum"
 _BETWEEN_KNOTS: Final = " between the knots "
 
@@ -63,7 +64,7 @@ def declare_values(computed: Sequence[Arithmetic], find_rows: Callable[[Table], 
     read = partial(_read_values, computed=computed, find_rows=find_rows)
     return [
         Variation("formula variation", labels, read, is_fixed=True),
-        Extremes("formula extremes", labels, read, is_fixed=True, guards_inference=True),
+        Extremes(FORMULA_EXTREMES, labels, read, is_fixed=True, guards_inference=True),
     ]
 
 

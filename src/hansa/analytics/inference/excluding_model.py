@@ -24,15 +24,19 @@ from hansa.analytics.disclosure.leverage_checks import HighLeverage, select_desi
 from hansa.analytics.exclusions import ExclusionRule
 from hansa.analytics.factors.query import Design
 from hansa.analytics.fit import Fit
+from hansa.analytics.formulas.arithmetic import Arithmetic
 from hansa.analytics.formulas.coding import DesignColumn
-from hansa.analytics.formulas.supports import find_subject
+from hansa.analytics.formulas.supports import FORMULA_EXTREMES, find_subject
 from hansa.analytics.inference.design_matrix import RegressionQuery
 from hansa.analytics.query import Answer, State, Sums, get_min_rows
 from hansa.analytics.row_selection import RowFilter, RowSelection
-from hansa.analytics.table import Table
+from hansa.analytics.table import TARGET, Table
 from hansa.core.disclosure.leverage import find_dependencies
-from hansa.core.disclosure.supports import DisclosureError, LinearIdentity, SingledOut
+from hansa.core.disclosure.study_supports import Extremes
+from hansa.core.disclosure.supports import DisclosureError, LinearIdentity, SingledOut, Support
 from hansa.core.disclosure.tallies import count_people
+from hansa.core.study.definitions import fold_name
+from hansa.core.table import StudyOutline
 from hansa.core.tensor import Array
 from hansa.errors import MessageRefused
 
@@ -131,6 +135,35 @@ class ExcludingModel(RegressionQuery):
         """Return the columns of the design matrix that have no coefficient, because the others determine them."""
         design = self._read_design(state)
         return self._list_redundant(design) if design.stage == "query" else []
+
+    def exempt_monomials(self, support: Support[Table], study: StudyOutline) -> Support[Table]:
+        """Return a support under which a covariate that is a unit conversion or a ratio counts as a stored column.
+
+        The dominance rule would refuse the model for one extreme person, whom the check of leverage leaves out instead.
+        That check does not cover the outcome or an offset.
+        """
+        if not isinstance(support, Extremes):
+            return support
+
+        formula = self._formula
+        outcomes = [number for number in (formula.response, *formula.offsets) if number is not None]
+        outcome_columns = [*self._name_numbers(), *self.model_settings.outcome_columns]
+        outcome_columns += [name for number in outcomes for name in number.columns]
+        unchecked = {fold_name(name) for name in outcome_columns if name}
+
+        # A plan's variable may be named like a term, so each support is matched with its own kind of label.
+        if support.name == FORMULA_EXTREMES:
+            covariates = [number for number in formula.arguments if not number.is_column]
+        else:
+            covariates = [Arithmetic.of_column(name) for variable in formula.variables for name in variable.columns]
+
+        forms = {**dict(study.monomials), TARGET: None}  # the alias may stand for any variable
+        exempt = frozenset(
+            number.text
+            for number in covariates
+            if number.is_monomial(forms) and unchecked.isdisjoint(map(fold_name, number.columns))
+        )
+        return dataclasses.replace(support, exempt=exempt)
 
     # Counting the people.
 

@@ -212,9 +212,11 @@ class QuerySetup:
         """Return the sets of rows behind a round's sums."""
         supports = self.declare(state).supports
 
-        # A model sums no indicator until it knows its rows, and only then can it leave out the people who have a rare one.
-        if self._indicators and state.peers.support(WireFeature.EXCLUDED_PEOPLE):
-            if isinstance(self.query, ExcludingModel) and self.query.select_rows(state.query) is None:
+        if isinstance(self.query, ExcludingModel) and state.peers.support(WireFeature.EXCLUDED_PEOPLE):
+            supports = [self.query.exempt_monomials(support, self.study) for support in supports]
+
+            # A model sums no indicator until it knows its rows, and only then can it leave out the people who have a rare one.
+            if self._indicators and self.query.select_rows(state.query) is None:
                 supports = [support for support in supports if support.name != "indicators"]
 
         return select_known_supports(supports, state.peers) if self.is_secure else supports

@@ -7,6 +7,7 @@ of its own variables, so this module supplies one.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 from msgspec.structs import replace
@@ -14,8 +15,10 @@ from msgspec.structs import replace
 from hansa.analytics.compound.weighted import Weighted
 from hansa.analytics.disclosure.footprints import GROUP_SIZES, WITH_GAPS, Footprint
 from hansa.analytics.scheduling.parts import walk_queries
+from hansa.analytics.studies.predictions import ModelVariable
 from hansa.analytics.studies.study import Study
 from hansa.core.query_facts.lookup import get_query_facts
+from hansa.core.study.definitions import fold_name
 
 
 def add_implied_sums(study: Study, footprints: Sequence[Footprint], min_rows: int) -> list[Footprint]:
@@ -30,26 +33,57 @@ def add_implied_sums(study: Study, footprints: Sequence[Footprint], min_rows: in
         else:
             # A sum of the first rank is never rounded, and one of the second is rounded even beside an equal sum.
             extended.append(replace(footprint, path=(model,), rank=GROUP_SIZES))
-            extended.append(replace(footprint, rank=WITH_GAPS))
+            extended.append(replace(footprint, rank=WITH_GAPS, is_nearly_implied=True))
     return extended
 
 
 def _find_near_model(study: Study, analysis: str, footprints: Sequence[Footprint], min_rows: int) -> str | None:
     """Return a model whose variable an analysis reads in rows that may be nearly those of an implied sum; None for none."""
+    sums = [footprint for footprint in footprints if footprint.path[0] == analysis and footprint.rank != GROUP_SIZES]
     for name in study.list_variables(analysis):
         variable = study.variables[name]
+        fitted_sizes = {footprint.people for footprint in footprints if footprint.path[0] == variable.model}
+
+        suspects = sums
         if _list_selections(study, analysis) == _list_selections(study, variable.model):
-            continue
+            suspects = _select_unlike_fit(name, variable, sums, max(fitted_sizes, default=0.0))
 
         # Residuals add up to zero in too many sets of rows to list.
-        if variable.value == "residual":
+        if suspects and variable.value == "residual":
             return variable.model
 
-        sizes = {footprint.people for footprint in footprints if footprint.path[0] == analysis}
-        fitted_sizes = {footprint.people for footprint in footprints if footprint.path[0] == variable.model}
-        if any(abs(size - fitted_size) < min_rows for size in sizes for fitted_size in fitted_sizes):
+        differences = (abs(suspect.people - size) for suspect in suspects for size in fitted_sizes)
+        if any(math.isnan(difference) or difference < min_rows for difference in differences):
             return variable.model
     return None
+
+
+def _select_unlike_fit(
+    name: str, variable: ModelVariable, sums: Sequence[Footprint], fitted_people: float
+) -> list[Footprint]:
+    """Return the sums that may differ from the implied ones, although the analysis chooses its rows as the model does.
+
+    Missing values and people who are left out change a total's size. A group, or a product with another column, may nearly
+    equal one of the model's.
+    """
+    if variable.value in ("ate", "att"):  # unlike overlap weights, these do not balance the covariates exactly
+        return []
+
+    has_several_columns = len({footprint.column for footprint in sums}) > 1
+    is_residual = variable.value == "residual"
+
+    suspects = []
+    for footprint in sums:
+        if footprint.within:
+            is_suspect = is_residual or fold_name(footprint.column) == fold_name(name)
+        else:
+            has_products = has_several_columns and not footprint.has_own_line
+            has_fitted_size = math.isclose(footprint.people, fitted_people, abs_tol=1e-4)
+            is_suspect = not has_fitted_size or (is_residual and has_products)
+
+        if is_suspect:
+            suspects.append(footprint)
+    return suspects
 
 
 def _list_selections(study: Study, analysis: str) -> set[tuple[str, str]]:

@@ -14,6 +14,7 @@ from hansa.analytics.compound.query import CompoundQuery, Inputs, Part
 from hansa.analytics.compound.selected import Selected
 from hansa.analytics.query import Query
 from hansa.analytics.rounds.setup import QuerySetup
+from hansa.core.study.definitions import fold_name
 from hansa.errors import MessageRefused
 
 
@@ -50,7 +51,8 @@ def resolve_part(parent: QuerySetup, step: PartName) -> ResolvedPart:
     if isinstance(parent.query, Selected):
         study = add_criterion_labels(study, parent.query.criterion)
     if part.columns or part.weights is not None:
-        study = dataclasses.replace(study, has_expressions=True)
+        monomials = (*study.monomials, *((fold_name(name), None) for name in part.columns))
+        study = dataclasses.replace(study, has_expressions=True, monomials=monomials)
 
     has_siblings = parent.has_siblings or parent.query.has_independent_parts
     setup = dataclasses.replace(parent, query=part.query.resolve(), study=study, has_siblings=has_siblings)

@@ -7,7 +7,7 @@ keeps, at how many sites, and whether a variable blows a few people's values up.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import final
 
 import numpy as np
@@ -106,10 +106,12 @@ class Extremes(Support[Source]):
     Args:
         labels: the variables, as an error names them.
         values: returns the variables as columns, shape (rows, variables), with NaN where a row is left out.
+        exempt: the labels that pass, because another check protects their extreme people.
     """
 
     labels: Sequence[str]
     values: Callable[[Source], Array]
+    exempt: frozenset[str] = field(default=frozenset(), kw_only=True)
 
     @property
     def tally_shape(self) -> tuple[int, ...]:
@@ -126,7 +128,7 @@ class Extremes(Support[Source]):
         dominated = []
         for label, numbers in zip(self.labels, tally, strict=True):
             is_flag = numbers[0] < 0.5
-            if not is_flag and is_dominated(numbers[1:], criteria.min_rows):
+            if not is_flag and label not in self.exempt and is_dominated(numbers[1:], criteria.min_rows):
                 dominated.append(label)
 
         if dominated:

@@ -17,6 +17,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple, final
 
+from hansa.core.table.monomials import Monomial
+
 
 class ComparedLabel(NamedTuple):
     """A label with which a criterion or a variable compares a column.
@@ -50,6 +52,7 @@ class StudyOutline:
         sources: pairs of a variable and the stored columns that it reads, directly or through other variables. All names
             are folded.
         has_optional_columns: whether the plan lets some sites lack a column.
+        monomials: pairs of a variable's folded name and its form, which is None unless it is a unit conversion or a ratio.
     """
 
     criteria: tuple[str, ...] = ()
@@ -61,6 +64,7 @@ class StudyOutline:
     strings: tuple[str, ...] = ()
     sources: tuple[tuple[str, tuple[str, ...]], ...] = ()
     has_optional_columns: bool = False
+    monomials: tuple[tuple[str, Monomial | None], ...] = field(default=(), kw_only=True)
 
     def add_selection(self, label: str) -> StudyOutline:
         """Return the outline with one more selection, which messages call ``label``."""
