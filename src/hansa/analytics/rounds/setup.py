@@ -185,6 +185,13 @@ class QuerySetup:
         query = self.query
         for label in left_out[len(self.left_out) :]:
             narrowed = query.leave_out(label) if self.may_leave_out else None
+            if narrowed is None and isinstance(query, ExcludingModel):
+                # The label may name a site, so only the plan's own words are quoted.
+                covariates = " or ".join(f"'{name}'" for name in query.list_covariates() if name in label)
+                raise MessageRefused(
+                    f"the hub would drop {covariates or 'a term'} from a model, which changes its other estimates;"
+                    f" upgrade the hub to release {WireFeature.EXCLUDED_PEOPLE.release}, or remove that term from the plan"
+                )
             if narrowed is None:
                 raise MessageRefused("the server leaves out a variable that the query needs")
             query = narrowed
