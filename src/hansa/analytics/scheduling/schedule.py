@@ -38,7 +38,7 @@ from hansa.presentation.accounting import Accounting
 from hansa.presentation.incomplete_answers import summarize_gaps
 
 
-class Failure(msgspec.Struct, frozen=True):
+class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
     """The error with which a part has ended, in a form that a checkpoint can hold."""
 
     what: str
