@@ -81,5 +81,9 @@ def assert_same(answer, expected):
     for name in expected.notes.keys() - {"rows", "events"}:
         np.testing.assert_allclose(answer.notes[name], expected.notes[name], rtol=1e-7, err_msg=name)
     for name, table in expected.tables.items():
-        if name != "level_counts":
+        if name == "full_curve":  # nodes thin it, so it has only some of the points
+            thinned = answer.tables[name].to_pandas()
+            points = table.to_pandas().loc[thinned.index].where(thinned.notna())
+            np.testing.assert_allclose(thinned, points, rtol=1e-7, atol=1e-12)
+        elif name != "level_counts":
             assert_same(answer.tables[name], table)

@@ -16,7 +16,7 @@ BUILT_IN = [
     analytics.Regression(formula="log(y) ~ a * C(b) + ns(c, 3)", cluster="ward"),
     analytics.Regression(("a", "b"), "y", "poisson", exposure="years", offset="base"),
     analytics.Regression(("a", "b"), "y", likelihood_ratio_tests=("a",)),
-    analytics.Regression(("a", "b"), "y").leave_out("a"),
+    analytics.Statistics(("a", "b")).leave_out("a"),
     analytics.Cox(("a",), "days", event="died", entry="start", strata=("site", "ward")),
     analytics.Survival("days", (1.0, 2.0), event="died", by="arm", entry="start", strata=("site", "ward")),
     analytics.Balance("arm", ("a",), outcome="y"),
@@ -24,6 +24,11 @@ BUILT_IN = [
     analytics.Validation(analytics.Regression(("a",), "y"), by="site"),
     analytics.Quantiles(("a",), low=(0.0,), high=(1.0,)).adapt_to_noise(),
 ]
+
+
+def drop_relaxations(facts):
+    """Remove the facts that relax a rule in runs without earlier releases. They must be declared, and are never derived."""
+    return replace(facts, list_centred_covariates=None, block_settings=())
 
 
 @pytest.mark.parametrize("query", BUILT_IN, ids=lambda query: type(query).__name__)
@@ -37,7 +42,7 @@ def test_declared_facts_equal_those_that_earlier_releases_derive(query):
 
     for variant in variants:
         for part in (variant, *analytics.Analysis(query=variant).subqueries):
-            assert get_query_facts(part) == derive_query_facts(part)
+            assert drop_relaxations(get_query_facts(part)) == derive_query_facts(part)
 
 
 @dataclass(frozen=True)
@@ -73,4 +78,4 @@ def test_a_delegating_wrapper_has_the_facts_of_its_query():
         def __getattr__(self, name):
             return getattr(inner, name)
 
-    assert get_query_facts(Wrapper()) == inner.facts()
+    assert get_query_facts(Wrapper()) == drop_relaxations(inner.facts())

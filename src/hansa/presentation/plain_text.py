@@ -7,7 +7,7 @@ import math
 import textwrap
 from typing import Final
 
-from hansa.presentation.answer_view import CURVE, DISPLAY_TABLES, AnswerView, TablePath, format_path
+from hansa.presentation.answer_view import CURVE, DISPLAY_TABLES, TERM_ORDER, AnswerView, TablePath, format_path
 from hansa.presentation.incomplete_answers import drop_gaps, select_gaps
 from hansa.presentation.model_layout import arrange_model
 from hansa.presentation.rounded_numbers import Rounded
@@ -41,7 +41,7 @@ def _list_blocks(answer: AnswerView, path: TablePath, complete: bool) -> list[st
 
     further_blocks = []
     for name, table in answer.tables.items():
-        if table.kind in DISPLAY_TABLES and not (complete and table.names):
+        if table.kind == TERM_ORDER or (table.kind in DISPLAY_TABLES and not complete):
             continue
         if (answer.is_covariance(name) or table.kind == CURVE) and not complete:
             lines.append(f"Not shown: the table '{name}'.")

@@ -148,7 +148,7 @@ def _describe_source(run: SavedRun, disclosure: Disclosure, shared: bool) -> str
     return senders + volume
 
 
-def _render_guarantee(statement: Statement, label: str, reword: Callable[[str], str]) -> Markup:
+def _render_guarantee(statement: Statement, label: str, reword: Callable[[str], str] = str) -> Markup:
     """Render the guarantee: as a table of its DP claims, or else as a sentence with its warnings."""
     rating = statement.rating
     rows = [(name.strip(), reword(value)) for name, value in statement.rows()] if statement.dp else []

@@ -167,6 +167,15 @@ class ColumnCounts:
     capped_people: int
     reported_sites: int
 
+    def meets_min_parties(self, whole_run: RollCall, min_rows: int) -> bool:
+        """Return whether enough sites have values. Small sites count as one for every ``min_rows`` of their people."""
+        if not self.roll_call.small_sites:
+            return self.roll_call.meets_min_parties
+
+        # Only the roll call of the whole run has the small sites' own requirements.
+        full_sites = max(self.roll_call.contributing_sites, self.capped_people // min_rows)
+        return full_sites >= max(whole_run.sites_by_min_parties, default=1)
+
     def to_vector(self) -> Array:
         """Return the form that is summed, which has the fields in their order."""
         return np.append(self.roll_call.to_vector(), [self.capped_people, self.reported_sites])
@@ -230,6 +239,8 @@ class Coverage:
         # An owner who allows output per site has agreed to sums to which no other site adds.
         is_protected = (checker.check_inference or self.has_optional_columns) and not checker.allows_per_site_output
         min_parties = checker.min_parties if is_protected else 1
+        is_small = is_protected and checker.is_small_site(table)
+        roll_call = RollCall(small_sites=1) if is_small else RollCall(sites_by_min_parties={min_parties: 1})
 
         term = np.zeros(self.shape)
         for index, columns in enumerate(self.column_sets):
@@ -241,7 +252,7 @@ class Coverage:
                 continue
 
             reply = ColumnCounts(
-                roll_call=RollCall(sites_by_min_parties={min_parties: 1}),
+                roll_call=roll_call,
                 capped_people=min(people, checker.min_rows),
                 reported_sites=0 if are_few and checker.criteria.hide_empty_cells else 1,
             )
@@ -254,14 +265,15 @@ class Coverage:
         Raises:
             SingledOut: one is. Its choices are the columns without which the query could continue.
         """
-        all_sites = _read_roll_call(total).all_sites
+        whole_run = _read_roll_call(total)
+        all_sites = whole_run.all_sites
         counts_only_missing = get_query_facts(self.query).counts_only_missing
 
         failed: list[ColumnSet] = []
         for columns, counts in self._read_counts(total, min_rows).items():
             lacks_sites = counts.roll_call.all_sites < all_sites
             is_exempt = counts_only_missing and columns != _WHOLE_QUERY
-            if lacks_sites and not counts.roll_call.meets_min_parties and not is_exempt:
+            if lacks_sites and not counts.meets_min_parties(whole_run, min_rows) and not is_exempt:
                 failed.append(columns)
         if not failed:
             return

@@ -31,7 +31,10 @@ def add_term_order(answer: Answer, terms: Sequence[Term], columns: Sequence[Desi
     rows = sorted(answer.rows, key=lambda name: positions.get(name, -1))  # the intercept stays first
     if rows == answer.rows:
         return answer
-    return replace(answer, tables={**answer.tables, TERM_ORDER: Answer.of(rows, {}, kind=TERM_ORDER)})
+
+    # A program that goes through all tables of an answer expects each to have a column.
+    order = Answer.of(rows, {"preceding_rows": range(len(rows))}, kind=TERM_ORDER)
+    return replace(answer, tables={**answer.tables, TERM_ORDER: order})
 
 
 def add_risk_ratios(answer: Answer) -> Answer:
