@@ -112,7 +112,7 @@ def test_other_outcomes_equal_the_oracles(seed, secure, family, prediction, targ
 @pytest.mark.slow
 def test_nodes_approximate_the_auc_and_suppress_small_cells():
     rows = make_rows(rows=600)
-    answer = ask(Performance("risk", "ill", bands=(0.05, 0.3, 0.5, 0.7)), rows, at_nodes=True)
+    answer = ask(Performance("risk", "ill", bands=(0.1, 0.3, 0.5, 0.7)), rows, at_nodes=True)
 
     y, p = rows.dropna()[["ill", "risk"]].to_numpy().T
     measures = read_measures(answer)
@@ -123,7 +123,7 @@ def test_nodes_approximate_the_auc_and_suppress_small_cells():
     assert measures == pytest.approx(exact, rel=1e-7)
 
     # The first band has few events, which the others and the total would reveal.
-    assert y[p <= 0.05].sum() < 10
+    assert 0 < y[p <= 0.1].sum() < 10
     is_hidden = np.isnan(answer.tables["calibration"].columns["observed"])
     assert is_hidden[0] and 1 < is_hidden.sum() < len(is_hidden)
 

@@ -173,6 +173,8 @@ def test_answer_equals_r(tmp_path, monkeypatch, real_data, profile):
     # Fewer than five unconscious patients of each arm recovered, which their odds ratio would reveal.
     hidden = numbers[numbers.verdict == "hidden"].analysis.value_counts().to_dict()
     assert hidden.pop("subgroups/conscious=unconscious") == 4
+    # The test of interaction includes them, so a second group is hidden.
+    assert hidden.pop("subgroups/conscious=drowsy") == 4
     if profile == "trusted":
         assert not hidden
         assert "rounded" not in set(numbers.verdict)

@@ -12,7 +12,8 @@ import pytest
 
 from hansa.config import registry
 from hansa.config.built_in_entries import COMPONENTS
-from hansa.presentation.answer_view import make_view
+from hansa.presentation.answer_view import DISPLAY_TABLES, make_view
+from hansa.presentation.model_layout import arrange_model
 from hansa.presentation.number_formats import format_cell
 from hansa.presentation.plots.choice import PLOTS
 from hansa.reporting.report import report
@@ -43,11 +44,13 @@ def test_report_shows_question_table_and_plot(tmp_path: Path, name: str) -> None
 
     shown = [re.findall("<td>(.+?)</td>", body) for body in re.findall("<tbody>.*?</tbody>", result)]
     for _, table in make_view(answer).walk():
+        if table.kind in DISPLAY_TABLES:  # a figure shows these
+            continue
         if table.kind == "study":
             assert re.findall(r'href="#analysis-\d+">(.+?)</a><span class="faint"> 600 rows', result) == table.rows
             continue
 
-        rows = list(zip(*table.list_cells(), strict=True))[:200]
+        rows = list(zip(*arrange_model(table).list_cells(), strict=True))[:200]
         assert not rows or [escape(format_cell(cell)) for row in rows for cell in row] in shown
 
     (link,) = re.findall('href="data:text/csv;charset=utf-8,(.*?)"', result)

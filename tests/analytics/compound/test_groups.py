@@ -117,7 +117,8 @@ def test_per_site_equals_statsmodels_on_each_site():
         assert answer.tables[f"site={site}"]["coefficient"] == pytest.approx(expected, rel=1e-6)
 
     assert answer.tables[f"site={SITES[1]}"].kind == "withheld"
-    *failures, method = answer.sentences
+    *failures, method, omission = answer.sentences
+    assert f"leaves out site={SITES[1]}" in omission
     assert "Cochran" in method
     assert failures == [
         f"There is no answer for site={SITES[1]}: no row has the event in 'ill'; check the column, and event_value."
