@@ -98,6 +98,7 @@ def test_interaction_includes_a_hidden_group():
     a, b, c = (np.isnan(table["coefficient"]["arm"]) for table in answer.tables.values())
     assert c and a != b
     assert answer.notes["arm interaction_p_value"] < 1e-5
+    assert make_view(answer).marked_notes["arm interaction_p_value"].text.startswith("~")
     assert list(read_lines(answer)) == ["arm", "ward=a", "ward=b", "ward=c"]
     assert len(list_plots(make_view(answer), {})) == 1
 

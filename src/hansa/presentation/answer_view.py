@@ -78,7 +78,7 @@ class AnswerView(msgspec.Struct, frozen=True):
         has_marks = any(text.startswith(MARK) for table in tables for column in table.texts.values() for text in column)
 
         # If all cells are hidden, only the remark that explains the mark tells of the rounding.
-        if has_marks or any(f"({MARK})" in remark for remark in self.remarks):
+        if has_marks or any(f"({MARK})" in remark for table in (self, *tables) for remark in table.remarks):
             for name, value in notes.items():
                 has_few_digits = math.isfinite(value) and (value % 10 == 0 or value == float(f"{value:.2g}"))
                 if has_few_digits and not stays_exact(name, value):
