@@ -4,7 +4,7 @@ import pytest
 
 import hansa as hs
 from hansa import analytics as an
-from tests.analytics.disclosure.test_excluded_people import MODELS, PATIENTS, ask_without, assert_same_estimates
+from tests.analytics.disclosure.extreme_patients import MODELS, PATIENTS, ask_without, assert_same_estimates
 from tests.generated.disclosure import hospitals
 from tests.generated.disclosure.patients import divide_among_sites
 

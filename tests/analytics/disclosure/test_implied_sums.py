@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from hansa import analytics as an
-from tests.analytics.disclosure.test_excluded_people import INDEX, PATIENTS, ROWS, ask
+from tests.analytics.disclosure.extreme_patients import INDEX, PATIENTS, ROWS, ask
 
 pytestmark = pytest.mark.slow
 

@@ -17,8 +17,8 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from hansa.analytics.accounting.absent_labels import PlanLabel, flag_absent_labels, list_absent_labels
-from hansa.analytics.accounting.absent_people import AT_ABSENT_SITE, read_absent_people
 from hansa.analytics.accounting.row_counts import READ, USED, RowCounts, RowFlow
+from hansa.analytics.disclosure.absent_people import AT_ABSENT_SITE, read_absent_people
 from hansa.analytics.query import Sums
 from hansa.analytics.row_selection import RowSelection
 from hansa.analytics.table import Table

@@ -21,7 +21,7 @@ from typing import Final, TypeAlias, final
 
 import numpy as np
 
-from hansa.analytics.accounting.absent_people import read_absent_people
+from hansa.analytics.disclosure.absent_people import read_absent_people
 from hansa.analytics.query import Query, State, Sums, get_weights
 from hansa.analytics.table import Table
 from hansa.core.disclosure import DisclosureError, OutputChecker

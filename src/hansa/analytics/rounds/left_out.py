@@ -13,7 +13,7 @@ from typing import Final
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from hansa.analytics.accounting.absent_people import AT_ABSENT_SITE, read_absent_people
+from hansa.analytics.disclosure.absent_people import AT_ABSENT_SITE, read_absent_people
 from hansa.analytics.disclosure.output_checks import PARTIAL, PublicState
 from hansa.analytics.inference.excluding_model import SMALL_SITES_REMEDY, ExcludingModel, require_small_share
 from hansa.analytics.query import Answer, State, Sums

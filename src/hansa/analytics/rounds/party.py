@@ -13,7 +13,7 @@ from msgspec import structs
 from hansa.aggregation.statistics.exact_sum import ExactSum
 from hansa.aggregation.statistics.word_sum import WordSum
 from hansa.analytics import spelling_rules
-from hansa.analytics.accounting.absent_people import ABSENT_PEOPLE, AbsentPeople
+from hansa.analytics.disclosure.absent_people import ABSENT_PEOPLE, AbsentPeople
 from hansa.analytics.disclosure.leverage_checks import select_designs, select_unflagged
 from hansa.analytics.disclosure.output_checks import FLAGS, PARTIAL, PublicState
 from hansa.analytics.disclosure.roll_call import COVERAGE, ROLL_CALL, SMALL_SITES, answer_roll_call

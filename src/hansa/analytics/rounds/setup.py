@@ -13,11 +13,11 @@ from hansa._compat.queries.tallies import select_known_supports
 from hansa.aggregation.statistics.limb_encoding import PRECISION_BITS
 from hansa.analytics import spelling_rules
 from hansa.analytics.accounting.absent_labels import PlanLabel, list_plan_labels
-from hansa.analytics.accounting.absent_people import ABSENT_PEOPLE, AbsentPeople
 from hansa.analytics.accounting.census import Census
 from hansa.analytics.accounting.row_counts import RowFlow
 from hansa.analytics.attrition import Attrition
 from hansa.analytics.disclosure import output_checks
+from hansa.analytics.disclosure.absent_people import ABSENT_PEOPLE, AbsentPeople
 from hansa.analytics.disclosure.declarations import list_indicators
 from hansa.analytics.disclosure.footprints import FootprintLayout
 from hansa.analytics.disclosure.leverage_checks import select_unflagged

@@ -3,7 +3,7 @@
 In a secure sum, its few people are hidden like the few people that a large site has in a cohort, and the same rules on pooled
 counts and on nearly equal sets of rows protect them. That ends where an analysis treats each site on its own. The site then
 stays out of all parts of that analysis, because its share would follow from a total and the lines of the other sites. It
-only adds to the count of the people who are left out; see :mod:`hansa.analytics.accounting.absent_people`.
+only adds to the count of the people who are left out; see :mod:`hansa.analytics.disclosure.absent_people`.
 """
 
 from __future__ import annotations
