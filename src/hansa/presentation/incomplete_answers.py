@@ -28,7 +28,7 @@ def states_omission(remark: str) -> bool:
 
 
 def drop_gaps(remarks: Iterable[str]) -> list[str]:
-    """Return the remarks that stand below a table."""
+    """Return the remarks that are printed below a table."""
     return [remark for remark in remarks if not remark.startswith(INCOMPLETE)]
 
 

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple, final
 
 _CHANGES_SCOPE: Final = re.compile(r"(?<!matrix is )left out|leaves out|excluded|restricted to|not adjusted|omits")
-"""A remark on whom or what an estimate lacks. A reference is easy to miss, so it stands in full below every table."""
+"""A remark on whom or what an estimate lacks. A reference is easy to miss, so it is printed in full below every table."""
 
 
 class Remark(NamedTuple):

@@ -144,7 +144,7 @@ class FigurePoints(Support[Table]):
 
     def _choose_points(self, tally: Array, group: int, criteria: Criteria) -> list[int]:
         reported_tally, fine_tally = np.split(tally, [len(self.reported.times)], axis=-1)
-        at_risk, events, competing, _, _ = fine_tally[:, group]
+        at_risk, events, competing = fine_tally[:3, group]
         positions = np.searchsorted(self.fine.times, self.reported.times)
 
         def add_points(table: CurvePoints, candidates: Sequence[int], *causes: Array) -> list[int]:
@@ -194,7 +194,7 @@ def _keep_apart(
             two of them passes if another group has ``min_rows`` there, which makes it an inner zero of that table.
         settled: the points that are kept in any case, with which the result begins.
     """
-    kept = list(settled)
+    chosen_points = list(settled)
     in_time_order = sorted(settled)
     for point in candidates:
         position = bisect(in_time_order, point)
@@ -208,6 +208,6 @@ def _keep_apart(
             may_be_zero |= np.abs(differences).max(axis=1).round(_DECIMALS) >= min_rows
 
         if ((gaps >= min_rows) | ((gaps == 0) & may_be_zero)).all():
-            kept.append(point)
+            chosen_points.append(point)
             in_time_order.insert(position, point)
-    return kept
+    return chosen_points

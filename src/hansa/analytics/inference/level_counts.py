@@ -33,7 +33,7 @@ TOTALS: Final = "level totals"
 PASSED: Final = "level counts"
 """The entry with the result of :func:`select_counts`. The parties see it, so it holds no small count."""
 ABSENT: Final = -1.0
-"""Stands in these entries for a count that is hidden, and for the events of an outcome that has none."""
+"""The placeholder in these entries for a count that is hidden, and for the events of an outcome that has none."""
 
 
 def select_counts(cells: ModelCells, variables: Sequence[Lookup | Categorical], totals: Array, total: Sums) -> Array:
