@@ -76,7 +76,7 @@ def require_all_sites(setup: QuerySetup, state: PublicState, total: Sums) -> Pub
     if not isinstance(model, ExcludingModel) or total.get(PARTIAL, 0) < 0.5 or model.select_rows(state.query) is None:
         return state
 
-    cause = "a site withheld its sums, which rest on too few of its own rows, and the model would lack that site"
+    cause = "a site withheld sums that rest on too few of its own rows, and the model would lack that site"
     if not setup.is_secure:
         raise DisclosureError(cause, remedy="end the aggregation with 'secure_sum'")
 
