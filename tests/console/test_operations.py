@@ -35,7 +35,7 @@ DAY = 86400.0
         ("node", "connected", 0.67, ""),  # due, but the node has had no time to renew
         ("node", "away", 0.75, "renewal overdue"),
         ("submitter", "member", 0.5, ""),
-        ("submitter", "member", 0.9, "nothing renews it"),
+        ("submitter", "member", 0.9, "any command of this member renews it"),
         ("observer", "member", 1.1, "expired"),
         ("node", "revoked", 1.1, ""),
     ],

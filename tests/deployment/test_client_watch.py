@@ -23,6 +23,7 @@ def serve_streams(monkeypatch, seconds, error, count):
             yield api.Event(1, 0.0, "run", "status", "", None, "completed")
 
     monkeypatch.setattr(hub_client, "calling", lambda _: contextlib.nullcontext(Hub()))
+    monkeypatch.setattr(client, "renewing", contextlib.nullcontext)
     monkeypatch.setattr(client, "RECONNECT_TIMEOUT", 0.01)
 
 

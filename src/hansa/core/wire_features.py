@@ -141,6 +141,8 @@ class WireFeature(Enum):
 
     SCHEME_REQUIREMENTS = 5, "a policy's rule on Okamoto-Uchiyama encryption"
 
+    USER_RENEWAL = 5, "renewing the certificate of a submitter or an observer"
+
     TRUTH_WORDS = 5, "matching Russian and Chinese truth words"
 
     MODEL_EVALUATION = 5, "evaluating a finished model"

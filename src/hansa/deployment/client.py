@@ -15,18 +15,17 @@ from hansa.core.wire_features import WireFeature
 from hansa.deployment.blocking import BlockingCall, run_blocking
 from hansa.deployment.identity.certificates import date
 from hansa.deployment.identity.credentials import Credentials, has_identity
-from hansa.deployment.identity.csr import make_request
 from hansa.deployment.identity.invitation import read_invitation
-from hansa.deployment.identity.keys import make_tls_key
 from hansa.deployment.process.address import Address, Route
 from hansa.deployment.process.listeners import require_free
 from hansa.deployment.transport import hub_client
 from hansa.deployment.transport.late_renewal import renew_expired
 from hansa.deployment.transport.settings import apply_node_network
+from hansa.deployment.user_renewal import renew_if_due, renewing, replace_key
 from hansa.deployment.wire import api, packets, versions
 from hansa.deployment.wire.catalogue import ListNodes, NodeEntry, NodeList
 from hansa.deployment.wire.request_checks import check_request
-from hansa.errors import ConfigError, HansaError, IdentityError, LinkError, VersionMismatch
+from hansa.errors import ConfigError, IdentityError, LinkError, VersionMismatch
 
 M = TypeVar("M", bound=Message)
 
@@ -92,11 +91,12 @@ def credentials_at(home: Path, *, renew: bool = True) -> Credentials:
 async def _renew_expired(credentials: Credentials) -> Credentials:
     """Have the hub renew a user's expired certificate, if its ``[certificates] user_grace_period`` allows that."""
     renewed = await renew_expired(credentials, time.time)
-    if renewed.identity.kind != "operator":  # other users may not renew a valid certificate, so they keep their key
-        return renewed
 
-    async with hub_client.calling(renewed) as hub:
-        return await _replace_key(renewed, hub)
+    # That renewal has kept the TLS key. A second one replaces it, unless the hub has `renew_users = false`.
+    with contextlib.suppress(ConfigError):
+        async with hub_client.calling(renewed) as hub:
+            renewed = await replace_key(renewed, hub)
+    return renewed
 
 
 def _load_operator(home: Path, now: float) -> Credentials:
@@ -149,29 +149,10 @@ def ask(credentials: Credentials, request: Message, answer: type[M]) -> M:
         async with hub_client.calling(credentials) as hub:
             seconds = hub_client.SUBMIT_TIMEOUT if isinstance(request, api.Submit) else hub_client.REQUEST_TIMEOUT
             response = await hub.ask(request, answer, seconds)
-            await _renew_if_due(credentials, hub)
+            await renew_if_due(credentials, hub)
             return response
 
     return run_blocking(send_request())
-
-
-async def _renew_if_due(credentials: Credentials, hub: hub_client.Caller) -> None:
-    """Renew an operator's certificate if it is due. If the last operator's expired, nobody could invite a new one."""
-    now = time.time()
-    acts_for_another = credentials.member or credentials.user
-    if credentials.identity.kind != "operator" or acts_for_another or not credentials.renew_due(now):
-        return
-
-    with contextlib.suppress(HansaError):  # the next command tries again
-        await _replace_key(credentials, hub)
-
-
-async def _replace_key(credentials: Credentials, hub: hub_client.Caller) -> Credentials:
-    """Obtain and store a certificate for a new TLS key."""
-    key = make_tls_key()
-    request = make_request(credentials.identity.name, key, credentials.sealing)
-    certified = await hub.ask(api.Renew(request), api.Certified)
-    return credentials.replace_certificate(certified.certificate, key, time.time())
 
 
 def submit(credentials: Credentials, request: api.Submit, files: Mapping[str, Path]) -> str:
@@ -286,7 +267,7 @@ def list_runs(credentials: Credentials, most: int | None = None) -> tuple[list[a
 
                 has_enough = most is not None and len(views) >= most
                 if has_enough or not answer.more or not answer.runs:
-                    await _renew_if_due(credentials, hub)
+                    await renew_if_due(credentials, hub)
                     return views, answer.more
                 cursor = api.Before(views[-1].created, views[-1].run)
 
@@ -314,6 +295,7 @@ def list_nodes(credentials: Credentials) -> list[NodeEntry]:
                 page = await hub.ask(ListNodes(last_name), NodeList)
                 nodes += page.nodes
                 if not (page.more and page.nodes):
+                    await renew_if_due(credentials, hub)
                     return nodes
 
     return run_blocking(fetch_pages())
@@ -352,7 +334,8 @@ def watch(
     on_event = call.relay(each)
     on_outage = None if lost is None else call.relay(lost)
 
-    call.run(_stream_events(credentials, run, on_event, on_outage, after=after, follow=follow), timeout)
+    with renewing(credentials) if follow else contextlib.nullcontext():
+        call.run(_stream_events(credentials, run, on_event, on_outage, after=after, follow=follow), timeout)
 
 
 async def _stream_events(
@@ -384,6 +367,12 @@ async def _stream_events(
                     outage_start = None
                     on_event(event)
                 return
+        except IdentityError:
+            # The hub ends a stream when the certificate that opened it expires, even if that has been renewed since.
+            latest = credentials.reload_if_due(time.time())
+            if latest is credentials:
+                raise
+            credentials = latest
         except LinkError as error:
             if isinstance(error, VersionMismatch) or not follow:
                 raise

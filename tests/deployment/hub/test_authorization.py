@@ -74,6 +74,8 @@ node       model       fetch    -p--
 node       metrics     see      -p--
 node       metrics     fetch    -p--
 node       member      renew    o---
+submitter  member      renew    o---
+observer   member      renew    o---
 node       link        link     o---
 invited    invitation  enrol    o---
 """

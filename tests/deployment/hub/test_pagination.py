@@ -179,7 +179,7 @@ def test_client_lists_all_pages_and_finds_run_by_prefix(tmp_path: Path, monkeypa
                 return None
 
             monkeypatch.setattr(dial, "calling", calling)
-            monkeypatch.setattr(client, "_renew_if_due", skip_renewal)
+            monkeypatch.setattr(client, "renew_if_due", skip_renewal)
             credentials: Any = None
             for limit in (1, 20, 200, 201, 448, 449, 10_000):
                 views, more = await asyncio.to_thread(client.list_runs, credentials, limit)

@@ -197,6 +197,7 @@ def test_fails_over_to_next_hub(error: LinkError, monkeypatch: pytest.MonkeyPatc
         member="",
         user=None,
         route=Route(),
+        reload_if_due=lambda _: credentials,
     )
 
     async def scenario() -> str:

@@ -73,6 +73,7 @@ def _serve_federation(home: Path, listen: str, tls: Certificate | None) -> None:
     from hansa.console.oidc.logins import load_oidc_logins
     from hansa.deployment.client import credentials_at
     from hansa.deployment.process.address import Address
+    from hansa.deployment.user_renewal import renewing
 
     load_credentials = partial(credentials_at, home)
     logins = None
@@ -83,7 +84,8 @@ def _serve_federation(home: Path, listen: str, tls: Certificate | None) -> None:
 
     member = Member(home, load_credentials)
     oidc = load_oidc_logins(home, load_credentials)
-    Server(HubRuns(load_credentials), Address.of(listen), _show_link, member, tls, logins, oidc=oidc).run()
+    with renewing(load_credentials()):
+        Server(HubRuns(load_credentials), Address.of(listen), _show_link, member, tls, logins, oidc=oidc).run()
 
 
 def _show_link(link: str) -> None:

@@ -32,7 +32,7 @@ _REMEDIES: Final = {
     "node": "renewal overdue: see the node's log",
     "operator": "renewal due: any command of this operator renews it",
 }
-"""The warning for an overdue renewal, for the kinds of member whose certificates are renewed automatically."""
+"""The warning for an overdue renewal, for the kinds of member whose certificates the hub always renews."""
 
 
 def _show_members(context: Context) -> str:
@@ -71,7 +71,7 @@ def render_members(
 
 
 def _describe_expiry(member: MemberView, renew_at: float | None, now: float) -> str:
-    """Warn only where someone must act: a renewal is overdue, or a certificate that nothing renews nears its end."""
+    """Warn only where someone must act: a renewal is overdue, or a certificate has expired."""
     if now > member.expires and member.kind == "node":
         return "expired: start the node, or after the grace period invite it again"
     if now > member.expires:
@@ -86,7 +86,7 @@ def _describe_expiry(member: MemberView, renew_at: float | None, now: float) -> 
     if now < overdue_at:
         return ""
 
-    return _REMEDIES.get(member.kind, "nothing renews it: revoke this member and invite it again")
+    return _REMEDIES.get(member.kind, "renewal due: any command of this member renews it, if the hub allows that")
 
 
 def _invite(context: Context) -> str | Response:

@@ -525,8 +525,12 @@ class Hub:
 
         Raises:
             IdentityError: the request has a different name or different sealing keys.
+            ConfigError: the settings limit this membership to the lifetime of one certificate.
         """
         require_renewable(current, read_request(asked.request))
+        if not self.settings.certificates.renew_users:
+            membership.require_unlimited(self.members, current, self.authority.certificate_pem, self.clock())
+
         return api.Certified(self._certify(asked.request, current.identity.kind, current.identity.name))
 
     def renew_expired(self, expired: Certificate, asked: api.Renew, address: str) -> api.Certified:
@@ -769,6 +773,8 @@ class Hub:
             self.runs.running.count_answer(parcel.run, parcel.sender, parcel.body.tag)
             self.supervisor.deliver(parcel.run, parcel.sender, parcel.receiver, parcel.body)
         else:
+            self.metrics.messages.add("out", parcel.body.tag)
+            self.metrics.bytes.add("out", by=parcel.body.size)
             self.mailbox.put(receiver_host, parcel.run, parcel.sender, parcel.receiver, parcel.body, sealed=True)
 
     def _take_control(self, peer: str, parcel: Parcel) -> None:

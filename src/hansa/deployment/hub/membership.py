@@ -12,6 +12,7 @@ from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.hub.coordinators import list_coordinators_of
 from hansa.deployment.hub.leader_election import DATABASE, open_database
 from hansa.deployment.identity.certificates import BACKDATE, Certificate, date, read_undated
+from hansa.deployment.identity.coordinator_names import is_coordinator_name, is_coordinator_of
 from hansa.deployment.identity.credentials import Credentials, find_renewal_time
 from hansa.deployment.identity.oidc_users import Delegate, OidcUser
 from hansa.deployment.machine.settings import HubSettings, load_hub
@@ -36,6 +37,27 @@ def list_credentials(members: MemberTable, authority_pem: bytes, now: float) -> 
 
     invitations = tuple(api.OpenInvitation(*row) for row in members.list_open_invitations(now))
     return api.CredentialList(renewals, invitations)
+
+
+def require_unlimited(members: MemberTable, certificate: Certificate, authority_pem: bytes, now: float) -> None:
+    """Check that a renewal does not prolong a membership that ``[certificates] renew_users = false`` limits.
+
+    Raises:
+        ConfigError: the certificate is a submitter's or an observer's, or that of an expired submitter's coordinator.
+    """
+    identity = certificate.identity
+    if is_coordinator_name(identity.name):
+        submitters = [member for member in members.all() if is_coordinator_of(identity.name, member.name)]
+        is_limited = all(read_undated(member.certificate, authority_pem).has_expired(now) for member in submitters)
+    else:
+        # An expired certificate gets this far only if the operator has granted a grace period.
+        is_limited = identity.kind in ("submitter", "observer") and not certificate.has_expired(now)
+
+    if is_limited:
+        raise ConfigError(
+            f"the hub does not renew the certificate of {identity}, because its [certificates] renew_users is false;"
+            " ask the operator for a new invitation"
+        )
 
 
 def record_visit(members: MemberTable, who: Certificate, now: float) -> None:

@@ -104,6 +104,11 @@ class Credentials:
         return self.certificate.identity
 
     @property
+    def is_user(self) -> bool:
+        """Whether the party is an operator, a submitter or an observer, and so has no daemon that renews its certificate."""
+        return self.identity.kind in ("operator", "submitter", "observer")
+
+    @property
     def pins_file(self) -> Path:
         """The file of this party's pinned keys."""
         return self.home / _FOLDER / _PINS_FILE
@@ -217,6 +222,25 @@ class Credentials:
         A certificate that is not yet valid is also due, since it was issued while a clock was wrong.
         """
         return now < self.certificate.not_before or now >= self.renew_at()
+
+    def reload_if_due(self, now: float) -> Credentials:
+        """Return a user's credentials with the certificate that has replaced a due one in its home, or else ``self``."""
+        if not self.is_user or not self.renew_due(now):
+            return self
+
+        try:
+            stored = Credentials.load(self.home, now)
+        except (IdentityError, StoreError):  # the certificate in memory may still be valid
+            return self
+
+        is_same_member = stored.identity == self.identity and stored.sealing.public.same_as(self.sealing.public)
+        if not is_same_member or stored.certificate.serial == self.certificate.serial:
+            return self
+        return replace(self, certificate=stored.certificate, tls_key_pem=stored.tls_key_pem)
+
+    def is_writable(self) -> bool:
+        """Return whether this process may store a renewed certificate."""
+        return os.access(self.home / _FOLDER, os.W_OK)
 
     def replace_certificate(self, pem: bytes, new_key: ec.EllipticCurvePrivateKey, now: float) -> Credentials:
         """Persist a renewed certificate and return the updated credentials.

@@ -231,6 +231,8 @@ class Lifetimes:
         invitation: for an unused token; capped at 30 days.
         node_grace_period: how long after its expiry a node may still renew its certificate; 0 requires a new invitation.
         user_grace_period: the same for operators, submitters and observers.
+        renew_users: whether submitters and observers may renew a valid certificate. With false, their membership ends
+            after ``user_lifetime``, unless ``user_grace_period`` readmits them.
     """
 
     ca_lifetime: Seconds = 3650 * DAY
@@ -240,6 +242,7 @@ class Lifetimes:
     invitation: Seconds = DAY
     node_grace_period: Seconds = field(default=90 * DAY, kw_only=True)
     user_grace_period: Seconds = field(default=0.0, kw_only=True)
+    renew_users: bool = field(default=True, kw_only=True)
 
     def __post_init__(self) -> None:
         lifetimes = {

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from functools import partial
 from importlib.metadata import version
@@ -274,6 +275,7 @@ async def calling(credentials: Credentials) -> AsyncIterator[Caller]:
         IdentityError: the client's or the hub's certificate was rejected.
         VersionMismatch: the hub's release is incompatible with this one.
     """
+    credentials = credentials.reload_if_due(time.time())  # a long command may outlast the certificate that it loaded
     identity = (credentials.certificate.pem, credentials.addresses, credentials.member, credentials.user)
     async with connect_or_reuse(identity, partial(_connect, credentials)) as (caller, greeting):
         try:

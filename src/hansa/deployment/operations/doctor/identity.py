@@ -26,7 +26,7 @@ def check_certificate(credentials: Credentials) -> Diagnostic:
             "operator": "the next command renews it; the hub also renews its founding operator's",
         }
         hint = renewal_hints.get(
-            identity.kind, "ask the operator for a new invitation once it has expired, and join with the same home"
+            identity.kind, "the next command renews it if the hub allows that; otherwise ask for a new invitation"
         )
         return Diagnostic("warning", "certificate", f"{identity}, until {date(until)}: {hint}")
 

@@ -35,7 +35,7 @@ _ADVICE: Final = {
     "authority": "a new federation must be created before then",
     "hub": "it was not renewed; see the hub's log",
     "node": "it was not renewed; the node must be running and connected",
-    "person": "an operator must invite this member again",
+    "person": "any command of this member renews it if the hub allows that; otherwise invite the member again",
 }
 
 
