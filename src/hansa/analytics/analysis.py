@@ -469,6 +469,7 @@ class Analysis(Protocol):
                 multi_party=True,
                 owns_data=True,
                 saves=LastAnswer,
+                row_dependence="state" if self.is_compound or self._rounds > 1 else "journal",
                 verifies_signatures_of=("client",) if aggregation.signed else (),
             ),
         }

@@ -211,7 +211,15 @@ def make_peer_role(
     receives = sent_by("peer", kinds=(*kinds, PeerScores, Withdraw, *probe_kinds, *scaling_kinds))
     return {
         "peer": Role(
-            program, receives, starts=True, multi_party=True, owns_data=True, peers=True, saves=saves, result=Params
+            program,
+            receives,
+            starts=True,
+            multi_party=True,
+            owns_data=True,
+            peers=True,
+            saves=saves,
+            result=Params,
+            row_dependence="none",
         )
     }
 

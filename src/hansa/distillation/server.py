@@ -194,6 +194,7 @@ class Distilling(Protocol):
                 multi_party=True,
                 owns_data=True,
                 saves=OwnModel,
+                row_dependence="none",
                 verifies_signatures_of=("client",) if aggregation.signed else (),
                 personal=None if method.has_global_model else _get_personal_model,
             ),

@@ -67,6 +67,7 @@ def make_client_role(limits: Limits) -> Role:
         owns_data=True,
         verifies_signatures_of=("client",) if limits.aggregation.signed else (),
         saves=ClientState,
+        row_dependence="state" if limits.analyses else "none",  # the answers must all describe the same rows
     )
 
 

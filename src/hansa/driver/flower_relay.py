@@ -44,6 +44,7 @@ def make_relay_roles(
             multi_party=True,
             owns_data=True,
             saves=ClientState,
+            row_dependence="none",
         ),
     }
 

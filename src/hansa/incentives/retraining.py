@@ -152,6 +152,7 @@ class Retraining:
         for name, role in self.roles.items():
             program = self._run_all_steps if role.starts else self._answer_invitation
             role = replace(role, program=partial(program, name), also_saves=(ValuationState, TruncatedValuationState))
+            role = replace(role, row_dependence="state")  # coalitions are comparable only on the same rows
             if role.starts and name != self.game.judge:
                 role = replace(role, receives={**role.receives, NextCoalition: (self.game.judge,)})
             if not role.starts and self.game.players not in role.verifies_signatures_of:

@@ -27,6 +27,7 @@ from hansa.config.toml import tables_of
 from hansa.core.learner import Learner
 from hansa.core.plurals import format_count
 from hansa.core.protocol import get_protocol_facts
+from hansa.core.protocol.role import find_row_dependence
 from hansa.data import FederatedData
 from hansa.errors import ConfigError, ResumeError
 from hansa.monitoring.run_folder import RunFolder
@@ -113,6 +114,14 @@ class Resumption:
         current = self._carry_over(recorded, current)
         changed_paths = find_mismatches(recorded, current)
         mismatches = [path for path in changed_paths if path not in STOPPING]
+        data_paths = [path for path in mismatches if path.partition(".")[0] == "data"]
+        if data_paths and self._needs_same_rows():
+            raise ResumeError(
+                f"the run in {self.folder.path} has {recorded.explain(current, mismatches)}, and its saved state is valid"
+                " only for the earlier rows; resume with its original data and settings, or simulate the plan again"
+                " as a new run"
+            )
+
         despite = self.determinants.settings.resume_despite
         rejected = [path for path in mismatches if path.partition(".")[0] not in despite]
         if rejected:
@@ -128,6 +137,11 @@ class Resumption:
         for path in mismatches:
             changed[path] = [*changed.get(path, ()), recorded_values.get(path)]
         return structs.replace(current, changed=changed)
+
+    def _needs_same_rows(self) -> bool:
+        """Return whether the checkpoint is wrong for other rows. It holds the programs' journals as well as their states."""
+        roles = self.plan.protocol.roles(self.plan.learner, self.plan.aggregation)
+        return find_row_dependence(roles.values()) != "none"
 
     def _carry_over(self, recorded: Manifest, current: Manifest) -> Manifest:
         """Return the current manifest with what only affected the start of the run, and so is in its checkpoint.

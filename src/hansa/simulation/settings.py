@@ -53,7 +53,8 @@ class Simulation:
         attack_controls: after a run with attacks, check that they harm the plain mean. This repeats the run with the plain
             mean, without the attacks and, if the plan has another aggregation, with them.
         resume_despite: what may differ from the manifest of the run that is resumed: ``"code"``, as after fixing a
-            bug, and ``"data"``. The manifest then records the earlier digests too.
+            bug, and ``"data"``, unless the protocol's saved state depends on the rows. The manifest then records the
+            earlier digests too.
         emulate_secure_sums: compute the integer sums of secure aggregation without its cryptography. Models are
             bit-identical to those of the real protocol, but the run's messages protect nothing, so ``record`` is rejected.
         node: a ``node.toml`` whose policy and disclosure rules every party follows, relative to the plan's folder. Without

@@ -2,9 +2,20 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from msgspec import structs
 
+from hansa.config.built_in_entries import ENTRIES
+from hansa.config.registry import standard_name
+from hansa.config.toml import tables_of
+from hansa.core.protocol.role import RowDependence
 from hansa.deployment.wire.plan_summary import PlanSummary
+from hansa.deployment.wire.worker_messages import Described
+from hansa.reporting.facts import get_table
+
+_TRAIN_TASK: Final = "hansa.train-task/2"
+"""The tag by which a plugin that uses the built-in client is known."""
 
 
 def complete_summary(summary: PlanSummary) -> PlanSummary:
@@ -18,3 +29,22 @@ def complete_summary(summary: PlanSummary) -> PlanSummary:
     if summary.protocol in ("analysis", "boosting"):
         safeguards = structs.replace(safeguards, noise_bounds_persons=True)
     return structs.replace(summary, safeguards=safeguards)
+
+
+def infer_row_dependence(stored: Described) -> RowDependence:
+    """Return what the roles of a plan that a release up to 0.5.0 described would declare, or a stronger dependence."""
+    name = standard_name("protocols", stored.summary.protocol)
+    if name == "prediction_service":
+        return "none"
+    if name in ("evaluate", "cross_site", "joint_prediction", "online_prediction"):
+        return "journal"
+
+    is_vertical = sum(role.owns for role in stored.roles.values()) > 1
+    if is_vertical or stored.summary.driver_queries or name in ("analysis", "boosting", "fedgkt"):
+        return "state"
+
+    settings = get_table(tables_of(stored.plan), "protocol")
+    is_weighted_scaffold = name == "scaffold" and settings.get("weights") == "examples"
+    retrains = get_table(settings, "attribution").get("method") == "retraining"
+    is_unknown = name not in ENTRIES["protocols"] and _TRAIN_TASK not in stored.classes
+    return "state" if is_weighted_scaffold or retrains or is_unknown else "none"

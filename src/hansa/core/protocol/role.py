@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, Literal, TypeAlias
 
 from hansa.core.examples import Examples
 from hansa.core.extra_tensors import Payload
@@ -14,6 +14,14 @@ from hansa.core.party import Party
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import ROLE
 from hansa.core.rng import Key
+
+RowDependence: TypeAlias = Literal["state", "journal", "none"]
+"""What would be wrong if a party's rows changed during a run.
+
+``state``: a checkpoint, its own or another party's. It may hold a value for each row, or a sum that later sums must match.
+``journal``: only the steps of an unfinished program, which a restart replays. A new attempt at the run may use other rows.
+``none``: nothing. A model's weights, for example, are a valid start for training on any rows.
+"""
 
 
 @keep_former_names(ROLE)
@@ -49,6 +57,8 @@ class Role:
         anonymous: whether the role's parties are devices. Only a simulation runs its program. In a deployment the role has
             no parties, and the roles that receive its messages get :attr:`hansa.core.party.Party.device_intake` instead.
         also_saves: further classes of saved state, for a program that runs other steps before its own.
+        row_dependence: for a role that owns data, what is valid only for the rows from which it was computed; see
+            :data:`RowDependence`. The runtimes refuse to continue from that on another version of the data.
     """
 
     program: Callable[[Party], Coroutine[Any, Any, Any]]
@@ -70,11 +80,22 @@ class Role:
     payload: Payload | None = field(default=None, kw_only=True)
     anonymous: bool = field(default=False, kw_only=True)
     also_saves: tuple[type[Message], ...] = field(default=(), kw_only=True)
+    row_dependence: RowDependence = field(default="state", kw_only=True)
 
     @property
     def state_kinds(self) -> tuple[type[Message], ...]:
         """Every class that the program's saved state may have."""
         return self.also_saves if self.saves is None else (self.saves, *self.also_saves)
+
+
+def find_row_dependence(roles: Collection[Role]) -> RowDependence:
+    """Return the strongest dependence on its rows that a data owner among a protocol's roles has."""
+    declared = {role.row_dependence for role in roles if role.owns_data}
+    if declared <= {"none"}:
+        return "none"
+
+    has_checkpoints = any(role.state_kinds for role in roles)
+    return "state" if "state" in declared and has_checkpoints else "journal"
 
 
 def list_result_messages(roles: Iterable[Role]) -> list[type[Message]]:

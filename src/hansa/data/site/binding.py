@@ -91,8 +91,9 @@ class Binding:
             leaves a running run; ``"continue"`` uses the new rows, and records that.
 
             ``"continue"`` allows no other settings, columns, categories or classes, and no change in a vertical
-            training that has started. The new rows must meet the policy's floors, such as ``min_batch_size``. PSI and
-            vertical predictions read only the IDs and the model's columns, so their tables may have other categories
+            training that has started. Nor does it allow one once boosted trees, a query or another job whose state depends
+            on the rows has read them. The new rows must meet the policy's floors, such as ``min_batch_size``.
+            PSI and vertical predictions read only the IDs and the model's columns, so their tables may have other categories
             and further columns. A prediction service takes new rows without a restart.
         columns: the mapping from the consortium's column names to expressions over this table's. Only these columns are
             visible. It becomes the option of that name, which only tables have.

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, final
+from typing import Any, Final, final
 
 from msgspec import UNSET, to_builtins
 from msgspec.structs import replace
@@ -49,6 +49,11 @@ from hansa.deployment.worker.data.binding import (
     make_signature_entries,
 )
 from hansa.errors import DataError, HansaError
+
+_STATE_OUTDATED: Final = (
+    "the data has changed, and the run's saved state is valid only for the earlier rows; restore them, or ask the"
+    " submitter to submit the plan again"
+)
 
 
 @final
@@ -136,7 +141,8 @@ class DataReviewer:
                 self._query_history.rows.add(run, offer.data, queries, by_query[_to_earlier_query(queries)])
             concerns = self._query_history.rows.compare(offer, policy, own)
 
-        problem = _find_problem(policy, offer, described, measured)
+        is_state_outdated = self._is_state_outdated(offer, described, measured)
+        problem = _STATE_OUTDATED if is_state_outdated else _find_problem(policy, offer, described, measured)
         self._record(
             offer,
             DataReview(
@@ -150,6 +156,7 @@ class DataReviewer:
                 definitions=measured.definitions or None,
                 concerns=concerns,
                 accepted=earlier.accepted if earlier else (),
+                is_state_outdated=is_state_outdated,
             ),
             shape,
         )
@@ -157,6 +164,17 @@ class DataReviewer:
         if earlier is None and earlier_shape is not None:  # a release without data versions examined the run
             return _matches_former_review(described, earlier_shape, measured)
         return self._is_covered(offer, earlier, has_same_shape=shape == earlier_shape)
+
+    def _is_state_outdated(self, offer: Offer, described: Described, measured: Measured) -> bool:
+        """Return whether the run's worker would refuse this data. The node then says so before the attempt starts."""
+        if not measured.version:
+            return False
+
+        party = find_data_owner(offer, described, self._name)
+        return self._data_guard.find_required(offer.run, offer.attempt, party) not in (
+            None,
+            measured.version.fingerprint,
+        )
 
     def _is_covered(self, offer: Offer, earlier: DataReview | None, *, has_same_shape: bool) -> bool:
         """Return whether an approval of the ``earlier`` review covers the one that was just stored, and audit any change."""

@@ -73,7 +73,15 @@ from hansa.deployment.wire import packets, versions
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.packets import Answer, Offer, Standby
 from hansa.deployment.wire.plan_summary import looks_like_query
-from hansa.deployment.wire.reasons import AwaitingApproval, Busy, DataUnusable, LoadingData, Obstacles, OnStandby
+from hansa.deployment.wire.reasons import (
+    AwaitingApproval,
+    Busy,
+    DataUnusable,
+    LoadingData,
+    Obstacles,
+    OnStandby,
+    StateOutdated,
+)
 from hansa.deployment.wire.releases import Hold
 from hansa.errors import ConfigError, HansaError, PolicyRefused
 from hansa.privacy.statement import Statement
@@ -685,7 +693,8 @@ class Offers:
 
         review = self._runs.review(offer.run)
         if review is not None and review.problem:
-            refusal = self._charge_answer(offer) or DataUnusable(offer.data)
+            cause = StateOutdated() if review.is_state_outdated else DataUnusable(offer.data)
+            refusal = self._charge_answer(offer) or cause
         elif self._has_unseen_parties(offer):
             self._hold_for_owner(offer)
             return

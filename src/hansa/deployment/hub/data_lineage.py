@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from hansa.core.escaping import printable
 from hansa.core.message import encode
 from hansa.deployment.hub.run_events import RunEvents
+from hansa.deployment.store import Record
 from hansa.deployment.wire import events
 from hansa.deployment.wire.data_version import MAX_VERSION_CHARS
 from hansa.privacy.data_versions import list_data_versions, make_fingerprint
@@ -50,3 +51,19 @@ def record_accepted_versions(run_events: RunEvents, run: str) -> None:
     """Add the versions with which the nodes have accepted an attempt that starts now."""
     reports = run_events.data_versions.list_reports(run)
     record_versions(run_events, run, {node: report.version for node, report in reports.items()})
+
+
+def is_state_outdated(record: Record, node: str, reported: str) -> bool:
+    """Return whether a node accepts a run with other data than the run's checkpoint needs.
+
+    A node checks that itself, unless it has a release up to 0.5.0, or has deleted its record of the run.
+    """
+    plan = record.described
+    if plan.row_dependence != "state" or not record.round or plan.statement is None:
+        return False
+
+    # Under DP, a version that was announced in mid-run has a suffix that an acceptance lacks.
+    known = list_data_versions(plan.statement.fingerprints).get(node)
+    return known is not None and not any(
+        version.startswith(printable(reported, MAX_VERSION_CHARS)) for version in known
+    )

@@ -25,6 +25,7 @@ from typing import Final, final
 from msgspec.structs import asdict, replace
 
 from hansa._compat.wire.truth_words import explain_unknown_truth_words
+from hansa.core.codes import encode_code
 from hansa.core.message import encode
 from hansa.core.table.run_schema import RunSchema
 from hansa.core.wire_features import WireFeature
@@ -72,7 +73,15 @@ from hansa.deployment.wire.packets import (
     sentence,
 )
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
-from hansa.deployment.wire.reasons import AwaitingApproval, CalledUp, DataMismatch, DataUnusable, OnStandby, is_occupied
+from hansa.deployment.wire.reasons import (
+    AwaitingApproval,
+    CalledUp,
+    DataMismatch,
+    DataUnusable,
+    OnStandby,
+    StateOutdated,
+    is_occupied,
+)
 from hansa.deployment.wire.request_checks import MAX_NAME_LENGTH
 from hansa.deployment.wire.versions import list_lacking
 from hansa.deployment.wire.worker_messages import Described
@@ -332,6 +341,10 @@ class Joining:
 
         if seat.answer == "refused" or is_held(seat):
             return  # a decision is final, except on standby
+
+        if answer.verdict == "accepted" and data_lineage.is_state_outdated(record, node, answer.data_version):
+            code = StateOutdated()
+            answer = replace(answer, verdict="refused", reason=str(code), detail=encode_code(code))
 
         self._store_answer(record, seat, self._explain_refusal(seat, answer))
         self._decide_if_ready(record.run)

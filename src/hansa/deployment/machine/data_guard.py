@@ -21,11 +21,12 @@ from hansa.config.source_strings import FILE_OPTIONS, TABLE_SCHEMES, redact
 from hansa.core.codes import encode_code
 from hansa.data.site.binding import Binding
 from hansa.deployment.audit_log.writer import AuditLog
+from hansa.deployment.machine.state_versions import StateVersions
 from hansa.deployment.machine.supervisor import RunSpec
 from hansa.deployment.store.tables.data_versions import BoundVersion, DataVersionTable
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.data_version import DataVersion, VersionCheck
-from hansa.deployment.wire.reasons import DataChanged
+from hansa.deployment.wire.reasons import SUBMIT_AGAIN, DataChanged
 from hansa.deployment.wire.worker_messages import Described, Failed, Ready
 from hansa.deployment.worker.data.binding import VERSION_CHECK
 from hansa.errors import HansaError
@@ -49,6 +50,7 @@ class DataGuard:
         on_new_version: called with a program's run, its party and a version that the run has not used before, and whether
             that is a change in mid-run.
         check_rows: called first, for each worker that has loaded data. It raises a ``HansaError`` to refuse that data.
+        state_versions: ties saved state to a version; None at a hub, which has only a test set.
     """
 
     def __init__(
@@ -59,12 +61,14 @@ class DataGuard:
         on_new_version: Callable[[RunSpec, str, Ready, bool], None],
         *,
         check_rows: Callable[[RunSpec, Ready], None] | None = None,
+        state_versions: StateVersions | None = None,
     ) -> None:
         self._table = table
         self._sign = sign
         self._audit = audit
         self._on_new_version = on_new_version
         self._check_rows = check_rows
+        self._state_versions = state_versions
 
     def make_entries(
         self, run: str, name: str, binding: Binding, *, shape: DataShape | None = None, columns: Sequence[str] = ()
@@ -92,14 +96,23 @@ class DataGuard:
         )
         return {VERSION_CHECK: msgspec.to_builtins(check)}
 
-    def require_version(self, spec: RunSpec) -> dict[str, Any]:
+    def find_required(self, run: str, attempt: int, party: str) -> str | None:
+        """Return the fingerprint of the only data on which a party can continue a run; None if it can on any."""
+        if self._state_versions is None:
+            return None
+        return self._state_versions.find_required(run, attempt, party)
+
+    def require_version(self, spec: RunSpec, party: str) -> dict[str, Any]:
         """Return a run's serialized binding for a worker that is about to start, with the version that it must find."""
-        bound = self._get_bound(spec)
-        if bound is None or VERSION_CHECK not in spec.data:
+        if VERSION_CHECK not in spec.data:
             return dict(spec.data)
 
         check = msgspec.convert(spec.data[VERSION_CHECK], VersionCheck)
-        check = msgspec.structs.replace(check, approved=bound.version, columns=bound.version.columns)
+        check = msgspec.structs.replace(check, required=self.find_required(spec.run, spec.attempt, party))
+
+        bound = self._get_bound(spec)
+        if bound is not None:
+            check = msgspec.structs.replace(check, approved=bound.version, columns=bound.version.columns)
         return {**spec.data, VERSION_CHECK: msgspec.to_builtins(check)}
 
     def admit(self, spec: RunSpec, party: str, ready: Ready) -> Failed | None:
@@ -115,9 +128,16 @@ class DataGuard:
             except HansaError:
                 return self.withdraw(spec, version)
 
+        self._bind(spec, party, ready, version)
+        if self._state_versions is not None:
+            self._state_versions.record_use(spec.run, spec.attempt, party, version)
+        return None
+
+    def _bind(self, spec: RunSpec, party: str, ready: Ready, version: DataVersion) -> None:
+        """Bind the attempt to a version, and announce and audit one that is new."""
         bound = self._get_bound(spec)
         if bound is not None and bound.version.fingerprint == version.fingerprint:
-            return None
+            return
 
         self._on_new_version(spec, party, ready, bound is not None)
         self._table.bind(spec.run, spec.attempt, version)
@@ -125,7 +145,6 @@ class DataGuard:
             self._audit.append("data-used", run=spec.run, data_version=str(version))
         else:
             audit_change(self._audit, spec.run, bound.version, version, "continued")
-        return None
 
     def withdraw(self, spec: RunSpec, found: DataVersion) -> Failed:
         """Record that a worker found another version, and return the report with which its party leaves the run."""
@@ -134,7 +153,10 @@ class DataGuard:
 
         # Nobody has approved the new version, so the report does not name it.
         code = DataChanged()
-        remedy = f"to go on with the new data, stop the run if it is still running, then: hansa resume {spec.run}"
+        if self._state_versions is not None and self._state_versions.get_dependence(spec.run) == "state":
+            remedy = SUBMIT_AGAIN
+        else:
+            remedy = f"to go on with the new data, stop the run if it is still running, then: hansa resume {spec.run}"
         return Failed(DATA_CHANGED, str(code), traceback="", time=0.0, remedy=remedy, detail=encode_code(code))
 
     def _get_bound(self, spec: RunSpec) -> BoundVersion | None:

@@ -52,6 +52,7 @@ from hansa.deployment.machine.reloading import Reload
 from hansa.deployment.machine.retention import Retention
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.machine.signatures import Signatures
+from hansa.deployment.machine.state_versions import StateVersions
 from hansa.deployment.machine.supervisor import RunSpec, Supervisor, Workers
 from hansa.deployment.machine.tracing import ProgramSpans
 from hansa.deployment.machine.upgrade import upgrade_home
@@ -319,6 +320,7 @@ class Node:
             self.audit,
             on_new_version=self._announce_data_version,
             check_rows=self._check_changed_rows,
+            state_versions=StateVersions(self.runs, self.journal),
         )
         self.supervisor.data_guard = data_guard
         reviewer = DataReviewer(

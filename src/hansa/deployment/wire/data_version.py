@@ -76,6 +76,7 @@ class VersionCheck(msgspec.Struct, frozen=True):
         keeps_former_preparation: whether a release before 0.5.0 began the run, whose rows and columns must then
             stay as they were.
         keeps_former_request: the same for 0.6.0.
+        required: the fingerprint of the only data for which the run's state or journal is valid; None if there is none.
     """
 
     key: str
@@ -85,3 +86,4 @@ class VersionCheck(msgspec.Struct, frozen=True):
     shape: DataShape | None = None
     keeps_former_preparation: bool = msgspec.field(default=False, name="predates_0_5")
     keeps_former_request: bool = msgspec.field(default=False, name="predates_0_6")
+    required: str | None = None

@@ -161,6 +161,18 @@ class DataUnusable(Code, frozen=True, tag="data-unusable"):
         )
 
 
+SUBMIT_AGAIN: Final = "this run cannot continue on other rows; to use the new data, submit the plan again"
+"""The remedy for a change of the data in a run whose saved state depends on its rows."""
+
+
+@final
+class StateOutdated(Code, frozen=True, tag="state-outdated"):
+    """The run's saved state is valid only for a version of the node's data that the node no longer has."""
+
+    def __str__(self) -> str:
+        return "its data has changed, and the run's saved state is valid only for the earlier rows"
+
+
 @final
 class DatasetFrozen(Code, frozen=True, tag="dataset-frozen"):
     """The node may have lost its count of what was spent under the limit `setting`, and waits for its owner."""
@@ -198,6 +210,7 @@ ANSWER_CODES: Final[tuple[type[Code], ...]] = (
     DatasetNotBound,
     Obstacles,
     DataUnusable,
+    StateOutdated,
     DatasetFrozen,
     DataMismatch,
 )

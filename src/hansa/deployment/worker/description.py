@@ -11,6 +11,7 @@ from hansa.config import registry
 from hansa.core.capabilities import get_learner_facts
 from hansa.core.learner import Learner, check_device
 from hansa.core.protocol import OWNER, Role
+from hansa.core.protocol.role import find_row_dependence
 from hansa.data import codebook
 from hansa.deployment.wire.plan_summary import summary_of
 from hansa.deployment.wire.request_checks import check_integers
@@ -72,6 +73,7 @@ def describe(text: str, code: Collection[str] = ()) -> Described | Unusable:
         unreadable_sources=unreadable_sources or UNSET,
         devices=accelerators or UNSET,
         device_problem=device_problem or UNSET,
+        row_dependence=find_row_dependence(roles.values()),
     )
 
 

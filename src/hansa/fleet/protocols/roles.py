@@ -63,6 +63,7 @@ def make_roles(terms: FleetTerms, learner: Learner, server: Role) -> dict[str, R
         owns_data=True,
         verifies_signatures_of=(SERVER, HELPER),
         saves=Participation,
+        row_dependence="none",
         anonymous=True,
     )
 

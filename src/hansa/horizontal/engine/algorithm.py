@@ -20,6 +20,7 @@ from hansa.core.learner import Learner, LocalWork, Metrics
 from hansa.core.model.layers import LayerGroup
 from hansa.core.params import Layout, Params
 from hansa.core.protocol import Collected
+from hansa.core.protocol.role import RowDependence
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.structs import RenamedStruct
 from hansa.core.renames.table import ALGORITHM, CLIENT_ROUND
@@ -175,6 +176,8 @@ class Algorithm:
             after clipping and compression. State that must agree with the server's belongs here, with ``commit_on_ack``.
         update_tracking: how ``commit`` treats error feedback. Give the algorithm's requirements the same record, so that users
             are warned of stages whose effect a client cannot know.
+        row_dependence: ``"state"`` if the state holds a value for each row, or is otherwise wrong for other rows. A run
+            then cannot continue on changed data.
     """
 
     server_step: Callable[[Params, Slots, Mean[Any], int, float], tuple[Array, Slots]]
@@ -204,6 +207,7 @@ class Algorithm:
     derived_layers: Callable[[Layout], frozenset[str]] = field(default=_no_layers, kw_only=True)
     commit: Callable[[ClientRound, Array], Slots] | None = field(default=None, kw_only=True)
     update_tracking: UpdateTracking = field(default_factory=UpdateTracking, kw_only=True)
+    row_dependence: RowDependence = field(default="none", kw_only=True)
 
     def __post_init__(self) -> None:
         if bool(self.extras) != (self.compute_extras is not None):

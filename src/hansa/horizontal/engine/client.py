@@ -205,6 +205,7 @@ def make_client_role(
         owns_data=True,
         verifies_signatures_of=("client",) if aggregation.signed else (),
         saves=PartyState,
+        row_dependence=algorithm.row_dependence,
         personal=personal if has_personal_model else None,
         tuned=None if algorithm.tune is None else fine_tune_global,
         payload=Payload(algorithm.extras, algorithm.sends_model) if algorithm.extras else None,

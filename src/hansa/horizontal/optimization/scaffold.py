@@ -154,6 +154,8 @@ class Scaffold(Synchronous):
             commit=commit,
             vectors_per_update=2,
             commit_on_ack=True,
+            # The server's c = sum(n_i * c_i) / n only receives changes, so another n_i would bias it for good.
+            row_dependence="state" if weighted else "none",
         )
 
 

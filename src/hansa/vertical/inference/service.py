@@ -333,6 +333,7 @@ class PredictionService(Protocol):
         to_guest |= reasons.list_reason_messages(self.share_reasons)
         to_host = sent_by("guest", kinds=(ServiceQuestion, IdQuestion, IdLookup, ServiceClosed)) | masked_scores.HOST
 
+        # The state refers to rows by their ids, and a new attempt aligns them again.
         return {
             "guest": Role(
                 guest,
@@ -341,6 +342,7 @@ class PredictionService(Protocol):
                 owns_data=True,
                 saves=ServiceState,
                 also_saves=(ServiceStateV1,),
+                row_dependence="none",
             ),
             "host": Role(
                 needed(host),
@@ -351,6 +353,7 @@ class PredictionService(Protocol):
                 peers=True,
                 saves=ServiceState,
                 also_saves=(ServiceStateV1,),
+                row_dependence="none",
             ),
         }
 

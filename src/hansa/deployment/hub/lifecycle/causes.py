@@ -16,10 +16,12 @@ from hansa.deployment.store import Record, Seat
 from hansa.deployment.wire.events import MAX_LISTED, join_names
 from hansa.deployment.wire.packets import Trouble
 from hansa.deployment.wire.reasons import (
+    SUBMIT_AGAIN,
     DataMismatch,
     DatasetNotBound,
     Obstacles,
     PolicyViolation,
+    StateOutdated,
     format_aside,
     is_occupied,
     omit_locations,
@@ -119,7 +121,9 @@ def explain_missing(record: Record, seats: Sequence[Seat], missing: Sequence[Sea
 
     # What the parties answered may suggest a more specific remedy.
     dataset = _find_rejected_dataset(record, seats, missing)
-    if dataset is not None:
+    if any(isinstance(seat.code, StateOutdated) for seat in missing):
+        remedy = SUBMIT_AGAIN
+    elif dataset is not None:
         option = "--data NAME" if dataset == request.data else "data in [deployment.roles]"
         remedy = f"the run asked for the dataset {dataset!r}; if the nodes call theirs otherwise, name it with {option}"
         if not needs_everyone(plan) and plan.is_one_of_several(missing[0].party):

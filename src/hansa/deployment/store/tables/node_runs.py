@@ -77,6 +77,7 @@ class DataReview(msgspec.Struct, frozen=True):
         definitions: what the plan's cohort and variables do to the rows; None if it has none, or they cannot be applied.
         concerns: how the rows of its queries nearly equal those of earlier ones.
         accepted: the keys of the differences that the owner saw when approving the run.
+        is_state_outdated: whether the problem is that the run's saved state stems from another version.
     """
 
     problem: str = ""
@@ -89,6 +90,7 @@ class DataReview(msgspec.Struct, frozen=True):
     definitions: DefinitionFindings | None = None
     concerns: tuple[Concern, ...] = ()
     accepted: tuple[str, ...] = ()
+    is_state_outdated: bool = False
 
     @property
     def differences(self) -> tuple[str, ...]:

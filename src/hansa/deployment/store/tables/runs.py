@@ -16,7 +16,7 @@ from typing import Any, Final, final
 import msgspec
 from msgspec import structs
 
-from hansa._compat.facts.stored_summaries import complete_summary
+from hansa._compat.facts.stored_summaries import complete_summary, infer_row_dependence
 from hansa.core.codes import Code, decode_code, encode_code
 from hansa.core.message import decode, encode
 from hansa.deployment.store.database import Database
@@ -402,7 +402,8 @@ def _find_end_of_page(sizes: Sequence[tuple[int, int]], after: int) -> int:
 def decode_description(frame: bytes) -> Described:
     """Decode a plan's description. Cached, because a hub or node reads a run's record several times per round."""
     described = decode(frame, Described, own=True)
-    return structs.replace(described, summary=complete_summary(described.summary))
+    row_dependence = described.row_dependence or infer_row_dependence(described)
+    return structs.replace(described, summary=complete_summary(described.summary), row_dependence=row_dependence)
 
 
 def _decode_seat(

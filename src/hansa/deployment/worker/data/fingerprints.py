@@ -64,9 +64,14 @@ def is_approved(check: VersionCheck, version: DataVersion) -> bool:
 def require_approved(check: VersionCheck, version: DataVersion, *, may_change: bool) -> None:
     """Check that a run may use this version. With ``may_change`` it may use other rows, but no other settings.
 
+    No program is handed its checkpoint or its journal before its data has passed this check.
+
     Raises:
         DataChangedError: it may not.
     """
+    if check.required not in (None, version.fingerprint):
+        raise DataChangedError(f"the run's saved state stems from other data than version {version}", version)
+
     approved = check.approved
     if approved is None or is_approved(check, version):
         return
