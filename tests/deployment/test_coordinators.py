@@ -178,12 +178,11 @@ def test_paused_run_gives_up_its_slot_only_to_a_run_that_needs_it(
                 training = await fed.submit(FEDAVG, parties=sites)
 
             assert (await fed.end(training)).status == "completed"
-            stopped = await fed.view(paused)
-            assert stopped.status == "stopped" and "hansa resume" in stopped.remedy
+            suspended = await fed.view(paused)
+            assert suspended.status == "running"
 
             await fed.dial("institute")
-            await fed.caller.ask(api.ResumeRun(paused), api.Submitted)
-            await wait_for_round(fed, paused, stopped.round + 2)
+            await wait_for_round(fed, paused, suspended.round + 2)
 
     drive(scenario())
 

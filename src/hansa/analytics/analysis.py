@@ -213,6 +213,7 @@ class Analysis(Protocol):
         is_used = {WireFeature.COMPOUND_QUERIES: self.is_compound, WireFeature.TIGHT_NOISE: self.tight_noise}
         return ProtocolFacts(
             lowest_quorum=self.quorum,
+            waits_for="all" if self.is_compound else "all_if_secure",
             noise=NoiseFacts(budget=self.record_level_dp, count_answers=self.count_noisy_answers, bounds_persons=True),
             wire_features=frozenset(feature for feature in is_used if is_used[feature]),
             analysis=AnalysisFacts(

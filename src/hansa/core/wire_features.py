@@ -139,6 +139,7 @@ class WireFeature(Enum):
     RELEASED_LOGS = 4, "passing on a log"
     FLEET_RELEASES = 4, "releasing a model to a fleet"
 
+    PAUSES = 5, "pausing a run for a site that is offline"
     SCHEME_REQUIREMENTS = 5, "a policy's rule on Okamoto-Uchiyama encryption"
 
     USER_RENEWAL = 5, "renewing the certificate of a submitter or an observer"

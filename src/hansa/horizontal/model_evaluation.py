@@ -188,6 +188,7 @@ class ModelEvaluation(Protocol):
     def facts(self) -> ProtocolFacts:
         return ProtocolFacts(
             lowest_quorum=self.quorum,
+            waits_for="all_if_secure",
             batches=BatchFacts(sampling="full"),
             scored_model=ScoredModel(weights=self.weights, signature=self.signature),
             wire_features=frozenset({WireFeature.MODEL_EVALUATION}),

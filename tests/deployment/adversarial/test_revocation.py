@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from hansa.deployment.hub import run_supervision
+from hansa.deployment.machine.settings import HubLimits, HubSettings
 from hansa.deployment.process.address import Address
 from hansa.deployment.wire import api
 from tests.deployment.adversarial.helpers import capture_logs
@@ -99,17 +99,18 @@ def test_run_fails_if_revocation_leaves_too_few_parties(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_run_fails_if_all_parties_are_offline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(run_supervision, "LOST_AFTER", 0.1)
+def test_run_fails_if_all_parties_are_offline(tmp_path: Path) -> None:
+    impatient = HubSettings(limits=HubLimits(pause_timeout=0.2))
     skipping = LONG.replace("cohort = 3", 'cohort = 3\ndeadline = 0.2\nmissed_quorum = "skip"')
 
     async def scenario() -> None:
-        async with federation(tmp_path, iris(3)) as fed:
+        async with federation(tmp_path, iris(3), hub=impatient) as fed:
             run = await fed.submit(skipping)
             await wait_until_started(fed, run)
             for name in list(fed.nodes):
                 await fed.stop_node(name)
             view = await fed.end(run)
-            assert (view.status, view.cause) == ("failed", "no site has been available for 0.2 s")
+            assert view.status == "failed" and "has been offline for 0.2 s" in view.cause
+            assert view.remedy == f"reconnect node-0, node-1 and node-2, then: hansa resume {run}"
 
     drive(scenario())

@@ -7,6 +7,8 @@ from typing import Any
 
 from hansa.core.patterns.progress import decode_progress, read_codes
 from hansa.core.protocol import Quarantined
+from hansa.deployment.wire.worker_messages import Sent
+from hansa.deployment.worker.inline import InlineWorker
 from tests.deployment.federation import PLAN, Federation
 
 FEDAVG = PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 2")
@@ -55,3 +57,17 @@ async def start_long_run(fed: Federation, **fields: Any) -> str:
     run = await fed.submit(plan, **fields)
     await fed.until(lambda: get_record(fed, run).round, "it runs")
     return run
+
+
+def freeze(monkeypatch, party, after=0):
+    """Silence a party's current worker from its send number ``after`` on; return an event that is set then."""
+    report, frozen, sends = InlineWorker._report, asyncio.Event(), iter(range(1 << 30))
+
+    def count_sends(self, message):
+        if isinstance(message, Sent) and self._party.name == party and next(sends) == after:
+            self._receive = None
+            frozen.set()
+        report(self, message)
+
+    monkeypatch.setattr(InlineWorker, "_report", count_sends)
+    return frozen

@@ -16,7 +16,6 @@ import pytest
 from hansa.core.message import encode
 from hansa.core.protocol import Progress
 from hansa.deployment.hub import run_admission as joining
-from hansa.deployment.hub import run_supervision as running
 from hansa.deployment.hub.membership import revoke_at
 from hansa.deployment.hub.rosters import RosterBuilder
 from hansa.deployment.machine.settings import HubLimits, HubSettings, NodeLimits
@@ -514,28 +513,23 @@ def test_run_fails_at_time_limit(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("restart", [False, True])
 @pytest.mark.slow
-def test_run_fails_when_server_node_stays_offline(
-    restart: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(running, "LOST_AFTER", 0.1)
+def test_run_fails_when_server_node_stays_offline(restart: bool, tmp_path: Path) -> None:
+    impatient = HubSettings(limits=HubLimits(pause_timeout=0.1))
 
     async def scenario() -> None:
-        async with federation(tmp_path, TWO) as fed:
+        async with federation(tmp_path, TWO, hub=None if restart else impatient) as fed:
             run = await fed.submit(LONG, server="node-1")
             await wait_for_round(fed, run, 1)
             if restart:  # a restarted hub must also notice that the node is offline
-                monkeypatch.setattr(running, "LOST_AFTER", 600.0)
                 await fed.stop_node("node-1")
                 await fed.stop_hub()
-                monkeypatch.setattr(running, "LOST_AFTER", 0.1)
-                await fed.start_hub()
+                await fed.start_hub(impatient)
             else:
                 await fed.stop_node("node-1")
             view = await fed.end(run)
             assert (view.status, view.party) == ("failed", "server")
             assert view.cause == "node-1 has been offline for 0.1 s, and the run cannot continue without it"
             assert fed.hub.metrics.failures.value("away") == 1
-            monkeypatch.setattr(running, "LOST_AFTER", 600.0)
             await fed.start_node("node-1")
 
     drive(scenario())

@@ -332,7 +332,7 @@ def test_run_time_limit_persists_across_restarts(tmp_path: Path) -> None:
             async def remaining_time() -> float:
                 await fed.stop_node("node-0", crash=True)
                 node = await fed.start_node("node-0", connect=False)
-                return node.active_runs._timeouts[run].when() - asyncio.get_running_loop().time()
+                return node.active_runs.clocks._states[run].timer.when() - asyncio.get_running_loop().time()
 
             assert 3500 < await remaining_time() <= 3600
             now[0] += 3000.0

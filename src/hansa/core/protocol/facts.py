@@ -215,6 +215,8 @@ class ProtocolFacts:
         leaf_means: in a hierarchy, the most updates in one region's mean, and the most such means in a server round.
         driver_rounds: the limit that the plan sets on a driver's rounds.
         driver_evaluations: the limit that the plan sets on a driver's evaluations; 0 if only the rounds bound them.
+        waits_for: the sites without which a deployed run pauses. "all" is for sums that must all be over the same sites,
+            and "all_if_secure" if only secure sums must. With "nobody" it never pauses, since it answers in real time.
         reads_source: whether it reads the parties' tables as they are stored, without encoding any features.
         reads_float64: whether its features must not be rounded to float32.
         handles_gaps: whether it can use missing values, so that they need not be imputed.
@@ -246,6 +248,7 @@ class ProtocolFacts:
     leaf_means: tuple[int, int] | None = None
     driver_rounds: int = 0
     driver_evaluations: int = 0
+    waits_for: Literal["quorum", "all", "all_if_secure", "nobody"] = "quorum"
 
     # Data
     reads_source: bool = False

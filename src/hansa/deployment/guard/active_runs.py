@@ -8,7 +8,6 @@ of the node's *slots*, which limit how many run at once.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping, Sequence
 from hashlib import sha256
 from itertools import chain
@@ -34,6 +33,7 @@ from hansa.deployment.guard.policy import importable
 from hansa.deployment.guard.policy.definition_checks import follows_plan_source
 from hansa.deployment.guard.privacy_ledger import DataBudgets
 from hansa.deployment.guard.release.checks import needs_hold, require_announced, require_holdable
+from hansa.deployment.guard.run_clocks import RunClocks
 from hansa.deployment.guard.sealed_channel import SealedChannel
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.machine.data_guard import DATA_CHANGED, has_test_set
@@ -118,9 +118,7 @@ class ActiveRuns:
         self._spawn = spawn
         self._drop = drop
         self._on_slot_freed = on_slot_freed
-        self._clock = clock
-        self._is_hub_connected = False
-        self._timeouts: dict[str, asyncio.TimerHandle] = {}  # each active run's timer for ``max_run_time``
+        self.clocks = RunClocks(runs, supervisor, lambda: settings().limits, clock, self._time_out)
 
         # The notifier replaces this callback, which is called when an active run ends.
         self.on_finish: Callable[[End], None] = lambda _: None
@@ -168,8 +166,7 @@ class ActiveRuns:
         spec = self._build_spec(offer, start, described)
         self._active[run] = ActiveRun(spec, start.addresses, described.classes, has_driver=bool(described.driver))
         self._supervisor.begin(spec)
-        if described.driver:
-            self._supervisor.set_paused(run, not self._is_hub_connected)
+        self.clocks.begin(run, described)
 
         revoked = self._runs.recalled(run)
         for party, host in spec.hosts.items():
@@ -177,7 +174,6 @@ class ActiveRuns:
                 self._supervisor.excuse(run, party)  # the programs continue without it
 
         self._connect_to_peers(offer, start)
-        self._schedule_timeout(spec)
 
     def _admit(self, offer: Offer, start: Start, described: Described) -> None:
         """Check a run as it starts, charge its privacy budget, and fix the keys of its sealed messages.
@@ -321,17 +317,6 @@ class ActiveRuns:
             remedy = "restore listen and address in node.toml, or have the run stopped and resumed"
             self._log.warning("peers dial a former address", run=offer.run, address=announced, remedy=remedy)
 
-    def _schedule_timeout(self, spec: RunSpec) -> None:
-        """End the run after ``max_run_time``, which also counts the time before a restart of this node."""
-        now = self._clock()
-        start_time = self._runs.began(spec.run)
-        if start_time is None:
-            start_time = now
-
-        elapsed = max(0.0, now - start_time)  # a clock may be set back
-        remaining = max(0.0, self._settings().limits.max_run_time - elapsed)
-        self._timeouts[spec.run] = asyncio.get_running_loop().call_later(remaining, self._time_out, spec)
-
     def enforce_policy(self) -> None:
         """Withdraw from each active run that the reloaded policy no longer allows, as a restart would."""
         for run, active_run in list(self._active.items()):
@@ -375,9 +360,7 @@ class ActiveRuns:
 
         self._sealed_channel.forget(run)
         self._egress.forget(run)
-        timer = self._timeouts.pop(run, None)
-        if timer is not None:
-            timer.cancel()
+        self.clocks.forget(run)
 
         # The record of a completed run is the only one without a reason, and a restore keeps only its states.
         reason = "" if is_completed else end.cause or end.status
@@ -392,13 +375,6 @@ class ActiveRuns:
         else:
             self._journal.rewind(run)
 
-    def note_hub_link(self, is_connected: bool) -> None:
-        """Pause the timeouts in runs with a driver while the hub is unreachable, since replies may be waiting there."""
-        self._is_hub_connected = is_connected
-        for run, active_run in self._active.items():
-            if active_run.has_driver:
-                self._supervisor.set_paused(run, not is_connected)
-
     def note_absences(self, absences: Absences) -> None:
         """Stop waiting for the parties that the hub reports as offline or gone."""
         run = absences.run
@@ -407,7 +383,7 @@ class ActiveRuns:
             return
 
         remote = {party for party, host in active_run.spec.hosts.items() if host != self._name}
-        if active_run.has_driver and DRIVER_ROLE in remote:
+        if active_run.has_driver and DRIVER_ROLE in remote:  # a hub before 0.6.0 announces a pause in this way
             self._supervisor.set_paused(run, DRIVER_ROLE in absences.offline)
             return
 
@@ -453,8 +429,7 @@ class ActiveRuns:
 
     def close(self) -> None:
         """Cancel the runs' timeouts."""
-        for timer in self._timeouts.values():
-            timer.cancel()
+        self.clocks.close()
 
     def _hosts_any(self, offer: Offer, names: Sequence[str]) -> bool:
         """Return whether this node hosts any of these parties."""
@@ -477,8 +452,9 @@ class ActiveRuns:
                 )
                 self._egress.send_to_hub(trouble)
 
-    def _time_out(self, spec: RunSpec) -> None:
+    def _time_out(self, run: str) -> None:
         """End a run that exceeded the node's time limit. The hub might never end it, and other runs need its slot."""
+        spec = self._active[run].spec
         cause = f"the run exceeded this node's time limit of {self._settings().limits.max_run_time:g} s ([limits] max_run_time)"
         failed = Failed(kind="Overdue", what=cause, traceback="", time=0.0)
         for party, host in spec.hosts.items():

@@ -20,7 +20,7 @@ A run passes through these states at its node. Those marked with ``*`` occupy on
     pending    waiting for the owner's decision
     approved   allowed, but waiting for its data review or for a slot, or on standby because the hub waits for other nodes
     accepted*  its privacy budget is reserved, and the hub has the answer
-    started*   running; see ``active_runs.py``
+    started*   running; see ``active_runs.py``. While the hub has suspended it, it is on standby and has no slot
 
 A refusal should not wait for the end of a long training, so a node without a free slot examines the queued offers early, one
 at a time. An offer that passes returns to the queue and is examined again in its turn, because the outcome may have changed.
@@ -455,7 +455,7 @@ class Offers:
         used_slots = Counter(map(self._needs_query_slot, self._list_slot_holders()))
         for run in self._runs.all(("approved", "offered")):
             # A run on standby gets no slot until the hub asks for it again; see `stand_by`.
-            if _is_on_standby(run) or run.run in self._reviews:
+            if run.is_on_standby or run.run in self._reviews:
                 continue
 
             is_query = self._needs_query_slot(run.run)
@@ -472,7 +472,8 @@ class Offers:
 
     def _list_slot_holders(self) -> list[str]:
         in_review = [run for run, review in self._reviews.items() if review.has_slot]
-        return in_review + [run.run for run in self._runs.all(("examined", "accepted", "started"))]
+        under_way = self._runs.all(("examined", "accepted", "started"))
+        return in_review + [run.run for run in under_way if not run.is_on_standby]
 
     def _needs_query_slot(self, run: str) -> bool:
         """Return whether a run takes one of the slots for queries. Until its plan is parsed, that is a guess."""
@@ -826,11 +827,6 @@ class Offers:
                 detail=packets.detail(reason) if isinstance(reason, Code) else b"",
             )
         )
-
-
-def _is_on_standby(run: NodeRun) -> bool:
-    """Return whether an approved run waits for other nodes. Its stored reason tells it from one that waits for a slot."""
-    return isinstance(run.code, OnStandby)
 
 
 def _to_reason(error: HansaError) -> Code | str:

@@ -475,7 +475,8 @@ class Joining:
 
     def _has_hub_slot(self, record: Record) -> bool:
         running = select_competitors(record, self._table.all(("running",)))
-        return len(running) < self._limits.max_concurrent_runs
+        n_holders = sum(not self._table.get_pause(other.run).is_suspended for other in running)
+        return n_holders < self._limits.max_concurrent_runs
 
     def _set_standby(self, record: Record, nodes: Collection[str], *, waiting: bool) -> None:
         """Put nodes on standby if ``waiting``, and otherwise call them up. Their count of answers starts again."""
@@ -712,7 +713,7 @@ class Joining:
             self._run_events.record(run, notice)
 
         n_data_owners = sum(plan.roles[plan.role_of(seat.party)].owns for seat in seats)
-        self._table.set(run, status="running", started=self._run_events.clock())
+        self._table.set(run, status="running", started=self._run_events.clock(), pause=None)
         n_gateways = sum(plan.roles[plan.role_of(seat.party)].serves_devices for seat in seats)
         self._run_events.record(run, events.Started(n_data_owners, n_gateways))
         if late:

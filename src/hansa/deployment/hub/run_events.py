@@ -93,7 +93,9 @@ class RunEvents:
             self._db.after_commit(news.set)
         self.log.info(event.kind, run=event.run, party=event.party or None, round=event.round, text=event.text or None)
 
-    def send(self, machine: str, message: Offer | Start | End | Standby | Absences | packets.PauseClocks) -> None:
+    def send(
+        self, machine: str, message: Offer | Start | End | Standby | Absences | packets.PauseClocks | packets.PauseState
+    ) -> None:
         """Send a control message to a node."""
         self._mailbox.put_control(machine, packets.control(message))
 

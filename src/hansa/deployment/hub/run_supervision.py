@@ -1,8 +1,8 @@
 """The ``running`` state of a run: the hub's own programs, progress reports, failures, offline nodes and termination.
 
 A run ends when all self-starting programs have finished, an indispensable program fails, too few parties remain, or
-its time limit expires. A machine that hosts a self-starting or indispensable program may be offline for
-:data:`LOST_AFTER` seconds. Rounds stop waiting for any other after ``[limits] offline_timeout``, if they reach their quorum.
+its time limit expires. It pauses while a node that it needs is offline; see :mod:`.lifecycle.pauses`. Rounds stop waiting
+for any other after ``[limits] offline_timeout``, if they reach their quorum.
 
 These terms decide what the loss of a party means:
 
@@ -38,6 +38,7 @@ from hansa.deployment.hub.checkpoints import HubCheckpoints
 from hansa.deployment.hub.lifecycle import causes
 from hansa.deployment.hub.lifecycle.absences import Absentees
 from hansa.deployment.hub.lifecycle.failures import Failures
+from hansa.deployment.hub.lifecycle.pauses import Pauses
 from hansa.deployment.hub.lifecycle.slow_parties import SlowParties
 from hansa.deployment.hub.round_records import RoundRecords
 from hansa.deployment.hub.run_events import Ending, RunEvents, failed, request_of, shape_of
@@ -59,7 +60,7 @@ from hansa.deployment.worker.data.binding import ARCHIVES, make_schema_entries, 
 from hansa.errors import ConfigError, MessageError, MessageRefused, nearest
 
 LOST_AFTER: Final = 600.0
-"""Seconds that a machine may be offline while the run waits for one of its programs."""
+"""Seconds after which an offline peer is dropped, and a run that cannot pause fails without a node that it needs."""
 MAX_UNSOLICITED: Final = 100
 """The number of messages that a party may send to the hub's programs without having received any."""
 MAX_REPLIES: Final = 16
@@ -170,12 +171,21 @@ class Running:
         self._exchanges: defaultdict[tuple[str, str], _Exchange] = defaultdict(_Exchange)  # by run and party
         # By run and the awaited machine.
         self._reconnect_timers: dict[tuple[str, str], asyncio.TimerHandle] = {}
+        self.pauses = Pauses(
+            run_events=run_events,
+            get_limits=lambda: self.settings.limits,
+            connected=connected,
+            peers=peers,
+            get_supervisor=lambda: self.supervisor,
+            end=end,
+        )
         self.absentees = Absentees(
             run_events=run_events,
             grace=settings.limits.offline_timeout,
             connected=connected,
             peers=peers,
             get_supervisor=lambda: self.supervisor,
+            pauses=self.pauses,
         )
         self.absentees.on_offline = self._complete_without_offline
         self._failures = Failures(run_events, end)
@@ -214,7 +224,8 @@ class Running:
                 self._await_reconnect(run, machine)
 
         elapsed = max(0.0, now - (record.started or now))  # a clock may be set back
-        self._run_events.schedule(run, max(1.0, self.settings.limits.max_run_time - elapsed), self._time_out)
+        running_time = max(0.0, elapsed - self.pauses.measure_paused_time(run))
+        self._schedule_time_limit(run, self.settings.limits.max_run_time - running_time)
         self._failures.recover(record, [party for party in state.failed if self._is_indispensable(run, party)])
 
     def _build_spec(self, record: Record, seats: Mapping[str, Seat]) -> RunSpec:
@@ -349,7 +360,9 @@ class Running:
         return any(host != HUB and self._connected(host) for host in hosts)
 
     def _await_any_node(self, run: str) -> None:
-        """Start a timeout for the run if none of its nodes is connected."""
+        """Start a timeout for a run that cannot pause, if none of its nodes is connected."""
+        if self._run_events.get(run).described.can_pause:
+            return
         if (run, ANY_MACHINE) in self._reconnect_timers or self._has_live_node(run):
             return
 
@@ -398,9 +411,12 @@ class Running:
 
         cause = f"{node} has been offline for {seconds:g} s"
         if record.described.driver and self.seat_of(run, DRIVER_ROLE) == node:
-            # Nothing has failed, but a paused run keeps a worker at each of its nodes.
             remedy = f"continue it with: hansa resume {run}"
             self._end(run, Ending("stopped", f"its coordinator {cause}", "", remedy))
+            return
+
+        if node in self.pauses.get(run).awaited:  # the pause has its own limit, but may end without this node
+            self._await_reconnect(run, node)
             return
 
         self._continue_without(run, node, "away", cause, f"reconnect it, then: hansa resume {run}")
@@ -478,6 +494,8 @@ class Running:
         self._await_any_node(run)
         if self._is_self_starting(run, party):
             self._finish(run, party, outcome)
+        if self.pauses.get(run).since is not None:  # it may now need an offline node, or no longer wait for this one
+            self.absentees.on_pause()
 
     # Messages from programs on nodes.
 
@@ -774,6 +792,19 @@ class Running:
             self._table.set_finished(run, party, FAILED)
             self._run_events.record(run, events.NoFinalModel(party), party=party)
         self._end(run, Ending("completed"))
+
+    def _schedule_time_limit(self, run: str, seconds: float) -> None:
+        """Fail a run after this much further running time, which leaves out its pauses."""
+        paused_before = self.pauses.measure_paused_time(run)
+
+        def check(run: str) -> None:
+            paused_meanwhile = self.pauses.measure_paused_time(run) - paused_before
+            if paused_meanwhile > 0:
+                self._schedule_time_limit(run, paused_meanwhile)
+            else:
+                self._time_out(run)
+
+        self._run_events.schedule(run, max(1.0, seconds), check)
 
     def _time_out(self, run: str) -> None:
         """Fail a run that has reached the hub's time limit."""

@@ -33,6 +33,7 @@ from hansa.core.wire_features import WireFeature
 from hansa.deployment.hub.checkpoints import HubCheckpoints
 from hansa.deployment.hub.coordinators import list_coordinators_of
 from hansa.deployment.hub.lifecycle.slots import awaits_approval, select_competitors
+from hansa.deployment.hub.lifecycle.suspension import Suspension
 from hansa.deployment.hub.model_upload import ModelUpload
 from hansa.deployment.hub.node_history import NodeHistory
 from hansa.deployment.hub.placement import place, require_enough
@@ -59,6 +60,7 @@ from hansa.deployment.store.tables.attempts import Attempt
 from hansa.deployment.wire import events, packets, versions
 from hansa.deployment.wire.api import Participant, RunView, Submit
 from hansa.deployment.wire.packets import Answer, End, Finished, Report, Trouble
+from hansa.deployment.wire.reasons import Awaited
 from hansa.deployment.wire.waiting import describe_wait, find_waits, name_party
 from hansa.deployment.wire.worker_messages import Body, Described
 from hansa.errors import ConfigError, MessageRefused, NotAuthorized
@@ -127,6 +129,14 @@ class Runs:
             peers=self.peers,
             on_wait=self._begin_next,
             node_history=self.node_history,
+        )
+        self._suspension = Suspension(
+            run_events=self.run_events,
+            absentees=self.running.absentees,
+            pauses=self.running.pauses,
+            joining=self.joining,
+            hub_slots=settings.limits.max_concurrent_runs,
+            end=self._end,
         )
         self.running.absentees.on_pause = self._begin_next
         self._mailbox = mailbox
@@ -507,6 +517,8 @@ class Runs:
     def _view_seat(self, record: Record, seat: Seat) -> Participant:
         """Return the API view of an invited party."""
         connected = seat.host == HUB or self._connected(seat.host)
+        if seat.host in self.running.pauses.get(record.run).awaited:
+            return Participant(seat.party, seat.host, seat.answer, str(Awaited()), connected, encode_code(Awaited()))
         if record.ended and seat.answer == "accepted":  # whether it was on standby no longer matters
             return Participant(seat.party, seat.host, seat.answer, "", connected)
         return Participant(seat.party, seat.host, seat.answer, seat.reason, connected, encode_code(seat.code))
@@ -707,16 +719,16 @@ class Runs:
     def _begin_next(self) -> None:
         """Start queued runs up to the concurrency limit, preferring the owner with the fewest active runs.
 
-        A run that waits for a person does not count.
+        A run that waits for a person does not count, and one that is paused gives way.
         """
+        self._suspension.wake_ready_runs()
         while True:
             # Sending offers can start or end runs, so the table is read again each time.
-            queued = self.table.all(("queued",))
+            queued = [record for record in self.table.all(("queued",)) if not self._suspension.must_yield(record)]
             if not queued:
                 break
 
-            active = self.table.all(ACTIVE)
-            occupying = [run for run in active if run.status == "running" or not self.joining.waits_for_person(run)]
+            occupying = self._suspension.list_occupying()
             startable = [run for run in queued if len(select_competitors(run, occupying)) < self._max_active]
             if not startable:
                 break
@@ -725,20 +737,9 @@ class Runs:
             next_run = min(startable, key=lambda record: (runs_by_owner[record.owner], record.created))
             self.joining.send_offers(next_run)
 
-        self._preempt_paused_run()
+        if self._suspension.free_slots():
+            self._begin_next()
         self._update_gauges()
-
-    def _preempt_paused_run(self) -> None:
-        """Stop a paused run whose slot another run needs.
-
-        Merely lending the slot would leave the run's workers in memory, and exceed the nodes' limits when it continues.
-        """
-        for run in self.running.absentees.list_paused():
-            paused = self.run_events.get(run)
-            if any(self.joining.needs_slot_of(other, paused) for other in self.table.all(("queued", "joining"))):
-                cause = "its coordinator was offline, and another run needed its slot"
-                self._end(run, Ending("stopped", cause, "", f"continue it with: hansa resume {run}"))
-                return  # its end has called this method again
 
     def _update_gauges(self) -> None:
         counts = self.table.count_by_status()

@@ -284,7 +284,8 @@ class HubLimits:
         inherit_env: patterns of further environment variables for workers, as for a node.
         approval_timeout: seconds that a run waits for owners' approvals and for busy nodes, if it cannot start without them.
         offline_timeout: seconds after which rounds stop waiting for a disconnected node, if they reach their quorum without it.
-        coordinator_timeout: seconds for which a run stays paused while its coordinator is offline, unless another needs its slot.
+        coordinator_timeout: seconds for which a run stays paused while its coordinator is offline.
+        pause_timeout: seconds for which a run stays paused while any other node that it needs is offline.
     """
 
     max_concurrent_runs: int = 4
@@ -303,6 +304,7 @@ class HubLimits:
     approval_timeout: Seconds = field(default=DAY, kw_only=True)
     offline_timeout: Seconds = field(default=30.0, kw_only=True)
     coordinator_timeout: Seconds = field(default=3600.0, kw_only=True)
+    pause_timeout: Seconds = field(default=3 * DAY, kw_only=True)
 
     def __post_init__(self) -> None:
         require(
@@ -316,6 +318,7 @@ class HubLimits:
             positive("join_timeout", self.join_timeout),
             positive("approval_timeout", self.approval_timeout),
             positive("offline_timeout", self.offline_timeout),
+            positive("pause_timeout", self.pause_timeout),
             positive("coordinator_timeout", self.coordinator_timeout),
             positive("max_run_time", self.max_run_time),
             at_least("connections", self.connections, 1),

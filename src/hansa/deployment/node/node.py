@@ -627,7 +627,7 @@ class Node:
                 reason = await open_stream(channel, rpc.LINK, address, self._instance, self.link, accept)
             finally:
                 self.connected.clear()
-                self.active_runs.note_hub_link(is_connected=False)
+                self.active_runs.clocks.note_hub_link(is_connected=False)
                 self.metrics.link_connected.set(0)
             self.log.info("link closed", peer=HUB, reason=reason or None)
 
@@ -653,7 +653,7 @@ class Node:
             self._announce_requirements()
 
         self.connected.set()
-        self.active_runs.note_hub_link(is_connected=True)
+        self.active_runs.clocks.note_hub_link(is_connected=True)
         self.publisher.refresh(resend=True)
         self.metrics.link_connected.set(1)
         self.log.info("connected", peer=HUB, software=self._hub.release)
@@ -866,6 +866,9 @@ class Node:
         elif isinstance(message, packets.PauseClocks):
             if self.runs.attempt(message.run) == message.attempt:
                 self.supervisor.pause_briefly(message.run)
+        elif isinstance(message, packets.PauseState):
+            self.active_runs.clocks.note_pause(message)
+            self.offers.consider_next()
         elif isinstance(message, Recall):
             for name in message.names:
                 self.active_runs.recall(name)

@@ -15,7 +15,7 @@ from hansa.deployment.operations.run_progress import read_time_left
 from hansa.deployment.wire import api
 from hansa.deployment.wire.health import HealthList, ListHealth, NodeHealth
 from hansa.deployment.wire.reasons import CalledUp, LoadingData, OnStandby
-from hansa.deployment.wire.waiting import find_waits
+from hansa.deployment.wire.waiting import describe_pause, find_waits
 from hansa.errors import VersionMismatch
 
 HEADS: Final = (
@@ -90,6 +90,9 @@ def read_status(credentials: Credentials) -> list[NodeStatus]:
 
 def _find_held_nodes(view: api.RunView) -> set[str]:
     """Return the machines that have accepted an active run and are not on standby, or that load their data for it."""
+    if describe_pause(view):  # its slots go to any run that needs them
+        return set()
+
     nodes = set()
     for participant in view.participants:
         has_reserved = participant.answer == "accepted" and not isinstance(participant.code, OnStandby | CalledUp)

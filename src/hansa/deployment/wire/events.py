@@ -6,12 +6,15 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import UTC, datetime
 from typing import ClassVar, Final, final
 
 from hansa.core.codes import Code
 
 MAX_LISTED: Final = 8
 """Maximum number of names in a list; the rest are counted."""
+_LATEST_TIME: Final = 3e10
+"""A POSIX time that every platform can still format."""
 
 
 def join_names(names: Sequence[str]) -> str:
@@ -263,6 +266,38 @@ class CoordinatorOffline(EventCode, frozen=True, tag="coordinator-offline"):
 
 
 @final
+class Paused(EventCode, frozen=True, tag="paused"):
+    """The run cannot go on while these nodes are offline. It waits at most `until` that POSIX time."""
+
+    nodes: tuple[str, ...]
+    until: float
+
+    def __str__(self) -> str:
+        verb = "is" if len(self.nodes) == 1 else "are"
+        limit = datetime.fromtimestamp(min(self.until, _LATEST_TIME), UTC)
+        return (
+            f"paused: waiting for {join_names(self.nodes)}, which {verb} offline; "
+            f"the run continues by itself, and waits until {limit:%Y-%m-%d %H:%M} UTC"
+        )
+
+
+@final
+class Suspended(EventCode, frozen=True, tag="suspended"):
+    """A paused run has stopped its workers, because another run needs its slots."""
+
+    def __str__(self) -> str:
+        return "another run takes its slots meanwhile; it continues once its nodes are online and free"
+
+
+@final
+class Continued(EventCode, frozen=True, tag="continued"):
+    """A pause is over."""
+
+    def __str__(self) -> str:
+        return "the run continues"
+
+
+@final
 class NodeSkipped(EventCode, frozen=True, tag="node-skipped"):
     """Rounds no longer wait for a node that is offline."""
 
@@ -446,6 +481,9 @@ EVENT_CODES: Final[tuple[type[EventCode], ...]] = (
     NodeOffline,
     AwaitingSlowParty,
     CoordinatorOffline,
+    Paused,
+    Suspended,
+    Continued,
     NodeSkipped,
     NodeReconnected,
     DataVersionChanged,

@@ -552,6 +552,26 @@ class PauseClocks(Message, frozen=True):
     attempt: Count
 
 
+class PauseState(Message, frozen=True):
+    """Whether a run waits for a node that it needs; from protocol 5 on. It is sent at each change and each connection.
+
+    Args:
+        run, attempt: as in the offer.
+        is_paused: if true, no timeout of the run advances.
+        is_suspended: if true, the node also stops the run's workers and frees its slot, but keeps their journals.
+        paused_seconds: how long the attempt has been paused in all.
+    """
+
+    tag = "hansa.control.pause-state/1"
+    discloses = "that a run is waiting for a node, and for how long it has"
+
+    run: RunName
+    attempt: Count
+    is_paused: bool
+    is_suspended: bool
+    paused_seconds: Count
+
+
 class Report(Message, frozen=True):
     """A program's progress report to the run's owner.
 
@@ -759,7 +779,17 @@ TO_HUB: Final[tuple[type[Message], ...]] = (
 """The control messages that a hub accepts from a node."""
 OFFERS: Final[tuple[type[Message], ...]] = (Offer, OfferWithLineage, OfferWithBundle)
 STARTS: Final[tuple[type[Message], ...]] = (Start, StartWithSchema, StartOfCurrentRun)
-TO_NODE: Final[tuple[type[Message], ...]] = (*OFFERS, *STARTS, End, Standby, Absences, PauseClocks, Recall, LogHead)
+TO_NODE: Final[tuple[type[Message], ...]] = (
+    *OFFERS,
+    *STARTS,
+    End,
+    Standby,
+    Absences,
+    PauseClocks,
+    PauseState,
+    Recall,
+    LogHead,
+)
 """The control messages that a node accepts from its hub."""
 IN_RUN: Final[tuple[type[Message], ...]] = (Committed,)
 """The messages on a run's lane that are for the hub itself, and not for a party."""

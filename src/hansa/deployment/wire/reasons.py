@@ -64,6 +64,14 @@ class OnStandby(Code, frozen=True, tag="on-standby"):
 
 
 @final
+class Awaited(Code, frozen=True, tag="awaited"):
+    """The node is offline, and the run is paused because it needs the node."""
+
+    def __str__(self) -> str:
+        return "the run is paused until it returns"
+
+
+@final
 class CalledUp(Code, frozen=True, tag="called-up"):
     """The node was asked to renew its reservations, and has not answered yet."""
 
@@ -206,6 +214,7 @@ ANSWER_CODES: Final[tuple[type[Code], ...]] = (
     AwaitingApproval,
     OnStandby,
     CalledUp,
+    Awaited,
     PolicyViolation,
     DatasetNotBound,
     Obstacles,

@@ -8,6 +8,7 @@ from typing import Final, Literal, NamedTuple
 from hansa.deployment.wire.api import Participant, RunView
 from hansa.deployment.wire.events import join_names
 from hansa.deployment.wire.reasons import (
+    Awaited,
     Busy,
     CalledUp,
     DataMismatch,
@@ -78,6 +79,9 @@ def describe_wait(view: RunView) -> str:
     if view.status == "completed":
         return describe_holds(view.holds)
 
+    if pause := describe_pause(view):
+        return pause
+
     waits = find_waits(view)
     if not waits:
         return "waiting to start" if view.status == "joining" else ""
@@ -86,6 +90,19 @@ def describe_wait(view: RunView) -> str:
         verb = "is" if len(offline.nodes) == 1 else "are"
         return f"{join_names(offline.nodes)} {verb} offline"
     return "waiting for " + "; and for ".join(map(str, waits))
+
+
+def describe_pause(view: RunView) -> str:
+    """Return what a paused run is waiting for, or "" if the run is not paused."""
+    if view.status != "running":
+        return ""
+
+    awaited = {participant.host for participant in view.participants if isinstance(participant.code, Awaited)}
+    if awaited:
+        return f"paused: waiting for {Wait('offline', tuple(sorted(awaited)))}"
+
+    is_suspended = any(isinstance(participant.code, OnStandby) for participant in view.participants)
+    return "paused: waiting for another run to free its slots" if is_suspended else ""
 
 
 def list_undecided(holds: Sequence[Hold]) -> tuple[str, ...]:

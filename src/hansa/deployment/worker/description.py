@@ -10,7 +10,7 @@ from hansa import plan as plans
 from hansa.config import registry
 from hansa.core.capabilities import get_learner_facts
 from hansa.core.learner import Learner, check_device
-from hansa.core.protocol import OWNER, Role
+from hansa.core.protocol import OWNER, Role, get_protocol_facts
 from hansa.core.protocol.role import find_row_dependence
 from hansa.data import codebook
 from hansa.deployment.wire.plan_summary import summary_of
@@ -48,6 +48,7 @@ def describe(text: str, code: Collection[str] = ()) -> Described | Unusable:
             check_integers(plans.plain(plan))
             roles = plan.protocol.roles(plan.learner, plan.aggregation)
             summary = summary_of(plan)
+            waits_for = get_protocol_facts(plan.protocol).waits_for
             privacy_statement = statement(plan)
             payload = find_payload(roles)
             canonical = plan.to_toml()
@@ -74,6 +75,7 @@ def describe(text: str, code: Collection[str] = ()) -> Described | Unusable:
         devices=accelerators or UNSET,
         device_problem=device_problem or UNSET,
         row_dependence=find_row_dependence(roles.values()),
+        waits_for=UNSET if waits_for == "quorum" else waits_for,
     )
 
 

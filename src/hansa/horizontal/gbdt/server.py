@@ -333,6 +333,7 @@ class FederatedGBDT(ValuesClients):
     def facts(self) -> ProtocolFacts:
         return ProtocolFacts(
             lowest_quorum=self.quorum,
+            waits_for="all_if_secure",
             reads_float64=self.reads_float64,
             evaluation=self.evaluation.facts(),
             stopping_metric=self.stop.metric if self.stop.ends else "",

@@ -312,6 +312,7 @@ class PredictionService(Protocol):
 
     def facts(self) -> ProtocolFacts:
         return ProtocolFacts(
+            waits_for="nobody",
             reads_source=self.reads_source,
             vertical=VerticalFacts(
                 uses_labels=False,

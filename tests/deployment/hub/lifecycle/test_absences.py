@@ -10,10 +10,8 @@ from hansa.core.message import decode
 from hansa.core.protocol import Progress
 from hansa.deployment.machine.settings import HubLimits, HubSettings
 from hansa.deployment.wire import api
-from hansa.deployment.wire.worker_messages import Sent
-from hansa.deployment.worker.inline import InlineWorker
 from tests.deployment.federation import PLAN, drive, federation, iris
-from tests.deployment.hub.runs import get_record, wait_for_round
+from tests.deployment.hub.runs import freeze, get_record, wait_for_round
 
 slow = pytest.mark.slow
 PATIENCE = 60.0
@@ -33,20 +31,6 @@ PLANS = {
     "boosting": 'protocol = { name = "boosting", rounds = 2, quorum = 0.5, shown = true }\nlearner = { name = "boosted_trees", depth = 2 }',
     **{name: PLAN.format(name=name).replace("cohort = 4", "") for name in ("d_psgd", "push_sum", "gosgd")},
 }
-
-
-def freeze(monkeypatch, party, after=0):
-    """Silence a party's current worker from its send number ``after`` on; return an event that is set then."""
-    report, frozen, sends = InlineWorker._report, asyncio.Event(), iter(range(1 << 30))
-
-    def count_sends(self, message):
-        if isinstance(message, Sent) and self._party.name == party and next(sends) == after:
-            self._receive = None
-            frozen.set()
-        report(self, message)
-
-    monkeypatch.setattr(InlineWorker, "_report", count_sends)
-    return frozen
 
 
 async def start_and_kill(fed, monkeypatch, plan, *, after=0, node="node-1", **fields):

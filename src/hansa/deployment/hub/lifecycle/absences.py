@@ -6,17 +6,20 @@ that run a server, an edge or a peer. Each decides for itself whether a round ha
 
 An *offline* party may come back; a *gone* one has failed or left the run. A *seat* is the hub's record of one party in
 one run, with the machine that hosts it. A disconnection starts three timers. After the first, the run's events report the
-node. After the second, rounds stop waiting for it. After the third, a run that it coordinates may lose its slots.
+node. After the second, rounds stop waiting for it. After the third, a run that needs it may lose its slots.
+Such a run is paused from the moment of the disconnection; see :mod:`.pauses`.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Final, NamedTuple, final
 
 from hansa.core.wire_features import WireFeature
 from hansa.deployment.hub.lifecycle.causes import explain_shortfall, is_irreplaceable
+from hansa.deployment.hub.lifecycle.needs import find_needed_nodes
+from hansa.deployment.hub.lifecycle.pauses import Pauses
 from hansa.deployment.hub.run_events import RunEvents
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.machine.supervisor import Supervisor
@@ -49,6 +52,7 @@ class Absentees:
         connected: returns whether a node is connected.
         peers: each node's version at its last handshake.
         get_supervisor: returns the supervisor of the hub's own programs.
+        pauses: pauses the runs that need a disconnected node.
     """
 
     def __init__(
@@ -58,8 +62,10 @@ class Absentees:
         connected: Callable[[str], bool],
         peers: Mapping[str, Peer],
         get_supervisor: Callable[[], Supervisor | None],
+        pauses: Pauses,
     ) -> None:
         self._run_events = run_events
+        self._pauses = pauses
         self._grace = grace
         self._connected = connected
         self._peers = peers
@@ -82,17 +88,20 @@ class Absentees:
         self._announced[run] = _Absent(offline=[], gone=[])
         for node in self._hosts[run]:
             if not self._connected(node) and node not in self._timers:
-                self.disconnect(node)
+                self._start_timers(node, shut_down=False)
 
+        self._pauses.begin(run)
         self.announce(run)
 
     def forget(self, run: str) -> None:
         """Stop tracking a run that has ended."""
         self._hosts.pop(run, None)
         self._announced.pop(run, None)
+        self._pauses.forget(run)
 
     def close(self) -> None:
         """Cancel all timers."""
+        self._pauses.close()
         for node in list(self._timers):
             self._cancel_timers(node)
 
@@ -106,12 +115,20 @@ class Absentees:
             if node in self._reported:
                 self._run_events.record(run, events.NodeReconnected(node), party=node)
             self.announce(run, also_to=node)
-            self._announce_pause(run, node)
+
+        for run, hosts in self._hosts.items():
+            if node in hosts:
+                self._pauses.notify(run, node)
 
         self._reported.discard(node)
 
     def disconnect(self, node: str, *, shut_down: bool = False) -> None:
         """Start a node's grace period, or skip it if the node has ``shut_down`` in order."""
+        self._start_timers(node, shut_down=shut_down)
+        for run in self._list_runs(node):
+            self._update_pause(run)
+
+    def _start_timers(self, node: str, *, shut_down: bool) -> None:
         self._cancel_timers(node)
         loop = asyncio.get_running_loop()
         self._timers[node] = [
@@ -119,31 +136,29 @@ class Absentees:
             loop.call_later(0.0 if shut_down else self._grace, self._mark_offline, node),
             loop.call_later(self._grace, self._mark_overdue, node),
         ]
-        for run in self._list_runs(node):
-            self._announce_pause(run, node)
 
     def list_paused(self) -> list[str]:
-        """Return the runs whose coordinator has been away for longer than a restart takes."""
-        return [run for run in self._hosts if self._overdue and self._find_coordinator(run) in self._overdue]
+        """Return the runs that need a node which has been away for longer than a restart takes."""
+        return [run for run in self._hosts if self._find_needed(run, self._overdue)]
 
     def _mark_overdue(self, node: str) -> None:
         self._overdue.add(node)
         self.on_pause()
 
-    def _announce_pause(self, run: str, changed_node: str) -> None:
-        """Tell a driver's clients whether its coordinator is offline, after a node has connected or disconnected.
+    def _find_needed(self, run: str, nodes: Collection[str]) -> tuple[str, ...]:
+        """Return those of the nodes that a run would wait for if just they were offline."""
+        if not nodes:
+            return ()
+        return find_needed_nodes(self._run_events.get(run).described, self._list_seats(run), nodes)
 
-        A client that waits for the next step of a secure sum must not give up while the run is paused.
-        """
-        coordinator = self._find_coordinator(run)
-        if not coordinator:
-            return
+    def _update_pause(self, run: str) -> None:
+        """Pause or continue a run, and report a pause that is more than a brief disconnection."""
+        disconnected = {node for node in self._hosts[run] if not self._connected(node)}
+        self._pauses.wait_for(run, self._find_needed(run, disconnected))
 
-        record = self._run_events.get(run)
-        offline = [] if self._connected(coordinator) else [DRIVER_ROLE]
-        receivers = self._hosts[run] - {coordinator} if changed_node == coordinator else {changed_node}
-        for node in filter(self._connected, receivers):
-            self._run_events.send(node, Absences(run, record.attempt, offline, [], (record.round or 0) + 1))
+        coordinator = self._find_coordinator(run)  # it has an event of its own
+        awaited = self._find_needed(run, disconnected & self._reported)
+        self._pauses.report(run, [node for node in awaited if node != coordinator])
 
     def _find_coordinator(self, run: str) -> str:
         """Return the node that runs a run's driver; empty if it has none."""
@@ -153,6 +168,8 @@ class Absentees:
 
     def announce(self, run: str, *, also_to: str = "") -> None:
         """Tell a run's programs who is absent if that has changed, and the node ``also_to`` in any case."""
+        self._update_pause(run)
+
         record = self._run_events.get(run)
         plan = record.described
         seats = self._list_seats(run)
@@ -180,7 +197,8 @@ class Absentees:
 
         # Without a quorum among the rest, rounds wait as if nothing were known; none is skipped for lack of parties.
         lacks_essential_party = any(is_irreplaceable(plan, party) for party in offline)
-        if lacks_essential_party or explain_shortfall(plan, seats, {*gone, *offline}):
+        is_paused = bool(find_needed_nodes(plan, seats, self._offline))
+        if is_paused or lacks_essential_party or explain_shortfall(plan, seats, {*gone, *offline}):
             offline = []
         return _Absent(offline, gone)
 
@@ -213,6 +231,10 @@ class Absentees:
                 self._run_events.record(run, events.CoordinatorOffline(node), party=node)
                 continue
 
+            self._update_pause(run)
+            if node in self._pauses.get(run).reported:
+                continue
+
             wait = self._run_events.get(run).described.summary.terms.timeout
             self._run_events.record(run, events.NodeOffline(node, wait), party=node)
 
@@ -232,7 +254,7 @@ class Absentees:
 
 def _find_waiting_nodes(plan: Described, seats: list[Seat]) -> set[str]:
     """Return the nodes whose programs wait for other parties: those that run a server, an edge or a peer."""
-    if plan.driver:  # the other nodes' lists say whether the run is paused
+    if plan.driver:  # an older client would take its list for the notice of a pause
         return {seat.host for seat in seats if seat.party == DRIVER_ROLE}
 
     nodes = set()

@@ -203,6 +203,9 @@ MIGRATIONS: Final[Sequence[str]] = (
     """
     CREATE INDEX runs_in ON runs (status);
     """,
+    """
+    ALTER TABLE runs ADD COLUMN pause BLOB;
+    """,
 )
 """``MIGRATIONS[i]`` upgrades the schema from version i to version i + 1."""
 

@@ -28,7 +28,7 @@ from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.data_version import DataVersion
 from hansa.deployment.wire.definitions import Concern, DefinitionFindings
 from hansa.deployment.wire.packets import MAX_PACKET, OFFERS, OLDEST, STARTS, Offer, Start
-from hansa.deployment.wire.reasons import ANSWER_CODES, DatasetNotBound, Obstacles, PolicyViolation
+from hansa.deployment.wire.reasons import ANSWER_CODES, DatasetNotBound, Obstacles, OnStandby, PolicyViolation
 from hansa.deployment.wire.worker_messages import Body, Described
 
 UNDER_WAY: Final = ("offered", "examined", "pending", "approved", "accepted", "started")
@@ -61,6 +61,11 @@ class NodeRun:
     reason: str
     since: float
     code: Code | None = field(default=None, kw_only=True)
+
+    @property
+    def is_on_standby(self) -> bool:
+        """Whether an approved or started run has given up its slot, because it waits for other nodes."""
+        return isinstance(self.code, OnStandby)
 
 
 @final

@@ -114,6 +114,30 @@ class Seat:
 
 
 @final
+class Pause(msgspec.Struct, frozen=True):
+    """The pauses of a run's current attempt. Times are POSIX seconds.
+
+    Args:
+        since: when the current pause began; None if the run is not paused.
+        earlier_seconds: the length of the pauses that are over.
+        awaited: the offline nodes that the run needs, each with the time since which it does.
+        reported: the nodes that an event of this pause has named.
+        capacities: if the run is suspended, how many runs each of its nodes held then, including this one.
+    """
+
+    since: float | None = None
+    earlier_seconds: float = 0.0
+    awaited: dict[str, float] = {}
+    reported: tuple[str, ...] = ()
+    capacities: dict[str, int] = {}
+
+    @property
+    def is_suspended(self) -> bool:
+        """Whether the run has given up its slots."""
+        return bool(self.capacities)
+
+
+@final
 class RunTable:
     """Runs, their seats and their events."""
 
@@ -183,6 +207,15 @@ class RunTable:
         """Set columns of a run."""
         names = ", ".join(f"{name} = ?" for name in values)
         self._db.write(f"UPDATE runs SET {names} WHERE run = ?", *values.values(), run)  # noqa: S608 - our own names
+
+    def get_pause(self, run: str) -> Pause:
+        """Return the pauses of a run's current attempt."""
+        ((stored,),) = self._db.read("SELECT pause FROM runs WHERE run = ?", run)
+        return Pause() if stored is None else msgspec.json.decode(stored, type=Pause)
+
+    def keep_pause(self, run: str, pause: Pause) -> None:
+        """Store the pauses of a run's current attempt."""
+        self.set(run, pause=msgspec.json.encode(pause))
 
     def keep_result(self, run: str, body: Body) -> None:
         """Store the server's result, replacing that of an earlier attempt."""
