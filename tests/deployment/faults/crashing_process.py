@@ -85,7 +85,8 @@ def install_crash_point(point: str, number: int) -> None:
 
 
 async def run_hub(homes: Homes, port: int) -> None:
-    settings = homes.hub_settings(connections_per_minute=100_000)
+    pause_timeout = float(os.environ.get("LOST_AFTER", "600"))
+    settings = homes.hub_settings(connections_per_minute=100_000, pause_timeout=pause_timeout)
     machine = Hub(homes.hub, settings, Workers(), Log("hub"), Metrics())
     await machine.start()
     try:

@@ -148,7 +148,8 @@ def test_default_deadline_expires_for_a_party_that_is_gone(tmp_path, monkeypatch
                 fed.hub.runs.receive(SLOW, packets.StillComputing(run, 1, SLOW, seconds))
             assert sum("is still computing" in event.text for event in await fed.events(run)) == 1
 
-            await fed.cut(SLOW)
+            # The run would pause for a node that is offline, so this one stays connected and only falls silent.
+            await fed.nodes[SLOW].supervisor.end(run)
             await stage.skip_hours(when=lambda: not any(stage.list_paused()))
 
             view = await fed.end(run)
