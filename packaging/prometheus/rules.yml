@@ -35,6 +35,15 @@ groups:
           summary: "The certificate of {{ $labels.instance }} expires within a day"
           action: Its log gives the reason why it was not renewed.
 
+      - alert: HansaNodesUnready
+        # The hub exports this series, so the alert also covers nodes behind a firewall.
+        expr: hansa_nodes_unready > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Nodes of {{ $labels.instance }} that are {{ $labels.reason }}: {{ $value }}"
+          action: "See which: hansa status. Ask their owners to run hansa doctor, or revoke a retired node."
+
       - alert: HansaNodeCutOff
         expr: hansa_link_connected == 0
         for: 10m
@@ -101,7 +110,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A certificate of kind {{ $labels.kind }} known to {{ $labels.instance }} expires soon"
-          action: "See whose: hansa members. Invite a person again; start a node, which then renews its own."
+          action: "See whose: hansa members. Start a node. Have a person run any command, or invite them again."
 
       - alert: HansaWebhookFails
         expr: hansa_notifications_queued > 0

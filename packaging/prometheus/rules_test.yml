@@ -147,7 +147,7 @@ tests:
           - exp_labels: {severity: warning, instance: a, kind: person}
             exp_annotations:
               summary: A certificate of kind person known to a expires soon
-              action: "See whose: hansa members. Invite a person again; start a node, which then renews its own."
+              action: "See whose: hansa members. Start a node. Have a person run any command, or invite them again."
       - alertname: HansaWebhookFails
         eval_time: 70m
         exp_alerts:
@@ -219,3 +219,21 @@ tests:
             exp_annotations:
               summary: "Reports of phones have waited for 15 minutes, and the helper has accepted none"
               action: "Check the helper's node: hansa status"
+
+  - interval: 1m
+    input_series:
+      - {series: 'hansa_nodes_unready{reason="offline", instance="hub"}', values: "0 2x30"}
+      - {series: 'hansa_nodes_unready{reason="unhealthy", instance="hub"}', values: "0 1x30"}
+      - {series: 'hansa_nodes_unready{reason="offline", instance="restarted"}', values: "0x5 9 9 0x30"}
+    alert_rule_test:
+      - alertname: HansaNodesUnready
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: hub, reason: offline}
+            exp_annotations:
+              summary: "Nodes of hub that are offline: 2"
+              action: "See which: hansa status. Ask their owners to run hansa doctor, or revoke a retired node."
+          - exp_labels: {severity: warning, instance: hub, reason: unhealthy}
+            exp_annotations:
+              summary: "Nodes of hub that are unhealthy: 1"
+              action: "See which: hansa status. Ask their owners to run hansa doctor, or revoke a retired node."

@@ -347,9 +347,11 @@ class _HubDaemon:
 
 async def _renew_periodically(hub: Hub) -> None:
     """Renew the certificates of the hub and its founding operator whenever they are due."""
+    # The operator's certificate is due for a third of its lifetime, so several checks fall into that time.
+    check_interval = min(HOUR, hub.settings.certificates.user_lifetime / 12)
     while True:
         seconds_until_due = hub.credentials.renew_at() - hub.clock()
-        await asyncio.sleep(min(HOUR, max(1.0, seconds_until_due)))
+        await asyncio.sleep(min(check_interval, max(1.0, seconds_until_due)))
 
         # A failure of one renewal does not stop the other.
         has_renewed_operator = _try_renewal(hub.operator_renewal.renew)

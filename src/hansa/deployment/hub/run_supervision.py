@@ -619,6 +619,7 @@ class Running:
     def send(self, spec: RunSpec, sender: str, receiver: str, body: Body) -> None:
         """Send a message to a party on a node."""
         self._metrics.messages.add("out", body.tag)
+        self._metrics.bytes.add("out", by=body.size)
         self.count(spec.run, body)
 
         self._exchanges[spec.run, receiver].requests += 1

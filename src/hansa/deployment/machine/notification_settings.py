@@ -6,13 +6,16 @@ import base64
 import os
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, Literal, final, get_args
+from typing import Final, Literal, final
 
 from hansa.deployment.process.http_client import check_url
 from hansa.errors import ConfigError
 
-EventType = Literal["approval.pending", "run.finished", "certificate.expiring"]
+EventType = Literal[
+    "approval.pending", "run.finished", "certificate.expiring", "node.offline", "node.online", "node.unhealthy"
+]
 Format = Literal["standard", "slack", "mattermost", "teams", "discord"]
+_DEFAULT_EVENTS: Final[tuple[EventType, ...]] = ("approval.pending", "run.finished", "certificate.expiring")
 MIN_SECRET_BYTES: Final = 24
 _HINT: Final = 'create one with: echo "whsec_$(openssl rand -base64 32)"'
 
@@ -26,7 +29,7 @@ class Notifications:
         url: the endpoint; empty for none.
         secret_file, secret_variable: the file or the environment variable that holds the signing secret. Only the standard
             format needs one: ``whsec_`` followed by base64.
-        events: the types of event to send.
+        events: the types of event to send. Unless it is set, a chat tool also gets those about nodes.
         format: the body of a request: ``"standard"`` for Standard Webhooks, or ``"slack"``, ``"mattermost"``, ``"teams"``
             or ``"discord"``.
     """
@@ -34,7 +37,7 @@ class Notifications:
     url: str = field(default="", repr=False)  # the URL of a chat tool's webhook is a credential
     secret_file: str = ""
     secret_variable: str = ""
-    events: tuple[EventType, ...] = get_args(EventType)
+    events: tuple[EventType, ...] = _DEFAULT_EVENTS
     format: Format = field(default="standard", kw_only=True)
 
     def __post_init__(self) -> None:
@@ -53,6 +56,14 @@ class Notifications:
                 f"url needs either secret_file or secret_variable, to sign its requests; {_HINT}. A chat tool needs"
                 ' none, but format = "slack", "mattermost", "teams" or "discord"'
             )
+
+    def includes(self, event: str) -> bool:
+        """Return whether a type of event is sent.
+
+        A program that receives the standard format may not know the types of a later release, so it must ask for them.
+        """
+        is_unset = self.events is _DEFAULT_EVENTS
+        return event in self.events or (is_unset and self.format != "standard")
 
     def read_secrets(self, home: Path) -> list[bytes]:
         """Return the signing keys; none if no source is set. During a rotation there are several, separated by white space.

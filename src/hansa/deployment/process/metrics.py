@@ -192,6 +192,11 @@ class Metrics:
         self.runs = Gauge("hansa_runs", "Runs by status.", {"status": 16})
         self.workers = Gauge("hansa_workers", "Worker processes running party programs on this machine.")
         self.nodes_connected = Gauge("hansa_nodes_connected", "Nodes connected to this hub.")
+        self.nodes_unready = Gauge(
+            "hansa_nodes_unready",
+            "Enrolled nodes that are not connected to this hub, or whose health report has a problem.",
+            {"reason": ("offline", "unhealthy")},
+        )
         self.link_connected = Gauge(
             "hansa_link_connected", "1 if this node is connected to its hub, otherwise 0.", known=False
         )

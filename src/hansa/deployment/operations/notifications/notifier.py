@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, final
 
 from hansa.deployment.identity.certificates import BACKDATE, date, read_anchor, read_undated
 from hansa.deployment.operations.notifications.bodies import format_time
+from hansa.deployment.operations.notifications.node_monitor import NodeMonitor, count_unready_nodes
 from hansa.deployment.operations.notifications.webhook import Webhook, count_queued
 from hansa.deployment.process.metrics import CERTIFICATE_KINDS
 from hansa.deployment.store import TERMINAL
@@ -90,10 +91,12 @@ class Notifier:
             machine.active_runs.on_finish = self._report_node_end
 
     async def run(self) -> None:
-        """Deliver notifications and check the certificates until cancelled."""
+        """Deliver notifications, and check the certificates and a hub's nodes, until cancelled."""
         tasks = [asyncio.ensure_future(self._check_periodically())]
         if self._webhook is not None:
             tasks.append(asyncio.ensure_future(self._webhook.run()))
+            if not is_node(self._machine):
+                tasks.append(asyncio.ensure_future(NodeMonitor(self._machine, self._send).run()))
 
         try:
             await asyncio.gather(*tasks)
@@ -216,10 +219,14 @@ def is_node(machine: Hub | Node) -> TypeIs[Node]:
 
 
 def sample_gauges(machine: Hub | Node) -> None:
-    """Set the gauges of pending approvals and undelivered notifications."""
+    """Set the gauges of pending approvals, undelivered notifications and a hub's unready nodes."""
     n_pending = len(machine.runs.all(("pending",))) if is_node(machine) else machine.runs.count_unapproved()
     machine.metrics.approvals_pending.set(n_pending)
     machine.metrics.notifications_queued.set(count_queued(machine.database))
+
+    if not is_node(machine):
+        for reason, n_nodes in count_unready_nodes(machine).items():
+            machine.metrics.nodes_unready.set(n_nodes, reason)
 
 
 def _is_expiring(validity: _Validity, now: float) -> bool:

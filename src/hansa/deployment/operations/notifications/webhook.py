@@ -61,7 +61,7 @@ class Webhook:
     def add(self, event: str, key: str, text: str, data: Mapping[str, object]) -> None:
         """Queue a notification, unless the settings omit ``event`` or one with this ``key`` was queued before."""
         message_id = "msg_" + hashlib.sha256(f"{event} {key}".encode()).hexdigest()[:32]
-        if event not in self._settings.events or self._is_gone:
+        if not self._settings.includes(event) or self._is_gone:
             return
 
         was_queued = self._db.read("SELECT 1 FROM notifications WHERE id = ?", message_id)

@@ -206,6 +206,9 @@ MIGRATIONS: Final[Sequence[str]] = (
     """
     ALTER TABLE runs ADD COLUMN pause BLOB;
     """,
+    """
+    CREATE TABLE node_alerts (node TEXT PRIMARY KEY, alerts BLOB NOT NULL);
+    """,
 )
 """``MIGRATIONS[i]`` upgrades the schema from version i to version i + 1."""
 
