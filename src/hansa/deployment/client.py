@@ -21,7 +21,7 @@ from hansa.deployment.process.listeners import require_free
 from hansa.deployment.transport import hub_client
 from hansa.deployment.transport.late_renewal import renew_expired
 from hansa.deployment.transport.settings import apply_node_network
-from hansa.deployment.user_renewal import renew_if_due, renewing, replace_key
+from hansa.deployment.transport.user_renewal import renew_if_due, renewing, replace_key
 from hansa.deployment.wire import api, packets, versions
 from hansa.deployment.wire.catalogue import ListNodes, NodeEntry, NodeList
 from hansa.deployment.wire.request_checks import check_request

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from hansa.deployment import daemon
+from hansa.deployment.machine.settings import HubSettings
 from hansa.deployment.node import node
 from hansa.deployment.process.logs import Log
 from hansa.deployment.process.metrics import Metrics
@@ -57,6 +58,7 @@ def test_hub_retries_renewal(monkeypatch: pytest.MonkeyPatch, whose: str, error:
         hub: Any = SimpleNamespace(
             credentials=SimpleNamespace(renew_at=lambda: 0.0), clock=lambda: 0.0, log=Log("hub"),
             renew=hub_renewal.attempt, operator_renewal=SimpleNamespace(renew=operator_renewal.attempt),
+            settings=HubSettings(),
         )  # fmt: skip
         with capture_logs() as lines:
             renewing = asyncio.ensure_future(daemon.hub._renew_periodically(hub))

@@ -73,7 +73,7 @@ def _serve_federation(home: Path, listen: str, tls: Certificate | None) -> None:
     from hansa.console.oidc.logins import load_oidc_logins
     from hansa.deployment.client import credentials_at
     from hansa.deployment.process.address import Address
-    from hansa.deployment.user_renewal import renewing
+    from hansa.deployment.transport.user_renewal import renewing
 
     load_credentials = partial(credentials_at, home)
     logins = None

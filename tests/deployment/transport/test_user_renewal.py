@@ -15,7 +15,7 @@ from hansa.deployment.identity.csr import make_request, read_request
 from hansa.deployment.identity.keys import SealingKeys, make_tls_key
 from hansa.deployment.machine.settings import HubSettings, Lifetimes
 from hansa.deployment.transport.hub_client import calling
-from hansa.deployment.user_renewal import renewing, replace_key
+from hansa.deployment.transport.user_renewal import renewing, replace_key
 from hansa.errors import ConfigError, IdentityError, NotAuthorized
 from tests.deployment.federation import ANYTHING, TWO, drive, federation
 from tests.deployment.hub.runs import FEDAVG
