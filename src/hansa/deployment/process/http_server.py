@@ -18,6 +18,9 @@ that server's connections in their entirety.
 *Guarantees*: a connection has :data:`TIMEOUT` seconds in total for its request and response. At most
 :data:`MAX_CONNECTIONS` are open, and a new one evicts the oldest, so a client cannot lock others out by holding connections.
 
+uvicorn's documented interface can neither evict a connection nor hand one over. This module therefore extends its protocol
+class, and the extra ``net`` allows no version of uvicorn above the newest that has passed this module's tests.
+
 References: RFC 9110 and RFC 9112 (HTTP semantics, HTTP/1.1); ASGI specification 3.0.
 """
 

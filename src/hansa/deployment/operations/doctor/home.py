@@ -38,7 +38,8 @@ from hansa.deployment.operations.doctor.machine import (
     check_usage,
 )
 from hansa.deployment.operations.doctor.network import check_clock_via_hub, check_port, check_remote_hub
-from hansa.deployment.operations.doctor.policy import check_launcher, check_policy
+from hansa.deployment.operations.doctor.policy import check_policy
+from hansa.deployment.operations.doctor.sandbox import check_launcher
 from hansa.deployment.operations.doctor.start import check_background_tasks, check_start
 from hansa.deployment.operations.doctor.storage import check_storage
 from hansa.deployment.operations.doctor.witness import check_cosigned_checkpoints, check_witnessed_log

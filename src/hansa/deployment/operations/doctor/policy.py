@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 
 from hansa.config import registry
-from hansa.config.sandbox import find_sandbox_problem
 from hansa.core.editions import LATEST_EDITION
-from hansa.deployment.bundles.settings import BundleSettings
 from hansa.deployment.guard.policy import ANY, Policy, describe_unbound, find_empty_allowlists
 from hansa.deployment.guard.policy.comparison import WeakerSetting, list_weaker_settings
 from hansa.deployment.guard.policy.profiles import describe_promise
@@ -45,20 +42,6 @@ def check_policy(settings: NodeSettings) -> Iterator[Diagnostic]:
             yield Diagnostic("warning", "policy", f"offers the dataset {data!r} to nobody; {remedy} in node.toml")
 
     yield from _check_learners_installed(policy)
-
-
-def check_launcher(bundles: BundleSettings) -> Iterator[Diagnostic]:
-    """Report what approved code can reach, if the node accepts any."""
-    if not bundles.enabled:
-        return
-
-    sandbox = bundles.choose_launcher().sandbox
-    is_confined = sandbox is not None and not find_sandbox_problem()
-    yield Diagnostic("ok" if is_confined else "warning", "bundles", bundles.describe_confinement())
-
-    for path in () if sandbox is None else sandbox.read:
-        if not os.path.exists(path):
-            yield Diagnostic("warning", "bundles", f"the launcher's sandbox lists {path}, which does not exist")
 
 
 def _check_weaker_settings(policy: Policy) -> Iterator[Diagnostic]:
