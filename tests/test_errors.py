@@ -50,7 +50,10 @@ def test_plan_error_lists_every_error() -> None:
 
 
 def test_missing_extra_shows_install_command() -> None:
-    assert re.match(r"Torch needs the 'torch' extra: .*install .*torch", str(MissingExtra("Torch", "torch")))
+    assert re.match(
+        r"Torch needs the 'torch' extra, which this machine lacks: .*install .*torch",
+        str(MissingExtra("Torch", "torch")),
+    )
 
 
 def test_every_error_is_documented() -> None:

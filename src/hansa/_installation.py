@@ -1,7 +1,8 @@
-"""The command that adds extras to this installation of Hansa.
+"""How an error names this installation of Hansa, and the command that adds extras to it.
 
 Hansa is not on PyPI, so ``pip install 'hansa[site]'`` could fetch an unrelated project. The command names the source that the installer
 recorded in ``direct_url.json`` (PEP 610). Where there is none, or it has been deleted, it names the extras' own requirements.
+If those are many, it names the installed version of Hansa instead, which pip and uv find in the environment and so do not fetch.
 """
 
 from __future__ import annotations
@@ -20,13 +21,27 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 _EXTRA_MARKER: Final = re.compile(r"""(?: and )?extra == ['"]([\w.-]+)['"]""")
-_paths_hidden = False
+_MAX_LISTED_REQUIREMENTS: Final = 5
+
+MACHINE_VARIABLE: Final = "HANSA_WORKER_MACHINE"
+"""The environment variable in which a hub or node gives its workers the argument of :func:`name_machine`."""
+_machine = ""
 
 
-def hide_paths() -> None:
-    """Leave local paths and URLs out of later commands: the errors of this process are sent to other parties."""
-    global _paths_hidden  # noqa: PLW0603
-    _paths_hidden = True
+def name_machine(machine: str) -> None:
+    """Have later errors name this machine, as "north" or "the hub", and omit its paths, because other parties read them."""
+    global _machine  # noqa: PLW0603
+    _machine = machine
+
+
+def get_machine() -> str:
+    """Return the name that :func:`name_machine` has set; empty in a process whose errors only its own user reads."""
+    return _machine
+
+
+def describe_machine() -> str:
+    """Return what an error about a missing package calls this machine."""
+    return _machine or "this machine"
 
 
 def install_command(extras: Sequence[str]) -> str:
@@ -38,11 +53,18 @@ def install_command(extras: Sequence[str]) -> str:
         return f"{join_command(['pip', 'install', target])}, in a clone of Hansa"
 
     requirements = _list_requirements(distribution.requires or (), extras)
-    if _paths_hidden:
-        return join_command(["pip", "install", *requirements])
-
     prefix = Path(sys.prefix)
+
+    # An installer may not see a copy outside the environment, such as one on PYTHONPATH, and would then search PyPI.
+    is_in_environment = Path(str(distribution.locate_file(""))).is_relative_to(prefix)
+    names_installed_version = is_in_environment and len(requirements) > _MAX_LISTED_REQUIREMENTS
+    if names_installed_version:
+        # With ==, an installer could fall back on a variant such as 0.6.0+x from an index.
+        requirements = [f"hansa[{','.join(extras)}]==={distribution.version}"]
+
     if (prefix / "pipx_metadata.json").is_file():
+        if names_installed_version:  # inject skips a package that is already installed
+            return join_command(["pipx", "runpip", prefix.name, "install", *requirements])
         return join_command(["pipx", "inject", prefix.name, *requirements])
 
     installer = (distribution.read_text("INSTALLER") or "").strip()

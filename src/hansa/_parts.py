@@ -133,11 +133,12 @@ class MissingPartFinder:
         """Raise ``MissingPart`` for a module of a part, and leave any other to Python's own error."""
         for part in PARTS:
             if name in part.modules:
+                from hansa._installation import describe_machine
                 from hansa.errors import MissingPart
 
                 raise MissingPart(
-                    f"this needs Hansa's optional part '{part.name}', which this installation lacks ({name} is missing);"
-                    " install the complete package"
+                    f"this needs Hansa's optional part '{part.name}', which {describe_machine()} lacks"
+                    f" ({name} is missing); install the complete package"
                 )
 
 

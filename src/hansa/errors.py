@@ -108,20 +108,23 @@ class DataError(ConfigError):
 
 
 class MissingExtra(ConfigError):
-    """An optional dependency is not installed. The message ends with the install command for this environment.
+    """An optional dependency is not installed. The message names the machine that lacks it.
+
+    On the user's own machine, it ends with the install command for this environment.
 
     Args:
         what: the feature that needs it, as the user named it.
         extra: the extra of the ``hansa`` distribution that provides it.
         more: any other missing extras.
+        machine: the name of the hub or node that lacks them, if other parties read the error. A worker knows its own.
 
     Attributes:
         extras: all missing extras.
         reason: the message without the command, which contains local paths.
     """
 
-    def __init__(self, what: str, extra: str, *more: str) -> None:
-        from hansa._installation import install_command
+    def __init__(self, what: str, extra: str, *more: str, machine: str = "") -> None:
+        from hansa._installation import get_machine, install_command
 
         self.extra = extra
         self.extras = (extra, *more)
@@ -131,7 +134,13 @@ class MissingExtra(ConfigError):
             self.reason = f"{what} needs the {', '.join(others)} and {last} extras"
         else:
             self.reason = f"{what} needs the {last} extra"
-        super().__init__(f"{self.reason}: {install_command(self.extras)}")
+
+        machine = machine or get_machine()
+        if machine:
+            self.reason += f", which {machine} lacks"
+            super().__init__(f"{self.reason}; install Hansa there with [{','.join(self.extras)}]")
+        else:
+            super().__init__(f"{self.reason}, which this machine lacks: {install_command(self.extras)}")
 
 
 class MissingPart(ConfigError, ImportError):

@@ -67,6 +67,18 @@ def test_conda_package_gets_requirements_without_self_references(install):
     assert "hansa" not in install_command(["all"])
 
 
+def test_many_requirements_give_way_to_the_installed_version(install, tmp_path, monkeypatch):
+    install()
+    libraries = "".join(f"Requires-Dist: library{number}; extra == 'site'\n" for number in range(30))
+    (tmp_path / "METADATA").write_text(f"Name: hansa\nVersion: 0.6.0\n{libraries}")
+
+    # The metadata's parent folder is outside the environment, so pip might look for Hansa on PyPI.
+    assert "hansa" not in install_command(["site"])
+
+    monkeypatch.setattr(sys, "prefix", str(tmp_path.parent))
+    assert install_command(["site"]) == f"{PIP} 'hansa[site]===0.6.0'"
+
+
 def test_pipx_injects_the_requirements(install, tmp_path):
     install({"url": "file://HERE", "dir_info": {}})
     (tmp_path / "pipx_metadata.json").touch()
@@ -95,12 +107,15 @@ def test_windows_gets_double_quotes(install, monkeypatch):
 
 def test_errors_for_other_parties_name_no_local_path(install, monkeypatch):
     install({"url": "file://HERE", "dir_info": {}})
-    monkeypatch.setattr(_installation, "_paths_hidden", True)
-    assert str(MissingExtra("x", "net")) == "x needs the 'net' extra: pip install 'grpcio>=1.66'"
+    monkeypatch.setattr(_installation, "_machine", "north")
+    assert str(MissingExtra("x", "net")) == "x needs the 'net' extra, which north lacks; install Hansa there with [net]"
 
 
 def test_error_names_all_extras(install):
     install({"url": "https://example.org/h.whl", "archive_info": {}})
     error = MissingExtra("x", "a", "b", "c")
     assert (error.extra, error.extras) == ("a", ("a", "b", "c"))
-    assert str(error) == f"x needs the 'a', 'b' and 'c' extras: {PIP} 'hansa[a,b,c] @ https://example.org/h.whl'"
+    assert (
+        str(error)
+        == f"x needs the 'a', 'b' and 'c' extras, which this machine lacks: {PIP} 'hansa[a,b,c] @ https://example.org/h.whl'"
+    )

@@ -80,7 +80,9 @@ def run_without(hidden, lines, folder):
 
 
 def named(message):
-    return " ".join(re.findall(r"'(\w+)'", re.search(r"needs the (.*?) extras?: ", message)[1]))
+    return " ".join(
+        re.findall(r"'(\w+)'", re.search(r"needs the (.*?) extras?, which this machine lacks: ", message)[1])
+    )
 
 
 OPTIONAL = {module for modules in MODULES.values() for module in modules}

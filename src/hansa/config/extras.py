@@ -148,7 +148,7 @@ def require_model_libraries(plan: str, machine: str) -> None:
     """Check that this machine can build a plan's LoRA adapters or pretrained model, whose libraries load only then.
 
     Raises:
-        ConfigError: it cannot. The message names ``machine`` and the extra, but no local path.
+        MissingExtra: it cannot. The message names ``machine`` and the extra, but no local path.
     """
     learner = subtable(to_standard(tomllib.loads(plan)), "learner")
     if learner.get("name") in ("script", "flower"):  # these may run in another Python
@@ -156,7 +156,17 @@ def require_model_libraries(plan: str, machine: str) -> None:
 
     for need in _model_needs(learner):
         if not need.optional and not need.met:
-            raise ConfigError(f"{machine} lacks Hansa's extra '{need.extra}', which it needs to build the plan's model")
+            raise MissingExtra("the plan's model", need.extra, machine=machine)
+
+
+def require_backbone_libraries(plan: str, machine: str) -> None:
+    """Check that this machine can compute a plan's embeddings.
+
+    Raises:
+        MissingExtra: it cannot. The message names ``machine`` and the extra, but no local path.
+    """
+    if tomllib.loads(plan).get("embeddings") and not BACKBONES.met:
+        raise MissingExtra("[embeddings]", BACKBONES.extra, machine=machine)
 
 
 def _model_needs(learner: Mapping[str, Any]) -> Iterator[Need]:

@@ -24,6 +24,7 @@ from importlib.metadata import EntryPoint, entry_points
 from types import ModuleType
 from typing import Any, Final, get_args
 
+from hansa._installation import get_machine
 from hansa.config import built_in_entries, spellings
 from hansa.config.built_in_entries import ENTRIES, UNLISTED, Component, Group
 from hansa.config.checkpoints import names as checkpoint_names
@@ -97,7 +98,17 @@ def module_of(place: str) -> ModuleType:
         ImportError: it cannot be imported.
     """
     require_listed(place)
-    return importlib.import_module(place.partition(":")[0])
+    return _import_module(place.partition(":")[0])
+
+
+def _import_module(name: str) -> ModuleType:
+    """Import a module. If it or one of its imports is missing on a hub or node, the error names that machine."""
+    try:
+        return importlib.import_module(name)
+    except ModuleNotFoundError as error:
+        if not get_machine():
+            raise
+        raise ModuleNotFoundError(f"{error} on {get_machine()}", name=error.name) from error
 
 
 def require_listed(place: str) -> None:
@@ -129,12 +140,13 @@ def find(group: str, name: str) -> Any:
             hint = f"register your own class with an entry point in the group 'hansa.{group}' of its package"
         else:
             hint = suggest(group, name)
-        raise ConfigError(f"no {_singular(group)} is named {name!r}; {hint}")
+        where = f" on {get_machine()}" if get_machine() else ""  # the submitter may have it as a plugin
+        raise ConfigError(f"no {_singular(group)} is named {name!r}{where}; {hint}")
 
     module, _, attribute = import_path.partition(":")
     try:
         if is_built_in(group, name):
-            loaded = importlib.import_module(module)
+            loaded = _import_module(module)
         else:
             loaded = module_of(import_path)  # checks the plugin against the allowlist
     except ConfigError:

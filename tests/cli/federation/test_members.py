@@ -390,4 +390,4 @@ def test_missing_extra_is_named() -> None:
     )
     process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False, timeout=60)
     assert process.returncode == 2
-    assert process.stderr.startswith("hansa: hansa runs needs the 'site' extra: ")
+    assert process.stderr.startswith("hansa: hansa runs needs the 'site' extra, which this machine lacks: ")

@@ -100,12 +100,12 @@ def test_machine_without_peft_says_so_before_any_approval(tmp_path, monkeypatch)
 
     async def scenario():
         async with federation(tmp_path, TWO, hub=HubSettings(policy=HubPolicy(code=allowing.code))) as fed:
-            with pytest.raises(ConfigError, match=r"the hub lacks .* 'lora'"):
+            with pytest.raises(ConfigError, match="'lora' extra, which the hub lacks"):
                 await fed.submit(LORA)
 
             monkeypatch.setattr(hub_runs, "require_model_libraries", lambda *_: None)
             for node in fed.nodes.values():
                 node.settings = replace(node.settings, policy=allowing)
-            assert "lacks Hansa's extra 'lora'" in (await fed.end(await fed.submit(LORA))).cause
+            assert "'lora' extra, which node-" in (await fed.end(await fed.submit(LORA))).cause
 
     drive(scenario())

@@ -284,6 +284,7 @@ class _HubDaemon:
             inherit=self.settings.limits.inherit_env,
             secrets=list_secrets(self.settings),
         )
+        workers.name_machine("the hub")
         if self.settings.store.url:
             workers.warm()  # a standby that takes over has runs to resume
 

@@ -205,6 +205,7 @@ async def _serve_node(
     workers = _create_node_workers(home, settings, table_cache, log)
     _warn_of_settings(settings, log)
     node = Node(home, settings, workers, log, Metrics(), add_span=add_span)
+    workers.name_machine("the submitter's machine" if is_coordinator_name(node.name) else node.name)
     node.offers.settle_settings = reloader.settle
     for finding in check_pins(node.credentials):
         log.warning("check the pinned keys", reason=finding.text)

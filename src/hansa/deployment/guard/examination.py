@@ -11,7 +11,7 @@ from typing import final
 
 from msgspec.structs import replace
 
-from hansa.config.extras import require_model_libraries
+from hansa.config.extras import require_backbone_libraries, require_model_libraries
 from hansa.deployment.guard.driver_runs import select_local_code
 from hansa.deployment.guard.hub_attestation import AttestedHub
 from hansa.deployment.guard.offer_checks import (
@@ -113,6 +113,11 @@ class Examiner:
 
         if owns_data and not described.bundle:
             require_model_libraries(described.plan, self._name)
+
+        # The data review would notice this too, but its refusal gives no cause. A vertical party may have nothing to embed.
+        is_vertical = sum(role.owns for role in described.roles.values()) > 1
+        if owns_data and not is_vertical:
+            require_backbone_libraries(described.plan, self._name)
 
         if owns_data and described.device_problem:
             raise ConfigError(described.device_problem)

@@ -21,6 +21,7 @@ from hansa.deployment.wire.worker_messages import (
     RoleSummary,
     Unusable,
 )
+from hansa.deployment.worker.missing_packages import explain_missing_package
 from hansa.deployment.worker.readable_sources import explain_unreadable_sources
 from hansa.deployment.worker.result import name_result
 from hansa.errors import HansaError
@@ -90,6 +91,8 @@ def _find_device_problem(learner: Learner) -> str:
 
 def make_unusable(subject: str, error: Exception) -> Unusable:
     """Return the answer to a failed request. An error that is not Hansa's own is prefixed with what was being read."""
+    if isinstance(error, ModuleNotFoundError):
+        error = explain_missing_package(error)
     reason = str(error) if isinstance(error, HansaError) else f"{subject}: {type(error).__name__}: {error}"
     return Unusable(reason[:MAX_ERROR_CHARS])
 

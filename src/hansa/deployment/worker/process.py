@@ -27,6 +27,7 @@ from typing import Any, Final, TypeVar, final
 
 from msgspec.structs import replace
 
+from hansa._installation import MACHINE_VARIABLE
 from hansa.core.assessment import OwnComparison
 from hansa.core.message import Message, decode
 from hansa.core.platforms import WINDOWS
@@ -97,6 +98,7 @@ INHERITED_ENV: Final = (
     "ROCM_*",
     "HSA_*",
     "TRITON_*",
+    "NUMBA_CACHE_*",
     "TORCH*",
     "PYTORCH_*",
     "HF_*",
@@ -114,6 +116,7 @@ INHERITED_ENV: Final = (
     "WANDB_MODE",
     "SLURM_CONF",
     "DOCKER_HOST",
+    "HANSA_CACHE",
     "HANSA_CRYPTO_CORES",
     "HANSA_MAX_*",
     # Without its settings, a database driver would silently drop a required TLS mode, or read another schema or encoding.
@@ -156,6 +159,8 @@ def select_environment(
     {'HF_HUB_OFFLINE': '1', 'DB': 'y'}
     >>> select_environment({"DB": "y", "DSN": "z"}, ["D*"], secrets=["DSN"])
     {'DB': 'y'}
+    >>> select_environment({"NUMBA_CACHE_DIR": "/cache", "HANSA_CACHE": "/cache"})
+    {'NUMBA_CACHE_DIR': '/cache', 'HANSA_CACHE': '/cache'}
     """
 
     def is_inherited(name: str, value: str) -> bool:
@@ -218,6 +223,10 @@ class Workers:
         self._preload_tasks: set[asyncio.Future[None]] = set()
         self._can_fork = sys.platform == "linux" and self._command == COMMAND
         self._fork_servers: list[ForkClient] = []  # the last is in use, and the others still have workers
+
+    def name_machine(self, machine: str) -> None:
+        """Set what the workers call this machine when it lacks a package. Call it before the first worker starts."""
+        self._environment[MACHINE_VARIABLE] = machine
 
     def warm(self) -> None:
         """Start the missing spare processes, without waiting for them."""

@@ -27,7 +27,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NoReturn, final
 
-from hansa._installation import hide_paths
+from hansa._installation import MACHINE_VARIABLE, name_machine
 from hansa.config import registry
 from hansa.config.source_strings import provide_variables
 from hansa.core.examples import Shard
@@ -92,7 +92,7 @@ def main(arguments: Sequence[str], load: Load | None = None) -> NoReturn:
 
     os.umask(0o077)
     raise_file_limit()  # each mapped message holds a descriptor, and a whole cohort's may be mapped
-    hide_paths()
+    name_machine(os.environ.pop(MACHINE_VARIABLE, "the worker's machine"))
     shrink_arrow_reserve()  # a run's memory limit may apply to the address space
     if is_fork_server:
         preload()  # before PyTorch is imported, because a use of it could start threads or a GPU, which a fork breaks

@@ -67,7 +67,8 @@ class Kernel:
         except Exception as error:  # no folder is writable, the disk is full, or a cached file is damaged
             logging.getLogger(__name__).warning(
                 "every process compiles %s again, because Numba's cache failed (%s);"
-                " set XDG_CACHE_HOME to a writable folder, or delete the damaged files compiled_kernels.*.nb?",
+                " set NUMBA_CACHE_DIR or XDG_CACHE_HOME to a writable folder,"
+                " or delete the damaged files compiled_kernels.*.nb?",
                 name,
                 error,
             )

@@ -22,6 +22,7 @@ from typing import Any, Literal, final
 import numpy as np
 from msgspec.structs import replace
 
+from hansa._installation import describe_machine
 from hansa.client.flower import serve
 from hansa.client.flower_app import (
     CONTENT,
@@ -590,8 +591,8 @@ class Flower:
     def _call_in_process(self, request: Request, arrays: dict[str, Array], state: StateFolders) -> Reply:
         if importlib.util.find_spec("flwr") is None:
             raise ConfigError(
-                "Flower.app needs flwr in Hansa's environment (see docs/train/migrate.md); install it, or set program to run"
-                " the app in its own environment"
+                f"Flower.app needs flwr in Hansa's environment on {describe_machine()} (see docs/train/migrate.md);"
+                " install it, or set program to run the app in its own environment"
             )
 
         if is_script(self.app):

@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from hansa._installation import describe_machine
 from hansa.config.source_strings import describe_database_error, list_passwords
 from hansa.data.readers.formats.columns import import_library
 from hansa.data.readers.formats.sql_result import ROWS_PER_BATCH, QueryResult, make_unreadable_date, strip_literals
@@ -95,7 +96,8 @@ def _describe_missing_driver(error: ImportError, driver: str) -> str:
         return f"the driver for {driver} cannot be loaded: {error}"  # such as pyodbc without the system's unixODBC
 
     module, _, _ = error.name.partition(".")
-    return f"the driver for {driver} is not installed; run: pip install {_PACKAGES.get(module, module)}"
+    package = _PACKAGES.get(module, module)
+    return f"the driver for {driver} is not installed on {describe_machine()}; run: pip install {package}"
 
 
 def _stream(connection: Any, query: str, result: QueryResult) -> None:

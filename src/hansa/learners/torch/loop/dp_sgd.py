@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 from torch import nn
 
+from hansa._installation import describe_machine
 from hansa.client.torch.private_round import PrivateRound
 from hansa.core.examples import Examples
 from hansa.errors import ConfigError
@@ -24,7 +25,9 @@ def make_private(
         ConfigError: Opacus is not installed.
     """
     if find_spec("opacus") is None:
-        raise ConfigError("TorchLoop.dp_sgd needs Opacus; install it with: pip install opacus")
+        raise ConfigError(
+            f"TorchLoop.dp_sgd needs Opacus, which {describe_machine()} lacks; install it with: pip install opacus"
+        )
 
     from hansa.client.torch.opacus_training import prepare_training  # it imports Opacus
 
