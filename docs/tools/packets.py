@@ -21,7 +21,7 @@ from hansa.core.message import Message
 from hansa.core.patterns.progress import REPORTS
 from hansa.core.protocol import VERDICT_CODES
 from hansa.deployment.hub.authorization import ALL, OWN, PERMISSIONS
-from hansa.deployment.wire import api, events, packets, reasons
+from hansa.deployment.wire import api, events, fleet_releases, packets, reasons
 
 PAGE: Final = Path(__file__).resolve().parents[2] / "specs" / "wire-messages.md"
 SPECIFICATION: Final = PAGE.with_name("wire-protocol.md")
@@ -35,8 +35,8 @@ LISTS: Final[tuple[tuple[str, str, Sequence[type[Message]]], ...]] = (
     ("In a run, from a node to the hub",
      "A node sends this on a run's lane, as the body of a parcel that has a sender and no receiver.", packets.IN_RUN),
     ("Requests",
-     "A client sends `fetch` to the method Fetch, `read-events` to Watch, and the others to Call. A `submit` with files goes to Submit.",
-     (*(kind for kind in api.REQUESTS if kind is not api.ReadEvents), api.ReadEvents, api.Fetch)),
+     "A client sends `fetch` to the method Fetch, `read-events` to Watch, and the others to Call. A `submit` with files, and `release-file`, go to Submit.",
+     (*(kind for kind in api.REQUESTS if kind is not api.ReadEvents), api.ReadEvents, api.Fetch, fleet_releases.ReleaseFile)),
     ("Responses", "The hub responds to requests with these messages.", api.ANSWERS),
     ("Progress", "A program's progress reports are nested as frames inside `report` and `event`.", REPORTS),
 )  # fmt: skip

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from hansa.device import Interface
-from tests.fleet.federation import SUBMITTER, federation, report
-from tests.fleet.phones import CLASSES, FEATURES, POPULATION, WITHOUT_DP, write_plan, write_table
+from tests.fleet.federation import HELPER, SUBMITTER, federation, report
+from tests.fleet.phones import CLASSES, FEATURES, POPULATION, WITHOUT_DP, Phones, simulate, write_plan, write_table
 from tests.generated.protocols.cluster import CommandFailed, until
 
 pytestmark = pytest.mark.slow
@@ -80,3 +80,57 @@ def test_apps_get_only_releases_that_fit_them(tmp_path):
         late = fed.make_device("late", POPULATION, interface=version_1, gateway=fed.gateway_urls["gateway-2"])
         until(lambda: get_run(late) == first, "the gateway has caught up")
         assert late.latest_model().parameters.tolist() == app.latest_model(offline=True).parameters.tolist()
+
+
+def test_apps_get_a_file_a_better_model_and_any_round_but_nothing_worse(tmp_path):
+    def train(fed, rounds=(1, 2), **tables):
+        plan_file = write_plan(tmp_path, defaults="0.6", **tables)
+        output, notes = fed.hansa(
+            SUBMITTER, "submit", plan_file, "--set", f'deployment.roles.helper.nodes=["{HELPER}"]'
+        )
+        Phones(fed, plan_file).report(output.strip(), *rounds)
+        return output.strip(), notes
+
+    plan_file = write_plan(tmp_path, defaults="0.6")
+    pretrained = simulate(plan_file, folder=tmp_path / "pretrained")
+    model_file = tmp_path / "pretrained" / "model.safetensors"
+
+    with federation(tmp_path / "fed") as fed:
+        app = fed.make_device("app", POPULATION)
+
+        # A gateway would serve a first model that was published to it, even without a release.
+        failed = submit(fed, tmp_path)
+        for name in ("first", "second"):
+            report(fed.make_device(name, POPULATION, examples=lambda _: (np.ones((2, 3)), [1, 3])), failed, 1)
+        with pytest.warns(UserWarning, match=f"2 of the 2 devices.*hansa fleet release {failed[:6]}"):
+            fed.connect().job(failed).result(progress=False)
+        assert get_run(app) is None
+
+        with pytest.raises(CommandFailed, match="may not"):
+            fed.hansa(SUBMITTER, "fleet", "release", model_file, "--plan", plan_file)
+        fed.hansa("hub", "fleet", "release", model_file, "--plan", write_plan(tmp_path, defaults="0.6"))
+        served = until(app.latest_model, "the app has the file")
+        x = np.random.default_rng(1).normal(size=(200, len(FEATURES)))
+        labels = [CLASSES[index] for index in served.predict(x).argmax(axis=1)]
+        assert labels == list(pretrained.predict(dict(zip(FEATURES, x.T, strict=True))))
+
+        warm, notes = train(fed, inputs={"model": f"file:{model_file}"})
+        fed.wait(warm)
+        assert "afresh" not in notes
+        assert get_run(app) == warm
+
+        # The hub restarts between the rounds of a run that learns next to nothing.
+        worse, notes = train(fed, [1], learner={"name": "mlp", "optimizer": {"name": "sgd", "learning_rate": 0.001}})
+        assert f'model = "run:{warm}"' in notes
+        fed.machines["hub"].process.kill()
+        until(lambda: fed.machines["hub"].kills, "the hub restarts")
+        Phones(fed, plan_file).report(worse, 2)
+        fed.wait(worse)
+        assert get_run(app) == warm
+        for output, _ in (fed.hansa(SUBMITTER, "logs", worse), fed.hansa("hub", "fleet", "release")):
+            assert "the served model has device_accuracy" in output
+            assert f"hansa fleet release {worse[:6]}" in output
+
+        fed.hansa("hub", "fleet", "release", worse, "--round", "1")
+        until(lambda: get_run(app) == worse, "the app has the round's model")
+        assert app.latest_model().round == 1

@@ -69,6 +69,7 @@ class WireFeature(Enum):
     PRIVATE_SETUP = 5, "a private plan whose [codebook] does not list every column"
     NOISED_EVALUATION = 5, "a privacy budget whose evaluation_share is not 0"
     CHECKPOINTS = 5, "a plan with pinned [checkpoints]"
+    COMPARED_RELEASES = 5, 'a fleet with release = "if_not_worse"'
     QUERY_CRITERIA = 5, "a query with where"
     TIGHT_NOISE = 5, "record-level DP without tight_noise = false"
 
@@ -143,6 +144,7 @@ class WireFeature(Enum):
     SCHEME_REQUIREMENTS = 5, "a policy's rule on Okamoto-Uchiyama encryption"
 
     USER_RENEWAL = 5, "renewing the certificate of a submitter or an observer"
+    ROUND_RELEASES = 5, "releasing a file or a chosen round's model to a fleet"
 
     TRUTH_WORDS = 5, "matching Russian and Chinese truth words"
 

@@ -24,6 +24,7 @@ from hansa.deployment.transport.settings import apply_node_network
 from hansa.deployment.transport.user_renewal import renew_if_due, renewing, replace_key
 from hansa.deployment.wire import api, packets, versions
 from hansa.deployment.wire.catalogue import ListNodes, NodeEntry, NodeList
+from hansa.deployment.wire.fleet_releases import ReleaseFile
 from hansa.deployment.wire.request_checks import check_request
 from hansa.errors import ConfigError, IdentityError, LinkError, VersionMismatch
 
@@ -165,13 +166,18 @@ def submit(credentials: Credentials, request: api.Submit, files: Mapping[str, Pa
     check_request(request)
     if not files:
         return ask(credentials, request, api.Submitted).run
+    return upload(credentials, request, files)
 
-    async def upload() -> str:
+
+def upload(credentials: Credentials, request: api.Submit | ReleaseFile, files: Mapping[str, Path]) -> str:
+    """Send a request with its files, and return the ID of the run or the release. It raises as :func:`submit` does."""
+
+    async def send_files() -> str:
         async with hub_client.calling(credentials) as hub:
             return (await hub.submit(request, files)).run
 
     try:
-        return run_blocking(upload())
+        return run_blocking(send_files())
     except OSError as error:
         raise ConfigError(f"[inputs] a model file cannot be read: {error}") from None
 

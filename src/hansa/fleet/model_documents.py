@@ -10,15 +10,21 @@ from hansa.deployment.hub.fleet_releases import MODEL_DOCUMENTS, ModelDocuments,
 from hansa.deployment.machine.signatures import Signatures
 from hansa.device.interface import summarize_model
 from hansa.device.task import MODEL_LABEL, SERVER, Envelope, Model
+from hansa.errors import ConfigError
 
 
 def _summarize(document: bytes) -> ModelSummary:
-    model = msgspec.json.decode(document, type=Model)
+    try:
+        model = msgspec.json.decode(document, type=Model)
+    except msgspec.DecodeError as error:
+        raise ConfigError(f"the model's description is invalid: {error}") from None
+
+    interface = summarize_model(model)
     return ModelSummary(
         population=model.population,
         round=model.round,
-        interface=str((model.protocol, summarize_model(model))),
-        parameters_digest=model.parameters.sha256,
+        interface=str((model.protocol, interface)),
+        examples={key: value for key, value in interface.items() if key != "applies_scaling"},
         blobs=[(blob.sha256, blob.size) for blob in model.blobs],
     )
 

@@ -317,6 +317,8 @@ _EDITION_0_6: Final = Edition(
     rehearses_sandbox=True,
     components=(
         *_EDITION_0_5.components,
+        # Apps keep their model unless the devices' metrics show that the new one is no worse.
+        Default("protocol", ("fleet",), {"release": "if_not_worse"}),
         # The rows that 0.6 adds follow here, so that they override those of 0.5.
         # Without a setup, a private plan needs a range or the categories of every column, written by hand.
         Default("privacy", (), {"setup_share": 0.15}, when=_learns_codebook),

@@ -19,6 +19,7 @@ from hansa.core.initial_model import GRAPHS, UNTRAINED
 from hansa.core.learner import Learner, SupportsOutputScale, get_full_model
 from hansa.core.params import Params
 from hansa.core.party import apply_inputs
+from hansa.core.party.intake import ModelOffer
 from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
@@ -32,6 +33,7 @@ from hansa.errors import ConfigError
 from hansa.fleet.device_graphs import export_graphs
 from hansa.fleet.protocols.exported import Exported
 from hansa.fleet.protocols.messages import DEVICE
+from hansa.fleet.protocols.offers import describe_model, make_release
 from hansa.fleet.protocols.settings import FleetTerms
 from hansa.fleet.protocols.training import Fleet
 from hansa.plan import Plan
@@ -215,6 +217,21 @@ def write_export(
     model_input = UNTRAINED if earlier is None else "model"
     other_inputs = {name: reference for name, reference in plan.inputs.items() if name not in _MODEL_INPUTS}
     return schema.write(stand_in), {**other_inputs, model_input: f"file:{model_path}", GRAPHS: f"file:{graphs_path}"}
+
+
+def export_release(plan: Plan, label: str, notify: Callable[[str], None]) -> ModelOffer:
+    """Return the initial model of a fleet's plan as the hub releases it.
+
+    Raises:
+        ConfigError: as for :func:`export_model`.
+    """
+    export = export_model(plan, label)
+    for warning in list_warnings(export):
+        notify(f"warning: {warning}")
+    notify("every device can download the model with its preprocessing, and a release adds no privacy to either")
+
+    assert isinstance(plan.protocol, Fleet)
+    return make_release(describe_model(plan.protocol.population, plan.learner, export.graphs, export.params, round=0))
 
 
 def _read_settings(learner: Learner, export: FleetExport) -> dict[str, Any]:

@@ -23,6 +23,7 @@ from hansa.deployment.outputs import joint_prediction
 from hansa.deployment.outputs.locations import describe_remainder, locate_results
 from hansa.deployment.transport.shared_connection import share_connection
 from hansa.deployment.wire import api
+from hansa.deployment.wire.events import ModelQuestioned
 from hansa.deployment.wire.waiting import describe_wait, find_hold_code, find_waits
 from hansa.errors import ConfigError, NotAuthorized
 from hansa.monitoring.display import progress_trackers
@@ -147,6 +148,8 @@ class Job:
             if not self._is_over() or trackers or on_event:
                 coordinated_runs.continue_if_paused(self._credentials, self.view, notify)
                 self._follow(timeout, trackers, on_event, progress)
+            elif any(participant.party == "helper" for participant in self.view.participants):
+                self._follow(None, (), None, progress=False)  # a fleet's events say whether its model is held back
         except KeyboardInterrupt:
             notify(self._explain_reattaching())
             raise
@@ -187,6 +190,8 @@ class Job:
             def receive(event: api.Event) -> None:
                 feed.event(event)
                 display.event(event)
+                if isinstance(event.code, ModelQuestioned) and event.code.is_held:
+                    warnings.warn(printable(event.text.removeprefix("warning: "), 1000), stacklevel=1)
                 if on_event is not None:
                     on_event(event)
 

@@ -14,6 +14,7 @@ from hansa.deployment import client
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.wire import api
 from hansa.deployment.wire.catalogue import NodeEntry
+from hansa.deployment.wire.fleet_releases import FindServed, FleetModels
 from hansa.errors import ConfigError, NotAuthorized, PlanError, VersionMismatch, join_names
 from hansa.plan.fleet_services import DESCRIBE_TIME_LIMIT
 from hansa.remote.coordinator import runs as coordinated_runs
@@ -62,6 +63,7 @@ def submit_source(credentials: Credentials, source: PlanSource, build_model: boo
     with TemporaryDirectory(prefix="hansa-") as scratch:
         if source.population:
             client.require_hub_support(credentials, WireFeature.FLEETS)
+            _warn_of_fresh_start(credentials, source, notify)
             source = _fetch_input_models(credentials, source, Path(scratch), notify)
 
         if source.has_driver:
@@ -78,6 +80,34 @@ def submit_source(credentials: Credentials, source: PlanSource, build_model: boo
         if source.is_coordinated_here:
             return coordinated_runs.submit(credentials, request, files, notify)
         return client.submit(credentials, request, files)
+
+
+def _warn_of_fresh_start(credentials: Credentials, source: PlanSource, notify: Notify) -> None:
+    """Say so if a fleet's plan starts from a new model although the population's apps have one."""
+    plan = source.plan
+    if plan is None or "learner" not in plan.protocol.uses or plan.inputs.keys() & {"model", "layers"}:
+        return
+
+    try:
+        client.require_hub_support(credentials, WireFeature.ROUND_RELEASES)
+    except VersionMismatch:
+        return
+
+    served = client.ask(credentials, FindServed(source.population), FleetModels).models
+    if not served:
+        return
+
+    # "run:" means the final model of one's own completed run, and a release may be any round's, or a file.
+    model = served[0]
+    reference = "file:PATH"
+    for view in client.ask(credentials, api.ListRuns(begins=model.run), api.RunList).runs:
+        if view.owner == credentials.identity.name and view.status == "completed" and view.round == model.round:
+            reference = f"run:{model.run}"
+
+    notify(
+        f"warning: the plan starts afresh, although the apps of {source.population!r} have the model {model.run[:6]};"
+        f' for a warm start from it, set [inputs] model = "{reference}"'
+    )
 
 
 def _fetch_input_models(credentials: Credentials, source: PlanSource, scratch: Path, notify: Notify) -> PlanSource:

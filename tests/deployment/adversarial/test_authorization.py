@@ -18,7 +18,7 @@ from hansa.deployment.transport.hub_client import Caller, calling
 from hansa.deployment.wire import api
 from hansa.deployment.wire.catalogue import FindCommonProtocol, ListNodes
 from hansa.deployment.wire.charges import ReadHistory
-from hansa.deployment.wire.fleet_releases import NextModel, ReadModelBlob, ReleaseModel
+from hansa.deployment.wire.fleet_releases import FindServed, NextModel, ReadModelBlob, ReleaseModel, ReleaseRound
 from hansa.deployment.wire.health import ListHealth, ReportHealth
 from hansa.deployment.wire.releases import DecideRelease, ListHeld, ReleaseLog
 from hansa.deployment.wire.results import ListResults
@@ -45,6 +45,8 @@ REQUESTS: dict[type[Message], Callable[[str], Message]] = {
     DecideRelease: lambda _: DecideRelease(ABSENT, release=True),
     ReleaseLog: lambda run: ReleaseLog(run, "a log"),
     ReleaseModel: ReleaseModel,
+    ReleaseRound: lambda run: ReleaseRound(run, 1),
+    FindServed: lambda _: FindServed("phones"),
     NextModel: lambda _: NextModel(0, seconds=0.0),
     ReadModelBlob: lambda _: ReadModelBlob("ab" * 32, 0),
     api.ReadCheckpoint: lambda run: api.ReadCheckpoint(run, "sha256:" + "ab" * 32, 0),
@@ -75,7 +77,7 @@ REQUIRED_PERMISSIONS: dict[type[Message], tuple[str, str]] = {
     ReleaseLog: ("link", "link"), ReleaseModel: ("release", "run"), NextModel: ("link", "link"),
     ReadModelBlob: ("link", "link"), api.ReadCheckpoint: ("link", "link"),
     api.Attest: ("link", "link"), ListNodes: ("see", "catalogue"), api.EnrolCoordinator: ("submit", "run"),
-    FindCommonProtocol: ("see", "catalogue"),
+    FindCommonProtocol: ("see", "catalogue"), ReleaseRound: ("release", "run"), FindServed: ("submit", "run"),
 }  # fmt: skip
 """The permission that each request needs. Other requests are open to all identities or checked separately."""
 

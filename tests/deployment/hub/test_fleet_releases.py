@@ -8,7 +8,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from hansa.core.party.intake import ModelOffer
+from hansa.core.party.intake import DeviceScore, FinalModel, ModelOffer, RoundModel
 from hansa.core.tensor import Tensor
 from hansa.deployment.hub.fleet_releases import KEPT_RELEASES, FleetReleases
 from hansa.deployment.store import Database
@@ -69,5 +69,67 @@ def test_large_file_comes_in_parts_once_it_is_released(tmp_path):
         parts = [releases.read_blob(digest, part) for part in range(3)]
         assert [part.last for part in parts] == [False, False, True]
         assert b"".join(part.data for part in parts) == content
+
+    run_with_releases(tmp_path / "hub.db", scenario)
+
+
+def describe(content, round):
+    model = Model("phones", round, Blob.of(content), None, LocalTraining("sgd", (0.1,)))
+    return msgspec.json.encode(model), [Tensor(np.frombuffer(content, np.uint8))]
+
+
+def train(releases, run, accuracies, initial=b"untrained", needs_comparison=True):
+    """Offer a run's models, given the accuracy of the model that each round receives, or None if the round is skipped."""
+    record = SimpleNamespace(run=run, name="plan")
+    content = initial
+    releases.take(record, RoundModel(*describe(content, 0), None))
+    for round, accuracy in enumerate(accuracies, start=1):
+        score = None
+        if accuracy is not None:
+            score = DeviceScore(round - 1, "accuracy", accuracy, 0.0, 100, 100.0, 0.0)
+            content = f"{run} {round}".encode()
+        releases.take(record, RoundModel(*describe(content, round), score))
+
+    return releases.take_final(record, FinalModel(*describe(content, len(accuracies)), needs_comparison))
+
+
+def test_final_model_is_compared_with_the_latest_score_of_the_served_one(tmp_path):
+    def scenario(releases, _):
+        assert train(releases, "unchanged", [None], needs_comparison=False).is_held
+
+        file_id = releases.release_file("file", ModelOffer(*describe(b"file", 0), True), by="the operator")
+        assert train(releases, "strict", [0.2, 0.9]).is_held
+        assert not train(releases, "lenient", [0.2, 0.9], needs_comparison=False).is_held
+        assert train(releases, "worse", [0.2, 0.7, None], needs_comparison=False).is_held
+
+        # The data has drifted, so the served model has become worse than its stored score.
+        assert train(releases, "drifted", [0.6, 0.7, None], initial=b"lenient 2") is None
+
+        releases.release(file_id, by="the operator")
+        assert train(releases, "warm", [0.9, 0.7], initial=b"file").is_held
+        assert releases.is_held("warm")
+        releases.release("warm", by="the operator")
+        assert not releases.is_held("warm")
+
+    run_with_releases(tmp_path / "hub.db", scenario)
+
+
+def test_rounds_are_bounded_and_a_released_round_stays(tmp_path, monkeypatch):
+    monkeypatch.setattr("hansa.deployment.hub.fleet_releases.KEPT_ROUND_BYTES", 35_000)
+
+    def scenario(releases, database):
+        for round in range(10):
+            model = RoundModel(*describe(bytes([round]) * 10_000, round), None)
+            releases.take(SimpleNamespace(run="run", name="plan"), model)
+            if round == 2:
+                releases.release("run", by="the operator", round=1)
+
+        assert len(database.read("SELECT 1 FROM fleet_blobs")) == 4
+        with pytest.raises(ConfigError, match="rounds 7 to 9"):
+            releases.release("run", by="the operator", round=6)
+
+        releases.forget("run")
+        assert [(model.round, model.is_current) for model in releases.list_models().models] == [(1, True)]
+        assert len(database.read("SELECT 1 FROM fleet_blobs")) == 1
 
     run_with_releases(tmp_path / "hub.db", scenario)

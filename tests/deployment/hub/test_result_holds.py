@@ -70,6 +70,7 @@ OTHER_REQUESTS = {
     "EnrolCoordinator",
     "ReadCheckpoint",  # the submitter's own upload
     "ReleaseModel", "NextModel", "ReadModelBlob",  # only data owners hold results, and no node of a fleet is one
+    "ReleaseRound", "FindServed",
     "RecordBackup", "ListMembers", "Enrol", "Renew", "Greet", "Attest", "ReportHealth", "ListNodes", "ListCredentials",
     "ListHealth", "ListResults", "ReadHistory", "ListHeld", "DecideRelease", "ReleaseLog", "FindCommonProtocol",
 }  # fmt: skip

@@ -24,6 +24,7 @@ from hansa.deployment.transport import rpc
 from hansa.deployment.transport.handshake import read_hello
 from hansa.deployment.wire import api, packets, versions
 from hansa.deployment.wire.catalogue import DatasetEntry
+from hansa.deployment.wire.fleet_releases import ReleaseFile
 from hansa.deployment.wire.packets import Hello, Received, Sending
 from hansa.errors import (
     HansaError,
@@ -44,6 +45,7 @@ ACCEPTED: dict[str, Sequence[type[Message]]] = {
     "to-hub": packets.TO_HUB,
     "in-run": packets.IN_RUN,
     "call": api.REQUESTS,
+    "submit": (ReleaseFile,),
     "fetch": (api.Fetch,),
     "answer": api.ANSWERS,
     "progress": REPORTS,

@@ -18,8 +18,7 @@ from hansa.cli.home import Home, home_of
 from hansa.cli.output import Json, emit, show
 from hansa.config import validation
 from hansa.config.extras import Need, from_site, require
-from hansa.core.wire_features import WireFeature
-from hansa.errors import ConfigError, VersionMismatch
+from hansa.errors import ConfigError
 
 
 def print_key(home: Home = None, json: Json = False) -> None:
@@ -72,37 +71,44 @@ def print_token(
 
 
 def release(
-    run: Annotated[str, typer.Argument(metavar="[RUN]", help="A run ID, or a unique prefix of it.")] = "",
+    run: Annotated[
+        str, typer.Argument(metavar="[RUN]", help="A run ID, or a unique prefix of it. With --plan, a model file.")
+    ] = "",
     home: Home = None,
     json: Json = False,
+    *,
+    round: Annotated[
+        int | None, typer.Option(metavar="N", min=0, help="The round whose model to release; by default the latest.")
+    ] = None,
+    plan: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="The fleet's plan, with which a model file is exported.")
+    ] = None,
 ) -> None:
-    """Give apps the model of a run, as the operator: to promote it, or to roll back to it.
+    """Give apps the model of a run or a file, as the operator: to promote it, or to roll back to it.
 
     Without RUN, only list the models that the hub keeps. Each app gets the newest release that fits its interface.
     """
+    if not run and (round is not None or plan is not None):
+        raise ConfigError("name what to release: hansa fleet release RUN --round N, or FILE --plan PLAN")
+    if round is not None and plan is not None:
+        raise ConfigError("a model file has no rounds; remove --round or --plan")
+    if plan is None and Path(run).is_file():
+        raise ConfigError(f"a model file is exported with the fleet's plan: hansa fleet release {run} --plan PLAN")
+
     home_dir = home_of(home, "hansa fleet release")
+    from hansa.cli.fleet import releases
     from hansa.deployment import client
-    from hansa.deployment.wire import api, packets, versions
-    from hansa.deployment.wire.fleet_releases import FleetModels, ReleaseModel
 
     credentials = client.credentials_at(home_dir)
-    greeting = client.ask(credentials, api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
-    if not versions.Peer(greeting.software, greeting.protocol).supports(WireFeature.FLEET_RELEASES):
-        raise VersionMismatch(f"the hub runs Hansa {greeting.software[:40]}, and releases need 0.5.0: upgrade the hub")
+    if plan is None:
+        models = releases.release_run(credentials, run, round)
+    else:
+        models = releases.release_file(credentials, Path(run), plan)
 
-    models = client.ask(credentials, ReleaseModel(run), FleetModels).models
     if json:
         emit(msgspec.to_builtins(models))
-        return
-
-    if not models:
-        show("no run has completed a model for devices")
-    for model in models:
-        state = "replaced" if model.sequence else "not released"
-        if model.is_current:
-            state = "served"
-
-        show(f"{model.population}  {model.run}  {state:<12}  {model.name}, round {model.round}")
+    else:
+        releases.show_models(models)
 
 
 def simulate(

@@ -9,7 +9,7 @@ Every method is idempotent, because a program that recovers from a crash repeats
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Literal, NamedTuple, Protocol, TypeAlias
+from typing import Final, Literal, NamedTuple, Protocol, TypeAlias
 
 import msgspec
 
@@ -78,7 +78,7 @@ class RoundTotal(msgspec.Struct, frozen=True):
 
 
 class ModelOffer(Message, frozen=True):
-    """A model for devices, which a fleet's server sends to the observer. The hub keeps the latest one of each run.
+    """A model for devices, which a fleet's server sends to the observer, or an operator uploads.
 
     Args:
         model: the JSON of a :class:`~hansa.device.task.Model`.
@@ -92,6 +92,79 @@ class ModelOffer(Message, frozen=True):
     model: bytes
     blobs: list[Tensor]
     is_released: bool
+
+
+class DeviceScore(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """What the devices of one round have measured of the model that they received.
+
+    Args:
+        round: the round that produced that model; 0 for a run's initial model.
+        metric: ``"accuracy"`` for a classifier, and otherwise ``"loss"``.
+        value, standard_error: its mean over the devices, or None if that is unknown, and the error from DP noise.
+        reports: the number of reports.
+        devices, devices_error: the estimated number of those that hold a measurement, and its error from DP noise.
+    """
+
+    round: int
+    metric: str
+    value: float | None
+    standard_error: float
+    reports: int
+    devices: float
+    devices_error: float
+
+    def describe(self) -> str:
+        """Return the score in words."""
+        if self.value is None:
+            return f"no device_{self.metric}"
+
+        error = f" ± {self.standard_error:.2g}" if self.standard_error else ""
+        return f"device_{self.metric} {self.value:.3g}{error} after round {self.round}"
+
+
+class RoundModel(Message, frozen=True):
+    """The model after a round, which the hub keeps for the operator to release.
+
+    Args:
+        model, blobs: as in a :class:`ModelOffer`.
+        score: what the round's devices have measured of the previous model; None if the round has no such sum.
+    """
+
+    tag = "hansa.fleet.round-model/1"
+    discloses = "the model, and the noised mean of the devices' metrics"
+
+    model: bytes
+    blobs: list[Tensor]
+    score: DeviceScore | None
+
+
+class FinalModel(Message, frozen=True):
+    """A run's last model, which the hub releases unless it is worse. It answers with a :class:`ReleaseDecision`.
+
+    Args:
+        model, blobs: as in a :class:`ModelOffer`.
+        needs_comparison: whether it also waits for the operator if it cannot be compared with the served model.
+    """
+
+    tag = "hansa.fleet.final-model/1"
+    discloses = ModelOffer.discloses
+
+    model: bytes
+    blobs: list[Tensor]
+    needs_comparison: bool
+
+
+class ReleaseDecision(Message, frozen=True):
+    """The hub's answer to a :class:`FinalModel`."""
+
+    tag = "hansa.fleet.release-decision/1"
+    discloses = "whether the hub has released the final model to apps"
+
+    is_released: bool
+
+
+MODEL_OFFERS: Final = (ModelOffer, RoundModel, FinalModel)
+"""The messages in which a fleet's server gives the hub a model."""
 
 
 class DeviceIntake(Protocol):

@@ -23,8 +23,9 @@ from pathlib import Path
 from typing import Final, final
 
 from hansa._compat.wire import first_release
-from hansa.core.message import Message, decode
-from hansa.core.party.intake import ModelOffer
+from hansa.core.message import Message, decode, encode
+from hansa.core.party.intake import MODEL_OFFERS, FinalModel, ModelOffer, ReleaseDecision, RoundModel
+from hansa.core.protocol import OWNER
 from hansa.deployment.audit_log.writer import AuditLog, detach
 from hansa.deployment.catalogue.directory import Directory
 from hansa.deployment.hub import coordinators, membership
@@ -363,8 +364,20 @@ class Hub:
         self.runs.forget(run)
         self.fleet_releases.forget(run)
 
-    def _take_model(self, record: Record, body: Body) -> None:
-        self.fleet_releases.take(record, decode(self.mailbox.frame(body), ModelOffer))
+    def _take_model(self, record: Record, party: str, body: Body) -> None:
+        """Keep a model of a fleet's server, and tell that ``party`` whether its final one is released."""
+        offer = decode(self.mailbox.frame(body), MODEL_OFFERS)
+        if isinstance(offer, ModelOffer | RoundModel):
+            self.fleet_releases.take(record, offer)
+            return
+
+        assert isinstance(offer, FinalModel)
+        warning = self.fleet_releases.take_final(record, offer)
+        if warning is not None:
+            self.runs.run_events.record(record.run, warning)
+
+        frame = encode(ReleaseDecision(is_released=warning is None or not warning.is_held))
+        self.supervisor.deliver(record.run, OWNER, party, Body(ReleaseDecision.tag, len(frame), frame))
 
     def _list_expired_runs(self, until: float, limit: int) -> list[tuple[str, Mapping[str, str]]]:
         """Return up to ``limit`` runs that ended before ``until``, each with the audit log fields for its deletion."""

@@ -28,7 +28,7 @@ import msgspec
 from hansa.artifacts.round_timing import RoundClock
 from hansa.core.codes import decode_code
 from hansa.core.message import encode
-from hansa.core.party.intake import ModelOffer
+from hansa.core.party.intake import MODEL_OFFERS
 from hansa.core.patterns.progress import MAX_SUMS, decode_progress, read_coalition, unpack_sums
 from hansa.core.patterns.skipped_rounds import explain_untrained
 from hansa.core.protocol import OWNER, Progress, Release, Withdraw
@@ -191,7 +191,7 @@ class Running:
         self._failures = Failures(run_events, end)
         self._cleanups: set[asyncio.Future[list[None]]] = set()
         self.supervisor: Supervisor | None = None
-        self.on_model: Callable[[Record, Body], None] = lambda *_: None
+        self.on_model: Callable[[Record, str, Body], None] = lambda *_: None
 
     def begin(self, record: Record) -> None:
         """Load a run's in-memory state, and start the hub's own programs."""
@@ -633,8 +633,8 @@ class Running:
         """Record a progress report from one of the hub's own programs, or pass on a fleet's model."""
         record = self._table.get(spec.run)
         if record is not None and spec.run in self._states:
-            if body.tag == ModelOffer.tag:
-                self.on_model(record, body)
+            if any(body.tag == kind.tag for kind in MODEL_OFFERS):
+                self.on_model(record, party, body)
                 return
 
             frame = self._mailbox.frame(body)

@@ -24,6 +24,7 @@ import grpc.aio
 from hansa._compat.wire import first_release
 from hansa.core.codes import Code, encode_code
 from hansa.core.message import Message, decode, encode
+from hansa.core.party.intake import ModelOffer
 from hansa.core.plurals import format_count
 from hansa.crypto.attestation import bound_data
 from hansa.deployment.guard.policy.attestation import evidence_from
@@ -53,7 +54,15 @@ from hansa.deployment.transport.tunnel import FILES_PER_TUNNEL, serve_tunnel
 from hansa.deployment.wire import api, events, packets, translation, versions
 from hansa.deployment.wire.catalogue import CommonProtocol, FindCommonProtocol, ListNodes
 from hansa.deployment.wire.charges import ReadHistory
-from hansa.deployment.wire.fleet_releases import NextModel, ReadModelBlob, ReleaseModel
+from hansa.deployment.wire.fleet_releases import (
+    UPLOAD_NAME,
+    FindServed,
+    NextModel,
+    ReadModelBlob,
+    ReleaseFile,
+    ReleaseModel,
+    ReleaseRound,
+)
 from hansa.deployment.wire.health import HealthList, ListHealth, ReportHealth
 from hansa.deployment.wire.releases import DecideRelease, ListHeld, ReleaseLog
 from hansa.deployment.wire.results import ListResults
@@ -154,12 +163,12 @@ class Service:
         return self._hub.renew_expired(expired, request, self._connections.address_of(context))
 
     async def submit(self, _: object, context: Context) -> bytes:
-        """Handle the submission of a plan whose input model files follow in chunks."""
+        """Handle the submission of a plan whose input model files follow in chunks, or the release of a model file."""
         who = await self._auth.authenticate_or_abort(context)
         read = rpc.reader(context.read)
         limits = self._hub.settings.limits
         async with self._auth.abort_on_error(who, context), self._auth.while_valid(who):
-            request = decode(await read() or b"", api.Submit, packets.MAX_PACKET)
+            request = decode(await read() or b"", (api.Submit, ReleaseFile), packets.MAX_PACKET)
             owner = f"{who.identity.kind} {who.identity.name}"
 
             # The response's initial metadata, which states the size limit, is the signal to send the files.
@@ -175,7 +184,11 @@ class Service:
                 max_file_bytes=limits.max_message_size,
                 spool_bytes=limits.spool,
             )
-            answer = await self._submit_run(who, request, files)
+            if isinstance(request, ReleaseFile):
+                answer = await self._release_file(who, request, files)
+            else:
+                assert isinstance(request, api.Submit)
+                answer = await self._submit_run(who, request, files)
             self._hub.database.commit()
 
             return encode(answer)
@@ -194,6 +207,18 @@ class Service:
         self._hub.record("submitted", who, run=run, name=request.name)
 
         return api.Submitted(run)
+
+    async def _release_file(self, who: Certificate, request: ReleaseFile, upload: ModelUpload) -> api.Submitted:
+        """Receive an operator's model for devices, and release it."""
+        allow(who.identity.kind, who.identity.name, "release", Resource("run"))
+
+        _, files = await upload.receive("", {UPLOAD_NAME: request.digest})
+        try:
+            offer = decode(self._hub.mailbox.frame(files[UPLOAD_NAME]), ModelOffer)
+        finally:
+            upload.release(files)
+
+        return api.Submitted(self._hub.fleet_releases.release_file(request.name, offer, describe_actor(who)))
 
     async def watch(self, frame: bytes, context: Context) -> AsyncIterator[bytes]:
         """Stream a run's events as they occur."""
@@ -298,7 +323,7 @@ class Service:
                 return CommonProtocol(versions.combine_peers(request.nodes, self._hub.runs.peers).protocol)
             case ReportHealth() | ListHealth():
                 return self._answer_about_health(who, request)
-            case ReleaseModel() | NextModel() | ReadModelBlob():
+            case ReleaseModel() | ReleaseRound() | FindServed() | NextModel() | ReadModelBlob():
                 return await self._answer_about_fleets(who, request)
         raise ConfigError(f"{type(request).__name__} is not a unary request")
 
@@ -333,11 +358,23 @@ class Service:
         self._hub.record(outcome, who, run=result.run, sha256=result.digest, reason=request.reason or None)
         return api.Done()
 
-    async def _answer_about_fleets(self, who: Actor, request: ReleaseModel | NextModel | ReadModelBlob) -> Message:
+    async def _answer_about_fleets(
+        self, who: Actor, request: ReleaseModel | ReleaseRound | FindServed | NextModel | ReadModelBlob
+    ) -> Message:
         """Release a model for an operator, or give a node a release. Any node may be a gateway, and releases are public."""
         kind = who.identity.kind
         name = who.identity.name
         releases = self._hub.fleet_releases
+
+        if isinstance(request, FindServed):
+            allow(kind, name, "submit", Resource("run", (kind, name)))
+            return releases.list_served(request.population)
+
+        if isinstance(request, ReleaseRound):
+            allow(kind, name, "release", Resource("run"))
+            if request.run:
+                releases.release(request.run, describe_actor(who), round=request.round)
+            return releases.list_scored_models()
 
         if isinstance(request, ReleaseModel):
             allow(kind, name, "release", Resource("run"))

@@ -37,6 +37,7 @@ from hansa.deployment.transport.reachability import (
 from hansa.deployment.transport.settings import apply_node_network, read_node_network
 from hansa.deployment.transport.shared_connection import connect_or_reuse
 from hansa.deployment.wire import api, packets, translation, versions
+from hansa.deployment.wire.fleet_releases import ReleaseFile
 from hansa.errors import (
     ConfigError,
     HansaError,
@@ -135,7 +136,7 @@ class Caller:
                     await self.ask(first_release.make_hub_notice(), api.Done, _HANDSHAKE_TIMEOUT)
                 raise versions.reject_first_release("the hub", "this machine") from None
 
-    async def submit(self, request: api.Submit, files: Mapping[str, Path]) -> api.Submitted:
+    async def submit(self, request: api.Submit | ReleaseFile, files: Mapping[str, Path]) -> api.Submitted:
         """Submit a plan and upload its initial model files and its code bundle, keyed by their names in the plan.
 
         A key that is a digest has the folder of a checkpoint, which is uploaded only if the hub asks for it.

@@ -16,7 +16,16 @@ from hansa.core.message import Message
 from hansa.deployment.wire.catalogue import CommonProtocol, FindCommonProtocol, ListNodes, NodeList
 from hansa.deployment.wire.charges import History, ReadHistory
 from hansa.deployment.wire.events import EVENT_CODES, EventCode
-from hansa.deployment.wire.fleet_releases import FleetModels, NextModel, ReadModelBlob, ReleaseModel, SignedModel
+from hansa.deployment.wire.fleet_releases import (
+    FindServed,
+    FleetModels,
+    NextModel,
+    ReadModelBlob,
+    ReleaseModel,
+    ReleaseRound,
+    ScoredModels,
+    SignedModel,
+)
 from hansa.deployment.wire.health import HealthList, ListHealth, ReportHealth
 from hansa.deployment.wire.packets import Count, Name, RunName
 from hansa.deployment.wire.reasons import ANSWER_CODES, PROBLEM_CODES
@@ -709,6 +718,8 @@ REQUESTS: Final[tuple[type[Message], ...]] = (
     ReleaseLog,
     EnrolCoordinator,
     ReleaseModel,
+    ReleaseRound,
+    FindServed,
     NextModel,
     ReadModelBlob,
     FindCommonProtocol,
@@ -753,6 +764,7 @@ ANSWERS: Final[tuple[type[Message], ...]] = (
     History,
     HeldList,
     FleetModels,
+    ScoredModels,
     SignedModel,
     CommonProtocol,
 )

@@ -401,6 +401,23 @@ class Released(EventCode, frozen=True, tag="released"):
 
 
 @final
+class ModelQuestioned(EventCode, frozen=True, tag="model-questioned"):
+    """A fleet's final model is not shown to be good, for this `reason`. If it `is_held`, apps do not get it."""
+
+    run: str
+    reason: str
+    is_held: bool
+
+    def __str__(self) -> str:
+        if not self.is_held:
+            return f"warning: the model replaces the served one without a comparison, because {self.reason}"
+        return (
+            f"warning: apps do not get the model, because {self.reason}. To release it anyway, the operator runs:"
+            f" hansa fleet release {self.run[:6]}"
+        )
+
+
+@final
 class Guarantee(EventCode, frozen=True, tag="guarantee"):
     """One privacy guarantee of a run that has completed, as its privacy statement words it."""
 
@@ -492,6 +509,7 @@ EVENT_CODES: Final[tuple[type[EventCode], ...]] = (
     NoFinalModel,
     MessageRejected,
     Released,
+    ModelQuestioned,
     Guarantee,
     Ended,
     ResultHeld,

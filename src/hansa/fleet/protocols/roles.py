@@ -20,6 +20,7 @@ from hansa.fleet.protocols.simulated_devices import Participation, run_device
 def make_roles(terms: FleetTerms, learner: Learner, server: Role) -> dict[str, Role]:
     """Return the roles of a fleet, given the program, the state and the result of its ``server``."""
     server_receives: dict[type[Message], tuple[str, ...]] = {
+        **server.receives,
         **sent_by(HELPER, kinds=(messages.SignedTask, messages.Tally, messages.MaskRelease)),
         **sent_by(GATEWAY, kinds=(messages.MaskedSum, messages.Published)),
         Withdraw: (HELPER, GATEWAY),

@@ -11,9 +11,8 @@ import numpy as np
 
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast
-from hansa.core.party.intake import ModelOffer
 from hansa.core.patterns.phase import gather
-from hansa.core.protocol import NOTHING, OBSERVER, Numbered, StageState
+from hansa.core.protocol import NOTHING, Numbered, StageState
 from hansa.core.tensor import Array, Tensor
 from hansa.device.graph_files import GraphFiles
 from hansa.device.norm import compute_norm
@@ -142,14 +141,6 @@ async def run_round(
         )
         return RoundSum(None, count, metrics | {"sum_discarded": 1.0}, sums.notes | {ALERT: alert}, noise_state)
     return RoundSum(total, count, metrics, sums.notes, noise_state)
-
-
-async def offer_model(me: Party, served: ServedModel, *, is_released: bool) -> None:
-    """Give the hub a model to keep, and perhaps to release. A simulation has neither a hub nor apps."""
-    if served.graphs is not None:
-        contents = (serialize_parameters(served.params), *served.graphs.contents)
-        blobs = [Tensor(np.frombuffer(content, np.uint8)) for content in contents]
-        await me.send(OBSERVER, ModelOffer(msgspec.json.encode(served.model), blobs, is_released))
 
 
 async def publish_final_model(me: Party, served: ServedModel) -> None:

@@ -28,28 +28,28 @@ from hansa.core.frozen_tensors import FrozenTensors
 from hansa.core.learner import Learner, get_full_model
 from hansa.core.params import Params
 from hansa.core.party import Party, get_initial_model
+from hansa.core.party.intake import DeviceScore, ReleaseDecision
 from hansa.core.privacy.threat_model import Harm, Leak, ThreatModel
-from hansa.core.protocol import Aggregation, Collected, ProtocolFacts, Role
+from hansa.core.protocol import OWNER, Aggregation, Collected, ProtocolFacts, Role
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Mean
 from hansa.core.wire_features import WireFeature
 from hansa.device import statistics
 from hansa.device.report import get_update_weight
-from hansa.device.task import HELPER, Blob, Model, Work
+from hansa.device.task import HELPER, Model, Work
 from hansa.errors import ConfigError, QuorumNotReached, RunError
 from hansa.fleet.protocols.estimates import estimate_statistics
-from hansa.fleet.protocols.exported import ServerModel, inspect_model, prepare_model
-from hansa.fleet.protocols.local_training import check_learner, describe_training
+from hansa.fleet.protocols.exported import Exported, ServerModel, inspect_model, prepare_model
+from hansa.fleet.protocols.local_training import check_learner
 from hansa.fleet.protocols.messages import DEVICE
+from hansa.fleet.protocols.offers import describe_model, estimate_score, offer_model, release_model, request_release
 from hansa.fleet.protocols.roles import make_roles
 from hansa.fleet.protocols.rounds import (
     ALERT,
     RoundSum,
     ServedModel,
-    offer_model,
     publish_final_model,
     run_round,
-    serialize_parameters,
 )
 from hansa.fleet.protocols.settings import DEVICE_LIMITS, FleetProtocol, FleetTerms
 from hansa.fleet.protocols.sum_check import estimate_noise_growth
@@ -111,8 +111,10 @@ class Fleet(FleetProtocol):
         missed_quorum: with ``"stop"``, a round with too few reports at its deadline stops the run. With ``"skip"`` it stays
             open, and is skipped only if a gateway loses its reports, or in a simulation. It still counts against ``rounds``.
         evaluate_every: the interval, in rounds, at which the server evaluates the model on its own test set; 0 for never.
-        release: when apps get the model: ``"on_completion"``, after ``"every_round"`` from the initial model on, or, if it is
-            ``"manual"``, only through ``hansa fleet release``. A run that only evaluates releases nothing by itself.
+        release: when apps get the model. With ``"on_completion"``, the final model is released unless the devices' metrics
+            speak against it. With ``"if_not_worse"``, which ``defaults = "0.6"`` selects, it also waits for the operator if
+            they allow no comparison with the served model. ``"every_round"`` releases each model unchecked, from the initial
+            one on, and ``"manual"`` leaves all to ``hansa fleet release``. A run that only evaluates releases nothing.
         prefix: whether devices get the scaling of ``[data]`` and a frozen encoder as a forward-only graph. Apps then give
             raw values, and need the SDKs of 0.5.0. ``defaults = "0.6"`` turns it on.
 
@@ -127,7 +129,7 @@ class Fleet(FleetProtocol):
     max_loss: float = 10.0
     missed_quorum: Literal["skip", "stop"] = "skip"
     evaluate_every: int = 1
-    release: Literal["on_completion", "every_round", "manual"] = "on_completion"
+    release: Literal["on_completion", "if_not_worse", "every_round", "manual"] = "on_completion"
     prefix: bool = False
 
     def __post_init__(self) -> None:
@@ -138,7 +140,7 @@ class Fleet(FleetProtocol):
         validation.positive("Fleet.max_loss", self.max_loss)
         validation.not_negative("Fleet.evaluate_every", self.evaluate_every)
         validation.choice("Fleet.missed_quorum", self.missed_quorum, ("skip", "stop"))
-        validation.choice("Fleet.release", self.release, ("on_completion", "every_round", "manual"))
+        validation.choice("Fleet.release", self.release, ("on_completion", "if_not_worse", "every_round", "manual"))
         if not self.train and self.release == "every_round":
             raise ConfigError("Fleet: with train = false, no round changes the model; remove release")
         if not self.train and (self.server_optimizer != ServerSGD() or self.metrics_share != Fleet.metrics_share):
@@ -191,15 +193,18 @@ class Fleet(FleetProtocol):
         features = inherited.wire_features
         if self.prefix:
             features |= {WireFeature.FLEET_OPTIONS}
+        if self.release == "if_not_worse":
+            features |= {WireFeature.COMPARED_RELEASES}
 
         return dataclasses.replace(inherited, evaluation=self.evaluation.facts(), fleet=fleet, wire_features=features)
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         check_learner(learner)
         terms = FleetTerms.of(self, aggregation)
+        has_hub = isinstance(learner, Exported)
         server = Role(
             partial(_serve, self, terms, learner),
-            receives={},
+            receives={ReleaseDecision: (OWNER,)} if has_hub else {},
             starts=True,
             saves=RoundState,
             result=Params,
@@ -220,15 +225,15 @@ async def _serve(protocol: Fleet, terms: FleetTerms, plan_learner: Learner, me: 
 
     if me.saved is None:
         terms.check_size(state.params.layout.trained if protocol.train else 1)
-        state = await _finish_round(protocol, learner, me, state, {}, list_run_notes(protocol, plan_learner, ()))
+        state = await _finish_round(protocol, model, me, state, {}, list_run_notes(protocol, plan_learner, ()))
     elif state.agreement != me.agreement:
-        state = await _skip_interrupted_round(protocol, terms, learner, me, state)
+        state = await _skip_interrupted_round(protocol, terms, model, me, state)
 
     while state.round < protocol.most_rounds:
         round = state.round + 1
         served = _describe_model(protocol, model, state)
         if protocol.release == "every_round":
-            await offer_model(me, served, is_released=True)
+            await release_model(me, served)
 
         work = _describe_work(protocol, terms.clip.clip_norm, served.model, is_classifier)
         previous_round = state.counted.get(_LAST_HELPER_ROUND, 0)
@@ -239,18 +244,27 @@ async def _serve(protocol: Fleet, terms: FleetTerms, plan_learner: Learner, me: 
         state = _advance(protocol, learner, me, state, work, outcome)
         state = replace(state, memory=dict(outcome.noise_state))
         metrics = await _collect_metrics(terms, me, round, work, outcome, last_release)
-        state = await _finish_round(protocol, learner, me, state, metrics, _collect_notes(protocol, round, outcome))
+        notes = _collect_notes(protocol, round, outcome)
+        score = _score_round(terms, round, work, outcome, last_release)
+        state = await _finish_round(protocol, model, me, state, metrics, notes, score)
 
     if _LAST_RELEASE not in state.counted:
         raise _make_quorum_error(protocol, me, state.round, "no round had")
 
     result = get_full_model(learner, state.params, me.data.test)
-    served = _describe_model(protocol, model, state)
-    is_released = protocol.train and protocol.release != "manual"
-    await offer_model(me, served, is_released=is_released)
-    if is_released:
-        await publish_final_model(me, served)
+    await _offer_final_model(protocol, me, _describe_model(protocol, model, state))
     return result
+
+
+async def _offer_final_model(protocol: Fleet, me: Party, served: ServedModel) -> None:
+    """Offer the last model as the plan says. Gateways serve whatever is published, so they get it only after its release."""
+    if not protocol.train or protocol.release == "manual":
+        await offer_model(me, served, score=None)  # a run that resumes after its last round may not have offered it
+    elif protocol.release == "every_round":
+        await release_model(me, served)
+        await publish_final_model(me, served)
+    elif await request_release(me, served, needs_comparison=protocol.release == "if_not_worse"):
+        await publish_final_model(me, served)
 
 
 def _init_state(protocol: Fleet, learner: Learner, me: Party) -> RoundState:
@@ -261,7 +275,7 @@ def _init_state(protocol: Fleet, learner: Learner, me: Party) -> RoundState:
 
 
 async def _skip_interrupted_round(
-    protocol: Fleet, terms: FleetTerms, learner: Learner, me: Party, state: RoundState
+    protocol: Fleet, terms: FleetTerms, model: ServerModel, me: Party, state: RoundState
 ) -> RoundState:
     """Return the state with which a new attempt begins.
 
@@ -276,21 +290,12 @@ async def _skip_interrupted_round(
     state = replace(state, round=state.round + 1, best=protocol.evaluation.holding(state.best, state.params))
     metrics = await _account(terms, me, state.round)
     notes = {"resume": "the run was interrupted in this round, which devices cannot repeat; the model stays"}
-    return await _finish_round(protocol, learner, me, state, metrics, notes)
+    return await _finish_round(protocol, model, me, state, metrics, notes)
 
 
 def _describe_model(protocol: Fleet, model: ServerModel, state: RoundState) -> ServedModel:
     """Return the current model as devices get it."""
-    graphs = None if model.graphs is None else model.graphs.describe()
-    described = Model(
-        population=protocol.population,
-        round=state.round,
-        parameters=Blob.of(serialize_parameters(state.params)),
-        graphs=graphs,
-        training=describe_training(model.learner, state.params.layout, state.round + 1),
-        protocol=1 if graphs is None else graphs.protocol,
-    )
-    return ServedModel(described, state.params, model.graphs)
+    return describe_model(protocol.population, model.learner, model.graphs, state.params, state.round)
 
 
 def _describe_work(protocol: Fleet, clip_norm: float, model: Model, is_classifier: bool) -> Work:
@@ -377,6 +382,15 @@ async def _collect_metrics(
     return metrics | await _account(terms, me, round)
 
 
+def _score_round(terms: FleetTerms, round: int, work: Work, outcome: RoundSum, last_release: int) -> DeviceScore | None:
+    """Return what a round's devices have measured of the model that they received."""
+    if outcome.total is None:
+        return None
+
+    noise = terms.noise_multiplier * estimate_noise_growth(terms, round, last_release)
+    return estimate_score(work, outcome.total, outcome.count, noise)
+
+
 async def _account(terms: FleetTerms, me: Party, round: int) -> dict[str, float]:
     """Return the epsilon after a round and its limit, as metrics; none without DP."""
     if terms.allowance is None:
@@ -398,15 +412,18 @@ def _collect_notes(protocol: Fleet, round: int, outcome: RoundSum) -> dict[str, 
 
 async def _finish_round(
     protocol: Fleet,
-    learner: Learner,
+    model: ServerModel,
     me: Party,
     state: RoundState,
     metrics: Mapping[str, float],
     notes: Mapping[str, str],
+    score: DeviceScore | None = None,
 ) -> RoundState:
-    """Evaluate the model on the server's test set, report the round, and save the checkpoint."""
+    """Offer the model, evaluate it on the server's test set, report the round, and save the checkpoint."""
+    await offer_model(me, _describe_model(protocol, model, state), score)
+
     is_last = state.round == protocol.most_rounds
-    best = await report(protocol, learner, me, state.round, state.params, state.best, metrics, notes, is_last)
+    best = await report(protocol, model.learner, me, state.round, state.params, state.best, metrics, notes, is_last)
 
     state = replace(state, best=best)
     await me.save(state)

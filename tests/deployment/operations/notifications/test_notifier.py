@@ -74,6 +74,19 @@ def test_signature_matches_the_reference_vector_of_standard_webhooks():
 
 
 @pytest.mark.slow
+def test_end_of_a_run_names_the_command_that_releases_a_held_model(receiver, tmp_path, monkeypatch):
+    async def scenario():
+        async with federation(tmp_path, TWO, hub=HubSettings(notifications=receiver.settings)) as fed:
+            monkeypatch.setattr(fed.hub.fleet_releases, "is_held", lambda _: True)
+            async with notifying(fed.hub, tmp_path):
+                run = await fed.submit(FEDAVG)
+                command = f"hansa fleet release {run[:6]}"
+                await fed.until(lambda: any(command in body["text"] for *_, body in receiver.requests), "it is named")
+
+    drive(scenario())
+
+
+@pytest.mark.slow
 def test_hub_and_node_report_approval_and_end_while_the_receiver_hangs(receiver, tmp_path):
     receiver.gate.clear()
 

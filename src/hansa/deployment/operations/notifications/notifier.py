@@ -175,7 +175,8 @@ class Notifier:
         assert not is_node(self._machine)
         record = self._machine.runs.run_events.get(run)
         _, submitter = record.owner
-        self._report_end(_RunSummary(run, record.attempt, record.name, submitter), record.status)
+        summary = _RunSummary(run, record.attempt, record.name, submitter)
+        self._report_end(summary, record.status, is_held=self._machine.fleet_releases.is_held(run))
 
     def _report_node_end(self, end: End) -> None:
         assert is_node(self._machine)
@@ -192,10 +193,17 @@ class Notifier:
         self._machine.metrics.run_finished.set(self._machine.clock(), status)
         next_step = "release" if is_held else "fetch"
         command = next_step if status == "completed" else "doctor"
+        text = f"{summary.describe()} has {status}: hansa {command} {summary.run[:6]}"
+        if is_held and status == "completed" and not is_node(self._machine):
+            text = (
+                f"{summary.describe()} has completed, but its model is held back from the apps. For the reason: hansa"
+                f" fleet release. To release it anyway: hansa fleet release {summary.run[:6]}"
+            )
+
         self._send(
             "run.finished",
             key=f"{summary.run} {summary.attempt}",
-            text=f"{summary.describe()} has {status}: hansa {command} {summary.run[:6]}",
+            text=text,
             data={**summary.to_fields(), "status": status},
         )
 

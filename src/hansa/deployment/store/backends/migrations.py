@@ -209,6 +209,17 @@ MIGRATIONS: Final[Sequence[str]] = (
     """
     CREATE TABLE node_alerts (node TEXT PRIMARY KEY, alerts BLOB NOT NULL);
     """,
+    """
+    ALTER TABLE fleet_models RENAME TO former_fleet_models;
+    CREATE TABLE fleet_models (
+        run TEXT NOT NULL, round INTEGER NOT NULL, name TEXT NOT NULL, population TEXT NOT NULL, interface TEXT NOT NULL,
+        sequence INTEGER NOT NULL, blobs TEXT NOT NULL, held TEXT NOT NULL, score TEXT NOT NULL, model BLOB NOT NULL,
+        PRIMARY KEY (run, round));
+    CREATE INDEX fleet_models_released ON fleet_models (sequence);
+    INSERT INTO fleet_models (run, round, name, population, interface, sequence, blobs, held, score, model)
+        SELECT run, round, name, population, interface, sequence, blobs, '', 'null', model FROM former_fleet_models;
+    DROP TABLE former_fleet_models;
+    """,
 )
 """``MIGRATIONS[i]`` upgrades the schema from version i to version i + 1."""
 
