@@ -18,6 +18,8 @@ import { REPORT_ENTRY, type Storage } from "./storage.js";
 /** Lets runs of 0.1 and 0.2 fit a budget of 0.3, although their floating-point sum is larger. */
 const SUM_TOLERANCE = 1 + 1e-9;
 const DAY = 86_400;
+/** The start of 2026. No SDK is older, so an earlier time comes from a clock that was not set. */
+const EARLIEST_TIME = 1_767_225_600;
 const DIGEST_BYTES = 32;
 const ID_BYTES = 16;
 
@@ -46,7 +48,7 @@ export interface Participation {
   privacy: Privacy;
   /** The rounds for which a report was made, in ascending order. */
   rounds: number[];
-  /** The time of the last report, in POSIX seconds. */
+  /** The time of the last report, in POSIX seconds. It is missing if the clock was not set. */
   time?: number;
 }
 
@@ -81,6 +83,10 @@ export class Ledger {
 
   /** Give the current time to the runs that have none, so that their period can end. A repeated round counts once. */
   async addMissingTimes(): Promise<void> {
+    if (Date.now() / 1000 < EARLIEST_TIME) {
+      return;
+    }
+
     for (const { run, privacy, rounds, time } of groupByRun(await this.storage.readRecords())) {
       if (time === undefined) {
         await this.storage.appendRecord(() => ({ run, round: rounds[0], privacy, time: Date.now() / 1000 }));
@@ -202,7 +208,8 @@ function groupByRun(records: unknown[]): Participation[] {
   for (const { run, round, privacy, time } of parseRecords(records)) {
     const earlier = runs.get(run);
     const rounds = [...new Set([...(earlier?.rounds ?? []), round])];
-    runs.set(run, { run, privacy: earlier?.privacy ?? privacy, rounds, time });
+    const knownTime = time !== undefined && time >= EARLIEST_TIME ? time : undefined;
+    runs.set(run, { run, privacy: earlier?.privacy ?? privacy, rounds, time: knownTime });
   }
   return [...runs.values()];
 }

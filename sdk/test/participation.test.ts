@@ -1,5 +1,5 @@
 import assert from "node:assert/strict";
-import { mkdir, writeFile } from "node:fs/promises";
+import { mkdir, readdir, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { test } from "node:test";
 
@@ -51,6 +51,30 @@ for (const [policy, later] of [
     assert.deepEqual((await makeDevice().getPrivacySpent()).runs[0].rounds, [1]);
   });
 }
+
+test("the period of a report without a clock begins when the clock is set", async (context) => {
+  const { gateway, storage, makeDevice } = await setUp(context);
+  const folder = join(storage, "participations");
+  const record = { run: "old", round: 1, privacy: { ...TERMS, epsilon: 8, delta: 1e-5 }, time: 60 };
+  await mkdir(folder, { recursive: true });
+  await writeFile(join(folder, "1.json"), JSON.stringify(record));
+  gateway.offerTask({ work: ANALYTICS, privacy: GAUSSIAN });
+
+  const today = Date.now();
+  let now = DAY_MS;
+  context.mock.method(Date, "now", () => now);
+  assert.equal(summarize(await makeDevice().participate()), "refused budget_exhausted");
+  assert.deepEqual(await readdir(folder), ["1.json"]);
+
+  for (const [days, expected] of [
+    [0, "refused budget_exhausted"],
+    [89, "refused budget_exhausted"],
+    [91, "reported accepted"],
+  ] as const) {
+    now = today + days * DAY_MS;
+    assert.equal(summarize(await makeDevice().participate()), expected);
+  }
+});
 
 test("an interrupted upload is sent again after a restart and a model's download", async (context) => {
   const { gateway, makeDevice } = await setUp(context);

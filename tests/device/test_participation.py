@@ -7,6 +7,7 @@ import time
 from dataclasses import replace
 
 import dp_accounting
+import msgspec
 import pytest
 
 import hansa as hs
@@ -139,6 +140,20 @@ def test_the_period_of_an_entry_of_0_4_begins_with_the_upgrade(gateway, tmp_path
     assert gateway.list_requests("declines")[0].path.endswith("/budget_exhausted")
     pass_days(91)
     assert gateway.make_device(tmp_path).run_once().code == "accepted"
+
+
+def test_the_period_of_a_report_without_a_clock_begins_when_the_clock_is_set(gateway, tmp_path, pass_days):
+    pass_days(1 - time.time() / DAY)  # the second day of 1970
+    ledger = Ledger({})
+    for run in "abc":
+        ledger = ledger.add(run, 1, GAUSSIAN, Policy())
+    assert not ledger.can_add_times
+    (tmp_path / "ledger.json").write_bytes(msgspec.json.encode(ledger))
+    gateway.offer(privacy=GAUSSIAN)
+
+    for days, code in [(0, "budget_exhausted"), (89, "budget_exhausted"), (91, "accepted")]:
+        pass_days(days)
+        assert gateway.make_device(tmp_path).run_once().code == code
 
 
 @pytest.mark.parametrize("failure", [[make_error(503, "busy")] * 3, [make_error(401, "invalid_token")]])

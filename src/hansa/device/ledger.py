@@ -21,6 +21,8 @@ from hansa.device.task import Positive, Privacy
 _SUM_TOLERANCE: Final = 1 + 1e-9
 """Lets runs of 0.1 and 0.2 fit a budget of 0.3, although their floating-point sum is larger."""
 _DAY: Final = 86_400.0
+_EARLIEST_TIME: Final = 1_767_225_600.0
+"""The start of 2026. No SDK is older, so an earlier time comes from a clock that was not set, as on a board without a battery."""
 
 
 class Participation(msgspec.Struct, frozen=True):
@@ -33,6 +35,11 @@ class Participation(msgspec.Struct, frozen=True):
     last_round: Positive
     count: Positive
     time: float | None = None
+
+    @property
+    def known_time(self) -> float | None:
+        """The time of the last report; None if it is missing, or the clock was not set."""
+        return None if self.time is None or self.time < _EARLIEST_TIME else self.time
 
     @property
     def next_round(self) -> float:
@@ -71,10 +78,15 @@ class Ledger(msgspec.Struct, frozen=True):
         """The δ at which :attr:`epsilon` holds."""
         return compose(entry.privacy for entry in self.runs.values())[1]
 
+    @property
+    def can_add_times(self) -> bool:
+        """Whether an entry's time is unknown, and the clock is set."""
+        return time.time() >= _EARLIEST_TIME and any(entry.known_time is None for entry in self.runs.values())
+
     def add_missing_times(self) -> Ledger:
         """Return the ledger with the current time in entries that have none, so that their period can end."""
         now = time.time()
-        runs = {run: replace(entry, time=entry.time or now) for run, entry in self.runs.items()}
+        runs = {run: replace(entry, time=entry.known_time or now) for run, entry in self.runs.items()}
         return replace(self, runs=runs)
 
     def forget_report(self, report: StoredReport) -> Ledger:
@@ -119,7 +131,7 @@ class Ledger(msgspec.Struct, frozen=True):
             delta = sum(entry.privacy.delta or 0.0 for entry in entries)
         else:
             start = now - policy.period_days * _DAY
-            epsilon, delta = compose(entry.privacy for entry in entries if (entry.time or now) > start)
+            epsilon, delta = compose(entry.privacy for entry in entries if (entry.known_time or now) > start)
 
         totals = [
             ("epsilon", epsilon, "max_total_epsilon", policy.total_epsilon),

@@ -82,7 +82,7 @@ class Participant:
 
     def _ask_for_task(self) -> Outcome:
         ledger = self.ledger.read()
-        if any(entry.time is None for entry in ledger.runs.values()):
+        if ledger.can_add_times:
             self.ledger.update(Ledger.add_missing_times)
 
         stored = ledger.unsent.get(self.membership.trust.population)
