@@ -38,8 +38,8 @@ const device = new Device({
   helperKey: settings.helperKey,
   token: async () => (await askBackend("token", "POST")).token,
   examples: () => makeExamples(normalize(element("text").value)),
-  condition: () => progress.secondsLeft >= MIN_SECONDS_LEFT,
-  policy: { maxEpsilon: 8 },
+  // A round that is past its deadline waits for more reports, so the visitor may join it.
+  condition: () => progress.secondsLeft >= MIN_SECONDS_LEFT || progress.secondsLeft === 0,
   // Each start of the demo is a new federation. A real app keeps one database, so that its budget holds over all runs.
   storage: `keyboards-${settings.federationKey}`,
   onEvent: showStep,

@@ -23,7 +23,12 @@ export function showProgress({ rounds, roundSeconds, epsilon }, { status, histor
   show("epsilon", `ε = ${(last?.epsilon ?? 0).toFixed(2)} of ${epsilon}`);
   document.getElementById("round-time").value = isRunning ? 1 - secondsLeft / roundSeconds : 1;
 
-  let note = isRunning ? `This round ends in ${Math.ceil(secondsLeft)} s.` : `The run has ${status}.`;
+  let note = `This round ends in ${Math.ceil(secondsLeft)} s.`;
+  if (!isRunning) {
+    note = `The run has ${status}.`;
+  } else if (secondsLeft === 0) {
+    note = "This round is past its deadline, and ends as soon as it has enough reports.";
+  }
   if (last !== undefined) {
     note += ` Round ${last.round} had ${last.reports} reports.`;
   }
