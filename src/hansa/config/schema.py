@@ -123,6 +123,8 @@ def write(value: Any, defaults: bool = False, *, spelling: spellings.Spelling = 
         return [write(item, defaults, spelling=spelling) for item in value]
     if isinstance(value, PartyShare):
         return value.to_plain()
+    if isinstance(value, UnstatedInt):
+        return int(value)
     if value is None or isinstance(value, str | int | float | bool):
         return value
     if callable(value) and getattr(value, "__qualname__", None):
@@ -195,6 +197,13 @@ def _type_name(kind: Hashable) -> str | None:
     if kind.__module__.startswith("hansa.learners."):
         return kind.__name__.lower()
     return None
+
+
+@final
+class UnstatedInt(int):
+    """The default of an integer setting, marked so that an edition can tell it from a user's choice of that number."""
+
+    __slots__ = ()
 
 
 @final

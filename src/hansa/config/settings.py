@@ -19,7 +19,7 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, Union, final, get
 import numpy as np
 
 from hansa.config.docstrings import parse_descriptions
-from hansa.config.schema import list_setting_fields, resolve_hints
+from hansa.config.schema import UnstatedInt, list_setting_fields, resolve_hints
 from hansa.config.spellings import renames_of
 from hansa.core.capabilities import TrainingSetting
 from hansa.core.introspection import get_signature
@@ -159,7 +159,7 @@ def _coerce(hint: Any, value: Any) -> Any:
     Raises:
         _TypeMismatch: the value has an incompatible type.
     """
-    if type(value) is hint:
+    if type(value) is hint or (hint is int and isinstance(value, UnstatedInt)):
         return value
     if hint in _SCALARS:
         return _coerce_scalar(hint, value)

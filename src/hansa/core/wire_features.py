@@ -111,6 +111,7 @@ class WireFeature(Enum):
 
     SCORE_TOTALS = 5, "the pooled evaluation of scores"
     PSI_PROGRESS = 5, "reporting the progress of a long PSI"
+    ROUND_STATUS = 5, "reporting why a fleet's round stays open"
     MEMBER_SCORES = 5, "scoring a coalition's model on its members' rows"
     GUEST_TRAINS_ALONE = 5, "valuing hosts without a joint training of the empty coalition"
 

@@ -7,7 +7,7 @@ from typing import Final, final
 
 from hansa.device.composition import understates_epsilon
 from hansa.device.failures import Refusal
-from hansa.device.task import Model, Task
+from hansa.device.task import Model, Privacy, Task
 from hansa.errors import ConfigError
 
 DEFAULT_TOTAL_EPSILON: Final = 16.0
@@ -84,31 +84,41 @@ class Policy:
         Raises:
             Refusal: it does not.
         """
-        privacy = task.privacy
+        refusals = self.list_refusals(task.privacy)
+        if refusals:
+            raise refusals[0]
+
+        if task.work.model is not None:
+            self.check_download(task.work.model)
+
+    def list_refusals(self, privacy: Privacy) -> list[Refusal]:
+        """Return every reason for which the policy excludes a run with these terms."""
+        refusals = []
         if privacy.epsilon is None or privacy.delta is None:
             if not self.allow_no_privacy:
-                raise Refusal("no_privacy", "the run has no differential privacy, and Policy.allow_no_privacy is False")
-        elif privacy.epsilon > self.max_epsilon:
-            message = f"the run's epsilon is {privacy.epsilon:g}, and Policy.max_epsilon is {self.max_epsilon:g}"
-            raise Refusal("epsilon_too_large", message)
-        elif privacy.delta > self.max_delta:
-            message = f"the run's delta is {privacy.delta:g}, and Policy.max_delta is {self.max_delta:g}"
-            raise Refusal("delta_too_large", message)
-        elif understates_epsilon(privacy):
-            raise Refusal("malformed", f"the run's mu of {privacy.mu:g} exceeds its epsilon of {privacy.epsilon:g}")
+                message = "the run has no differential privacy, and Policy.allow_no_privacy is False"
+                refusals.append(Refusal("no_privacy", message))
+        else:
+            if privacy.epsilon > self.max_epsilon:
+                message = f"the run's epsilon is {privacy.epsilon:g}, and Policy.max_epsilon is {self.max_epsilon:g}"
+                refusals.append(Refusal("epsilon_too_large", message))
+            if privacy.delta > self.max_delta:
+                message = f"the run's delta is {privacy.delta:g}, and Policy.max_delta is {self.max_delta:g}"
+                refusals.append(Refusal("delta_too_large", message))
+            if not refusals and understates_epsilon(privacy):
+                message = f"the run's mu of {privacy.mu:g} exceeds its epsilon of {privacy.epsilon:g}"
+                refusals.append(Refusal("malformed", message))
 
         if privacy.min_reports < self.min_reports:
             message = (
                 f"the run releases sums of {privacy.min_reports} reports, and Policy.min_reports is {self.min_reports}"
             )
-            raise Refusal("batch_too_small", message)
+            refusals.append(Refusal("batch_too_small", message))
 
         if not privacy.has_independent_helper and not self.allow_single_operator:
             message = "the run has no independent helper, and Policy.allow_single_operator is False"
-            raise Refusal("single_operator", message)
-
-        if task.work.model is not None:
-            self.check_download(task.work.model)
+            refusals.append(Refusal("single_operator", message))
+        return refusals
 
     def check_download(self, model: Model) -> None:
         """Check that a model with its graphs is no larger than the policy allows.

@@ -12,6 +12,7 @@ from dataclasses import is_dataclass, replace
 from typing import Any, Final, NamedTuple
 
 from hansa.config import registry, schema
+from hansa.config.schema import UnstatedInt
 from hansa.config.spellings import renames_of
 from hansa.core.capabilities import get_learner_facts
 from hansa.core.editions import LATEST_EDITION
@@ -27,6 +28,12 @@ from hansa.plan.checkpoints import add_implied
 from hansa.plan.preparation import AUTO, may_read_table, prepares_examples
 from hansa.plan.private_setup import explain_no_setup, lacks_entries
 from hansa.plan.role_options import list_source_options
+
+
+class SameAs(NamedTuple):
+    """Stands for the value of another setting of the same component."""
+
+    setting: str
 
 
 class Default(NamedTuple):
@@ -98,6 +105,10 @@ def _protects_rows(fields: Mapping[str, Any]) -> bool:
 
 def _regresses_privately(fields: Mapping[str, Any]) -> bool:
     return _protects_rows(fields) and fields["preparation"].get("task") == "regression"
+
+
+def _protects_devices(fields: Mapping[str, Any]) -> bool:
+    return get_protocol_facts(fields["protocol"]).fleet.uses_dp
 
 
 def _trains_once(fields: Mapping[str, Any]) -> bool:
@@ -375,6 +386,8 @@ _EDITION_0_6: Final = Edition(
         ),
         # A wider bottom model fits tables better, and sends embeddings of the same size.
         Default("protocol", ("split_learning",), {"bottom": {"name": "mlp", "hidden": [64], "loss": "mse"}}),
+        # The noise must cover every report that a device may send, so it is least if each device reports once.
+        Default("protocol", ("fleet",), {"min_separation": SameAs("rounds")}, when=_protects_devices),
     ),
 )
 
@@ -493,6 +506,9 @@ def _fill(component: Any, path: str, value: Any, given: Any) -> Any:
     if is_given:
         return component
 
+    if isinstance(value, SameAs):
+        value = getattr(component, value.setting)
+
     hint = schema.resolve_hints(component.__class__)[name]
     return replace(component, **{name: schema.read(hint, value, setting, _raise_mistake)})
 
@@ -507,6 +523,8 @@ def _read_given(component: Any, setting: str, given: Any) -> tuple[Any, bool]:
     if isinstance(given, type(component)):
         field = component.__dataclass_fields__[name]
         value = getattr(given, name)
+        if isinstance(field.default, UnstatedInt):
+            return value, not isinstance(value, UnstatedInt)
         return value, value != (field.default_factory() if callable(field.default_factory) else field.default)
 
     return None, False  # the file only names the component, or leaves it out

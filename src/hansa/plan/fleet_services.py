@@ -1,13 +1,14 @@
-"""What ``hansa explain`` and ``hansa submit`` need for a fleet's plan: its duration, and the export of its model."""
+"""What the commands need for a fleet's plan: its duration, advice on its settings, and the export of its model."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, TypeAlias, final
 
 from hansa.config.services import Service
+from hansa.core.message import Message
 from hansa.core.protocol import Protocol
 from hansa.plan.plan import Plan
 
@@ -15,8 +16,13 @@ DESCRIBE_ROUNDS: Final[Service[Callable[[Protocol, int | None], list[str]]]] = S
 """Returns sentences on the duration of a fleet's rounds, given the app's daily users if they are known."""
 
 
-DESCRIBE_TIME_LIMIT: Final[Service[Callable[[Protocol], str]]] = Service("hansa.fleet.protocols.duration")
-"""Returns a sentence on how long a fleet's run may take."""
+LIST_SUBMISSION_NOTES: Final[Service[Callable[[Plan], list[str]]]] = Service("hansa.fleet.protocols.advice")
+"""Returns sentences on the devices, the time and the app's policy that a fleet's run needs."""
+
+
+_DescribeNorms: TypeAlias = Callable[[Plan, Iterable[Message], int, float], str]
+DESCRIBE_NORMS: Final[Service[_DescribeNorms]] = Service("hansa.fleet.protocols.advice")
+"""Compares a simulation's updates with its noise, given the parties' states, the model's size and a round's reports."""
 
 
 @final

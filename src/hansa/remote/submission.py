@@ -16,7 +16,7 @@ from hansa.deployment.wire import api
 from hansa.deployment.wire.catalogue import NodeEntry
 from hansa.deployment.wire.fleet_releases import FindServed, FleetModels
 from hansa.errors import ConfigError, NotAuthorized, PlanError, VersionMismatch, join_names
-from hansa.plan.fleet_services import DESCRIBE_TIME_LIMIT
+from hansa.plan.fleet_services import LIST_SUBMISSION_NOTES
 from hansa.remote.coordinator import runs as coordinated_runs
 from hansa.remote.download import download
 from hansa.remote.plan_check import check_plan
@@ -73,8 +73,9 @@ def submit_source(credentials: Credentials, source: PlanSource, build_model: boo
 
         text, files = pack(source, Path(scratch), build_model, notify)
         if source.population and source.plan is not None:
-            describe_time_limit = DESCRIBE_TIME_LIMIT.load()
-            notify(describe_time_limit(source.plan.protocol))
+            list_notes = LIST_SUBMISSION_NOTES.load()
+            for note in list_notes(source.plan):
+                notify(note)
 
         request = _build_request(source, text, nodes=[])
         if source.is_coordinated_here:

@@ -14,7 +14,7 @@ from hansa.core.editions import LATEST_EDITION
 from hansa.core.examples import LocalData
 from hansa.core.introspection import implements
 from hansa.core.learner.optional import SupportsTargetScaling
-from hansa.core.model.scaling import UNSCALED
+from hansa.core.model.scaling import FLEET_SCALING_REMEDY, UNSCALED
 from hansa.core.pipeline import stages
 from hansa.core.pipeline_typing import list_accuracy_warnings
 from hansa.core.protocol import Protocol, get_protocol_facts
@@ -157,7 +157,9 @@ def _list_scale_warnings(plan: Plan, data: FederatedData) -> list[str]:
     if not name or magnitudes[name] <= (_MAX_TABLE_MAGNITUDE if is_table else _MAX_MAGNITUDE):
         return []
 
-    if not is_table:
+    if plan.protocol.terms().has_devices and name != "the target":
+        remedy = FLEET_SCALING_REMEDY
+    elif not is_table:
         remedy = "set standardize=party"
     elif name == "the target":
         remedy = "predict a variable that divides it by its usual size"

@@ -25,6 +25,9 @@ from hansa.errors import DataError
 
 T = TypeVar("T", bound=type)
 
+FLEET_SCALING_REMEDY: Final = 'give the data the option standardize = "global", whose scales travel with the model'
+"""What a fleet does about raw features. Its devices cannot agree on scales, and each has too few rows for its own."""
+
 UNSCALED: Final = (0.0, 1.0)
 """The mean and standard deviation that leave a value as it is."""
 _TRAINING_METHODS: Final = ("fit", "fit_many", "gradient", "gradients")

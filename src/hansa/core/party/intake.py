@@ -167,6 +167,15 @@ MODEL_OFFERS: Final = (ModelOffer, RoundModel, FinalModel)
 """The messages in which a fleet's server gives the hub a model."""
 
 
+class OverdueNotice(Message, frozen=True):
+    """Why a round is still open after its deadline. A fleet's server sends it to the observer."""
+
+    tag = "hansa.fleet.overdue-notice/1"
+    discloses = "the numbers of check-ins, refusals and reports in an overdue round, to the owner of the run"
+
+    summary: str
+
+
 class DeviceIntake(Protocol):
     """One run's access to the gateway on this machine."""
 
@@ -196,6 +205,14 @@ class DeviceIntake(Protocol):
 
     def record_verdicts(self, round: int, verdicts: Mapping[bytes, ReportVerdict]) -> None:
         """Store the helper's verdicts by report ID. A report keeps its first verdict, and unknown IDs are ignored."""
+        ...
+
+    def count_accepted(self, round: int) -> int:
+        """Return the number of a round's reports that the helper has accepted so far."""
+        ...
+
+    def count_events(self, round: int) -> dict[str, int]:
+        """Return the population's check-ins, refusals and uploads by outcome, since the run's previous round closed."""
         ...
 
     def close_round(self, round: int) -> RoundTotal:

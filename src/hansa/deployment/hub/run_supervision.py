@@ -27,8 +27,8 @@ import msgspec
 
 from hansa.artifacts.round_timing import RoundClock
 from hansa.core.codes import decode_code
-from hansa.core.message import encode
-from hansa.core.party.intake import MODEL_OFFERS
+from hansa.core.message import decode, encode
+from hansa.core.party.intake import MODEL_OFFERS, OverdueNotice
 from hansa.core.patterns.progress import MAX_SUMS, decode_progress, read_coalition, unpack_sums
 from hansa.core.patterns.skipped_rounds import explain_untrained
 from hansa.core.protocol import OWNER, Progress, Release, Withdraw
@@ -638,6 +638,10 @@ class Running:
                 return
 
             frame = self._mailbox.frame(body)
+            if body.tag == OverdueNotice.tag and record.described.summary.terms.has_devices:
+                self._run_events.record(spec.run, events.RoundOverdue(decode(frame, OverdueNotice).summary))
+                return
+
             try:
                 self._charge_quota(record, party, len(frame))
                 self._record_report(spec.run, party, translation.upgrade_progress(frame))

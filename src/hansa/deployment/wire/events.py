@@ -332,6 +332,16 @@ class DataVersionChanged(EventCode, frozen=True, tag="data-version-changed"):
 
 
 @final
+class RoundOverdue(EventCode, frozen=True, tag="round-overdue"):
+    """A fleet's round is still open after its deadline. The `summary` has the gateways' counts."""
+
+    summary: str
+
+    def __str__(self) -> str:
+        return self.summary
+
+
+@final
 class ProgramRaised(EventCode, frozen=True, tag="program-raised"):
     """A party's program or worker failed with an error of the class `error`."""
 
@@ -504,6 +514,7 @@ EVENT_CODES: Final[tuple[type[EventCode], ...]] = (
     NodeSkipped,
     NodeReconnected,
     DataVersionChanged,
+    RoundOverdue,
     ProgramRaised,
     PartyDropped,
     NoFinalModel,

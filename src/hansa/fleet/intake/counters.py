@@ -50,13 +50,18 @@ ROUND_SECONDS: Final = "round_seconds"
 """The number of closed rounds, and the sum of their durations."""
 
 
+def subtract(before: Mapping[str, float], after: Mapping[str, float]) -> Counter[str]:
+    """Return the events between two readings of a population's counters."""
+    return Counter({name: round(value - before.get(name, 0)) for name, value in after.items()})
+
+
 def summarize_round(before: Mapping[str, float], after: Mapping[str, float]) -> dict[str, int]:
     """Return the counters of a :class:`~hansa.core.party.intake.RoundTotal`, given the population's at two times.
 
     >>> summarize_round({"check_in:task": 2}, {"check_in:task": 5, "check_in:full": 1, "report:too_large": 1})
     {'check_ins': 4, 'tasks': 3, 'reports_late': 0, 'reports_rejected_too_large': 1}
     """
-    events = Counter({name: round(value - before.get(name, 0)) for name, value in after.items()})
+    events = subtract(before, after)
     summary = {
         "check_ins": sum(events[CHECK_IN + outcome] for outcome in CHECK_IN_OUTCOMES),
         "tasks": events[CHECK_IN + "task"],

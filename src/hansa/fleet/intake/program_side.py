@@ -183,6 +183,25 @@ class DiskIntake:
         if len(running_sum.list_unsummed(folder, round_id)) >= _REPORTS_PER_ADDITION:
             running_sum.update_sum(folder, round_id)
 
+    def count_accepted(self, round: int) -> int:
+        """Return the number of an open round's accepted reports; 0 if the intake has lost the round."""
+        row = self._find_round(round)
+        if row is None or row["closed"] is not None:
+            return 0
+
+        statement = "SELECT count(*) FROM reports WHERE round_id = ? AND verdict = 'accepted'"
+        ((count,),) = self._folder.execute(statement, row["id"])
+        return int(count)
+
+    def count_events(self, round: int) -> dict[str, int]:
+        """Return the growth of the population's counters since the run's previous round closed."""
+        row = self._find_round(round)
+        if row is None:
+            return {}
+
+        before = msgspec.json.decode(row["counters_before"])
+        return dict(counters.subtract(before, self._folder.read_counters(row["population"])))
+
     def close_round(self, round: int) -> RoundTotal:
         """Stop taking reports, and return the total. The total of a round that the intake has lost is empty."""
         folder = self._folder

@@ -7,7 +7,7 @@ from typing import Final
 
 from hansa.core.protocol import Protocol
 from hansa.fleet.protocols.settings import FleetProtocol
-from hansa.plan.fleet_services import DESCRIBE_ROUNDS, DESCRIBE_TIME_LIMIT
+from hansa.plan.fleet_services import DESCRIBE_ROUNDS
 
 _DAY: Final = 86_400.0
 MAX_RUN_DAYS: Final = 7
@@ -24,9 +24,24 @@ def estimate_days(protocol: FleetProtocol, daily_users: int) -> float:
     return protocol.most_rounds * min(full, sufficient)
 
 
-def describe_time_limit(protocol: Protocol) -> str:
+def describe_devices(protocol: FleetProtocol) -> str:
+    """Return how many devices a run needs, and how the separation changes that."""
+    needed = f"the run needs at least {protocol.min_devices:,} different devices"
+    if protocol.turns > 1:
+        if protocol.recommended_devices > protocol.min_devices:
+            needed += f", and about {protocol.recommended_devices:,} to be safe"
+        outcome = "stalls" if protocol.waits_for_quorum else "fails"
+        return (
+            f"{needed}; with fewer it {outcome}, unless you lower cohort or min_separation (now {protocol.separation})"
+        )
+
+    if protocol.differential_privacy and protocol.most_rounds > 1:
+        return f"{needed}; with several times as many, raise min_separation, which needs less noise for the same ε"
+    return needed
+
+
+def describe_time_limit(protocol: FleetProtocol) -> str:
     """Return how many daily users finish a run before the default time limit ends it."""
-    assert isinstance(protocol, FleetProtocol)
     needed = math.ceil(protocol.most_rounds * protocol.min_reports / MAX_RUN_DAYS)
     return (
         f"by default, the hub and the helper end a run after {MAX_RUN_DAYS} days ([limits] max_run_time); to finish by"
@@ -38,9 +53,8 @@ def describe_rounds(protocol: Protocol, daily_users: int | None) -> list[str]:
     """Return the lines of ``hansa explain`` on when a fleet's rounds end, and how long they take together."""
     assert isinstance(protocol, FleetProtocol)
     outcome = "it stays open" if protocol.waits_for_quorum else "the run fails"
-    n_devices = protocol.min_reports * min(protocol.separation, protocol.most_rounds)
     ending = f"it ends with {protocol.cohort} reports, or after {protocol.deadline:g} s with {protocol.min_reports}"
-    lines = [f"{ending}; with fewer {outcome}", f"the run needs at least {n_devices:,} different devices"]
+    lines = [f"{ending}; with fewer {outcome}", describe_devices(protocol)]
     if daily_users is None:
         return [*lines, f"{describe_time_limit(protocol)}; --daily-users N estimates the duration"]
 
@@ -49,6 +63,9 @@ def describe_rounds(protocol: Protocol, daily_users: int | None) -> list[str]:
     lines.append(
         f"with {daily_users:,} daily users the run takes about {duration}, and longer if some of them rest or decline"
     )
+
+    if daily_users < protocol.min_devices:
+        lines.append(f"if they are the same {daily_users:,} users every day, the run cannot finish")
 
     per_deadline = daily_users * protocol.deadline / _DAY
     if not protocol.waits_for_quorum and per_deadline < protocol.min_reports:
@@ -63,6 +80,3 @@ def describe_rounds(protocol: Protocol, daily_users: int | None) -> list[str]:
 
 
 DESCRIBE_ROUNDS.provide(describe_rounds)
-
-
-DESCRIBE_TIME_LIMIT.provide(describe_time_limit)

@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Final, Protocol, final
+from typing import Any, Final, Protocol, final
 
 import msgspec
 
 from hansa.core.party import Party
 from hansa.core.party.intake import DeviceIntake, OpenRound, ReportVerdict
-from hansa.core.protocol import Withdraw
+from hansa.core.protocol import Numbered, Withdraw
 from hansa.core.tensor import Tensor
 from hansa.core.terms import share_of
 from hansa.crypto.zk.pine import Pine
@@ -27,6 +27,8 @@ from hansa.fleet.protocols.messages import (
     ProvenArrivals,
     Publication,
     Published,
+    RoundStatus,
+    StatusRequest,
     Verdicts,
 )
 from hansa.fleet.protocols.rounds import serialize_parameters
@@ -65,6 +67,10 @@ class Devices(Protocol):
 
     async def record_verdicts(self, round: int, verdicts: Mapping[bytes, ReportVerdict]) -> None:
         """Store the helper's verdicts."""
+        ...
+
+    async def read_status(self, round: int) -> RoundStatus:
+        """Return what an open round has received so far."""
         ...
 
     async def close_round(self, round: int) -> MaskedSum:
@@ -132,6 +138,8 @@ async def _relay_reports(
     if holds_round:
         await me.send(HELPER, Arrivals(round, []))
 
+    kinds: Any = (Verdicts, Closing, Publication, StatusRequest)  # the overloads of recv end at three
+    message: Numbered
     while me.now() < deadline:
         if not awaits_helper:
             # Every wait is a step in the journal, so the waits grow while nothing happens. They are short after verdicts,
@@ -149,7 +157,7 @@ async def _relay_reports(
 
         try:
             patience = deadline - me.now() if awaits_helper else 0.0
-            _, message = await me.recv((Verdicts, Closing, Publication), within=patience)
+            _, message = await me.recv(kinds, within=patience)
         except DeadlineExpired:
             continue
 
@@ -158,6 +166,8 @@ async def _relay_reports(
         if isinstance(message, Closing) and message.round == round:
             await devices.record_verdicts(round, dict.fromkeys(message.accepted, "accepted"))
             return None
+        if isinstance(message, StatusRequest) and message.round == round:
+            await me.send(SERVER, await devices.read_status(round))
         if isinstance(message, Verdicts) and message.round == round and message.verdicts:
             await devices.record_verdicts(round, dict(zip(message.report_ids, message.verdicts, strict=True)))
             last_verdicts = me.now()
@@ -222,6 +232,12 @@ class _RealDevices:
 
     async def record_verdicts(self, round: int, verdicts: Mapping[bytes, ReportVerdict]) -> None:
         await self._me.compute(self._intake.record_verdicts, round, verdicts)
+
+    async def read_status(self, round: int) -> RoundStatus:
+        def read() -> RoundStatus:
+            return RoundStatus(round, self._intake.count_accepted(round), self._intake.count_events(round))
+
+        return await self._me.compute(read)
 
     async def close_round(self, round: int) -> MaskedSum:
         def close() -> MaskedSum:

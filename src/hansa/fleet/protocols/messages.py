@@ -4,6 +4,7 @@ server  -> helper    TaskRequest      helper  -> server    SignedTask
 server  -> gateway   Publication      gateway -> device    the task, and the model
 device  -> gateway   a report
 gateway -> helper    Arrivals         helper  -> gateway   Verdicts         until the round is full or over
+server  -> gateway   StatusRequest    gateway -> server    RoundStatus      now and then, while it is overdue
 helper  -> gateway   Closing          helper  -> server    Tally
 gateway -> server    MaskedSum
 server  -> helper    Selection, ReleaseRequest
@@ -160,6 +161,23 @@ class ProofVerdicts(Verdicts, frozen=True):
     discloses = "which reports enter the sum, and which have an invalid proof"
 
     verdicts: list[ReportVerdict]  # type: ignore[assignment]
+
+
+class StatusRequest(Numbered, frozen=True):
+    """The server's request for the counters of a round that is still open after its deadline."""
+
+    tag = "hansa.fleet.status-request/1"
+    discloses = "that the round is overdue"
+
+
+class RoundStatus(Numbered, frozen=True):
+    """A gateway's accepted reports in an open round, and its events by their names in :mod:`hansa.fleet.intake.counters`."""
+
+    tag = "hansa.fleet.round-status/1"
+    discloses = "the numbers of check-ins, refusals and reports in an overdue round"
+
+    count: int
+    counters: dict[str, int]
 
 
 class Closing(Numbered, frozen=True):

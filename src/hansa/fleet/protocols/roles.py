@@ -22,7 +22,7 @@ def make_roles(terms: FleetTerms, learner: Learner, server: Role) -> dict[str, R
     server_receives: dict[type[Message], tuple[str, ...]] = {
         **server.receives,
         **sent_by(HELPER, kinds=(messages.SignedTask, messages.Tally, messages.MaskRelease)),
-        **sent_by(GATEWAY, kinds=(messages.MaskedSum, messages.Published)),
+        **sent_by(GATEWAY, kinds=(messages.RoundStatus, messages.MaskedSum, messages.Published)),
         Withdraw: (HELPER, GATEWAY),
     }
 
@@ -37,7 +37,7 @@ def make_roles(terms: FleetTerms, learner: Learner, server: Role) -> dict[str, R
     gateway = Role(
         partial(run_gateway, terms.protocol),
         receives={
-            **sent_by(SERVER, kinds=publications),
+            **sent_by(SERVER, kinds=(*publications, messages.StatusRequest)),
             messages.DeviceReport: (DEVICE,),
             **sent_by(HELPER, kinds=(verdicts, messages.Closing)),
         },

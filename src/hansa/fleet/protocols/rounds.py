@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Sequence
 from typing import Final, NamedTuple, TypeVar
@@ -10,10 +11,12 @@ import msgspec
 import numpy as np
 
 from hansa.core.params import Params
-from hansa.core.party import Party, broadcast
-from hansa.core.patterns.phase import gather
-from hansa.core.protocol import NOTHING, Numbered, StageState
+from hansa.core.party import Party, broadcast, get_peers
+from hansa.core.party.intake import OverdueNotice
+from hansa.core.patterns.phase import Arrived, gather
+from hansa.core.protocol import NOTHING, OBSERVER, Numbered, StageState
 from hansa.core.tensor import Array, Tensor
+from hansa.core.wire_features import WireFeature
 from hansa.device.graph_files import GraphFiles
 from hansa.device.norm import compute_norm
 from hansa.device.report import decode_sum
@@ -28,13 +31,16 @@ from hansa.fleet.protocols.messages import (
     Publication,
     Published,
     ReleaseRequest,
+    RoundStatus,
     Selection,
     SignedTask,
+    StatusRequest,
     Tally,
     TaskRequest,
 )
 from hansa.fleet.protocols.noise import draw_noise
-from hansa.fleet.protocols.settings import FleetTerms
+from hansa.fleet.protocols.overdue import describe_overdue_round
+from hansa.fleet.protocols.settings import FleetProtocol, FleetTerms
 from hansa.fleet.protocols.sum_check import bound_sum_norm
 
 M = TypeVar("M", bound=Numbered)
@@ -43,6 +49,11 @@ ALERT: Final = "alert"
 """The topic of the note on a round whose sum is discarded."""
 _MIN_GATEWAY_PATIENCE: Final = 60.0
 """The least number of seconds for which the server waits for a gateway's sum, before it does without those reports."""
+_CLOSING_SECONDS: Final = 2.0
+"""A round that has its minimum batch at the deadline gets this long to close, before it counts as overdue."""
+_STATUS_PATIENCE: Final = 90.0
+"""How long the server waits for the counters of an overdue round. An idle gateway reads its messages once a minute."""
+_MAX_STATUS_INTERVAL: Final = 86_400.0
 
 
 class ServedModel(NamedTuple):
@@ -107,7 +118,7 @@ async def run_round(
     verify_key = b"" if task.proof is None else me.secret("verify key", round)
     await _publish(me, round, served, signed.task, signatures, verify_key)
 
-    tally = await _receive_from_helper(me, Tally, round, terms.protocol.get_closing_timeout(me))
+    tally = await _receive_tally(terms.protocol, me, round)
     patience = min(max(terms.protocol.deadline, _MIN_GATEWAY_PATIENCE), RECOVERY_SECONDS)
     sums = await _add_gateways(me, tally, work.size, until=me.now() + patience)
 
@@ -215,14 +226,73 @@ async def _receive_from_helper(me: Party, kind: type[M], round: int, seconds: fl
     if received:
         return received[0]
 
-    if HELPER in arrived.refused:
-        raise RunError(f"the helper refuses: {arrived.refused[HELPER]}", party=HELPER, round=round)
+    _check_refusal(arrived, round)
     raise RunError(
         f"the helper has not answered for {seconds:g} seconds",
         party=HELPER,
         round=round,
         remedy="start its node, and continue with: hansa resume",
     )
+
+
+def _check_refusal(arrived: Arrived, round: int) -> None:
+    if HELPER in arrived.refused:
+        raise RunError(f"the helper refuses: {arrived.refused[HELPER]}", party=HELPER, round=round)
+
+
+async def _receive_tally(protocol: FleetProtocol, me: Party, round: int) -> Tally:
+    """Wait until the helper closes a round. From the deadline on, tell the run's owner at doubling intervals why it is open.
+
+    Raises:
+        RunError: the helper has withdrawn, or does not answer.
+    """
+    timeout = protocol.get_closing_timeout(me)
+    if timeout < math.inf or not get_peers(me).support(WireFeature.ROUND_STATUS):
+        return await _receive_from_helper(me, Tally, round, timeout)
+
+    gateways = me.roster[GATEWAY]
+    start = me.now()
+    interval = protocol.deadline + _CLOSING_SECONDS
+    while True:
+        tally, _ = await _gather_statuses(me, round, gateways=(), seconds=interval)
+        if tally is not None:
+            return tally
+
+        await broadcast(me, gateways, StatusRequest(round))
+        tally, statuses = await _gather_statuses(me, round, gateways, _STATUS_PATIENCE)
+        if tally is not None:
+            return tally
+
+        silent_gateways = [gateway for gateway in gateways if gateway not in statuses]
+        summary = describe_overdue_round(protocol, round, list(statuses.values()), silent_gateways)
+        if summary:
+            await me.send(OBSERVER, OverdueNotice(summary))
+        interval = min(me.now() - start, _MAX_STATUS_INTERVAL)
+
+
+async def _gather_statuses(
+    me: Party, round: int, gateways: Sequence[str], seconds: float
+) -> tuple[Tally | None, dict[str, RoundStatus]]:
+    """Wait for the statuses of these gateways, or until the helper closes the round. Without gateways, wait only for that."""
+    tally: Tally | None = None
+    statuses: dict[str, RoundStatus] = {}
+
+    def take(sender: str, message: Numbered) -> None:
+        nonlocal tally
+        if isinstance(message, Tally):
+            tally = message
+        elif isinstance(message, RoundStatus):
+            statuses[sender] = message
+
+    def is_done() -> bool:
+        have_all_answered = bool(gateways) and len(statuses) == len(gateways)
+        return tally is not None or have_all_answered
+
+    kinds: tuple[type[Numbered], ...] = (Tally, RoundStatus)
+    until = me.now() + seconds
+    arrived = await gather(me, kinds, [HELPER, *gateways], round=round, until=until, take=take, enough=is_done)
+    _check_refusal(arrived, round)
+    return tally, statuses
 
 
 class _GatewaySums(NamedTuple):

@@ -129,6 +129,21 @@ class FleetProtocol(Protocol):
         return share_of(self.cohort, self.quorum)
 
     @property
+    def turns(self) -> int:
+        """The number of consecutive rounds that need different devices."""
+        return min(self.separation, self.most_rounds)
+
+    @property
+    def min_devices(self) -> int:
+        """The number of devices that a run needs if every round ends with its minimum batch."""
+        return self.min_reports * self.turns
+
+    @property
+    def recommended_devices(self) -> int:
+        """The number of devices that a run needs if every invited device reports, even too late, and then rests."""
+        return share_of(self.cohort, self.over_selection) * self.turns
+
+    @property
     def skips_rounds(self) -> bool:
         """Whether the run goes on after a round with too few reports."""
         return False
@@ -198,16 +213,25 @@ class FleetProtocol(Protocol):
 
     def forecast(self, parties: int) -> str:
         """Check that a simulation with this many devices can fill its rounds."""
-        needed = self.min_reports * min(self.separation, self.most_rounds)
+        needed = self.min_devices
         if parties < needed:
             requirement = f"a round needs {self.min_reports} reports"
             remedy = "Lower cohort"
             if needed > self.min_reports:
                 requirement += f", and a device reports once in {self.separation} rounds"
                 remedy += " or min_separation"
+            if parties >= self.min_reports:
+                remedy += f", for example to min_separation = {max(parties // self.cohort, 1)}"
 
             raise ConfigError(
                 f"{type(self).__name__}: {requirement}, which takes {needed} devices; the data has {parties}. {remedy}"
+            )
+
+        # A simulation shares its devices out among the rounds, whereas a gateway takes them as they come.
+        if parties < self.cohort * (self.turns - 1) + self.min_reports:
+            return (
+                f"warning: a deployment with only {parties:,} devices can stall, because its first rounds use them up;"
+                " lower cohort or min_separation"
             )
         return ""
 

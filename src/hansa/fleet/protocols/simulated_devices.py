@@ -19,12 +19,21 @@ from hansa.core.party import Party, broadcast, fit_key
 from hansa.core.party.intake import Arrival, OpenRound, ReportVerdict
 from hansa.core.protocol import Aggregation
 from hansa.core.tensor import Array, Tensor
+from hansa.device.norm import compute_norm
 from hansa.device.report import assemble_vector, digest_task, get_modulus, make_report
 from hansa.device.statistics import Categories, Mean, Statistic
 from hansa.device.task import HELPER, SERVER, TASK_LABEL, Task
 from hansa.errors import ConfigError, DeadlineExpired, nearest
 from hansa.fleet.protocols import seeded_hpke
-from hansa.fleet.protocols.messages import DEVICE, Arrivals, DeviceReport, DeviceTask, MaskedSum, Publication
+from hansa.fleet.protocols.messages import (
+    DEVICE,
+    Arrivals,
+    DeviceReport,
+    DeviceTask,
+    MaskedSum,
+    Publication,
+    RoundStatus,
+)
 from hansa.fleet.protocols.settings import FleetProtocol
 from hansa.fleet.protocols.verification import choose_pine
 from hansa.horizontal.engine.sampling import RoundRobin
@@ -33,14 +42,15 @@ TARGET: Final = "target"
 """The name under which a simulated device measures its targets."""
 
 
-class Participation(Message, frozen=True):
-    """The last round in which a device took part, and the number of such rounds."""
+class Participation(Message, frozen=True, omit_defaults=True):
+    """The last round in which a device took part, the number of such rounds, and its last update's norm before clipping."""
 
     tag = "hansa.fleet.participation/1"
     discloses = "nothing: it stays with the device"
 
     round: int
     count: int
+    update_norm: float | None = None
 
 
 async def run_device(learner: Learner, aggregation: Aggregation[Any, Any], me: Party) -> None:
@@ -68,6 +78,9 @@ async def run_device(learner: Learner, aggregation: Aggregation[Any, Any], me: P
         with conceal_failure(aggregation, me):
             trained = await me.compute(learner.fit, invitation.params, me.data.train, LocalWork(round=task.round), key)
             update = trained.delta.array[: work.update_size]
+
+    if update is not None and np.isfinite(update).all():
+        await me.save(Participation(task.round, earlier.count + 1, compute_norm(update.astype(np.float64))))
 
     vector = assemble_vector(work, update, measure_columns(me.data, work.statistics), model_metrics)
     encrypt = partial(seeded_hpke.encrypt, me.secret("ephemeral key", task.round))
@@ -155,8 +168,7 @@ class SimulatedDevices:
     async def open_round(self, publication: Publication, opened: OpenRound) -> None:
         """Invite the next devices, but no more than can rest for the minimum separation afterwards."""
         devices = self._me.roster[DEVICE]
-        n_turns = min(self._protocol.separation, self._protocol.most_rounds)
-        n_invited = min(opened.slots, len(devices) // n_turns)
+        n_invited = min(opened.slots, len(devices) // self._protocol.turns)
         invited = RoundRobin().draw(self._me.rng("cohort", opened.round), devices, n_invited, opened.round)
 
         self._pending = {}
@@ -207,6 +219,10 @@ class SimulatedDevices:
                 self._counters["reports_late"] += 1
             else:
                 self._counters[f"reports_rejected_{verdict}"] += 1
+
+    async def read_status(self, round: int) -> RoundStatus:
+        """Return the number of accepted reports. Simulated devices neither check in nor decline."""
+        return RoundStatus(round, self._count, {})
 
     async def close_round(self, round: int) -> MaskedSum:
         """Count the reports that have arrived without a verdict as late, and return the sum."""

@@ -23,6 +23,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.config import validation
+from hansa.config.schema import UnstatedInt
 from hansa.core.capabilities import ClientWeights, Requirements, list_run_notes
 from hansa.core.frozen_tensors import FrozenTensors
 from hansa.core.learner import Learner, get_full_model
@@ -43,6 +44,7 @@ from hansa.fleet.protocols.exported import Exported, ServerModel, inspect_model,
 from hansa.fleet.protocols.local_training import check_learner
 from hansa.fleet.protocols.messages import DEVICE
 from hansa.fleet.protocols.offers import describe_model, estimate_score, offer_model, release_model, request_release
+from hansa.fleet.protocols.overdue import list_declines
 from hansa.fleet.protocols.roles import make_roles
 from hansa.fleet.protocols.rounds import (
     ALERT,
@@ -74,6 +76,8 @@ THREAT_MODEL: Final = ThreatModel(
     ),
 )
 
+_UNSTATED_SEPARATION: Final = UnstatedInt(1)
+
 # Other protocols keep each party's last round in ``RoundState.counted``. A fleet has no such parties, and keeps these two.
 _LAST_HELPER_ROUND: Final = HELPER
 """The last round that the helper has finished."""
@@ -101,7 +105,8 @@ class Fleet(FleetProtocol):
     Args:
         rounds: the number of rounds.
         min_separation: a device takes part at most once in this many rounds. A larger value needs less noise, and at least
-            ``cohort * over_selection * min_separation`` devices.
+            ``cohort * over_selection * min_separation`` devices. With ``defaults = "0.6"`` and DP it is ``rounds``, so
+            that each device reports once.
         server_optimizer: applies the mean update; by default that of FedAvg.
         train: with False, the devices only evaluate the initial model, such as that of ``[inputs] model``.
         metrics_share: the share of each report's squared norm that holds the loss and the accuracy of the model that the
@@ -122,7 +127,7 @@ class Fleet(FleetProtocol):
     """
 
     rounds: int
-    min_separation: int = 1
+    min_separation: int = _UNSTATED_SEPARATION
     server_optimizer: ServerSGD | ServerAdam | ServerYogi | ServerAdagrad = field(default_factory=ServerSGD)
     train: bool = True
     metrics_share: float = 0.1
@@ -163,7 +168,7 @@ class Fleet(FleetProtocol):
 
     @property
     def separation(self) -> int:
-        return self.min_separation
+        return int(self.min_separation)
 
     @property
     def evaluation(self) -> Evaluation:
@@ -225,7 +230,8 @@ async def _serve(protocol: Fleet, terms: FleetTerms, plan_learner: Learner, me: 
 
     if me.saved is None:
         terms.check_size(state.params.layout.trained if protocol.train else 1)
-        state = await _finish_round(protocol, model, me, state, {}, list_run_notes(protocol, plan_learner, ()))
+        notes = list_run_notes(protocol, plan_learner, ()) | _note_spare_devices(protocol, me)
+        state = await _finish_round(protocol, model, me, state, {}, notes)
     elif state.agreement != me.agreement:
         state = await _skip_interrupted_round(protocol, terms, model, me, state)
 
@@ -249,7 +255,7 @@ async def _serve(protocol: Fleet, terms: FleetTerms, plan_learner: Learner, me: 
         state = await _finish_round(protocol, model, me, state, metrics, notes, score)
 
     if _LAST_RELEASE not in state.counted:
-        raise _make_quorum_error(protocol, me, state.round, "no round had")
+        raise _make_quorum_error(protocol, me, state.round, "no round had", {})
 
     result = get_full_model(learner, state.params, me.data.test)
     await _offer_final_model(protocol, me, _describe_model(protocol, model, state))
@@ -325,7 +331,7 @@ def _advance(
         if ALERT in outcome.notes and round == protocol.most_rounds and _LAST_RELEASE not in counted:
             raise RunError(f"no round had a usable sum: {outcome.notes[ALERT]}", party=me.name, round=round)
         if protocol.missed_quorum == "stop" and ALERT not in outcome.notes:
-            raise _make_quorum_error(protocol, me, round, f"the round had {outcome.count} of")
+            raise _make_quorum_error(protocol, me, round, f"the round had {outcome.count} of", outcome.metrics)
         return replace(state, round=round, counted=counted)
 
     state = replace(state, counted={**counted, _LAST_RELEASE: round})
@@ -353,9 +359,12 @@ def _extract_mean_update(params: Params, work: Work, total: Array, count: int) -
     return delta
 
 
-def _make_quorum_error(protocol: Fleet, me: Party, round: int, subject: str) -> QuorumNotReached:
+def _make_quorum_error(
+    protocol: Fleet, me: Party, round: int, subject: str, counters: Mapping[str, float]
+) -> QuorumNotReached:
+    shortfall = f"{subject} the {protocol.min_reports} reports that the helper needs"
     return QuorumNotReached(
-        f"{subject} the {protocol.min_reports} reports that the helper needs",
+        "; ".join([shortfall, *list_declines(counters)]),
         party=me.name,
         round=round,
         remedy=(
@@ -396,6 +405,17 @@ async def _account(terms: FleetTerms, me: Party, round: int) -> dict[str, float]
     if terms.allowance is None:
         return {}
     return {"epsilon": await me.compute(spent, terms.allowance, round), "epsilon_limit": terms.allowance.epsilon}
+
+
+def _note_spare_devices(protocol: Fleet, me: Party) -> dict[str, str]:
+    """Return a note if a simulation has so many devices that each could report at most half as often as the noise assumes."""
+    n_devices = len(me.roster.get(DEVICE, ()))
+    separation = min(n_devices // protocol.cohort, protocol.most_rounds)
+    if not protocol.differential_privacy or separation < 2 * protocol.separation:
+        return {}
+    return {
+        "noise": f"{n_devices:,} devices allow min_separation = {separation}, which needs less noise for the same ε"
+    }
 
 
 def _collect_notes(protocol: Fleet, round: int, outcome: RoundSum) -> dict[str, str]:

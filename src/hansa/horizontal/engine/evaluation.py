@@ -21,7 +21,7 @@ from hansa.core.examples import Examples, LocalData, Shard
 from hansa.core.held_out import HeldOut
 from hansa.core.learner import BatchLearner, Learner, get_full_model, get_learner_note, has_local_statistics
 from hansa.core.learner.script_reports import PREFIX, RECEIVED, UNCOUNTED, RunsScripts, do_frozen_weights_differ
-from hansa.core.model.scaling import Scaling
+from hansa.core.model.scaling import FLEET_SCALING_REMEDY, Scaling
 from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.patterns.progress import (
@@ -32,6 +32,7 @@ from hansa.core.patterns.progress import (
     pack_sums,
 )
 from hansa.core.protocol import MAX_LISTED_PARTIES, OBSERVER, Aggregation, EvaluationFacts, Progress, Verdict
+from hansa.core.protocol import Protocol as FederatedProtocol
 from hansa.core.tensor import Tensor
 from hansa.core.terms import PartyCount
 from hansa.core.update import Credit
@@ -333,7 +334,7 @@ async def report(
                 "Evaluation.held_out_site needs a complete global model, but parts of this one stay with the sites;"
                 " use held_out_clients, which fit those parts first"
             )
-        notes |= _collect_warnings(learner, me.data, params)
+        notes |= _collect_warnings(settings, learner, me.data, params)
     if params.layout.encoded:
         notes |= describe_encoded_buffers(me, params, aggregation, is_initial)
 
@@ -513,15 +514,15 @@ def _update_best(
     return best
 
 
-def _collect_warnings(learner: Learner, data: Shard, params: Params) -> dict[str, str]:
+def _collect_warnings(settings: MonitorSettings, learner: Learner, data: Shard, params: Params) -> dict[str, str]:
     """Return warnings for the run's owner before training starts, by topic."""
     warnings = {"training": get_learner_note(learner, params, data.test)}
     column = _find_unscaled_column(learner, data, params)
     if column:
-        warnings["data"] = (
-            f"{column} has large values, with which training by gradients may learn nothing;"
-            " standardize=party in the data's source brings all columns to one scale"
-        )
+        remedy = "standardize=party in the data's source brings all columns to one scale"
+        if isinstance(settings, FederatedProtocol) and settings.terms().has_devices:
+            remedy = FLEET_SCALING_REMEDY
+        warnings["data"] = f"{column} has large values, with which training by gradients may learn nothing; {remedy}"
 
     return {topic: text for topic, text in warnings.items() if text}
 
