@@ -90,8 +90,8 @@ def standardize_features(
     if dataset.standardize == "global" and assignment.names is not None and len(assignment.names) > 1:
         warnings.warn(
             f"{dataset.name}: standardize=global uses the rows of all sites, which no node can do in deployment; "
-            "use standardize=party, or fix the means and standard deviations in a codebook. A fleet can keep it, since"
-            " its devices get the scales with the model",
+            "use standardize=party, or fix the means and standard deviations in a codebook. A fleet without DP can"
+            " keep it, since its devices get the scales with the model",
             PooledMomentsWarning,
             stacklevel=3,
         )

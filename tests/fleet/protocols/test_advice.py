@@ -10,13 +10,14 @@ import pytest
 import hansa as hs
 from hansa.aggregation import helper_sum
 from hansa.core.learner import LocalWork
+from hansa.core.model.scaling import FLEET_SCALING_REMEDY
 from hansa.core.rng import Key
 from hansa.errors import ConfigError
 from hansa.fleet.protocols.advice import list_submission_notes
 from hansa.plan import parse
 from hansa.privacy import PrivacyBudget
 from hansa.privacy.dp_ftrl import BLT
-from tests.fleet.phones import PROTOCOL, write_plan
+from tests.fleet.phones import PROTOCOL, WITHOUT_DP, write_plan
 from tests.fleet.protocols.simulated_fleet import LEARNER, make_devices, make_fleet, simulate
 
 pytestmark = pytest.mark.slow
@@ -108,16 +109,19 @@ def test_the_summarys_noise_is_the_drift_of_a_model_that_hardly_trains(noise):
     assert "the noise follows clip_norm" in run.summary()
 
 
-def test_raw_readings_get_one_remedy_which_works(tmp_path):
+def test_raw_readings_get_the_same_remedies_twice_and_both_work(tmp_path):
     readings = np.random.default_rng(0).normal(2000, 50, 800)
     rows = [f"p{index % 80},{value:.1f},{'high' if value > 2000 else 'low'}" for index, value in enumerate(readings)]
     (tmp_path / "raw.csv").write_text("\n".join(["phone,pressure,mode", *rows]))
     data = {"source": "csv:raw.csv?target=mode&party=phone"}
     tables = {"defaults": "0.6", "protocol": PROTOCOL | {"cohort": 40}}
 
-    with pytest.warns(UserWarning, match='standardize = "global"'):
+    with pytest.warns(UserWarning, match=FLEET_SCALING_REMEDY):
         raw = simulate(write_plan(tmp_path, **tables, data=data), None)
-    scaled = simulate(write_plan(tmp_path, **tables, data=data | {"options": {"standardize": "global"}}), None)
+    assert FLEET_SCALING_REMEDY in raw.history[0].note
+    assert raw.metrics["test_accuracy"] < 0.7
 
-    assert 'standardize = "global"' in raw.history[0].note
-    assert raw.metrics["test_accuracy"] < 0.7 < 0.9 < scaled.metrics["test_accuracy"]
+    with_codebook = {"data": data, "codebook": {"pressure": {"mean": 2000, "std": 50}}}
+    standardized = {"data": data | {"options": {"standardize": "global"}}, "protocol": WITHOUT_DP | {"cohort": 40}}
+    for remedy in (with_codebook, standardized):
+        assert simulate(write_plan(tmp_path, **tables | remedy), None).metrics["test_accuracy"] > 0.9
