@@ -21,6 +21,7 @@ from typing import Annotated, Any, Final, Literal, Union, final, get_args, get_o
 import msgspec
 
 from hansa.config import registry, spellings
+from hansa.config.unstated import UnstatedInt
 from hansa.core.terms import PartyCount, PartyShare, Quorum
 from hansa.errors import ConfigError, nearest
 
@@ -197,13 +198,6 @@ def _type_name(kind: Hashable) -> str | None:
     if kind.__module__.startswith("hansa.learners."):
         return kind.__name__.lower()
     return None
-
-
-@final
-class UnstatedInt(int):
-    """The default of an integer setting, marked so that an edition can tell it from a user's choice of that number."""
-
-    __slots__ = ()
 
 
 @final

@@ -19,8 +19,9 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, Union, final, get
 import numpy as np
 
 from hansa.config.docstrings import parse_descriptions
-from hansa.config.schema import UnstatedInt, list_setting_fields, resolve_hints
+from hansa.config.schema import list_setting_fields, resolve_hints
 from hansa.config.spellings import renames_of
+from hansa.config.unstated import UnstatedInt
 from hansa.core.capabilities import TrainingSetting
 from hansa.core.introspection import get_signature
 from hansa.core.terms import PartyCount, PartyShare, Quorum

@@ -12,8 +12,8 @@ from dataclasses import is_dataclass, replace
 from typing import Any, Final, NamedTuple
 
 from hansa.config import registry, schema
-from hansa.config.schema import UnstatedInt
 from hansa.config.spellings import renames_of
+from hansa.config.unstated import MARKED, UnstatedInt
 from hansa.core.capabilities import get_learner_facts
 from hansa.core.editions import LATEST_EDITION
 from hansa.core.introspection import get_field_values
@@ -523,7 +523,7 @@ def _read_given(component: Any, setting: str, given: Any) -> tuple[Any, bool]:
     if isinstance(given, type(component)):
         field = component.__dataclass_fields__[name]
         value = getattr(given, name)
-        if isinstance(field.default, UnstatedInt):
+        if MARKED in field.metadata:
             return value, not isinstance(value, UnstatedInt)
         return value, value != (field.default_factory() if callable(field.default_factory) else field.default)
 

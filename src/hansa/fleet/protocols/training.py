@@ -23,7 +23,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.config import validation
-from hansa.config.schema import UnstatedInt
+from hansa.config.unstated import MARKED, mark_unstated
 from hansa.core.capabilities import ClientWeights, Requirements, list_run_notes
 from hansa.core.frozen_tensors import FrozenTensors
 from hansa.core.learner import Learner, get_full_model
@@ -76,8 +76,6 @@ THREAT_MODEL: Final = ThreatModel(
     ),
 )
 
-_UNSTATED_SEPARATION: Final = UnstatedInt(1)
-
 # Other protocols keep each party's last round in ``RoundState.counted``. A fleet has no such parties, and keeps these two.
 _LAST_HELPER_ROUND: Final = HELPER
 """The last round that the helper has finished."""
@@ -86,6 +84,7 @@ _LAST_RELEASE: Final = "last release"
 
 
 @final
+@mark_unstated
 @dataclass(frozen=True, kw_only=True)
 class Fleet(FleetProtocol):
     """Train or evaluate a model on anonymous devices, with secure aggregation and DP by default.
@@ -127,7 +126,7 @@ class Fleet(FleetProtocol):
     """
 
     rounds: int
-    min_separation: int = _UNSTATED_SEPARATION
+    min_separation: int = field(default=1, metadata={MARKED: True})
     server_optimizer: ServerSGD | ServerAdam | ServerYogi | ServerAdagrad = field(default_factory=ServerSGD)
     train: bool = True
     metrics_share: float = 0.1
