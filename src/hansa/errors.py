@@ -206,15 +206,30 @@ class RunError(HansaError):
             message += f"; {remedy}"
         super().__init__(message)
 
-    def set_round(self, round: int) -> None:
+    def set_round(self, round: int | None) -> None:
         """Name another round, for a protocol whose rounds each consist of several of its aggregation's."""
         RunError.__init__(self, self.what, party=self.party, round=round, remedy=self.remedy, missing=self.missing)
+
+    def set_remedy(self, remedy: str) -> None:
+        """Give another hint, for a protocol that permits less than its aggregation assumes."""
+        RunError.__init__(self, self.what, party=self.party, round=self.round, remedy=remedy, missing=self.missing)
 
     def is_caused_by(self, error_class: type[BaseException]) -> bool:
         """Return whether a missing party withdrew because its program raised an error of this class."""
         if self.missing is None:  # then only the message can have the reasons
             return error_class.__name__ in self.what
         return error_class.__name__ in self.missing.values()
+
+
+def limit_round(number: int | None, last_reported: int | None) -> int | None:
+    """Return the round of an error. Its ``number`` may count sums or batches, of which a round can have many.
+
+    >>> limit_round(21, last_reported=3)
+    4
+    """
+    if number is None or last_reported is None:
+        return number
+    return min(number, last_reported + 1)
 
 
 class DeadlineExpired(RunError):

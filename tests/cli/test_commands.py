@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import json
 import re
+import shlex
 import tomllib
 from functools import partial
 from pathlib import Path
@@ -261,11 +262,27 @@ def test_report_regenerates_for_killed_run(capfd: pytest.CaptureFixture[str]) ->
     assert not Path("other.svg").exists()
 
 
-def test_resume_hint_repeats_overrides(capfd: pytest.CaptureFixture[str]) -> None:
+def test_no_resume_hint_for_a_failure_that_would_repeat(capfd: pytest.CaptureFixture[str]) -> None:
     fatal = "simulation.faults={crashes=[{party='server', at=700.0}], drop=0.9}"
     settings = ["--set", "protocol.missed_quorum=skip", "--set", "protocol.rounds=5", "--set", fatal]
     out = ran(capfd, "simulate", str(VALID_PLAN), "--seed", "3", "--out", "a run", *settings, code=1)
+    assert "--resume" not in out
+    ran(capfd, "simulate", str(VALID_PLAN), "--seed", "3", "--resume", "a run", *settings, code=1)
+
+
+@pytest.mark.parametrize("error", [OSError, ValueError])
+def test_resume_hint_repeats_overrides(error, capfd, monkeypatch) -> None:
+    def fail(folder, record):
+        if record.round == 2:
+            raise error
+
+    with monkeypatch.context() as patched:
+        patched.setattr("hansa.monitoring.run_folder.RunFolder.round", fail)
+        options = ["--seed", "3", "--out", "a run", "--set", "protocol.missed_quorum=skip"]
+        out = ran(capfd, "simulate", str(VALID_PLAN), *options, code=1)
+
     assert f"hansa simulate {VALID_PLAN} --resume 'a run' --seed 3 --set protocol.missed_quorum=skip" in out
+    ran(capfd, *shlex.split(out.splitlines()[-1].partition(": hansa ")[2]))
 
 
 def test_compare_shows_differing_settings(capfd: pytest.CaptureFixture[str]) -> None:

@@ -103,6 +103,17 @@ def read_test_set(fed):
     return Examples(x, np.array([CLASSES.index(row["mode"]) for row in rows]))
 
 
+def test_stopped_run_leaves_a_model_that_predicts(fed, tmp_path):
+    plan_file = write_plan(tmp_path, protocol=WITHOUT_DP | {"rounds": 3})
+    run = fed.submit(plan_file)
+    Phones(fed, plan_file).report(run, 1, 2)
+    fed.stop_runs()
+
+    model = hs.read_model(fed.fetch(run) / "model.safetensors")
+    assert "unfinished" in model.notice
+    assert set(model.predict(fed.folder / "test.csv")) <= set(CLASSES)
+
+
 def test_devices_train_the_simulators_model_and_the_user_predicts_with_it(fed, tmp_path):
     plan_file = write_plan(tmp_path, protocol=WITHOUT_DP | {"min_separation": 2})
     simulated = simulate(plan_file)

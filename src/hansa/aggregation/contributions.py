@@ -47,6 +47,7 @@ _MAX_SCALAR: Final = 1e280
 """The maximum magnitude of a scalar. It exceeds any real metric; a larger one could overflow once weighted."""
 _MAX_STACKED_SIZE: Final = 4096
 """The maximum length of separate updates that are decoded and validated together."""
+_AWAIT_PARTIES: Final = "keep the parties online, or raise the deadline"
 _MAX_LISTED: Final = 5
 """A quorum error lists this many silent parties, and this many reasons for rejections."""
 _MAX_QUOTED_CHARS: Final = 200
@@ -560,6 +561,13 @@ def _summarize_rejections(refused: Mapping[str, str]) -> tuple[list[str], dict[s
     return lines, named_parties
 
 
+def rule_out_lower_quorum(error: QuorumNotReached) -> None:
+    """Correct the hint of a sum that needed all parties of the earlier sums, so that the plan's quorum did not apply."""
+    has_silent_parties = "" in (error.missing or {}).values()
+    if has_silent_parties and not error.diverged:
+        error.set_remedy(f"{_AWAIT_PARTIES}, since every party of the first sum is needed to the end")
+
+
 def make_quorum_error(
     me: Party,
     request: CollectRequest,
@@ -568,6 +576,7 @@ def make_quorum_error(
     refused: Mapping[str, str],
     *,
     diverged: bool = False,
+    min_quorum: int = 1,
 ) -> QuorumNotReached:
     """Build the error for a round that ended with fewer contributions than the quorum.
 
@@ -578,6 +587,7 @@ def make_quorum_error(
         waiting: the parties that did not answer, each with the round that it was invited to.
         refused: the reason for each party that withdrew or whose contribution was rejected.
         diverged: whether a contribution was rejected for NaN or infinity.
+        min_quorum: the number of contributions that the aggregation needs, whatever the plan's quorum.
     """
     # The error names only the first few parties of each kind, and `missing` has exactly those.
     silent = list(waiting)[:_MAX_LISTED]
@@ -597,7 +607,8 @@ def make_quorum_error(
 
     remedies = []
     if waiting or not refused:
-        remedies.append("raise the deadline, lower the quorum, or invite more parties")
+        is_quorum_too_high = min_quorum <= len(contributors) < quorum
+        remedies.append("raise the deadline, or lower the quorum" if is_quorum_too_high else _AWAIT_PARTIES)
     # A party withdraws with the name of its error's class, and an edge server passes on its children's.
     diverged = diverged or any(NonFinite.__name__ in reason for reason in refused.values())
     if diverged:

@@ -588,14 +588,13 @@ class Analysis(Protocol):
         # Once a secure sum has been revealed, no party may drop out: the sums of a restarted query would differ from the
         # earlier ones by exactly that party's.
         all_parties = len(checkpoint.parties)
-        if checkpoint.round > 0 and setup.is_secure:
-            quorum = all_parties
+        needs_all = checkpoint.round > 0 and setup.is_secure
 
         request = server.request_tallies(setup, state)
         if request is None:
             state = server.add_findings(setup, state, {})
         else:
-            exchange = await self._ask_and_sum(aggregation, me, setup, checkpoint, request, quorum)
+            exchange = await self._ask_and_sum(aggregation, me, setup, checkpoint, request, quorum, needs_all=needs_all)
             if len(exchange.contributors) < all_parties:
                 return state, exchange
 
@@ -605,9 +604,9 @@ class Analysis(Protocol):
                 return state, exchange
 
             checkpoint = replace(checkpoint, memory=dict(exchange.memory))
-            quorum = all_parties
+            needs_all = True
 
-        return state, await self._ask_and_sum(aggregation, me, setup, checkpoint, state, quorum)
+        return state, await self._ask_and_sum(aggregation, me, setup, checkpoint, state, quorum, needs_all=needs_all)
 
     async def _ask_and_sum(
         self,
@@ -617,6 +616,8 @@ class Analysis(Protocol):
         checkpoint: Inquiry,
         state: PublicState,
         quorum: int,
+        *,
+        needs_all: bool,
     ) -> Exchange:
         """Run an exchange of the round after ``checkpoint``: that of the tallies if ``state`` requests some."""
         round = checkpoint.round + 1
@@ -628,7 +629,7 @@ class Analysis(Protocol):
             round=number,
             state=state.to_tensors(),
             seconds=self.deadline,
-            quorum=quorum,
+            quorum=len(checkpoint.parties) if needs_all else quorum,
             told=dict(aggregation.get_broadcast_settings(checkpoint.memory)),
             parties=len(checkpoint.parties),
         )
@@ -638,7 +639,13 @@ class Analysis(Protocol):
         tells_positions = setup.counts_by_site or (bool(state.spelling_rules) and not setup.is_secure)
         try:
             return await ask_and_sum(
-                me, checkpoint.parties, question, summation, checkpoint.memory, tells_positions=tells_positions
+                me,
+                checkpoint.parties,
+                question,
+                summation,
+                checkpoint.memory,
+                tells_positions=tells_positions,
+                ignores_quorum=needs_all,
             )
         except RunError as error:
             if error.round is not None:

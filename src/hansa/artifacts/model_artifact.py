@@ -22,6 +22,7 @@ from msgspec import structs
 from hansa.artifacts import model_file, prediction
 from hansa.artifacts.prediction import Prediction, Predictions, Predictor
 from hansa.artifacts.sklearn_hint import NotAnEstimator
+from hansa.artifacts.unfinished_model import describe_mark, read_mark
 from hansa.config import registry, schema
 from hansa.config.extras import Need, require
 from hansa.config.services import Service
@@ -341,7 +342,15 @@ def read_model(file: str | Path, learner: Learner | None = None, *, trust_code: 
     learner = learner or _build_learner(path, metadata.get(model_file.LEARNER, ""), trust_code)
     variant = "personal" if model_file.PARTY in metadata else "global"
 
-    return ModelArtifact(learner, params, signature, path, variant=variant, metadata=model_file.select_facts(metadata))
+    return ModelArtifact(
+        learner,
+        params,
+        signature,
+        path,
+        variant=variant,
+        notice=describe_mark(read_mark(path)),
+        metadata=model_file.select_facts(metadata),
+    )
 
 
 def _build_learner(path: Path, settings: str, trust_code: bool) -> Learner:

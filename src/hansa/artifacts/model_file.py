@@ -48,6 +48,8 @@ LEARNER: Final = "hansa.learner"
 """The metadata key of the plan's ``[learner]`` table, as JSON. Only a model that predicts by itself has it."""
 PARTY: Final = "hansa.party"
 """The metadata key of the party that a personalized model belongs to."""
+UNFINISHED: Final = "hansa.unfinished"
+"""The metadata key that marks the model of a run that ended early. It has the last round that was saved."""
 _SIGNATURE: Final = "hansa.signature"
 _LINEAGE: Final = "hansa.lineage"
 _MAX_HEADER_BYTES: Final = 16 << 20
@@ -109,8 +111,8 @@ def serialize_learner(plan_tables: Mapping[str, Any], party: str = "") -> dict[s
 
 
 def select_facts(metadata: Mapping[str, str]) -> dict[str, str]:
-    """Return the entries of a model file's metadata that every copy keeps: lineage, learner and party."""
-    return {key: metadata[key] for key in (_LINEAGE, LEARNER, PARTY) if key in metadata}
+    """Return the entries of a model file's metadata that every copy keeps, such as its lineage and learner."""
+    return {key: metadata[key] for key in (_LINEAGE, LEARNER, PARTY, UNFINISHED) if key in metadata}
 
 
 def get_lineage(metadata: Mapping[str, str]) -> str:

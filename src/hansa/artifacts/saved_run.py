@@ -31,6 +31,7 @@ from hansa.artifacts.records import MAX_MEMBERS, RoundRecord
 from hansa.artifacts.run_files import read_json_object, read_text
 from hansa.artifacts.sklearn_hint import NotAnEstimator
 from hansa.artifacts.strict_json import finite
+from hansa.artifacts.unfinished_model import describe_mark, read_mark
 from hansa.config.bundles.folder import read_bundle
 from hansa.config.services import Service
 from hansa.config.toml import Lines, respell_text, tables_of
@@ -294,13 +295,15 @@ class SavedRun(NotAnEstimator):
         else:
             model = self._describe_personal_model(personal, signature, party)
 
-        metadata = dict(model.metadata)
+        unfinished_mark = read_mark(self.folder / model_file.FILE)
+        metadata = {**model.metadata, **unfinished_mark}
         if learner is None:
             metadata |= model_file.serialize_learner(tables_of(self.plan), "" if personal is None else party)
         if learner is None and plan is not None and personal is not None:
             resolved_learner = get_party_learner(plan, party)
 
-        notice = self._explain_choice(plan, party, best, omits_personal=is_personalized and personal is None)
+        choice = self._explain_choice(plan, party, best, omits_personal=is_personalized and personal is None)
+        notice = "; ".join(text for text in (describe_mark(unfinished_mark), choice) if text)
 
         # In a personalized run without per-party standardization, the party only selected the model.
         scaled_by = party

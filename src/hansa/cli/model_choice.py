@@ -35,13 +35,14 @@ def choose_model(
     if run.is_file():
         if party or data or best:
             raise ConfigError(f"--party, --data and --best need a run folder, but {run} is a file")
-        return read_model(run, trust_code=trust_code)
+        artifact = read_model(run, trust_code=trust_code)
+    else:
+        saved = read_run(run, trust_code=trust_code)
+        artifact = saved.artifact(party=party, best=best)
+        if data:
+            dataset, node_party = _load_node_dataset(home_of(home, f"{command} --data"), data, saved)
+            artifact = artifact.with_data(dataset, node_party)
 
-    saved = read_run(run, trust_code=trust_code)
-    artifact = saved.artifact(party=party, best=best)
-    if data:
-        dataset, node_party = _load_node_dataset(home_of(home, f"{command} --data"), data, saved)
-        artifact = artifact.with_data(dataset, node_party)
     if artifact.notice:
         hint(f"hansa: {artifact.notice}")
 

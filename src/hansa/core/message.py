@@ -100,6 +100,7 @@ class Message(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 M = TypeVar("M", bound=Message)
+_S = TypeVar("_S", bound=msgspec.Struct)
 Frame: TypeAlias = bytes | bytearray | memoryview
 
 
@@ -271,8 +272,8 @@ def open_fields(frame: Frame) -> dict[str, Any]:
     return fields
 
 
-def from_fields(fields: Mapping[str, Any], kind: type[M]) -> M:
-    """Build a message from the result of :func:`open_fields`. Missing fields take their defaults."""
+def from_fields(fields: Mapping[str, Any], kind: type[_S]) -> _S:
+    """Build a message, or a struct with some of its fields, from the result of :func:`open_fields`. Missing fields take their defaults."""
     return msgspec.convert(fields, kind, dec_hook=_decode_custom)
 
 

@@ -146,6 +146,7 @@ class WireFeature(Enum):
 
     USER_RENEWAL = 5, "renewing the certificate of a submitter or an observer"
     ROUND_RELEASES = 5, "releasing a file or a chosen round's model to a fleet"
+    ROUND_TRACES = 5, "a node's traces by round"
 
     TRUTH_WORDS = 5, "matching Russian and Chinese truth words"
 

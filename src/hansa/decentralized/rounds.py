@@ -220,6 +220,7 @@ def make_peer_role(
             saves=saves,
             result=Params,
             row_dependence="none",
+            saves_model=True,
         )
     }
 

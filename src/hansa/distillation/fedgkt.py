@@ -209,7 +209,12 @@ class FedGKT(Protocol):
 
         return {
             "server": Role(
-                server, sent_by("client", kinds=(Features, Withdraw)), starts=True, saves=LargeHead, result=Params
+                server,
+                sent_by("client", kinds=(Features, Withdraw)),
+                starts=True,
+                saves=LargeHead,
+                saves_model=True,
+                result=Params,
             ),
             "client": Role(
                 client,

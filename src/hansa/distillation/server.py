@@ -185,6 +185,7 @@ class Distilling(Protocol):
                 sent_by("client", kinds=(*aggregation.messages, Withdraw, Examined)),
                 starts=True,
                 saves=AverageScores,
+                saves_model=method.server_distils,
                 result=Params if method.server_distils else AverageScores,
             ),
             "client": Role(

@@ -9,7 +9,7 @@
     metrics.csv             the same as a table
     parties.csv             per-party evaluation metrics, by round
     features.json           the feature schema and preprocessing, reused for inference
-    model.safetensors       the final model
+    model.safetensors       the final model, or the unfinished one of a run that ended early
     best.safetensors        the best round's model, if it differs from the final one
     personal-PARTY.safetensors  a party's own model, if states.bin does not determine it
     result-PARTY.csv        a party's result, if it is tabular
@@ -53,6 +53,7 @@ from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo, plain
 from hansa.artifacts.round_timing import RoundTiming
 from hansa.artifacts.saved_run import read_tail
 from hansa.artifacts.strict_json import dumps
+from hansa.artifacts.unfinished_model import read_mark
 from hansa.config.bundles.format import FILE as BUNDLE_FILE
 from hansa.config.respell import to_standard
 from hansa.config.spellings import Spelling
@@ -143,6 +144,9 @@ class RunFolder:
         """Write the plan, environment and initial status."""
         if not self._resumes:
             self._delete_earlier_results()
+        elif read_mark(self.path / model_file.FILE):  # the run's next end replaces its unfinished models
+            for name in (model_file.FILE, model_file.BEST):
+                (self.path / name).unlink(missing_ok=True)
 
         self._lineage = "" if info.statement is None else info.statement.dump_lineage(info.name)
         self._replace("plan.toml", respell_text(info.plan, self._spelling).encode())

@@ -11,7 +11,7 @@ from typing import Any, final
 
 from msgspec import structs
 
-from hansa.artifacts import model_file, prediction
+from hansa.artifacts import model_file, prediction, unfinished_model
 from hansa.artifacts.model_artifact import is_self_contained
 from hansa.artifacts.run_files import read_text
 from hansa.artifacts.saved_run import SavedRun, read_tail
@@ -89,6 +89,11 @@ def download(
         unshared = {DRIVER_ROLE: result.get_unshared()}
 
     files = fetching.fetch(credentials, run, folder, local_params, tables, unshared=unshared, exports=exports)
+    if here and folder / "status.json" in files:
+        release = read_tail(folder).table(unfinished_model.STATUS_KEY)
+        if here in release.get("hosts", ()):
+            files += local_models.write_unfinished(home, run, folder)
+
     recorded = _read_recorded_signature(folder)
     if recorded is not None:
         files.append(_write_schema(recorded, folder))

@@ -17,6 +17,7 @@ from hansa.artifacts.prediction import Prediction
 from hansa.artifacts.records import RoundRecord, Status
 from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.sklearn_hint import NotAnEstimator
+from hansa.artifacts.unfinished_model import UnfinishedModel, read_mark
 from hansa.config.services import Service
 from hansa.config.toml import tables_of
 from hansa.core.escaping import printable, printable_lines
@@ -210,7 +211,14 @@ class RemoteRun(RunWithoutPartyRecords, NotAnEstimator):
     @cached_property
     def params(self) -> Params | None:
         """The final model, or None if it was not fetched."""
-        return self.saved.params if (self.saved.folder / model_file.FILE).is_file() else None
+        is_fetched = (self.saved.folder / model_file.FILE).is_file()
+        return self.saved.params if is_fetched and self.unfinished is None else None
+
+    @cached_property
+    def unfinished(self) -> UnfinishedModel | None:
+        """The last model of a run that ended early, or None if none was fetched."""
+        mark = read_mark(self.saved.folder / model_file.FILE)
+        return UnfinishedModel(self.saved.params, int(mark[model_file.UNFINISHED])) if mark else None
 
     @cached_property
     def best(self) -> Params | None:
@@ -219,7 +227,7 @@ class RemoteRun(RunWithoutPartyRecords, NotAnEstimator):
         if path.is_file():
             return model_file.read(path)
         if self.history and self.metrics.get("best_round") == self.history[-1].round:
-            return self.params
+            return self.params if self.unfinished is None else self.unfinished.params
         return None
 
     @cached_property
@@ -274,7 +282,7 @@ class RemoteRun(RunWithoutPartyRecords, NotAnEstimator):
 
     def _get_params(self, best: bool) -> Params:
         """Return the final or the best model, or raise a ``RunError`` that says why it is not here."""
-        if self.params is None:
+        if self.params is None and self.unfinished is None:
             raise RunError(f"run {self.id} has no model here", remedy=self._location)
         if best and self.best is None and "best_round" in self.metrics:
             raise RunError("the model of the best round was not kept", remedy="set evaluation.keep_best")

@@ -35,7 +35,7 @@ def write_models(folder: RunFolder, run: Run, data: FederatedData) -> None:
     ``features.json``.
     """
     plan = run.plan
-    final = run.params
+    final = run.params if run.unfinished is None else run.unfinished.params
     if final is None and run.best is None:
         return
 
@@ -45,6 +45,8 @@ def write_models(folder: RunFolder, run: Run, data: FederatedData) -> None:
         signature = signature.without_statistics()
 
     without_learner = model_file.serialize_signature(signature)
+    if run.unfinished is not None:
+        without_learner |= run.unfinished.metadata
     with_learner = without_learner | model_file.serialize_learner(tables_of(plan.to_toml()))
 
     def write(params: Params, is_best: bool) -> None:

@@ -22,7 +22,7 @@ from itertools import chain, islice
 from time import perf_counter, time
 from typing import TYPE_CHECKING, Any, Final
 
-from hansa.artifacts import party_states, personal_models, result_table
+from hansa.artifacts import checkpoint_file, model_file, party_states, personal_models, result_table
 from hansa.artifacts.gains import read_gains
 from hansa.artifacts.manifest import Manifest
 from hansa.artifacts.records import (
@@ -39,15 +39,16 @@ from hansa.artifacts.records import (
 )
 from hansa.artifacts.round_timing import RoundClock, RoundTiming
 from hansa.artifacts.saved_run import serialize_declarations
+from hansa.artifacts.unfinished_model import UnfinishedModel
 from hansa.config import schema
 from hansa.config.schema import write
 from hansa.core.capabilities import get_capabilities
 from hansa.core.examples import Examples
 from hansa.core.initial_model import files_of
-from hansa.core.learner import Learner, check_device
+from hansa.core.learner import Learner, check_device, get_full_model
 from hansa.core.message import Message
 from hansa.core.params import Params
-from hansa.core.party import SecureSumEmulation
+from hansa.core.party import HasParams, SecureSumEmulation
 from hansa.core.patterns.progress import AssessedProgress, PooledProgress
 from hansa.core.patterns.skipped_rounds import explain_untrained
 from hansa.core.pipeline import needs_secret_cohorts
@@ -60,8 +61,10 @@ from hansa.errors import (
     ConfigError,
     DeadlineExpired,
     HansaError,
+    PolicyRefused,
     QuorumNotReached,
     RunError,
+    limit_round,
     nearest,
 )
 from hansa.learners.metrics import own_metrics
@@ -421,10 +424,12 @@ class Session:
             self._require_trained_model(scheduler)
         except KeyboardInterrupt:
             cause = "interrupted from the keyboard"
-            if self.folder is not None:
+            if self.folder is not None and (self.folder.path / checkpoint_file.FILE).exists():
                 cause += f"; continue with resume=True, or --resume {self.folder.path}"
             return "interrupted", cause, None
         except HansaError as error:
+            if isinstance(error, RunError) and self.history:
+                error.set_round(limit_round(error.round, self.history[-1].round))
             detailed_error = _attach_cause(error, self.failures)
             return "failed", str(detailed_error), detailed_error
         return "completed", "", None
@@ -490,6 +495,7 @@ class Session:
             journals=scheduler.journals(),
             folder=None if self.folder is None else self.folder.path,
             best=best,
+            unfinished=self._find_unfinished_model(scheduler) if final is None and status != "completed" else None,
             answers=scheduler.runtime.answers,
             provenance=self.provenance,
             describe=defer_signature(self.data),
@@ -521,6 +527,20 @@ class Session:
         if self.attacks is not None and run.attack_effect is not None:
             self.attacks.warn_of_effect(run.attack_effect)
         return run
+
+    def _find_unfinished_model(self, scheduler: Scheduler) -> UnfinishedModel | None:
+        """Return the last model of a run that ended early, unless it is untrained or a federation would withhold it."""
+        if any(isinstance(failure.error, PolicyRefused) for failure in self.failures):
+            return None
+        if self.folder is not None and (self.folder.path / model_file.FILE).exists():
+            return None  # a completed run was extended, and its finished model must not be lost
+
+        for party, role in _iter_starting_parties(scheduler):
+            state: Any = scheduler.states.get(party)
+            has_model = role.saves_model and isinstance(state, HasParams)
+            if has_model and UnfinishedModel(state.params, state.round).is_trained(self.history):
+                return UnfinishedModel(get_full_model(self.plan.learner, state.params, self.data.example), state.round)
+        return None
 
     def _end_trackers(self, end: RunEnd) -> None:
         """Tell the trackers that the run has ended, and write the files of a query's answer."""

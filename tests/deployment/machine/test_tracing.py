@@ -11,6 +11,7 @@ from hansa.core.message import Message, encode
 from hansa.core.protocol import Progress
 from hansa.deployment.machine.tracing import MAX_ACTIVITIES, ProgramSpans
 from hansa.deployment.process.spool import Spool
+from hansa.deployment.wire import api
 from hansa.deployment.wire.bodies import round_of
 from hansa.deployment.wire.worker_messages import Began, Body, Ended, Failed, Sent, Step, Stepped
 from hansa.monitoring.spans import Span, trace_of
@@ -60,6 +61,49 @@ def test_round_is_one_trace_unless_cohorts_are_secret(tmp_path: Path) -> None:
     assert {span.path for span in spans if span.attributes["hansa.run"] == secret} == {()}
 
 
+SECURE = 'aggregation = [{ name = "secure_sum" }]\n'
+TREES = SECURE + 'protocol = { name = "boosting", rounds = 4 }\nlearner = { name = "boosted_trees", max_depth = 3 }'
+QUERY = SECURE + 'protocol = { name = "analysis", query = { name = "quantiles", columns = ["sepal length (cm)"] } }'
+PEERS = PLAN.format(name="d_psgd").replace("cohort = 4", "")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("plan", "server", "is_stopped"),
+    [
+        (TREES, "hub", False),
+        (TREES, "hub", True),
+        (TREES, "node-0", False),
+        (QUERY, "hub", False),
+        (PEERS, "hub", False),
+    ],
+    ids=["trees", "stopped trees", "trees on a node", "query", "peers"],
+)
+def test_each_round_has_one_trace_and_no_span_is_an_orphan(plan, server, is_stopped, tmp_path):
+    spans = []
+
+    async def scenario():
+        async with federation(tmp_path, add_span=spans.append) as fed:
+            run = await fed.submit(plan.replace("rounds = 4", "rounds = 900") if is_stopped else plan, server=server)
+            if is_stopped:
+                await fed.until(lambda: (fed.hub.runs.table.get(run).round or 0) >= 2)
+                await fed.caller.ask(api.StopRun(run), api.Done)
+            assert (await fed.end(run)).status == ("stopped" if is_stopped else "completed")
+
+            await fed.until(lambda: not any(node.active for node in fed.nodes.values()))
+            return {event.round for event in await fed.events(run, "round")}
+
+    reported = drive(scenario())
+    interrupted = {max(reported) + 1} if is_stopped else set()
+    assert [span.attributes["hansa.round"] for span in spans if not span.path] == sorted(reported | interrupted)
+
+    identities = {(span.trace, span.path) for span in spans}
+    assert all((span.trace, span.path[:-1]) in identities for span in spans)
+
+    traced = {span.attributes["hansa.round"] for span in spans if span.attributes.get("hansa.party") == "node-1"}
+    assert traced if plan == PEERS else traced >= reported - {0}
+
+
 class Program:
     """A traced program driven by the test. Its clock advances by one per report."""
 
@@ -72,8 +116,8 @@ class Program:
         self.now += 1
         return self.now
 
-    def report(self, message: Message, round: int | None = None) -> None:
-        self.traced.report("r", 1, "p", "client", message, lambda _: round)
+    def report(self, message: Message) -> None:
+        self.traced.report("r", 1, "p", "client", message)
 
     def rounds(self) -> list[object]:
         return [span.attributes["hansa.round"] for span in self.spans if len(span.path) == 1]
@@ -83,12 +127,18 @@ TOOK, COMPUTED = Stepped(Step("took", 0.0)), Stepped(Step("computed", 0.0))
 SENT = Sent("q", Body("x/1", 1, b"1"), 0.0)
 
 
-def test_received_message_does_not_change_round() -> None:
+@pytest.mark.parametrize(("invited", "rounds"), [(False, [1, 2]), (True, [1])])
+def test_only_a_self_starting_program_moves_to_the_next_round(invited, rounds) -> None:
     program = Program()
-    for message, round in ((Began(0.0), None), (SENT, 1), (TOOK, 10**9), (COMPUTED, None), (SENT, 2), (TOOK, 1)):
-        program.report(message, round)
+    program.report(Began(0.0, invited=invited))
+    for round in (1, 2):
+        for message in (SENT, TOOK, COMPUTED):
+            program.report(message)
+        program.traced.end_round("r", round)
+
     program.report(Ended(0.0))
-    assert program.rounds() == [1, 2]
+    program.traced.end("r")
+    assert program.rounds() == rounds
 
 
 @pytest.mark.parametrize(("round", "expected"), [(7, 7), (-1, None), (2**63, None)])
@@ -99,12 +149,9 @@ def test_out_of_range_round_is_ignored(round: int, expected: int | None, tmp_pat
 
 def test_failed_span_is_marked_and_omits_error_text() -> None:
     program = Program()
-    program.report(Began(0.0))
-    program.report(COMPUTED)
-    program.report(Ended(0.0))
-    assert program.spans == []
     for message in (Began(0.0), TOOK, Failed("ValueError", "row 7 of anna's data", "", 0.0)):
-        program.report(message, 4)
+        program.report(message)
+    program.traced.end_round("r", 4)
     assert [(span.name, span.failed) for span in program.spans] == [("receive", False), ("client", True)]
     assert "anna" not in repr(program.spans)
 
@@ -115,7 +162,8 @@ def test_span_count_is_bounded(kinds: tuple[Message, ...]) -> None:
     program.report(Began(0.0))
     for _ in range(500):
         for kind in kinds:
-            program.report(kind, 1)
+            program.report(kind)
+    program.traced.end_round("r", 1)
     program.traced.end("r")
     *parts, root = program.spans
     assert len(parts) == (1 if len(kinds) == 1 else MAX_ACTIVITIES + 1)

@@ -369,12 +369,15 @@ class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
         if has_changing_statistics and not self.sums_statistics:
             raise ConfigError(f"{self.called}: clipping does not bound the model's running statistics; keep them local")
 
+        min_quorum = 0
         if not grouped:  # clients would reject a smaller sum
-            min_size = min_summands(context.cohort, self.max_colluding_fraction)
-            gathering = replace(gathering, quorum=max(gathering.quorum, min_size))
+            min_quorum = min_summands(context.cohort, self.max_colluding_fraction)
+            gathering = replace(gathering, quorum=max(gathering.quorum, min_quorum))
 
         try:
-            return await sum_up(ServerRound(me, gathering, context, min_size=self.min_summands(context)))
+            return await sum_up(
+                ServerRound(me, gathering, context, min_size=self.min_summands(context), min_quorum=min_quorum)
+            )
         except RunError:
             await broadcast(me, gathering.invited, Excused(context.round))
             raise
@@ -688,8 +691,11 @@ class ServerRound:
         n_words: the length of :attr:`EncodedInput.words` in this round.
     """
 
-    def __init__(self, me: Party, request: CollectRequest, context: RoundContext, *, min_size: int = 0) -> None:
+    def __init__(
+        self, me: Party, request: CollectRequest, context: RoundContext, *, min_size: int = 0, min_quorum: int = 0
+    ) -> None:
         self.quorum = max(request.quorum, min_summands(context.cohort, 0.0))
+        self._min_quorum = max(min_quorum, min_summands(context.cohort, 0.0))  # whatever the plan's quorum is
         self._min_size = max(min_size, self.quorum)
         self.me = me
         self.request = request
@@ -838,7 +844,9 @@ class ServerRound:
         """Build the error for a phase in which only ``names`` responded, where ``quorum`` were needed."""
         responders = {*names, *self.refused}
         dropouts = {name: 0 for name in self.request.invited if name not in responders}
-        return make_quorum_error(self.me, replace(self.request, quorum=quorum), names, dropouts, self.refused)
+        min_quorum = quorum if quorum > self.request.quorum else self._min_quorum
+        request = replace(self.request, quorum=quorum)
+        return make_quorum_error(self.me, request, names, dropouts, self.refused, min_quorum=min_quorum)
 
     def abort(self, reason: str) -> QuorumNotReached:
         """Build the error for a sum that cannot be recovered."""

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from msgspec.structs import replace
 
+from hansa.aggregation.contributions import rule_out_lower_quorum
 from hansa.aggregation.statistics.exact_sum import ExactSum
 from hansa.aggregation.statistics.word_sum import WordSum
 from hansa.analytics.disclosure.output_checks import POSITION
@@ -17,6 +18,7 @@ from hansa.core.party import Party, broadcast
 from hansa.core.protocol import Aggregation, StageState
 from hansa.core.tensor import Array, Tensor
 from hansa.core.wire_features import Peers, WireFeature
+from hansa.errors import QuorumNotReached
 
 
 class Exchange(NamedTuple):
@@ -68,13 +70,24 @@ async def ask_and_sum(
     memory: StageState,
     *,
     tells_positions: bool,
+    ignores_quorum: bool = False,
 ) -> Exchange:
-    """Run the server's side of an exchange. With ``tells_positions``, each party learns its index in ``parties``."""
+    """Run the server's side of an exchange.
+
+    With ``tells_positions``, each party learns its index in ``parties``. ``ignores_quorum`` says that the question needs
+    all of them, whatever the plan's quorum.
+    """
     if tells_positions:
         for position, party in enumerate(parties):
             await me.send(party, replace(question, state={**question.state, POSITION: Tensor(np.array(position))}))
     else:
         await broadcast(me, parties, question)
 
-    total, contributors, next_memory = await summation.collect(me, parties, memory)
+    try:
+        total, contributors, next_memory = await summation.collect(me, parties, memory)
+    except QuorumNotReached as error:
+        if ignores_quorum:
+            rule_out_lower_quorum(error)
+        raise
+
     return Exchange(total, contributors, next_memory, summation.compute_noise_variance(me, len(contributors)))

@@ -89,7 +89,9 @@ async def run_server(
             parties=len(parties),
         )
         summation = _make_sum(aggregation, question, requests)
-        exchange = await ask_and_sum(me, parties, question, summation, checkpoint.memory, tells_positions=True)
+        exchange = await ask_and_sum(
+            me, parties, question, summation, checkpoint.memory, tells_positions=True, ignores_quorum=number > 1
+        )
 
         note = ""
         if len(exchange.contributors) < len(parties):

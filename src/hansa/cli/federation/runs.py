@@ -14,7 +14,7 @@ from hansa.cli.home import Home, date, hint, home_of, same_home, table, terminal
 from hansa.cli.output import VERBOSITY, Json, Quiet, Verbose, emit, show, show_step
 from hansa.core.escaping import printable
 from hansa.core.plurals import format_count
-from hansa.errors import HansaError, NotAuthorized
+from hansa.errors import HansaError, NotAuthorized, join_names
 
 if TYPE_CHECKING:
     from hansa.artifacts.saved_run import SavedRun
@@ -250,7 +250,9 @@ def _print_download(
     for line in _find_answer(saved, fetched).splitlines():
         show(printable(line, 4000))
 
-    for sentence in _explain_remainder(credentials, view, fetched.here, labels):
+    unfinished = "" if saved is None else _describe_unfinished_model(saved, fetched.here)
+    sentences = [unfinished] if unfinished else _explain_remainder(credentials, view, fetched.here, labels)
+    for sentence in sentences:
         show(printable(sentence, 1000))
 
     if saved is not None and saved.statement is not None:
@@ -267,6 +269,25 @@ def _print_download(
     signature = model_file.read_signature(folder / model_file.FILE) if "model" in labels else None
     if signature is not None and signature.recipe:  # only then can the model read a raw table
         show_step(quality.suggest_prediction(folder, signature))
+
+
+def _describe_unfinished_model(saved: SavedRun, node: str) -> str:
+    """Say that the fetched model is unfinished, or why the one that a run left was not fetched; empty for other runs."""
+    from hansa.artifacts import model_file, unfinished_model
+    from hansa.deployment.identity.names import HUB
+
+    mark = unfinished_model.read_mark(saved.folder / model_file.FILE)
+    if mark:
+        return f"warning: {unfinished_model.describe_mark(mark)}"
+
+    release = saved.table(unfinished_model.STATUS_KEY)
+    if release.get("withheld"):
+        return f"the run's unfinished model is withheld: {release['withheld']}"
+
+    hosts = release.get("hosts", ())
+    if hosts and HUB not in hosts and node not in hosts:
+        return f"the run's unfinished model stays on {join_names(hosts)}; fetch the run there"
+    return ""
 
 
 def _find_answer(saved: SavedRun | None, fetched: Download) -> str:

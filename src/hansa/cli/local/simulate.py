@@ -27,11 +27,11 @@ from hansa.config import registry
 from hansa.config.extras import require
 from hansa.config.toml import inline
 from hansa.core.editions import LATEST_EDITION
-from hansa.core.patterns.skipped_rounds import UNTRAINED
+from hansa.core.patterns.skipped_rounds import explain_untrained
 from hansa.core.plurals import format_count
 from hansa.data import ByColumn, FederatedData
 from hansa.data.readers.detection.record import describe_record
-from hansa.errors import ConfigError, NonFinite, QuorumNotReached
+from hansa.errors import ConfigError, HansaError, ProgramFailed, StoreError, WorkerLost
 from hansa.monitoring.display import is_terminal
 from hansa.monitoring.notes import NewNotes, get_topic, is_left_to_summary, is_routine, split_notes
 from hansa.monitoring.progress import brief_progress, progress
@@ -360,16 +360,27 @@ def _list_omitted_lines(run: Run, resumed: bool) -> set[str]:
     return omitted
 
 
+def _suggest_resume(run: Run, resume_command: str) -> None:
+    """Show how to resume a run. A simulation is deterministic, so a failure repeats unless its cause is outside the plan."""
+    if run.error is None:
+        show_step(f"Next: {resume_command}")
+        return
+    if explain_untrained(run.history) is not None:  # its rounds so far were wasted
+        return
+
+    causes = (run.error, run.error.__cause__ or run.error)
+    if any(isinstance(cause, WorkerLost | StoreError | OSError | MemoryError) for cause in causes):
+        show_step(f"Next, once the cause is removed: {resume_command}")
+    elif any(isinstance(cause, ProgramFailed) or not isinstance(cause, HansaError) for cause in causes):
+        allow_changed_code = join_command(["--set", 'simulation.resume_despite=["code"]'])
+        show_step(f"Next, if you fix this in your code: {resume_command} {allow_changed_code}")
+
+
 def _suggest_next(run: Run, folder: Path, resume_command: str, resumed: bool) -> None:
     """Show how to continue a run that ended early, to extend one that was already resumed, or to use the result."""
     if run.status != "completed":
-        # The same settings would diverge again, and a run that skipped every round has none left.
-        errors = [run.error, *(failure.error for failure in run.failures)]
-        diverged = any(isinstance(error, NonFinite) or getattr(error, "diverged", False) for error in errors)
-        is_untrained = isinstance(run.error, QuorumNotReached) and run.error.what.startswith(UNTRAINED)
-        must_restart = run.status == "failed" and (diverged or is_untrained)
-        if resume_command and (folder / "checkpoint.bin").exists() and not must_restart:
-            show_step(f"Next: {resume_command}")
+        if resume_command and (folder / "checkpoint.bin").exists():
+            _suggest_resume(run, resume_command)
     elif only_queries(run.plan):
         show_step("Next, to ask the real sites: hansa submit PLAN --data NAME --fetch")
     elif resumed:

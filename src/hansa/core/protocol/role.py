@@ -59,6 +59,8 @@ class Role:
         also_saves: further classes of saved state, for a program that runs other steps before its own.
         row_dependence: for a role that owns data, what is valid only for the rows from which it was computed; see
             :data:`RowDependence`. The runtimes refuse to continue from that on another version of the data.
+        saves_model: whether the field ``params`` of a saved state is the model that the program would return after the
+            state's ``round``. A run that ends early then leaves that model.
     """
 
     program: Callable[[Party], Coroutine[Any, Any, Any]]
@@ -81,6 +83,7 @@ class Role:
     anonymous: bool = field(default=False, kw_only=True)
     also_saves: tuple[type[Message], ...] = field(default=(), kw_only=True)
     row_dependence: RowDependence = field(default="state", kw_only=True)
+    saves_model: bool = field(default=False, kw_only=True)
 
     @property
     def state_kinds(self) -> tuple[type[Message], ...]:

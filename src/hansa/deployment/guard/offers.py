@@ -201,6 +201,7 @@ class Offers:
         # Hooks, which are set from outside. The first is called when a run begins to wait for the owner. The second waits
         # until a change of the settings file that was just saved is in force.
         self.on_pending: Callable[[str], None] = lambda _: None
+        self.is_tracing = False
         self.settle_settings: Callable[[], Awaitable[None]] | None = None
 
         # This hook returns a note on a run's hardware and missing packages. The run's next answer tells the submitter.
@@ -808,6 +809,7 @@ class Offers:
         shape = self._disclose_shape(offer.run) if verdict == "accepted" else None
         schema = self._disclose_schema(offer) if verdict == "accepted" else None
         holds_result = verdict == "accepted" and self._record_hold(offer)
+        traces = verdict == "accepted" and self.is_tracing and self._runs.hub_supports(WireFeature.ROUND_TRACES)
 
         sentence = str(reason)
         if note := self._notes.pop(offer.run, ""):
@@ -824,6 +826,7 @@ class Offers:
                 data_version=self._disclose_version(offer.run) if verdict == "accepted" else "",
                 schema=schema,
                 holds_result=holds_result,
+                traces=traces or UNSET,
                 detail=packets.detail(reason) if isinstance(reason, Code) else b"",
             )
         )

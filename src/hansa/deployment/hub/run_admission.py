@@ -371,7 +371,7 @@ class Joining:
 
         if answer.verdict == "accepted":
             self._table.set_answer(record.run, node, "accepted", "", address, answer.shape)
-            report = ReportedData(answer.data_version, answer.schema, answer.holds_result)
+            report = ReportedData(answer.data_version, answer.schema, answer.holds_result, traces=bool(answer.traces))
             self._run_events.data_versions.keep_report(record.run, node, report)
         else:
             self._table.set_answer(

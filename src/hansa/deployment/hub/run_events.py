@@ -94,7 +94,16 @@ class RunEvents:
         self.log.info(event.kind, run=event.run, party=event.party or None, round=event.round, text=event.text or None)
 
     def send(
-        self, machine: str, message: Offer | Start | End | Standby | Absences | packets.PauseClocks | packets.PauseState
+        self,
+        machine: str,
+        message: Offer
+        | Start
+        | End
+        | Standby
+        | Absences
+        | packets.PauseClocks
+        | packets.PauseState
+        | packets.RoundEnded,
     ) -> None:
         """Send a control message to a node."""
         self._mailbox.put_control(machine, packets.control(message))

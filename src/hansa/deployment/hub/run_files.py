@@ -5,8 +5,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from dataclasses import replace
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, replace
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -19,8 +19,10 @@ from hansa.core.message import decode
 from hansa.core.table.column_survey import to_codebook
 from hansa.core.table.run_schema import RunSchema
 from hansa.deployment.hub.reports.facts import describe_deployment
+from hansa.deployment.hub.unfinished_runs import UnfinishedRelease
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import Record
+from hansa.deployment.store.digests import Stored
 from hansa.deployment.wire.api import Event, RunView
 from hansa.deployment.wire.data_shape import DataShape, digest_lazy_classes
 from hansa.deployment.wire.reasons import DataMismatch
@@ -48,6 +50,8 @@ def write_run(
     with_models: bool = True,
     with_answer: bool = True,
     with_report: bool = True,
+    release: UnfinishedRelease | None = None,
+    states: Sequence[Stored] = (),
 ) -> Path:
     """Write a run's folder: metrics, report and, if the server ran on the hub, its model, answer or table.
 
@@ -62,8 +66,11 @@ def write_run(
         schema: the schema on which they agreed, if they have one.
         with_models, with_report: whether to write the model files, and the report.
         with_answer: whether to include a query's answer or a table, which the status and the report also show.
+        release: the decision on the model of a run that ended early.
+        states: the hub's verified checkpoints and input files of such a run, if the reader may have that model.
     """
     # Imported lazily, or every hub and node would load the report code and all learners at startup.
+    from hansa.artifacts.unfinished_model import STATUS_KEY
     from hansa.monitoring.run_folder import RunFolder
 
     folder.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -85,6 +92,11 @@ def write_run(
     if with_models and result.best is not None:
         files.write_model(result.best, best=True, unshared=result.get_unshared(best=True), metadata=metadata)
 
+    if release is not None:
+        files.annotate({STATUS_KEY: asdict(release)})
+    if states and result.params is None:
+        _write_unfinished_model(folder, record.described, states, spool, metadata)
+
     if record.status in _STATUS:
         end = RunEnd(
             status=_STATUS[record.status],
@@ -100,6 +112,25 @@ def write_run(
         files.write_report()
 
     return folder
+
+
+def _write_unfinished_model(
+    folder: Path, plan: Described, states: Sequence[Stored], spool: Spool, metadata: Mapping[str, str]
+) -> None:
+    """Write the model in the server's last checkpoint."""
+    from hansa.artifacts import model_file
+    from hansa.deployment.machine.checkpoint_models import write_checkpoint_models
+
+    # No node knows the signature of a fleet's model, so it comes from the file that the submitter uploaded.
+    for state in states:
+        if state.kind == "input" and plan.summary.terms.has_devices:
+            signature = model_file.read_signature(spool.path(state.body.blob))
+            if signature is not None:
+                metadata = {**metadata, **model_file.serialize_signature(signature)}
+
+    for state in states:
+        if state.kind == "checkpoint" and plan.roles[plan.role_of(state.name)].saves_model:
+            write_checkpoint_models(folder, state.body, spool, metadata)
 
 
 def _collect_model_metadata(plan: Described, result: Result) -> dict[str, str]:

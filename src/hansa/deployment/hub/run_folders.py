@@ -17,9 +17,11 @@ from hansa.deployment.hub.result_holds import Reader
 from hansa.deployment.hub.resuming.history import add_former_parties
 from hansa.deployment.hub.run_events import shape_of
 from hansa.deployment.hub.run_files import write_run
+from hansa.deployment.hub.unfinished_runs import decide_release
+from hansa.deployment.identity.names import HUB
 from hansa.deployment.process.disk import remove_folder
 from hansa.deployment.store import Record
-from hansa.deployment.store.digests import Stored, list_bundles, list_results, require_intact
+from hansa.deployment.store.digests import Stored, list_bundles, list_results, list_states, require_intact
 from hansa.deployment.wire import api
 from hansa.errors import ConfigError, LinkError
 
@@ -57,6 +59,8 @@ class RunFolders:
         """
         folder = self._parent / secrets.token_hex(8)
         size = record.result.size if with_models and record.result is not None and record.result.blob else 0
+        if with_models and record.status in ("failed", "stopped"):
+            size = sum(state.body.size for state in list_states(self._hub.database.read, record.run) if state.body.blob)
         await self._reserve(size)
 
         try:
@@ -99,6 +103,16 @@ class RunFolders:
             *list_bundles(self._hub.database.read, record.run),
         ]
 
+        # The run may have been resumed while this fetch waited, and its checkpoint is then no result.
+        current = self._hub.runs.table.get(record.run)
+        release = None
+        if current is not None and current.attempt == record.attempt:
+            release = decide_release(record, self._hub.runs.run_events, self._hub.members)
+
+        states = []
+        if with_models and release is not None and HUB in release.hosts:
+            states = list_states(self._hub.database.read, record.run)
+
         # The files are written on a thread. The database is read only on the event loop.
         rounds = self._stream_events(record.run, reader, asyncio.get_running_loop())
         view = add_former_parties(self._hub.runs.view(record), self._hub.runs.run_events.attempts.of(record.run))
@@ -109,7 +123,7 @@ class RunFolders:
         bundle = self._hub.runs.run_events.bundles.read(record.run)
 
         def write_files() -> list[Path]:
-            self._verify(stored)
+            self._verify([*stored, *states])
             write_run(
                 folder,
                 record,
@@ -122,6 +136,8 @@ class RunFolders:
                 with_models=with_models,
                 with_answer=with_answer,
                 with_report=with_report,
+                release=release,
+                states=states,
             )
             if bundle and with_models:
                 (folder / BUNDLE_FILE).write_bytes(bundle)

@@ -41,6 +41,7 @@ from hansa.deployment.hub.lifecycle.failures import Failures
 from hansa.deployment.hub.lifecycle.pauses import Pauses
 from hansa.deployment.hub.lifecycle.slow_parties import SlowParties
 from hansa.deployment.hub.round_records import RoundRecords
+from hansa.deployment.hub.round_traces import RoundTraces
 from hansa.deployment.hub.run_events import Ending, RunEvents, failed, request_of, shape_of
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.machine.data_guard import has_test_set
@@ -57,7 +58,7 @@ from hansa.deployment.wire.reasons import DataChanged
 from hansa.deployment.wire.versions import Peer, combine_peers, list_lacking
 from hansa.deployment.wire.worker_messages import Body, Failed, Ready
 from hansa.deployment.worker.data.binding import ARCHIVES, make_schema_entries, make_shape_entries
-from hansa.errors import ConfigError, MessageError, MessageRefused, nearest
+from hansa.errors import ConfigError, MessageError, MessageRefused, limit_round, nearest
 
 LOST_AFTER: Final = 600.0
 """Seconds after which an offline peer is dropped, and a run that cannot pause fails without a node that it needs."""
@@ -113,6 +114,7 @@ class _RunState:
         round_clock: times the parties' replies; None if cohorts are secret, because the times would reveal them.
         message_names: the name of each message class, by tag.
         slow_parties: decides whether the run waits for a party that is still computing.
+        traces: ends each round's trace.
         metric_names: the metrics that were reported so far.
     """
 
@@ -124,6 +126,7 @@ class _RunState:
     round_clock: RoundClock | None
     message_names: dict[str, str]
     slow_parties: SlowParties
+    traces: RoundTraces
     metric_names: set[str] = field(default_factory=set)
 
 
@@ -200,6 +203,7 @@ class Running:
         now = self._run_events.clock()
         seats = {seat.party: seat for seat in self._list_accepted(run)}
         disclosures = () if plan.statement is None else plan.statement.disclosures
+        assert self.supervisor is not None
         state = _RunState(
             seats=seats,
             tags=frozenset(plan.classes),
@@ -209,13 +213,13 @@ class Running:
             round_clock=None if plan.summary.secret else RoundClock(now),
             message_names={disclosure.tag: disclosure.message for disclosure in disclosures},
             slow_parties=SlowParties(record),
+            traces=RoundTraces(record, self._run_events, self.supervisor.spans, self._peers),
         )
         self._states[run] = state
         for party, used in self._table.sent_since(run, record.started or 0.0).items():
             self._quota_used[run, party] = used  # a hub restart must not reset the quota
 
         spec = self._build_spec(record, seats)
-        assert self.supervisor is not None
         self.supervisor.begin(spec)
 
         self.absentees.begin(run)
@@ -299,8 +303,11 @@ class Running:
 
         return None
 
-    def end(self, run: str) -> None:
+    def end(self, run: str, *, is_completed: bool = False) -> None:
         """Stop the hub's programs for a finished run, and cancel its reconnection timeouts."""
+        if run in self._states:
+            self._states[run].traces.end_attempt(is_completed=is_completed)
+
         assert self.supervisor is not None
         cleanup = spawn("runs", self.supervisor.end(run))
         self._cleanups.add(cleanup)
@@ -715,19 +722,16 @@ class Running:
         self._table.set(run, round=progress.round)
         self._failures.end_round(run)
 
-        self._observe_round(record, state, progress.round, is_new_round=is_new_round)
+        self._observe_round(state, progress.round)
 
-    def _observe_round(self, record: Record, state: _RunState, round: int, *, is_new_round: bool) -> None:
+    def _observe_round(self, state: _RunState, round: int) -> None:
         """Add the time since the last report to the hub's metrics and, for a new round, to its trace."""
         now = self._run_events.clock()
         round_start = min(now, state.round_start)  # a clock may be set back
         state.round_start = now
         self._metrics.rounds.add()
         self._metrics.round_seconds.observe(now - round_start)
-
-        assert self.supervisor is not None
-        if self.supervisor.spans is not None and is_new_round:
-            self.supervisor.spans.round(record.run, record.attempt, round, round_start, now)
+        state.traces.end_round(round)
 
     def _apply_trouble(self, trouble: Trouble) -> None:
         """Record a program's failure, and end the run or drop the party if the failure is final."""
@@ -738,6 +742,8 @@ class Running:
             data_lineage.record_versions(self._run_events, run, {self.seat_of(run, party): change.version})
             return
 
+        round = limit_round(trouble.round, self._run_events.get(run).round)
+        trouble = msgspec.structs.replace(trouble, round=round)
         raised = events.ProgramRaised(trouble.kind, trouble.cause, trouble.remedy)
         self._run_events.record(run, raised, party=party, round=trouble.round)
         if trouble.kind in causes.TRANSIENT_ERRORS and not trouble.fatal:

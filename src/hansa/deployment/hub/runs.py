@@ -43,6 +43,7 @@ from hansa.deployment.hub.published_variants import (
     find_quorum_variant,
 )
 from hansa.deployment.hub.result_holds import ResultHolds
+from hansa.deployment.hub.resuming.hints import explain_refused_resume
 from hansa.deployment.hub.resuming.history import infer_attempt
 from hansa.deployment.hub.resuming.next_attempt import choose_parties
 from hansa.deployment.hub.round_records import RoundRecords
@@ -750,21 +751,23 @@ class Runs:
         """Move a run from any state to a terminal one. The end is not ``final`` if the hub resumes the run at once."""
         record = self.run_events.get(run)
         self.run_events.unschedule(run)
-        self.running.end(run)
+        self.running.end(run, is_completed=ending.status == "completed")
         self.joining.end(run)
         self._announced_waits.pop(run, None)
 
+        remedy = ending.remedy
         if ending.status == "completed":
             self._journal.complete(run)
         else:
             self._journal.rewind(run)
+            remedy = explain_refused_resume(record, self.run_events, self._list_nodes(record.owner)) or remedy
 
         self.table.set(
             run,
             status=ending.status,
             cause=ending.cause,
             party=ending.party,
-            remedy=ending.remedy,
+            remedy=remedy,
             ended=self.run_events.clock(),
         )
 

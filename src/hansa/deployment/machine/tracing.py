@@ -7,12 +7,16 @@ A program's time in a round is split at each of its reports::
       hospital-a       receive | compute ....... | send
       hospital-b       receive | compute .................. | send
 
+A message's number may be that of a sum or a batch, so it does not tell the round. A machine therefore keeps its spans
+until the round is reported, which the hub announces to the nodes that trace.
+
 Workers are not instrumented. A duration is the time between two reports arriving in the supervising process.
 """
 
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, final
@@ -23,6 +27,8 @@ from hansa.monitoring.spans import AddSpan, Span, trace_of
 
 MAX_ACTIVITIES: Final = 100
 """Maximum number of activities per party and round that get their own span."""
+MAX_PENDING_PARTS: Final = 1000
+"""Maximum number of ended programs per run that wait for the end of their round. Earlier ones get no spans."""
 
 _STEPS: Final[Mapping[str, str]] = {
     "took": "receive",
@@ -62,12 +68,23 @@ class _Activity:
 
 @dataclass
 class _Part:
-    """One program's part of a round. The ``round`` is None until the program has received or sent a message."""
+    """One program's part of a round. Its ``round`` is None until that has ended."""
 
     start: int
     end: int
+    is_invited: bool = False
+    has_failed: bool = False
     round: int | None = None
     activities: list[_Activity] = field(default_factory=list)
+
+
+@dataclass
+class _RunParts:
+    """The parts of a run whose spans have not been added yet, and the last round that has ended."""
+
+    running: dict[_Program, _Part] = field(default_factory=dict)
+    ended: deque[tuple[_Program, _Part]] = field(default_factory=lambda: deque(maxlen=MAX_PENDING_PARTS))
+    last_round: int | None = None
 
 
 @final
@@ -85,44 +102,49 @@ class ProgramSpans:
     def __init__(self, add: AddSpan, clock: Callable[[], int] = time.time_ns) -> None:
         self._add = add
         self._clock = clock
-        self._parts: dict[_Program, _Part] = {}
+        self._runs: dict[str, _RunParts] = {}
 
-    def report(
-        self, run: str, attempt: int, party: str, role: str, message: Message, round_of: Callable[[Message], int | None]
-    ) -> None:
-        """Update the spans with a worker's report.
-
-        Args:
-            run, attempt, party, role: identify the program.
-            message: the report.
-            round_of: returns the round of the sent or received message that a report refers to.
-        """
+    def report(self, run: str, attempt: int, party: str, role: str, message: Message) -> None:
+        """Update the spans with the report ``message`` of the program that the other arguments identify."""
         activity_name, sent_tag = _classify_report(message)
         if not activity_name and not isinstance(message, Began | Ended | Failed):
             return
 
         now = self._clock()
+        parts = self._runs.setdefault(run, _RunParts())
         program = _Program(run, attempt, party, role)
-        if program not in self._parts or isinstance(message, Began):
-            self._parts[program] = _Part(start=now, end=now)
-        part = self._parts[program]
+        if program not in parts.running or isinstance(message, Began):
+            is_invited = isinstance(message, Began) and message.invited
+            parts.running[program] = _Part(start=now, end=now, is_invited=is_invited)
+        part = parts.running[program]
 
-        # A program's own messages decide its round; a received one does so only for a program that answers it.
-        if isinstance(message, Sent) or (part.round is None and activity_name == "receive"):
-            part = self._enter_round(program, part, round_of(message))
+        # An invited program stays in its round even if it is late. Any other moves on once it has saved the round.
+        if part.round is not None and not part.is_invited and not isinstance(message, Saved | Ended):
+            self._emit_spans(program, part)
+            part = _Part(start=part.end, end=part.end)
+            parts.running[program] = part
+
         if activity_name:
             _extend(part.activities, _Activity(activity_name, sent_tag, start=part.end, end=now))
-
         part.end = now
+
         if isinstance(message, Ended | Failed):
-            self._emit_spans(program, part, failed=isinstance(message, Failed))
-            del self._parts[program]
+            part.has_failed = isinstance(message, Failed)
+            parts.ended.append((program, parts.running.pop(program)))
+
+    def end_round(self, run: str, round: int) -> None:
+        """Assign all that the programs have done since the previous round to ``round``, unless that has ended already."""
+        parts = self._runs.setdefault(run, _RunParts())
+        if parts.last_round is None or round > parts.last_round:
+            parts.last_round = round
+            self._assign_last_round(parts)
 
     def end(self, run: str) -> None:
-        """End the spans of a run that is over."""
-        programs = [program for program in self._parts if program.run == run]
-        for program in programs:
-            self._emit_spans(program, self._parts.pop(program))
+        """End the spans of a run that is over. What followed its last round counts towards that."""
+        parts = self._runs.pop(run, _RunParts())
+        self._assign_last_round(parts)
+        for program, part in parts.running.items():
+            self._emit_spans(program, part)
 
     def round(self, run: str, attempt: int, round: int, start: float, end: float) -> None:
         """Add the span of a whole round, from POSIX seconds ``start`` to ``end``."""
@@ -138,18 +160,16 @@ class ProgramSpans:
             )
         )
 
-    def _enter_round(self, program: _Program, part: _Part, round: int | None) -> _Part:
-        """Return the program's part of ``round``. If that is later than the current part's, that part ends."""
-        if round is not None and part.round is not None and round > part.round:
-            self._emit_spans(program, part)
-            part = _Part(start=part.end, end=part.end)
-            self._parts[program] = part
+    def _assign_last_round(self, parts: _RunParts) -> None:
+        """Give the last round to the parts that have none, and add the spans of the programs that have ended."""
+        for _, part in (*parts.ended, *parts.running.items()):
+            if part.round is None:
+                part.round = parts.last_round
 
-        if part.round is None:
-            part.round = round
-        return part
+        while parts.ended:
+            self._emit_spans(*parts.ended.popleft())
 
-    def _emit_spans(self, program: _Program, part: _Part, failed: bool = False) -> None:
+    def _emit_spans(self, program: _Program, part: _Part) -> None:
         """Add the spans of a program's part of a round: one for each activity, and one that contains them."""
         if part.round is None:
             return
@@ -186,7 +206,7 @@ class ProgramSpans:
                 start=part.start,
                 end=part.end,
                 attributes=attributes,
-                failed=failed,
+                failed=part.has_failed,
             )
         )
 

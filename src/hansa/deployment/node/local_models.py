@@ -11,11 +11,13 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+from msgspec import UNSET
 
 from hansa import plan as plans
 from hansa.artifacts import model_file, part_file, personal_models, prediction, result_table
 from hansa.artifacts.model_artifact import is_self_contained
 from hansa.artifacts.saved_run import read_tail
+from hansa.artifacts.unfinished_model import read_mark
 from hansa.config import registry
 from hansa.config.toml import tables_of
 from hansa.core.message import Message, decode
@@ -26,6 +28,7 @@ from hansa.core.protocol.role import list_result_messages
 from hansa.core.site import SIGNATURE_FOLDER
 from hansa.core.tensor import Array, Tensor
 from hansa.data.signature.signature import Signature
+from hansa.deployment.machine.checkpoint_models import write_checkpoint_models
 from hansa.deployment.node import owner_messages, owner_socket
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store.digests import Kind, Stored, require_intact
@@ -149,7 +152,7 @@ def write_personal(home: Path, run: str, folder: Path) -> Path | None:
     if personal_model is None:
         return None
 
-    metadata = {model_file.PARTY: stored.party}
+    metadata = {model_file.PARTY: stored.party} | read_mark(folder / model_file.FILE)
     signature = _read_signature(home, run, stored)
     if signature is not None:
         metadata |= model_file.serialize_signature(signature)
@@ -158,6 +161,17 @@ def write_personal(home: Path, run: str, folder: Path) -> Path | None:
     path = folder / personal_models.FETCHED
     model_file.write(path, personal_model, metadata=metadata)
     return path
+
+
+def write_unfinished(home: Path, run: str, folder: Path) -> list[Path]:
+    """Add the last model of this node's server or peer to a fetched run. Raises the same errors as :func:`models`."""
+    checkpoint = _query_node(home, run).unfinished
+    if checkpoint is UNSET:
+        return []
+
+    spool = Spool(home / "spool")
+    require_intact(Stored(run, "checkpoint", checkpoint.party, checkpoint.body, digest="").check_file(spool))
+    return write_checkpoint_models(folder, checkpoint.body, spool)
 
 
 def write_signature(home: Path, run: str, folder: Path) -> Path | None:

@@ -359,6 +359,7 @@ class Node:
             spawn=self._spawn,
         )
         self.requirements = RequirementCheck(self.name, home.resolve(), lambda: self.settings, self.runs, self.log)
+        self.offers.is_tracing = self.supervisor.spans is not None
         self.offers.check_requirements = self.requirements.write_note
         self.active_runs = ActiveRuns(
             name=self.name,
@@ -869,6 +870,9 @@ class Node:
         elif isinstance(message, packets.PauseState):
             self.active_runs.clocks.note_pause(message)
             self.offers.consider_next()
+        elif isinstance(message, packets.RoundEnded):
+            if self.supervisor.spans is not None and self.runs.attempt(message.run) == message.attempt:
+                self.supervisor.spans.end_round(message.run, message.round)
         elif isinstance(message, Recall):
             for name in message.names:
                 self.active_runs.recall(name)

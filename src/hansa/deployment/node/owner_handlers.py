@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 from msgspec.structs import asdict, replace
 
 from hansa.core.message import Message
@@ -198,8 +198,18 @@ def _list_local_results(node: Node, run: str) -> KeptList:
         _, body = saved
         state = Kept(node.name, body)
 
+    unfinished: Kept | UnsetType = UNSET
+    model_holders = {
+        party for name, parties in start_message.roles.items() if described.roles[name].saves_model for party in parties
+    }
+    for stored in list_states(node.database.read, run):
+        if not results and stored.kind == "checkpoint" and stored.name in model_holders:
+            require_intact(stored.check_row(node.database.engine.name))
+            unfinished = Kept(stored.name, stored.body)
+
     return KeptList(
         results=results,
+        unfinished=unfinished,
         state=state,
         party=node.name,
         role=role,

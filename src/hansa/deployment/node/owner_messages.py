@@ -168,6 +168,7 @@ class KeptList(Message, frozen=True):
         plan: the plan that this node accepted, as TOML.
         code: the objects that the plan may import here, as for :func:`hansa.config.registry.importing_only`.
         data: the party's data binding; empty if ``node.toml`` has none.
+        unfinished: the last checkpoint of a local server or peer that has not returned its model.
     """
 
     tag = "hansa.control.kept-list/3"
@@ -180,6 +181,7 @@ class KeptList(Message, frozen=True):
     plan: str = ""
     code: tuple[str, ...] = ()
     data: dict[str, Any] = {}
+    unfinished: Kept | msgspec.UnsetType = msgspec.UNSET
 
 
 class AskProgram(Message, frozen=True):

@@ -387,6 +387,7 @@ class Answer(AnswerV1, frozen=True):
         data_version: with an acceptance, the keyed fingerprint of the node's data and its owner's label for it.
         schema: with an acceptance, the table's columns, levels and classes, as far as the node's owner shares them.
         holds_result: with an acceptance, whether the hub must hold the run's result until this node releases it.
+        traces: with an acceptance, whether the node asks for :class:`RoundEnded`; from protocol 5 on.
     """
 
     tag = "hansa.control.answer/2"
@@ -399,6 +400,7 @@ class Answer(AnswerV1, frozen=True):
     data_version: VersionText = ""
     schema: RunSchema | None = None
     holds_result: bool = False
+    traces: bool | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def code(self) -> Code | None:
@@ -570,6 +572,22 @@ class PauseState(Message, frozen=True):
     is_paused: bool
     is_suspended: bool
     paused_seconds: Count
+
+
+class RoundEnded(Message, frozen=True):
+    """Notice to a node that exports traces that a round has ended; from protocol 5 on.
+
+    Args:
+        run, attempt: as in the offer.
+        round: the round that was reported, or in which the attempt ended.
+    """
+
+    tag = "hansa.control.round-ended/1"
+    discloses = "when a round ended"
+
+    run: RunName
+    attempt: Count
+    round: Count
 
 
 class Report(Message, frozen=True):
@@ -787,6 +805,7 @@ TO_NODE: Final[tuple[type[Message], ...]] = (
     Absences,
     PauseClocks,
     PauseState,
+    RoundEnded,
     Recall,
     LogHead,
 )

@@ -113,6 +113,7 @@ def _summarize_role(role: Role, devices: Collection[str]) -> RoleSummary:
         apart=role.separate_from,
         holds=name_result(role),
         serves_devices=receives_from(role, devices),
+        saves_model=role.saves_model or UNSET,
     )
 
 

@@ -212,6 +212,7 @@ class Fleet(FleetProtocol):
             starts=True,
             saves=RoundState,
             result=Params,
+            saves_model=True,
             best=make_best_model_getter(self, learner),
         )
         return make_roles(terms, learner, server)

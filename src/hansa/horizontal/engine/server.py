@@ -429,6 +429,7 @@ class Synchronous(ValuesClients):
                 starts=True,
                 saves=RoundState,
                 result=Params,
+                saves_model=True,
                 best=make_best_model_getter(self, learner),
             ),
             "client": make_client_role(

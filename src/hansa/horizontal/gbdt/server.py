@@ -468,6 +468,7 @@ class FederatedGBDT(ValuesClients):
                 starts=True,
                 saves=GroveState,
                 result=Params,
+                saves_model=True,
                 best=make_best_model_getter(self, learner),
             ),
             "client": Role(

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, final
 import numpy as np
 from msgspec.structs import replace as replaced
 
+from hansa.aggregation.contributions import rule_out_lower_quorum
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast
@@ -23,6 +24,7 @@ from hansa.core.protocol import Aggregation
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import share_of
 from hansa.crypto.secagg.thresholds import NO_RENEWAL, RenewalNeeded
+from hansa.errors import QuorumNotReached
 from hansa.horizontal.engine.early_stopping import Best
 from hansa.horizontal.gbdt import single_answers
 from hansa.horizontal.gbdt.compact import MASK_KEY, OFFER_KEY
@@ -148,6 +150,11 @@ class Summation:
         except RenewalNeeded:  # a client has lost its session keys in a restart
             told = {key: tensor for key, tensor in task.told.items() if key != NO_RENEWAL}
             return await self.aggregate(state, replaced(task, round=task.round + 1, told=told), size)
+        except QuorumNotReached as error:
+            error.set_round(state.round + 1)
+            if state.sums and self.aggregation.is_secure:
+                rule_out_lower_quorum(error)
+            raise
 
         setup = {key: tensor for key, tensor in state.memory.items() if key in _OWN_KEYS}
         after = replaced(state, sums=task.round, parties=responders, memory={**memory, **setup})

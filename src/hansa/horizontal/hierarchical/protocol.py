@@ -395,6 +395,7 @@ class Hierarchical(Protocol):
                 starts=True,
                 saves=RoundState,
                 result=Params,
+                saves_model=True,
                 best=make_best_model_getter(central, learner),
             )
         }

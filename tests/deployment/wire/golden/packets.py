@@ -133,6 +133,7 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
         ("hansa.control.absences/1", {"run": RUN, "attempt": 1, "offline": ["hospital-b"], "gone": [], "round": 3}),
         ("hansa.control.pause-clocks/1", {"run": RUN, "attempt": 1}),
         ("hansa.control.pause-state/1", {"run": RUN, "attempt": 1, "is_paused": True, "is_suspended": False, "paused_seconds": 60}),
+        ("hansa.control.round-ended/1", {"run": RUN, "attempt": 1, "round": 3}),
         ("hansa.control.recall/1", {"names": ["hospital-b"]}),
         ("hansa.control.log-head/1", {"old": 5, "checkpoint": "hansa/audit/1\n7\n", "proof": [b"\x01" * 32], "certificate": "-----"}),
     ],

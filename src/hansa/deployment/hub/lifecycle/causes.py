@@ -10,6 +10,7 @@ from collections.abc import Collection, Sequence
 from typing import Final
 
 from hansa.deployment.hub.placement import resolve_dataset
+from hansa.deployment.hub.resuming.constraints import find_constraint
 from hansa.deployment.hub.run_events import Ending, failed, request_of
 from hansa.deployment.process.metrics import ERRORS
 from hansa.deployment.store import Record, Seat
@@ -113,6 +114,11 @@ def explain_missing(record: Record, seats: Sequence[Seat], missing: Sequence[Sea
             "contact their owners, exclude them by naming the others with --parties, or set a lower --min-parties; "
             "both hansa resume and hansa submit take these options"
         )
+        constraint = None if record.round is None else find_constraint(plan)
+        if constraint is not None and not constraint.allows_leaving:
+            remedy = (
+                "contact their owners, or submit the plan again without them, since this run cannot change its sites"
+            )
         if plan.summary.queries and plan.summary.expense is None:
             remedy += (
                 ". Answers with and without a site reveal its part, so the owners must approve any query whose columns"

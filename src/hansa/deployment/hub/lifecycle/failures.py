@@ -9,6 +9,7 @@ from typing import Final, final
 from hansa.deployment.hub.lifecycle.causes import SECONDARY_ERRORS, to_ending
 from hansa.deployment.hub.run_events import Ending, RunEvents, failed
 from hansa.deployment.store import Record
+from hansa.deployment.wire.events import join_names
 from hansa.deployment.wire.packets import Trouble
 from hansa.deployment.wire.translation import find_missing_parties
 
@@ -22,6 +23,7 @@ class _SecondaryFailure:
 
     trouble: Trouble
     missing: frozenset[str]
+    is_silence: bool  # whether none of them withdrew
 
 
 @final
@@ -71,7 +73,9 @@ class Failures:
 
         code = find_missing_parties(trouble, parties)
         other_parties = set(parties) - {trouble.party}
-        failure = _SecondaryFailure(trouble, frozenset(other_parties.intersection(code.missing)))
+        failure = _SecondaryFailure(
+            trouble, frozenset(other_parties.intersection(code.missing)), is_silence=not code.failed
+        )
 
         expects_root = not other_parties.isdisjoint(code.failed)
         if expects_root and self._find_root(failure) is None:
@@ -109,6 +113,8 @@ class Failures:
         """Return the end of the run, which names the root cause first if that is known."""
         trouble = failure.trouble
         root = self._find_root(failure)
+        if root is None and failure.missing and failure.is_silence:
+            return replace(to_ending(trouble), remedy=_suggest_resume(failure))
         if root is None:
             return to_ending(trouble)
 
@@ -118,3 +124,12 @@ class Failures:
             remedy=root.remedy or trouble.remedy,
             round=trouble.round if root.round is None else root.round,
         )
+
+
+def _suggest_resume(failure: _SecondaryFailure) -> str:
+    """Return the hint for a run that lacked parties. The program's own hint changes the plan, which no resume can."""
+    trouble = failure.trouble
+    hint = f"once {join_names(sorted(failure.missing))} can answer in time, continue with: hansa resume {trouble.run}"
+    if trouble.remedy:
+        hint += f"; for a new run, within the sites' policies: {trouble.remedy}"
+    return hint

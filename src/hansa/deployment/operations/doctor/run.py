@@ -56,7 +56,9 @@ def _check_outcome(run: api.RunView) -> Diagnostic:
     if run.status in ("failed", "stopped"):
         verdict: Verdict = "problem" if run.status == "failed" else "warning"
         location = f"{name_party(run, run.party)}: " if run.party else ""
-        remedy = run.remedy or f"resume from its last checkpoint with: hansa resume {run.run}"
+        remedy = (
+            run.remedy or f"once the cause is removed, resume from its last checkpoint with: hansa resume {run.run}"
+        )
         return Diagnostic(verdict, f"run {run.run}", f"{run.status}: {location}{run.cause}; {remedy}")
 
     text = run.status

@@ -45,6 +45,7 @@ class ReportedData(msgspec.Struct, frozen=True):
     version: str = ""
     schema: RunSchema | None = None
     holds_result: bool = False
+    traces: bool = False
 
 
 @final
