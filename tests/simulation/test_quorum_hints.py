@@ -24,7 +24,7 @@ PLANS = {
 @pytest.mark.parametrize("name", PLANS)
 def test_lower_quorum_is_suggested_only_if_it_helps(name, n_lost, monkeypatch):
     data = hs.data.load("sklearn:iris").partition(hs.data.IID(), parties=6)
-    first_lost_number = 12 if "trees" in name else 2
+    first_lost_number = 12 if "trees" in name else 3
     send = SimulatedParty.send
 
     async def fall_silent(party, to, message):

@@ -1,5 +1,6 @@
 """What a run that ends early leaves: its last model if the release rules allow it, and a hint that can work."""
 
+import asyncio
 from dataclasses import replace
 
 import pytest
@@ -8,8 +9,10 @@ import hansa as hs
 from hansa.artifacts import model_file
 from hansa.artifacts.unfinished_model import STATUS_KEY, read_mark
 from hansa.deployment.machine.reloading import Reload
+from hansa.deployment.node.owner_handlers import _list_local_results
 from hansa.deployment.wire import api
 from hansa.deployment.worker.party import DeployedParty
+from hansa.remote.download import download
 from tests.deployment.federation import ANYTHING, PLAN, drive, federation
 
 pytestmark = pytest.mark.slow
@@ -22,8 +25,8 @@ aggregation = [{ name = "secure_sum" }]
 """
 
 
-async def start(fed, plan):
-    run = await fed.submit(plan)
+async def start(fed, plan, **fields):
+    run = await fed.submit(plan, **fields)
     await fed.until(lambda: (fed.hub.runs.table.get(run).round or 0) >= 2)
     return run
 
@@ -84,6 +87,7 @@ def test_release_rules_withhold_the_model(rule, tmp_path):
                 set_policy(submitters=("nobody",))
                 await fed.caller.ask(api.ResumeRun(run), api.Submitted)
             else:
+                await fed.stop_node("node-1")
                 await fed.caller.ask(api.Revoke("node-1"), api.Done)
 
             view = await fed.end(run)
@@ -121,5 +125,27 @@ def test_silent_site_gets_the_round_and_a_resume_that_works(tmp_path, monkeypatc
 
             await fed.caller.ask(api.ResumeRun(run), api.Submitted)
             assert (await fed.end(run)).status == "completed"
+
+    drive(scenario())
+
+
+@pytest.mark.parametrize("has_peers", [False, True], ids=["server on a node", "peers"])
+def test_model_of_a_node_is_fetched_only_there(has_peers, tmp_path, monkeypatch):
+    plan = FEDAVG.replace("fedavg", "d_psgd").replace("cohort = 4", "") if has_peers else TREES
+
+    async def scenario():
+        async with federation(tmp_path) as fed:
+            run = await start(fed, plan, server="hub" if has_peers else "node-0")
+            await stop(fed, run)
+            assert not (await fetch(fed.caller, run, tmp_path / "at the hub")).models
+
+            # These nodes have no socket for their owners.
+            node = fed.nodes["node-0"]
+            await fed.until(lambda: not node.active)
+            stored = _list_local_results(node, run)
+            monkeypatch.setattr("hansa.deployment.node.local_models._query_node", lambda *_: stored)
+
+            await asyncio.to_thread(download, tmp_path / "node-0", node.credentials, run, tmp_path / "out", print)
+            assert "unfinished" in hs.read_run(tmp_path / "out").artifact().notice
 
     drive(scenario())
