@@ -60,6 +60,8 @@ class _Stopwatch:
         if is_from_earlier_attempt or isinstance(event.code, events.Started):
             self.run_start = event.time
             self.round_start = event.time
+        elif isinstance(event.code, events.Continued):  # a pause would distort the estimate of the time left
+            self.round_start = min(event.time, self.round_start + event.code.seconds)
 
     def end_round(self, time: float) -> tuple[float, float]:
         """End the current round; return the seconds since the run's start, and those since the round's."""

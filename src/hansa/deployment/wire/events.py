@@ -291,7 +291,9 @@ class Suspended(EventCode, frozen=True, tag="suspended"):
 
 @final
 class Continued(EventCode, frozen=True, tag="continued"):
-    """A pause is over."""
+    """A pause is over, after this many `seconds`."""
+
+    seconds: float
 
     def __str__(self) -> str:
         return "the run continues"

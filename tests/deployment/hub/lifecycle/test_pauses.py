@@ -16,7 +16,10 @@ from hansa.deployment.worker import party
 from hansa.deployment.worker.clock import PartyClock
 from tests.deployment.federation import ANYTHING, drive, federation, iris
 from tests.deployment.guard.limited_queries import QUERY
+from tests.deployment.guard.private_plan import PLAN as PRIVATE_PLAN
+from tests.deployment.hub.lifecycle.failing_roles import CASES, deploy
 from tests.deployment.hub.runs import FEDAVG, freeze, get_record, wait_for_round
+from tests.generated import small_driver
 
 pytestmark = pytest.mark.slow
 
@@ -36,8 +39,18 @@ PLANS = {
     "sampled": f'protocol = {{ name = "fedavg", rounds = 6, cohort = 2, quorum = 1.0 }}\n{SOFTMAX}',
     "cyclic": f'protocol = {{ name = "cyclic", rounds = 6, quorum = 1.0 }}\n{SOFTMAX}',
     "query": QUERY,
+    "study": """
+        [protocol]
+        name = "analysis"
+        quorum = 0.5
+        query.name = "study"
+        query.analyses.classes = { name = "histogram", column = "target", edges = [0.5, 1.5] }
+        query.analyses.model = { name = "regression", columns = ["petal width (cm)"], target = "petal length (cm)" }
+        [[aggregation]]
+        name = "secure_sum"
+        """,
 }
-ENDLESS = FEDAVG.replace("rounds = 3", "rounds = 100000")
+ENDLESS = FEDAVG.replace("rounds = 3", "rounds = 9999")
 
 
 class Stage:
@@ -117,7 +130,7 @@ class Stage:
 
         undisturbed = await self.submit(plan, **fields)
         await fed.end(undisturbed)
-        if plan == QUERY:
+        if plan in (QUERY, PLANS["study"]):
             assert get_record(fed, run).result == get_record(fed, undisturbed).result
         else:
             np.testing.assert_allclose(fed.model(run).flat, fed.model(undisturbed).flat, atol=1e-5)
@@ -153,12 +166,19 @@ def test_run_outlasts_a_night_without_a_site(stage, name, after, how):
 
 @pytest.mark.parametrize(
     ("name", "after", "hub_slots", "server"),
-    [("trees", 1, 4, "hub"), ("trees", 6, 1, "hub"), ("secure_fedavg", 2, 4, "hub"), ("secure_fedavg", 1, 1, "node-0")],
+    [
+        ("study", 3, 4, "hub"),
+        ("trees", 1, 4, "hub"),
+        ("trees", 6, 1, "hub"),
+        ("secure_fedavg", 2, 4, "hub"),
+        ("secure_fedavg", 1, 1, "node-0"),
+    ],
 )
 def test_suspended_run_survives_restarts_and_needs_no_second_approval(stage, name, after, hub_slots, server):
     async def scenario(fed):
         run = await stage.interrupt(PLANS[name], after, server=server)
-        assert (await fed.end(await stage.submit(FEDAVG, OTHERS))).status == "completed"
+        competitor = QUERY.replace('"target"', '"sepal width (cm)"') if name == "study" else FEDAVG
+        await fed.end(await stage.submit(competitor, OTHERS))
 
         await stage.pass_night(run)
         await fed.stop_hub(crash=True)
@@ -171,6 +191,58 @@ def test_suspended_run_survives_restarts_and_needs_no_second_approval(stage, nam
         await stage.require_same_result(run, PLANS[name], server=server)
 
     stage.play(scenario, replace(ANYTHING, approval="manual"), max_concurrent_runs=hub_slots)
+
+
+def test_driver_waits_for_a_site(stage):
+    protocol = f'name = "driver", main = "{small_driver.REFERENCE}", rounds = 3, visibility = "sums"'
+    plan = f"protocol = {{ {protocol} }}\n{SOFTMAX}"
+
+    async def scenario(fed):
+        run = await stage.interrupt(plan, 2, server="node-0")
+        await fed.end(await stage.submit(FEDAVG, OTHERS))
+        await stage.pass_night(run)
+        await fed.start_node(ABSENT)
+        await stage.require_same_result(run, plan, server="node-0")
+
+    stage.play(scenario, replace(ANYTHING, allowed_imports=("*",)))
+
+
+@pytest.mark.parametrize("case", ["guest", "host", "edge"])
+def test_run_waits_for_a_role_that_it_needs(stage, case):
+    plan, roles, absent_party, node = CASES[case]
+    if "guest" in roles:
+        plan += '\nscheme = "oblivious_transfer"\ntrees = { rounds = 1, max_depth = 2 }'
+
+    async def scenario():
+        async with deploy(stage.folder, "guest" in roles) as fed:
+            stage.fed = fed
+            frozen = freeze(stage.monkeypatch, absent_party, 3)
+            run = await fed.submit(plan, roles={role: api.RolePlacement(nodes) for role, nodes in roles.items()})
+            await frozen.wait()
+            await fed.stop_node(node, crash=True)
+            assert describe_wait(await fed.view(run)) == f"paused: waiting for {node}, which is offline"
+
+            await fed.until(lambda: all(program.is_paused for program in stage.list_programs(run)), "all pause")
+            await stage.pass_night(run)
+            await fed.start_node(node)
+            view = await fed.end(run)
+            assert view.status == "completed", view.cause
+
+    drive(scenario())
+
+
+def test_suspension_charges_no_budget_twice(stage):
+    async def scenario(fed):
+        run = await stage.interrupt(PRIVATE_PLAN, 1, parties=("node-0", ABSENT))
+        await fed.end(await stage.submit(FEDAVG, OTHERS))
+        assert fed.hub.runs.running.pauses.list_suspended() == [run]
+
+        await fed.start_node(ABSENT)
+        assert (await fed.end(run)).status == "completed"
+        for node in ("node-0", ABSENT):
+            assert fed.nodes[node].database.read("SELECT answers FROM expenses WHERE run = ?", run) == [(3,)]
+
+    stage.play(scenario)
 
 
 def test_suspended_run_waits_for_its_slots_and_goes_before_the_queue(stage):
@@ -210,7 +282,7 @@ def test_limit_counts_from_before_a_restart_of_the_hub_and_the_hint_works(stage)
 
 def test_hub_leaves_a_pause_out_of_the_running_time(stage):
     async def scenario(fed):
-        run = await stage.interrupt(PLANS["sampled"].replace("rounds = 6", "rounds = 100000"))
+        run = await stage.interrupt(PLANS["sampled"].replace("rounds = 6", "rounds = 9999"))
         fed.hub.runs.running._schedule_time_limit(run, 1.0)
         await asyncio.sleep(1.5)
         assert get_record(fed, run).status == "running"

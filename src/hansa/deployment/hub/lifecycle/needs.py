@@ -11,6 +11,7 @@ from hansa.deployment.store import Seat
 from hansa.deployment.store.tables.runs import FAILED, LEFT
 from hansa.deployment.wire.versions import uses_secure_aggregation
 from hansa.deployment.wire.worker_messages import Described
+from hansa.reporting.facts import get_table
 
 
 def find_needed_nodes(plan: Described, seats: Sequence[Seat], offline: Collection[str]) -> tuple[str, ...]:
@@ -26,12 +27,24 @@ def find_needed_nodes(plan: Described, seats: Sequence[Seat], offline: Collectio
 
     named = plan.summary.terms.named
     clients = [seat for seat in seats if plan.is_one_of_several(seat.party) and (named is None or seat.party in named)]
-    remaining = {seat.party for seat in clients if seat.finished not in (FAILED, LEFT)}
-    absent_clients = [seat for seat in absent if seat.party in remaining]
-    if len(remaining) - len(absent_clients) < _count_required(plan, [seat.party for seat in clients]):
-        needed.update(seat.host for seat in absent_clients)
+    needed |= _find_lacking(clients, offline, _count_required(plan, [seat.party for seat in clients]))
+
+    single_parties = [seat for seat in seats if not plan.is_one_of_several(seat.party)]
+    edges = [seat for seat in single_parties if not is_irreplaceable(plan, seat.party)]
+    if edges and plan.statement is not None and not plan.summary.terms.skips:
+        edge_quorum = get_table(plan.statement.settings, "protocol").get("edge_quorum", 0.0)
+        needed |= _find_lacking(edges, offline, share_of(len(edges), edge_quorum))
 
     return tuple(sorted(needed))
+
+
+def _find_lacking(seats: Sequence[Seat], offline: Collection[str], required: int) -> set[str]:
+    """Return the offline nodes of these parties, unless the ``required`` number of parties remain without them."""
+    remaining = [seat for seat in seats if seat.finished not in (FAILED, LEFT)]
+    absent = [seat for seat in remaining if seat.host in offline and not seat.finished]
+    if len(remaining) - len(absent) >= required:
+        return set()
+    return {seat.host for seat in absent}
 
 
 def _count_required(plan: Described, clients: Sequence[str]) -> int:

@@ -156,7 +156,7 @@ class Pauses:
         elif not must_pause:
             pause = Pause(earlier_seconds=self.measure_paused_time(run))
             if previous.reported or previous.is_suspended:
-                self._run_events.record(run, events.Continued())
+                self._run_events.record(run, events.Continued(pause.earlier_seconds - previous.earlier_seconds))
 
         self._pauses[run] = pause
         self._table.keep_pause(run, pause)
