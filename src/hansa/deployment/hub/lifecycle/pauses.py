@@ -14,6 +14,7 @@ from typing import final
 from msgspec.structs import replace
 
 from hansa.core.wire_features import WireFeature
+from hansa.deployment.hub.lifecycle.causes import is_irreplaceable
 from hansa.deployment.hub.run_events import Ending, RunEvents, failed
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.machine.settings import HubLimits
@@ -199,7 +200,10 @@ class Pauses:
         self._limit_timers[run] = asyncio.get_running_loop().call_later(remaining, self._give_up, run, node, limit)
 
     def _give_up(self, run: str, node: str, limit: float) -> None:
-        party = next(seat.party for seat in self._table.seats(run) if seat.host == node)
+        plan = self._run_events.get(run).described
+        hosted = [seat.party for seat in self._table.seats(run) if seat.host == node]
+        party = next((party for party in hosted if is_irreplaceable(plan, party)), hosted[0])
+
         duration = f"{limit / 3600:g} hours" if limit > 3600 else f"{limit:g} s"
         cause = f"{node} has been offline for {duration}, and the run cannot continue without it"
         nodes = events.join_names(list(self._pauses[run].awaited))
