@@ -29,7 +29,7 @@ class Notifications:
         url: the endpoint; empty for none.
         secret_file, secret_variable: the file or the environment variable that holds the signing secret. Only the standard
             format needs one: ``whsec_`` followed by base64.
-        events: the types of event to send. Unless it is set, a chat tool also gets those about nodes.
+        events: the types of event to send. Unless it is set, all are sent, including those about nodes.
         format: the body of a request: ``"standard"`` for Standard Webhooks, or ``"slack"``, ``"mattermost"``, ``"teams"``
             or ``"discord"``.
     """
@@ -60,10 +60,10 @@ class Notifications:
     def includes(self, event: str) -> bool:
         """Return whether a type of event is sent.
 
-        A program that receives the standard format may not know the types of a later release, so it must ask for them.
+        The default value of ``events`` is a released one and cannot grow, so it is told from a written list by identity.
         """
         is_unset = self.events is _DEFAULT_EVENTS
-        return event in self.events or (is_unset and self.format != "standard")
+        return is_unset or event in self.events
 
     def read_secrets(self, home: Path) -> list[bytes]:
         """Return the signing keys; none if no source is set. During a rotation there are several, separated by white space.

@@ -119,11 +119,11 @@ def test_failed_check_is_reported_when_it_begins_or_gets_worse(tmp_path):
     [
         ('format = "slack"', True),
         ('format = "slack", events = ["approval.pending", "run.finished", "certificate.expiring"]', False),
-        ('format = "standard"', False),
+        ('format = "standard"', True),
         ('events = ["node.offline"]', True),
     ],
 )
-def test_only_a_chat_gets_the_events_without_listing_them(tmp_path, table, is_sent):
+def test_node_events_are_sent_unless_a_list_omits_them(tmp_path, table, is_sent):
     (tmp_path / "hub.toml").write_text(f"notifications = {{ {table} }}")
     assert load_hub(tmp_path / "hub.toml").notifications.includes("node.offline") == is_sent
 
