@@ -25,7 +25,7 @@ from hansa.core.learner import Learner, LocalWork, has_local_statistics
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.party import Party, apply_inputs, broadcast, fit_key
-from hansa.core.patterns.phase import at_least, gather
+from hansa.core.patterns.phase import Arrived, at_least, gather
 from hansa.core.privacy.threat_model import THE_SERVER, SiteOutput, ThreatModel
 from hansa.core.protocol import (
     OBSERVER,
@@ -294,7 +294,7 @@ async def _collect_local_models(protocol: CrossSiteEvaluation, me: Party, fresh:
     await broadcast(me, clients, TrainAlone(1, fresh))
     deadline = me.now() + protocol.deadline
     arrived = await gather(me, TrainedAlone, clients, round=1, until=deadline, take=accept_model, has_quorum=has_quorum)
-    _check_quorum(protocol, me, len(clients), arrived.parties, "trained")
+    _check_quorum(protocol, me, len(clients), arrived, "trained")
     return models
 
 
@@ -314,18 +314,19 @@ async def _evaluate_at_sites(
     arrived = await gather(
         me, Measured, clients, round=round, until=deadline, take=accept_metrics, has_quorum=has_quorum
     )
-    _check_quorum(protocol, me, len(clients), arrived.parties, "evaluated a model")
+    _check_quorum(protocol, me, len(clients), arrived, "evaluated a model")
     return metrics
 
 
-def _check_quorum(protocol: CrossSiteEvaluation, me: Party, count: int, parties: Sequence[str], action: str) -> None:
-    """Check that the ``parties`` that did ``action`` are enough of all ``count`` clients."""
+def _check_quorum(protocol: CrossSiteEvaluation, me: Party, count: int, arrived: Arrived, action: str) -> None:
+    """Check that the parties that did ``action`` are enough of all ``count`` clients."""
     quorum = share_of(count, protocol.quorum)
-    if len(parties) < quorum:
+    if len(arrived.parties) < quorum:
         raise QuorumNotReached(
-            f"{len(parties)} of {count} parties {action}, and {quorum} are required",
+            f"{len(arrived.parties)} of {count} parties {action}, and {quorum} are required",
             party=me.name,
             remedy="raise the deadline, lower the quorum, or exclude the unresponsive parties",
+            missing={**dict.fromkeys(arrived.silent, ""), **arrived.refused},
         )
 
 

@@ -6,12 +6,14 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from msgspec import UNSET, structs
 
 import hansa as hs
 from hansa.cli import main
 from hansa.console.member import Member
 from hansa.deployment.machine.settings import HubSettings, NodeSettings
 from hansa.deployment.wire import api
+from hansa.deployment.wire.reasons import SUBMIT_AGAIN
 from hansa.deployment.worker.data import loading
 from hansa.deployment.worker.data.binding import Binding
 from hansa.deployment.worker.inline import InlineWorkers
@@ -265,5 +267,67 @@ def test_vertical_training_never_continues_on_other_rows(tmp_path):
             run = await fed.submit(plan, roles=roles)
             assert (await fed.end(run)).status == "failed"
             assert await has_withdrawn(fed, run)
+
+    drive(scenario())
+
+
+TREES = """
+protocol = { name = "boosting", rounds = 12, shown = true }
+learner = { name = "boosted_trees", depth = 2, bins = 8 }
+"""
+REGRESSION = """
+[protocol]
+name = "analysis"
+query = { name = "regression", family = "logistic", columns = ["chol"] }
+"""
+
+
+async def stop_after_first_round(fed, plan):
+    """Start a run, stop it as soon as it reports a round, and wait until the nodes have ended it."""
+    await start_nodes(fed, {name: export(fed.folder / f"{name}.csv") for name in fed.names})
+    run = await fed.submit(plan)
+    await fed.until(lambda: fed.hub.runs.run_events.get(run).round, "a round ends")
+    fed.hub.runs.stop(run, "the test")
+    await fed.until(lambda: all(node.runs.state(run) == "ended" for node in fed.nodes.values()))
+    return run
+
+
+async def resume(fed, run):
+    await fed.caller.ask(api.ResumeRun(run), api.Submitted)
+    return await fed.end(run)
+
+
+@pytest.mark.parametrize("plan", [TREES, REGRESSION], ids=["trees", "regression"])
+@pytest.mark.parametrize("is_stored_by_0_5", [False, True])
+def test_state_of_other_rows_is_refused_until_they_are_restored(tmp_path, plan, is_stored_by_0_5):
+    async def scenario():
+        async with federation(tmp_path, TWO, start=()) as fed:
+            run = await stop_after_first_round(fed, plan)
+            runs = fed.nodes["node-0"].runs
+            if is_stored_by_0_5:
+                runs.data_versions._put(run, structs.replace(runs.data_versions.get(run), used=UNSET))
+
+            export(tmp_path / "node-0.csv", rows=80)
+            for _ in range(2):  # the first refusal must not make the new version the run's own
+                view = await resume(fed, run)
+                assert (view.status, view.party, view.remedy) == ("failed", "node-0", SUBMIT_AGAIN)
+                assert runs.review(run).is_state_outdated
+
+            export(tmp_path / "node-0.csv")
+            view = await resume(fed, run)
+            assert view.status == "completed", view.cause
+
+    drive(scenario())
+
+
+def test_hub_refuses_other_rows_for_a_node_without_a_record_of_them(tmp_path):
+    async def scenario():
+        async with federation(tmp_path, TWO, start=()) as fed:
+            run = await stop_after_first_round(fed, REGRESSION)
+            fed.nodes["node-0"].runs.data_versions.forget(run)
+            export(tmp_path / "node-0.csv", rows=80)
+
+            view = await resume(fed, run)
+            assert (view.status, view.party, view.remedy) == ("failed", "node-0", SUBMIT_AGAIN)
 
     drive(scenario())

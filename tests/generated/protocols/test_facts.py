@@ -6,15 +6,19 @@ import pytest
 from msgspec import structs
 
 import hansa as hs
+from hansa import plan as plans
 from hansa._compat.facts.protocols import derive_protocol_facts
 from hansa.algorithms import Synchronous
+from hansa.cli.local.simulate import TABLES
 from hansa.config import schema
 from hansa.core.message import encode
 from hansa.core.protocol import BatchFacts, Protocol, ProtocolFacts, get_protocol_facts
+from hansa.core.protocol.role import find_row_dependence
 from hansa.deployment.store.tables.runs import decode_description
 from hansa.deployment.wire.plan_summary import summary_of
 from hansa.deployment.wire.worker_messages import Described
-from tests.generated.protocols.recipes import NAMES, get_recipe
+from hansa.deployment.worker.description import _summarize_role
+from tests.generated.protocols.recipes import NAMES, get_recipe, write_plan
 
 
 def build(name):
@@ -88,3 +92,16 @@ def test_summary_stored_by_an_earlier_release_is_completed(name):
 
     assert stored.summary != summary
     assert decode_description(encode(stored)).summary == summary
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", NAMES)
+def test_description_stored_by_an_earlier_release_gets_its_row_dependence(name, tmp_path):
+    plan, _ = plans.load(write_plan(tmp_path, name, get_recipe(name).model), TABLES)
+    roles = plan.protocol.roles(plan.learner, plan.aggregation)
+    summaries = {name: _summarize_role(role, ()) for name, role in roles.items()}
+    stored = Described(plan.to_toml(), name, summary_of(plan), summaries, {})
+
+    declared = find_row_dependence(roles.values())
+    inferred = decode_description(encode(stored)).row_dependence
+    assert inferred == declared or (declared, inferred) == ("journal", "state")
