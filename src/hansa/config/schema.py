@@ -408,6 +408,9 @@ def _read_tuple(arguments: tuple[Any, ...], data: Any, path: str, note: Note) ->
 
 def _is_default(field: dataclasses.Field[Any], value: Any, renames: spellings.Renames) -> bool:
     """Return whether ``value``, in its former spelling, is the field's default. A plain default must match in type too."""
+    if isinstance(value, UnstatedInt):
+        value = int(value)
+
     if FILE_DEFAULT in field.metadata:
         return bool(field.metadata[FILE_DEFAULT] == value)
     if field.default is not dataclasses.MISSING:

@@ -42,6 +42,7 @@ def test_a_device_reports_once_unless_the_plan_says_otherwise(defaults, settings
 
     for plan in (built, loaded, parse(built.to_toml(), {})[0]):
         assert plan.protocol.terms().device_separation == separation
+    assert parse(built.to_toml(), {})[0].digest == built.digest
 
 
 def test_a_plan_with_too_few_devices_learns_a_separation_that_works():
