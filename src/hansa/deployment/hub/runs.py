@@ -33,7 +33,6 @@ from hansa.core.wire_features import WireFeature
 from hansa.deployment.hub.checkpoints import HubCheckpoints
 from hansa.deployment.hub.coordinators import list_coordinators_of
 from hansa.deployment.hub.lifecycle.slots import awaits_approval, select_competitors
-from hansa.deployment.hub.lifecycle.suspension import Suspension
 from hansa.deployment.hub.model_upload import ModelUpload
 from hansa.deployment.hub.node_history import NodeHistory
 from hansa.deployment.hub.placement import place, require_enough
@@ -50,6 +49,7 @@ from hansa.deployment.hub.round_records import RoundRecords
 from hansa.deployment.hub.run_admission import Joining
 from hansa.deployment.hub.run_events import Ending, RunEvents, failed, request_of
 from hansa.deployment.hub.run_supervision import Running
+from hansa.deployment.hub.run_suspension import Suspension
 from hansa.deployment.identity.coordinator_names import is_coordinator_name
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.machine.settings import HubSettings
