@@ -9,10 +9,13 @@ from typing import Final, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from hansa.core.editions import LATEST_EDITION
 from hansa.remote import RemoteRun
 
 MIX: Final = ("training", "query", "cohort", "query", "query", "study", "query", "cohort", "query", "query")
 """The kinds of ten consecutive runs. A "cohort" is a query on a cohort that nobody has asked about before."""
+STARTER: Final = "starter.toml"
+"""The file into which ``hansa init`` writes the plan of the trainings."""
 _COLUMNS: Final = ("age", "dose", "marker", "ill")
 _ROWS: Final = 2000
 _NEW_ROWS_PER_MONTH: Final = 100
@@ -24,6 +27,10 @@ def make_rows(site: str, month: int) -> NDArray[np.float64]:
     count = _ROWS + month * _NEW_ROWS_PER_MONTH
     features = np.random.default_rng(list(site.encode())).uniform(-1, 1, (count, 3))[-_ROWS:].round(4)
     is_ill = features[:, 1] + features[:, 2] > 0
+
+    # With a gap between the classes, the held-out loss keeps falling. Early stopping would otherwise end each month's
+    # trainings at another round, and their costs could not be compared.
+    features[:, 2] += np.where(is_ill, 0.25, -0.25)
     return np.column_stack([features, is_ill])
 
 
@@ -32,8 +39,14 @@ def write_rows(file: Path, rows: NDArray[np.float64]) -> None:
     np.savetxt(file, rows, fmt="%g", delimiter=",", header=",".join(_COLUMNS), comments="")
 
 
+def score_new_patients(result: RemoteRun) -> NDArray[np.float64]:
+    """Return a model's probabilities for rows that no site has."""
+    columns = dict(zip(_COLUMNS, make_rows("elsewhere", 0).T, strict=True))
+    return np.asarray(result.predict_proba(columns), dtype=float)
+
+
 class Request(NamedTuple):
-    """The run with this number. ``rounds`` applies if it is a training."""
+    """The run with this number. ``rounds`` applies if it is a training before the end of the upgrade."""
 
     number: int
     rounds: int = 2
@@ -55,8 +68,15 @@ class Request(NamedTuple):
             return -1.0
         return round(-0.9 + self.number % 100 * 0.015 + self.number * 1e-6, 6)
 
-    def format_plan(self, sites: int) -> str:
-        """Return its plan as TOML, in terms that 0.4.0 knows too."""
+    def format_plan(self, sites: int, starter: str = "") -> str:
+        """Return its plan as TOML: in the current edition once there is a ``starter`` plan, and until then for 0.4.0."""
+        if not starter:
+            return self._format_without_edition(sites)
+        if self.kind == "training":
+            return starter
+        return f'defaults = "{LATEST_EDITION}"\n{self._format_without_edition(sites)}'
+
+    def _format_without_edition(self, sites: int) -> str:
         if self.kind == "training":
             protocol = f'protocol = {{ name = "fedavg", rounds = {self.rounds}, cohort = {sites}, quorum = 1.0 }}\n'
             return f'seed = {self.number}\n{_SECURE_SUM}{protocol}learner = {{ name = "softmax" }}\n'

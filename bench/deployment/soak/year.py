@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import shutil
-import sys
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -20,6 +19,7 @@ from typing import Final, NamedTuple
 import pytest
 
 import hansa as hs
+from bench.deployment.soak import incidents
 from bench.deployment.soak.consortium import BATCH, RETENTION, Consortium
 from bench.deployment.soak.leftovers import list_leftovers, make_future_release, measure_used_bytes
 from bench.deployment.soak.workload import MIX
@@ -43,12 +43,13 @@ def measure(size: Size) -> Iterator[Figure]:
     """Run the year, and compare its last tenth with its first. If anything fails, the homes and logs are kept.
 
     Raises:
-        Disagreement: a run is lost or wrong, a site is locked out, a cost has grown, or retention has left something.
+        Disagreement: a run is lost or wrong, a member is locked out, a cost has grown, or retention has left something.
         Unavailable: the git history lacks release 0.4.0.
     """
     require_proc()
     folder = Path(tempfile.mkdtemp(prefix="hansa-soak-"))
     with Consortium(folder) as consortium:
+        consortium.show(f"the homes and logs are in {folder}, and stay there if anything fails")
         _found_and_upgrade(consortium)
         first, last = _Year(consortium, runs=size.of(1000, 100)).run()
 
@@ -84,15 +85,11 @@ def _found_and_upgrade(consortium: Consortium) -> None:
         raise Unavailable(str(reason)) from None
 
     consortium.found(release, NODES)
-    _run_mix(consortium, NODES)
+    consortium.run_mix(NODES)
     for machine in _MACHINES:
-        _run_mix(consortium, NODES, partial(consortium.restart, machine, CURRENT))
-
-
-def _run_mix(consortium: Consortium, sites: Sequence[str], interrupt: Callable[[], None] | None = None) -> None:
-    """Run the mix once. It begins with its training, during which ``interrupt`` is called."""
-    for batch in range(len(MIX) // BATCH):
-        consortium.run_batch(sites, None if batch else interrupt)
+        consortium.show(f"{machine} is upgraded during a training")
+        consortium.run_mix(NODES, partial(consortium.restart, machine, CURRENT))
+    consortium.adopt_current_edition()
 
 
 class _Year:
@@ -107,6 +104,10 @@ class _Year:
         """Return the costs of the first and the last period."""
         consortium = self._consortium
         first = self._run_period(NODES)
+
+        incidents.leave_during_training(consortium, "west")
+        incidents.export_during_training(consortium)
+        incidents.reorder_during_restart(consortium, "east")
         self._run_period(NODES, kill="hub")
         self._run_period(NODES, kill="east")
 
@@ -122,7 +123,7 @@ class _Year:
         self._run_period(NODES)
         last = self._run_period(NODES)
 
-        _run_mix(consortium, consortium.sites)  # leaving the newcomer out must not have locked it out
+        consortium.run_mix(consortium.sites)  # leaving the newcomer out must not have locked it out
         return first, last
 
     def _run_period(self, sites: Sequence[str], kill: str = "") -> Cost:
@@ -132,19 +133,25 @@ class _Year:
         mixes = self._runs // 10 // len(MIX)
         read_cpu = partial(read_cpu_time, with_ended_children=True)
 
+        if kill:
+            consortium.show(f"{kill} is killed during a training")
+
+        jobs_before = len(consortium.jobs)
         cpu_before = self._sum_by_machine(read_cpu)
         memory = Counter[str]()
         for mix in range(mixes):
             while consortium.month < round(12 * self._done / self._runs):
                 consortium.begin_next_month()
 
-            _run_mix(consortium, sites, None if mix else interrupt)
+            consortium.run_mix(sites, None if mix else interrupt)
             self._done += len(MIX)
             memory += self._sum_by_machine(lambda pid: read_memory_share(pid) / 1e6 / mixes)
 
         cpu = self._sum_by_machine(read_cpu) - cpu_before
         costs = ", ".join(f"{name} {cpu[name]:.0f} s {memory[name]:.0f} MB" for name in cpu if name != kill)
-        print(f"{self._done} runs, {consortium.approvals} approvals: {costs}", file=sys.stderr, flush=True)
+        rounds = sum(job.view.round or 0 for job in consortium.jobs[jobs_before :: len(MIX)])
+        consortium.show(f"{self._done} of {self._runs} runs, {consortium.approvals.total()} approvals")
+        consortium.show(f"this period, with {rounds} rounds of training: {costs}")
         return Cost(cpu, memory)
 
     def _sum_by_machine(self, read: Callable[[int], float]) -> Counter[str]:
@@ -158,10 +165,10 @@ class _Year:
 
 
 def _count_kept_runs(consortium: Consortium) -> Figure:
-    """Check that the hub still has every run as completed, after all kills and upgrades."""
+    """Check that the hub still has every run as completed that should be, after all kills and upgrades."""
     listed = hs.connect(consortium.folder / "hub").jobs(limit=None)
     completed = {job.id for job in listed if job.view.status == "completed"}
-    accepted = {job.id for job in consortium.jobs}
+    accepted = {job.id for job in consortium.jobs} - consortium.expected_failures
     if completed != accepted:
         consortium.report(f"{len(completed ^ accepted)} runs are lost or duplicated")
     return Figure("deployment/soak", len(completed), "runs", "accepted", len(accepted))
@@ -178,6 +185,8 @@ def _expire_runs(consortium: Consortium) -> Figure:
         lines = consortium.read_log(name).splitlines()
         return all(any("forgotten" in line and job.id in line for line in lines) for job in consortium.jobs[-BATCH:])
 
+    consortium.show("the retention period passes, once the machines have certificates that outlast it")
+    consortium.restore_default_lifetimes()
     consortium.stop(*machines)
     before = measure_megabytes()
 
