@@ -1,19 +1,97 @@
 """The criteria of the soak benchmark can fail."""
 
 import sqlite3
+import time
+import tomllib
 from collections import Counter
 from contextlib import closing
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
+from bench.deployment.soak.consortium import Consortium, Submission
+from bench.deployment.soak.incidents import check_pause, check_refusal, check_renewals
 from bench.deployment.soak.leftovers import list_leftovers
-from bench.deployment.soak.workload import Request, make_rows
+from bench.deployment.soak.workload import MIX, Request, make_rows
 from bench.deployment.soak.year import MAX_GROWTH, Cost, compare_costs
+from hansa.core.editions import LATEST_EDITION
+from hansa.deployment.identity.certificates import BACKDATE
 from tests.releases.harness import write_text
 
 pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def consortium(tmp_path):
+    """A consortium without machines, whose runs have the status of their view."""
+    consortium = Consortium(tmp_path)
+    consortium.wait = lambda submission: submission.job.view.status
+    return consortium
+
+
+def make_training(status, *, waiting_for="", remedy="", round=3):
+    view = SimpleNamespace(status=status, ended=status != "running", party="east", cause="", remedy=remedy, round=round)
+    return Submission(Request(0), Mock(id="a1", view=view, waiting_for=waiting_for), ("east",), month=0)
+
+
+def test_plans_have_the_current_edition_only_after_the_upgrade():
+    assert Request(0).format_plan(4, "the starter") == "the starter"
+    for request in map(Request, range(1, len(MIX))):
+        assert "defaults" not in tomllib.loads(request.format_plan(4))
+        assert tomllib.loads(request.format_plan(4, "the starter"))["defaults"] == LATEST_EDITION
+
+
+def test_accurate_model_that_differs_from_the_first_is_a_fault(consortium):
+    consortium._starter = "the starter"
+    training = make_training("completed")
+    result = training.job.fetch()
+    result.predict.return_value = make_rows("east", 0)[:, 3]
+
+    for probability, faults in [(0.9, 0), (0.9, 0), (0.901, 1)]:
+        result.artifact().predict_proba.return_value = {"1": [probability]}
+        consortium.finish(training)
+        assert len(consortium.faults) == faults
+
+
+@pytest.mark.parametrize(
+    ("status", "waiting_for", "faults"), [("running", "west", 0), ("running", "", 1), ("failed", "west", 1)]
+)
+def test_run_must_wait_and_name_the_absent_site(consortium, status, waiting_for, faults):
+    check_pause(consortium, make_training(status, waiting_for=waiting_for), "west")
+    assert len(consortium.faults) == faults
+
+
+@pytest.mark.parametrize(
+    ("status", "remedy", "round_after_resume", "faults"),
+    [
+        ("failed", "submit the plan again", 3, 0),
+        ("failed", "submit the plan again", 4, 1),
+        ("failed", "hansa resume a1", 3, 1),
+        ("completed", "", 3, 1),
+    ],
+)
+def test_run_must_not_go_on_with_reordered_rows(consortium, status, remedy, round_after_resume, faults):
+    training = make_training(status, remedy=remedy)
+    resumed = make_training("failed", round=round_after_resume)
+    training.job.resume = lambda: training.job.configure_mock(view=resumed.job.view)
+
+    check_refusal(consortium, training, "east")
+    assert len(consortium.faults) == faults
+
+
+def test_certificate_from_before_the_run_is_no_renewal(consortium):
+    start = time.time()
+
+    def read_certificate(member):
+        issued = start - 1 if member in ("auditor", "west") else start + 1
+        return SimpleNamespace(not_before=issued - BACKDATE, has_expired=lambda _: member == "east")
+
+    consortium.sites = ["east", "north", "west"]
+    consortium.read_certificate = read_certificate
+    check_renewals(consortium, start, absent="west")
+    assert [fault.split()[0] for fault in consortium.faults] == ["east", "auditor"]
 
 
 def test_growth_at_one_machine_is_not_diluted_by_the_others():

@@ -43,7 +43,7 @@ _EDITS: Final = {
     "policy": {"submitters": ["*"], "data": ["patients"], "approval": "automatic"},
     "limits": {"retention": RETENTION},
 }
-"""All that an owner changes in a new ``node.toml``, besides binding the table."""
+"""All that an owner changes in a new ``node.toml``, besides binding the table and allowing the starter plan."""
 
 
 class Submission(NamedTuple):
@@ -103,6 +103,8 @@ class Consortium(Federation):
         settings = tomllib.loads(file.read_text(encoding="utf-8"))
         for table, values in _EDITS.items():
             settings.setdefault(table, {}).update(values)
+        settings["policy"]["protocols"].append("boosting")
+        settings["policy"]["learners"].append("boosted_trees")
         settings["data"] = {"patients": {"source": f"csv:../{site}.csv?target=ill"}}
         write_text(file, to_toml(settings))
         write_rows(self.folder / f"{site}.csv", make_rows(site, self.month))

@@ -42,7 +42,7 @@ def write_rows(file: Path, rows: NDArray[np.float64]) -> None:
 def score_new_patients(result: RemoteRun) -> NDArray[np.float64]:
     """Return a model's probabilities for rows that no site has."""
     columns = dict(zip(_COLUMNS, make_rows("elsewhere", 0).T, strict=True))
-    return np.asarray(result.predict_proba(columns), dtype=float)
+    return np.asarray(list(result.artifact().predict_proba(columns).values()), dtype=float)
 
 
 class Request(NamedTuple):
