@@ -91,6 +91,7 @@ def leave_during_training(consortium: Consortium, site: str) -> None:
     check_pause(consortium, training, site)
     check_renewals(consortium, left, absent=site)
 
+    consortium.show(f"{site} returns")
     consortium.start_nodes({site: CURRENT})
     consortium.finish(training)
     if consortium.approvals[job.id] != approvals:

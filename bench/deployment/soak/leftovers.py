@@ -24,6 +24,8 @@ _PERMANENT_FILES: Final = (
     "hub.head*",
     # The cache of parsed tables, which has its own size limit and belongs to no run
     "table-cache/*",
+    # The doctor's one record of failed renewals. A renewal fails, and is retried, if it is due while the hub is down.
+    "failures/certificate.json",
     # The database, whose tables are checked one by one
     "*.db",
     "*.db-wal",
