@@ -48,6 +48,7 @@ def explain_headline(run: SavedRun, assessment: Assessment) -> list[str]:
         sentences.append("The confidence interval (CI) is for new rows of the same kind.")
     if assessment.chose_stopping_round:
         sentences.append("These rows also decided when to stop training, which can flatter the model a little.")
+    sentences += [f"{warning}." for warning in quality.warn_of_changed_data(run)]
 
     is_final = facts.get_status(run) == "completed" and assessment.round == facts.count_rounds(run)
     if assessment.round is not None and not is_final:

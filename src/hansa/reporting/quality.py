@@ -31,6 +31,7 @@ from hansa.core.study.embeddings import collapse_features
 from hansa.data.signature.signature import Signature
 from hansa.errors import join_names
 from hansa.learners.metrics import AUTO_METRICS, WITHHELD, select_ranked
+from hansa.privacy.data_versions import list_data_versions
 from hansa.reporting import facts
 from hansa.reporting.assessments import SPLITS, has_one_test_set, list_assessments, matches_central_metrics
 from hansa.reporting.facts import get_table, read_settings
@@ -77,13 +78,33 @@ def summarize_saved(run: SavedRun) -> list[str]:
         return []
 
     is_private = run.statement is not None and bool(run.statement.dp)
-    return summarize_quality(
+    lines = summarize_quality(
         run.records,
         list_assessments(run),
         is_short=has_short_summary(run),
         is_private=is_private,
         classes=read_classes(run),
     )
+    return lines + warn_of_changed_data(run)
+
+
+def warn_of_changed_data(run: SavedRun) -> list[str]:
+    """Return a warning if a run with held-out figures went on with new data, which the site has split again."""
+    has_held_out_figures = any(name.startswith(("party_", "test_")) for name in run.metrics)
+    if run.statement is None or not has_held_out_figures:
+        return []
+
+    versions = list_data_versions(run.statement.fingerprints)
+    changed = [printable(machine, 100) for machine in sorted(versions) if len(versions[machine]) > 1]
+    if not changed:
+        return []
+
+    return [
+        (
+            f"The data of {join_names(changed)} changed during the run, so the model may have trained on rows that are now"
+            " held out, and its figures may be too good"
+        )
+    ]
 
 
 def read_classes(run: SavedRun) -> Sequence[object]:

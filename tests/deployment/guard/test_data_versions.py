@@ -227,6 +227,7 @@ def test_resumed_run_shows_both_versions_everywhere(tmp_path, capfd):
             (tmp_path / "fetched").mkdir()
             await fed.caller.fetch(run, tmp_path / "fetched")
             assert f"node-0 {before}, then {after}" in model_card(hs.read_run(tmp_path / "fetched"))
+            assert "The data of node-0 changed during the run" in (tmp_path / "fetched/report.html").read_text()
 
             credentials = fed.nodes["node-0"].credentials
             await fed.stop_node("node-0")
