@@ -101,6 +101,11 @@ class Journal:
         self._mailbox.hold(body)
         return Delivery(number, sender, body)
 
+    def delivered(self, run: str, number: int) -> Body | None:
+        """Return the body of a message that a program received; None if it is no longer kept."""
+        rows = self._db.read("SELECT tag, size, inline, blob FROM deliveries WHERE number = ? AND run = ?", number, run)
+        return Body(*rows[0]) if rows else None
+
     def record(self, run: str, party: str, message: Message) -> None:
         """Record a worker's report. The start of a program, a checkpoint and its end each truncate its journal."""
         if isinstance(message, Stepped):
