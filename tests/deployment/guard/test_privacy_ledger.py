@@ -19,6 +19,7 @@ from hansa.core.privacy.relation import Relation
 from hansa.deployment.audit_log.reader import records
 from hansa.deployment.guard.policy import Policy, check_privacy
 from hansa.deployment.guard.privacy_ledger import DataBudgets, compute_balance
+from hansa.deployment.machine.settings import HubLimits, HubSettings
 from hansa.deployment.machine.supervisor import RunSpec
 from hansa.deployment.operations.doctor.budgets import check_budgets
 from hansa.deployment.process.spool import Spool
@@ -320,9 +321,10 @@ def test_crash_before_release_counts_answer_once(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_resumed_run_skips_possibly_released_round(tmp_path: Path) -> None:
     plan = PLAN.replace("rounds = 3", "rounds = 9").replace("deadline = 20.0", "deadline = 2.0")
+    impatient = HubSettings(limits=HubLimits(pause_timeout=2.0))
 
     async def scenario() -> None:
-        async with federation(tmp_path, start=NAMES) as fed:
+        async with federation(tmp_path, start=NAMES, hub=impatient) as fed:
             run = await fed.submit(plan, parties=NAMES)
             await fed.until(lambda: answers(fed) == [2], "the second answer is counted")
             await fed.stop_node("node-1", crash=True)
