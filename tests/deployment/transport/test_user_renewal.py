@@ -8,6 +8,7 @@ import pytest
 
 from hansa.deployment import client
 from hansa.deployment.audit_log.reader import records
+from hansa.deployment.hub import service
 from hansa.deployment.identity.certificates import read_undated
 from hansa.deployment.identity.coordinator_names import make_coordinator_name
 from hansa.deployment.identity.credentials import Credentials
@@ -136,5 +137,28 @@ def test_watch_outlasts_its_certificate_but_not_a_revocation(tmp_path, is_revoke
             assert events == await fed.events(run)
             assert not outages
             assert (await asyncio.to_thread(client.find_run, ada, run)).status == "completed"
+
+    drive(scenario())
+
+
+@pytest.mark.parametrize("n_sent", [0, 1])
+def test_revocation_during_a_write_reaches_the_watch(tmp_path, monkeypatch, n_sent):
+    async def scenario():
+        async with federation(tmp_path, TWO, policy=replace(ANYTHING, approval="manual")) as fed:
+            run = await fed.submit(FEDAVG)
+            ada = add_member(fed, "operator", seconds_left=3000)
+            event, *_ = await fed.events(run)
+
+            async def stream_and_revoke(*_):
+                for _ in range(n_sent):
+                    yield event
+                revocation = asyncio.create_task(fed.hub.revoke("ada", "admin"))  # it runs once the write waits
+                yield event
+                await revocation
+
+            monkeypatch.setattr(service, "stream_events", stream_and_revoke)
+            async with calling(ada) as hub:
+                with pytest.raises(IdentityError, match="revoked"):
+                    _ = [event async for event in hub.events(run)]
 
     drive(scenario())

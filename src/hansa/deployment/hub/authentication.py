@@ -130,7 +130,14 @@ class Authenticator:
 
     @contextlib.asynccontextmanager
     async def authenticated_stream(self, context: Context) -> AsyncIterator[tuple[Certificate, Actor]]:
-        """Yield the caller of a streaming RPC and its actor. Abort on an error, or if either certificate becomes invalid."""
+        """Yield the caller of a streaming RPC and its actor. Abort on an error, or if either certificate becomes invalid.
+
+        A cancellation during a generator's ``yield`` would bypass this context, and the caller would never get a status.
+        The handler must therefore send with ``context.write``.
+        """
+        # If a first write carried the metadata and was cancelled, the abort would send it again, which gRPC refuses.
+        await context.send_initial_metadata(())
+
         caller = await self.authenticate_or_abort(context)
         async with contextlib.AsyncExitStack() as stack:
             await stack.enter_async_context(self.abort_on_error(caller, context))

@@ -220,7 +220,7 @@ class Service:
 
         return api.Submitted(self._hub.fleet_releases.release_file(request.name, offer, describe_actor(who)))
 
-    async def watch(self, frame: bytes, context: Context) -> AsyncIterator[bytes]:
+    async def watch(self, frame: bytes, context: Context) -> None:
         """Stream a run's events as they occur."""
         async with self._auth.authenticated_stream(context) as (_, who):
             request = decode(frame, api.ReadEvents, packets.MAX_PACKET)
@@ -231,9 +231,9 @@ class Service:
             protocol = _read_protocol(context)
             async for event in stream_events(self._hub.runs, request, who.identity):
                 if may_see_logs or event.kind in ("status", "round"):
-                    yield encode(translation.downgrade(event, protocol))
+                    await context.write(encode(translation.downgrade(event, protocol)))
 
-    async def fetch(self, frame: bytes, context: Context) -> AsyncIterator[bytes]:
+    async def fetch(self, frame: bytes, context: Context) -> None:
         """Stream a run's files in sequence."""
         async with self._auth.authenticated_stream(context) as (caller, who):
             with _explaining_first_release(frame):
@@ -257,7 +257,7 @@ class Service:
                 for path in paths:
                     with path.open("rb") as file:
                         async for part in rpc.file_parts(path.name, file):
-                            yield part
+                            await context.write(part)
 
     async def link(self, _: object, context: Context) -> None:
         """Serve a node's persistent bidirectional stream."""
