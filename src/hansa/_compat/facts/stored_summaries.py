@@ -12,7 +12,6 @@ from hansa.config.toml import tables_of
 from hansa.core.protocol.role import RowDependence
 from hansa.deployment.wire.plan_summary import PlanSummary
 from hansa.deployment.wire.worker_messages import Described
-from hansa.reporting.facts import get_table
 
 _TRAIN_TASK: Final = "hansa.train-task/2"
 """The tag by which a plugin that uses the built-in client is known."""
@@ -43,8 +42,11 @@ def infer_row_dependence(stored: Described) -> RowDependence:
     if is_vertical or stored.summary.driver_queries or name in ("analysis", "boosting", "fedgkt"):
         return "state"
 
-    settings = get_table(tables_of(stored.plan), "protocol")
-    is_weighted_scaffold = name == "scaffold" and settings.get("weights") == "examples"
-    retrains = get_table(settings, "attribution").get("method") == "retraining"
+    match tables_of(stored.plan).get("protocol"):
+        case {"weights": "examples"} if name == "scaffold":
+            return "state"
+        case {"attribution": {"method": "retraining"}}:
+            return "state"
+
     is_unknown = name not in ENTRIES["protocols"] and _TRAIN_TASK not in stored.classes
-    return "state" if is_weighted_scaffold or retrains or is_unknown else "none"
+    return "state" if is_unknown else "none"

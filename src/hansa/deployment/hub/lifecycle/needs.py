@@ -11,7 +11,6 @@ from hansa.deployment.store import Seat
 from hansa.deployment.store.tables.runs import FAILED, LEFT
 from hansa.deployment.wire.versions import uses_secure_aggregation
 from hansa.deployment.wire.worker_messages import Described
-from hansa.reporting.facts import get_table
 
 
 def find_needed_nodes(plan: Described, seats: Sequence[Seat], offline: Collection[str]) -> tuple[str, ...]:
@@ -32,7 +31,7 @@ def find_needed_nodes(plan: Described, seats: Sequence[Seat], offline: Collectio
     single_parties = [seat for seat in seats if not plan.is_one_of_several(seat.party)]
     edges = [seat for seat in single_parties if not is_irreplaceable(plan, seat.party)]
     if edges and plan.statement is not None and not plan.summary.terms.skips:
-        edge_quorum = get_table(plan.statement.settings, "protocol").get("edge_quorum", 0.0)
+        edge_quorum = plan.statement.settings.get("protocol", {}).get("edge_quorum", 0.0)
         needed |= _find_lacking(edges, offline, share_of(len(edges), edge_quorum))
 
     return tuple(sorted(needed))
