@@ -19,6 +19,7 @@ import json
 import re
 import secrets
 import sqlite3
+import time
 import tomllib
 
 import hansa as hs
@@ -30,7 +31,7 @@ from hansa.device.backoff import Backoff
 from hansa.device.policy import Policy
 from hansa.device.sdk import Device
 from hansa.fleet.gateway.tokens import issue_token
-from hansa.fleet.intake.folder import DATABASE, FOLDER
+from hansa.fleet.intake.folder import DATABASE, FOLDER, LEASE_SECONDS
 from hansa.fleet.protocols.messages import MaskedSum
 from tests.deployment.faults.process_cluster import free_port
 from tests.generated.protocols.cluster import PATIENCE, ROOT, Cluster, Machine, until
@@ -187,6 +188,7 @@ class FleetFederation(Cluster):
         for job in self.connect().jobs():
             if job.view.status not in TERMINAL:
                 job.stop()
+                time.sleep(LEASE_SECONDS + 1)  # a gateway hands out the open round's task until its lease ends
 
     def fetch(self, run):
         """Run ``hansa fetch``, and return the new folder."""
