@@ -77,8 +77,12 @@ def test_resumes_to_same_model_across_a_second_interruption(stored, release, nam
 
 @pytest.mark.slow
 def test_client_in_a_secure_sum_below_todays_threshold_is_dropped(stored):
-    run = simulate("0.2.0", "small-roster", stored / "small-roster-cut", resume=True).raise_if_failed()
+    run = simulate("0.2.0", "small-roster", stored / "small-roster-cut", resume=True)
     assert [record.round for record in run.history] == [*range(7)]
+
+    # So many messages are lost that every round misses its quorum.
+    assert run.status == "failed"
+    assert "no round had enough updates" in str(run.error)
 
 
 @pytest.mark.parametrize(("release", "name"), [("0.1.0", "fedbuff"), ("0.2.0", "secure")])
