@@ -113,5 +113,9 @@ def test_checkpoints_of_all_versions_survive(classes, release, name, tmp_path, m
     old_runs.simulate(release, name, tmp_path / "today", trackers=[old_runs.Interrupt(3)])
     add_setting(classes, monkeypatch)
     assert "later=0.5" in repr(old_runs.FAULTS)
-    for folder in ("today", f"{name}-cut"):
-        assert old_runs.simulate(release, name, tmp_path / folder, resume=True).status == "completed"
+    assert old_runs.simulate(release, name, tmp_path / f"{name}-cut", resume=True).status == "completed"
+
+    # Under these faults, every round of today's secure run misses its quorum, so it fails after the last one.
+    resumed = old_runs.simulate(release, name, tmp_path / "today", resume=True)
+    assert [record.round for record in resumed.history] == [*range(7)]
+    assert "no round had enough updates" in resumed.cause if name == "secure" else resumed.status == "completed"

@@ -815,8 +815,9 @@ class Offers:
         if note := self._notes.pop(offer.run, ""):
             sentence = f"{sentence} ({note})" if sentence else note
 
+        answer_class = packets.TracingAnswer if traces else Answer
         self._egress.send_to_hub(
-            Answer(
+            answer_class(
                 run=offer.run,
                 attempt=offer.attempt,
                 verdict=verdict,
@@ -826,7 +827,6 @@ class Offers:
                 data_version=self._disclose_version(offer.run) if verdict == "accepted" else "",
                 schema=schema,
                 holds_result=holds_result,
-                traces=traces or UNSET,
                 detail=packets.detail(reason) if isinstance(reason, Code) else b"",
             )
         )

@@ -70,6 +70,7 @@ from hansa.deployment.wire.packets import (
     Start,
     StartOfCurrentRun,
     StartWithSchema,
+    TracingAnswer,
     sentence,
 )
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
@@ -371,7 +372,8 @@ class Joining:
 
         if answer.verdict == "accepted":
             self._table.set_answer(record.run, node, "accepted", "", address, answer.shape)
-            report = ReportedData(answer.data_version, answer.schema, answer.holds_result, traces=bool(answer.traces))
+            traces = isinstance(answer, TracingAnswer)
+            report = ReportedData(answer.data_version, answer.schema, answer.holds_result, traces=traces)
             self._run_events.data_versions.keep_report(record.run, node, report)
         else:
             self._table.set_answer(

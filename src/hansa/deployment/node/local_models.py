@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
-from msgspec import UNSET
 
 from hansa import plan as plans
 from hansa.artifacts import model_file, part_file, personal_models, prediction, result_table
@@ -84,7 +83,9 @@ def tables(home: Path, run: str) -> dict[str, Message]:
 
 def _query_node(home: Path, run: str) -> owner_messages.KeptList:
     """Ask the running node what it stores of a run: the accepted plan, the results and its party's state."""
-    return owner_socket.ask(home, owner_messages.ShowKept(run), owner_messages.KeptList)
+    return owner_socket.ask(
+        home, owner_messages.ShowKept(run), owner_messages.KeptList, subclasses=(owner_messages.UnfinishedKeptList,)
+    )
 
 
 def _results(home: Path, run: str, stored: owner_messages.KeptList) -> Iterator[tuple[str, Result]]:
@@ -165,10 +166,11 @@ def write_personal(home: Path, run: str, folder: Path) -> Path | None:
 
 def write_unfinished(home: Path, run: str, folder: Path) -> list[Path]:
     """Add the last model of this node's server or peer to a fetched run. Raises the same errors as :func:`models`."""
-    checkpoint = _query_node(home, run).unfinished
-    if checkpoint is UNSET:
+    stored = _query_node(home, run)
+    if not isinstance(stored, owner_messages.UnfinishedKeptList):
         return []
 
+    checkpoint = stored.unfinished
     spool = Spool(home / "spool")
     require_intact(Stored(run, "checkpoint", checkpoint.party, checkpoint.body, digest="").check_file(spool))
     return write_checkpoint_models(folder, checkpoint.body, spool)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from hansa.core.message import Message
@@ -46,6 +46,7 @@ from hansa.deployment.node.owner_messages import (
     ShowDataWarnings,
     ShowKept,
     Spent,
+    UnfinishedKeptList,
     Waiting,
 )
 from hansa.deployment.node.refusals.messages import AcceptChange, ListRefused
@@ -198,7 +199,7 @@ def _list_local_results(node: Node, run: str) -> KeptList:
         _, body = saved
         state = Kept(node.name, body)
 
-    unfinished: Kept | UnsetType = UNSET
+    unfinished: Kept | None = None
     model_holders = {
         party for name, parties in start_message.roles.items() if described.roles[name].saves_model for party in parties
     }
@@ -207,9 +208,8 @@ def _list_local_results(node: Node, run: str) -> KeptList:
             require_intact(stored.check_row(node.database.engine.name))
             unfinished = Kept(stored.name, stored.body)
 
-    return KeptList(
+    local_results = KeptList(
         results=results,
-        unfinished=unfinished,
         state=state,
         party=node.name,
         role=role,
@@ -217,6 +217,9 @@ def _list_local_results(node: Node, run: str) -> KeptList:
         code=importable(node.settings.policy),
         data=node.active_runs.serialize_binding(node.runs.offer(run), described.codebook),
     )
+    if unfinished is None:
+        return local_results
+    return UnfinishedKeptList(**asdict(local_results), unfinished=unfinished)
 
 
 def _list_offers(node: Node, request: ListAsked) -> PendingList | AskedList:

@@ -168,7 +168,6 @@ class KeptList(Message, frozen=True):
         plan: the plan that this node accepted, as TOML.
         code: the objects that the plan may import here, as for :func:`hansa.config.registry.importing_only`.
         data: the party's data binding; empty if ``node.toml`` has none.
-        unfinished: the last checkpoint of a local server or peer that has not returned its model.
     """
 
     tag = "hansa.control.kept-list/3"
@@ -181,7 +180,19 @@ class KeptList(Message, frozen=True):
     plan: str = ""
     code: tuple[str, ...] = ()
     data: dict[str, Any] = {}
-    unfinished: Kept | msgspec.UnsetType = msgspec.UNSET
+
+
+class UnfinishedKeptList(KeptList, frozen=True, kw_only=True):
+    """The same for a run in which a local server or peer has not returned its model.
+
+    Args:
+        unfinished: that party's last checkpoint.
+    """
+
+    tag = "hansa.control.unfinished-kept-list/1"
+    discloses = KeptList.discloses
+
+    unfinished: Kept
 
 
 class AskProgram(Message, frozen=True):

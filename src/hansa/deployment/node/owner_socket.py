@@ -149,8 +149,8 @@ def _require_owner(peer: socket.socket) -> None:
             raise NotAuthorized(f"UID {user} is not this node's owner (UID {os.geteuid()})")
 
 
-def ask(home: Path, request: Message, answer: type[M]) -> M:
-    """Send one request to the node running in ``home``, and return its response.
+def ask(home: Path, request: Message, answer: type[M], *, subclasses: tuple[type[M], ...] = ()) -> M:
+    """Send one request to the node running in ``home``, and return its ``answer`` or one of the ``subclasses``.
 
     Raises:
         Unreachable: no node is running there.
@@ -169,7 +169,7 @@ def ask(home: Path, request: Message, answer: type[M]) -> M:
             (length,) = _LENGTH.unpack(_recv_exactly(link, _LENGTH.size))
             if length > MAX_FRAME_BYTES:
                 raise MessageError(f"response too large: {length} bytes, limit {MAX_FRAME_BYTES}")
-            response = decode(_recv_exactly(link, length), (answer, Problem), MAX_FRAME_BYTES)
+            response = decode(_recv_exactly(link, length), (answer, *subclasses, Problem), MAX_FRAME_BYTES)
     except (MalformedMessage, UnknownMessage) as error:
         raise _version_mismatch(home, str(error)) from None
     except (FileNotFoundError, ConnectionRefusedError):

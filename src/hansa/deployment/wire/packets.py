@@ -387,7 +387,6 @@ class Answer(AnswerV1, frozen=True):
         data_version: with an acceptance, the keyed fingerprint of the node's data and its owner's label for it.
         schema: with an acceptance, the table's columns, levels and classes, as far as the node's owner shares them.
         holds_result: with an acceptance, whether the hub must hold the run's result until this node releases it.
-        traces: with an acceptance, whether the node asks for :class:`RoundEnded`; from protocol 5 on.
     """
 
     tag = "hansa.control.answer/2"
@@ -400,12 +399,18 @@ class Answer(AnswerV1, frozen=True):
     data_version: VersionText = ""
     schema: RunSchema | None = None
     holds_result: bool = False
-    traces: bool | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def code(self) -> Code | None:
         """Why the node waits or refuses; None if the reason has no code, or an unknown one."""
         return decode_code(self.detail, ANSWER_CODES)
+
+
+class TracingAnswer(Answer, frozen=True):
+    """The acceptance of a node that exports traces, and so asks for :class:`RoundEnded`; from protocol 5 on."""
+
+    tag = "hansa.control.tracing-answer/1"
+    discloses = f"{Answer.discloses}; that the node exports traces"
 
 
 class Start(Message, frozen=True):
@@ -782,6 +787,7 @@ class SchemeRequirements(QuorumRequirements, frozen=True):
 TO_HUB: Final[tuple[type[Message], ...]] = (
     AnswerV1,
     Answer,
+    TracingAnswer,
     Report,
     TroubleV1,
     Trouble,
