@@ -114,7 +114,11 @@ def check(environment: Environment, source: str) -> None:
     environment.hansa("simulate", status=2)  # a usage error: some pairs of Typer and Click crash on it
     count = environment.run(environment.bin / "python", "-c", EVERY_HELP).stdout.splitlines()[-1]
     print(f"  --help of {count} commands")
-    suggested = environment.hansa("demo", status=2).stderr.partition("needs the 'site' extra: ")[2].strip()
+
+    error = environment.hansa("demo", status=2).stderr
+    _, _, suggested = error.strip().partition("needs the 'site' extra, which this machine lacks: ")
+    if not suggested:
+        sys.exit(f"hansa demo suggested no command that installs the extra: {error}")
     print(f"  {suggested}")
     environment.run("sh", "-c", suggested)
     environment.train("demo")
