@@ -26,8 +26,8 @@ from hansa.errors import DataError
 T = TypeVar("T", bound=type)
 
 FLEET_SCALING_REMEDY: Final = (
-    "set scales that travel with the model: a mean and a std for each column in the codebook, or the data option"
-    ' standardize = "global", which a simulation allows only without DP'
+    "set scales that are stored with the model: a mean and a std for each column in the codebook, or the data"
+    ' option standardize = "global", which a simulation allows only without DP'
 )
 """What a fleet does about raw features. Its devices cannot agree on scales, and each has too few rows for its own."""
 

@@ -62,8 +62,10 @@ def is_state_outdated(record: Record, node: str, reported: str) -> bool:
     if plan.row_dependence != "state" or not record.round or plan.statement is None:
         return False
 
+    recorded_versions = list_data_versions(plan.statement.fingerprints).get(node)
+    if recorded_versions is None:
+        return False
+
     # Under DP, a version that was announced in mid-run has a suffix that an acceptance lacks.
-    known = list_data_versions(plan.statement.fingerprints).get(node)
-    return known is not None and not any(
-        version.startswith(printable(reported, MAX_VERSION_CHARS)) for version in known
-    )
+    prefix = printable(reported, MAX_VERSION_CHARS)
+    return not any(version.startswith(prefix) for version in recorded_versions)

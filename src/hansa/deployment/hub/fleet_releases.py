@@ -222,7 +222,7 @@ class FleetReleases:
         blobs = tuple(digest for digest, _ in summary.blobs)
         stored = self._models.list_rounds(run)
 
-        # A resumed run may repeat a round with another model, which must not take the place of a release.
+        # A resumed run may repeat a round with another model, which must not replace a released one.
         for model in stored:
             if model.round == summary.round and (model.sequence or model.blobs == blobs):
                 return model

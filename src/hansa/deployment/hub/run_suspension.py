@@ -2,7 +2,7 @@
 
 A run is suspended only if another one needs its slots, since its workers must then load their data again. It gets all
 its slots back at once, so it never holds some while it waits for others. The hub does not know the nodes' limits, but a
-node that held n runs has room for n. Once its nodes are back, a suspended run goes before the queued ones.
+node that held n runs has n slots. Once its nodes are back, a suspended run goes before the queued ones.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Suspension:
         return occupying
 
     def wake_ready_runs(self) -> None:
-        """Continue each suspended run whose nodes are back and have room for it."""
+        """Continue each suspended run whose nodes are back and have a free slot for it."""
         for record in self._list_ready():
             if not self._find_blockers(record):
                 self.pauses.wake(record.run)
@@ -102,7 +102,7 @@ class Suspension:
         return {node: sum(node in nodes for nodes in held_nodes) for node in find_held(table.seats(record.run))}
 
     def _find_blockers(self, suspended: Record) -> set[str]:
-        """Return the runs that occupy the machines which have no room for a suspended run."""
+        """Return the runs that occupy the machines which have no free slot for a suspended run."""
         competitors = select_competitors(suspended, self.list_occupying())
         machines = {record.run: self._list_machines(record) for record in competitors}
         capacities = self.pauses.get(suspended.run).capacities | {HUB: self.hub_slots}

@@ -43,9 +43,10 @@ def describe_devices(protocol: FleetProtocol) -> str:
 def describe_time_limit(protocol: FleetProtocol) -> str:
     """Return how many daily users finish a run before the default time limit ends it."""
     needed = math.ceil(protocol.most_rounds * protocol.min_reports / MAX_RUN_DAYS)
+    reports = "one report" if needed == 1 else f"{needed:,} reports"
     return (
         f"by default, the hub and the helper end a run after {MAX_RUN_DAYS} days ([limits] max_run_time); to finish by"
-        f" then, this plan needs at least {needed:,} reports a day"
+        f" then, this plan needs at least {reports} a day"
     )
 
 

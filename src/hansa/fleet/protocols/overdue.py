@@ -1,4 +1,4 @@
-"""The sentence that tells a run's owner why a round lacks reports."""
+"""The message that explains to the submitter why a round lacks reports."""
 
 from __future__ import annotations
 

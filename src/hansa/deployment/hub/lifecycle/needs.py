@@ -71,7 +71,7 @@ def _count_required(plan: Described, clients: Sequence[str]) -> int:
     if terms.sampling == "all" and terms.cohort == 1 and has_server and safeguards is not None:
         return share_of(len(clients), safeguards.quorum)
 
-    # A held-out site cannot stand in for one that trains.
+    # A held-out site does not count towards the sites that must train.
     return required + (terms.held_out or 0)
 
 
