@@ -40,8 +40,13 @@ def measure(size: Size) -> Figures:
         "host": hs.data.arrays(host_x[ids], None, ids=ids),
     }
     new = slice(len(ids), None)
-    for noise in (0.0, 0.25, 0.5)[: size.of(3, 1)]:
-        plan = hs.Plan(SecureBoost(trees=trees, bin_noise=noise))
+    plans = {
+        "": hs.Plan(SecureBoost(trees=trees)),
+        "/bin_noise-0.25": hs.Plan(SecureBoost(trees=trees, bin_noise=0.25)),
+        "/bin_noise-0.5": hs.Plan(SecureBoost(trees=trees, bin_noise=0.5)),
+        "/edition": hs.Plan(SecureBoost(), defaults="0.6"),
+    }
+    for suffix, plan in list(plans.items())[: size.of(len(plans), 1)]:
         run = hs.simulate(plan, data, record=("guest", "host")).raise_if_failed()
         guest = run.results["guest"]
         host = run.results["host"]
@@ -52,7 +57,7 @@ def measure(size: Size) -> Figures:
         guess = float(np.mean([np.bincount(column).max() for column in true])) / len(rows)
         auc = roc_auc(bank.y[new], guest.predict([guest.own.sides(bank.x[new]), host.sides(host_x[new])]))
         guest_auc = roc_auc(bank.y[new], trees.train(bank.x[rows], bank.y[rows]).predict(bank.x[new]))
-        name = "quality/secureboost_bins" + (f"/bin_noise-{noise:g}" if noise else "")
+        name = f"quality/secureboost_bins{suffix}"
         figures.append(Figure(name, auc, "AUC", "guest's features only", guest_auc))
         figures.append(Figure(f"{name}/recovered", float((estimate == true).mean()), "of 1", "fullest bin", guess))
 

@@ -29,6 +29,7 @@ from hansa.learners import MLP
 from hansa.learners.metrics import roc_auc, values
 from hansa.vertical import JointPrediction, NetworkPart, Predictions, SplitLearning
 from hansa.vertical.engine.aligned_rows import count_train_rows
+from hansa.vertical.split_learning.batches import count_fitted_rows
 
 EPOCHS = 5
 BATCH = 256
@@ -66,7 +67,27 @@ def measure(size: Size) -> Figures:
         figures.append(Figure(f"quality/split_learning{suffix}", auc, "AUC", "guest's features only", guest_auc))
         figures.append(Figure(f"quality/split_learning{suffix}/leak", leak, "AUC", "chance", 0.5))
 
+    if not size.quick:
+        auc, leak = attack_edition(data)
+        figures.append(Figure("quality/split_learning/edition", auc, "AUC", "guest's features only", guest_auc))
+        figures.append(Figure("quality/split_learning/edition/leak", leak, "AUC", "chance", 0.5))
+
     return figures
+
+
+def attack_edition(data: Mapping[str, Any]) -> tuple[float, float]:
+    """Train with the defaults of a new plan, and return the test AUC and the strongest label attack's AUC."""
+    plan = hs.Plan(SplitLearning(), defaults="0.6")
+    run = hs.simulate(plan, data, record=("host",)).raise_if_failed()
+    guest = run.results["guest"]
+    host = run.results["host"]
+    assert isinstance(guest, NetworkPart) and isinstance(host, NetworkPart) and isinstance(plan.protocol, SplitLearning)
+
+    n_fitted = count_fitted_rows(plan.protocol, guest.alignment)  # validation rows get no gradients
+    labels = data["guest"].y[guest.alignment.rows.array[:n_fitted]]
+    attacks = audit.attack_gradients(run.view("host"), host, labels)
+
+    return run.metrics["test_roc_auc"], max(attack.score for attack in attacks)
 
 
 def train_and_attack(data: Mapping[str, Any], epochs: int, **settings: Any) -> tuple[float, float, float]:
