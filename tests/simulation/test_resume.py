@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import time
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -122,6 +123,9 @@ def test_checkpoint_holds_model_larger_than_frame_body_limit(
 ) -> None:
     monkeypatch.setattr("hansa.core.message.MAX_BODY", 10_000)
     case = next(case for case in CASES if case.name == name)
+    if "deadline" in case.settings:
+        # A slow device, which may be the server, needs a minute to send this model. Otherwise, no round would count.
+        case = replace(case, settings={**case.settings, "deadline": 300.0})
     wide = hs.learners.MLP(hidden=(2000,), optimizer=hs.SGD(0.3), batch_size=5)
     uninterrupted = hs.simulate(case.plan(wide), federation(), seed=3, **case.changes).raise_if_failed()
     assert uninterrupted.params is not None and uninterrupted.params.flat.nbytes > 50_000
