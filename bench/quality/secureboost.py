@@ -33,21 +33,29 @@ def measure(size: Size) -> Figures:
         Unavailable: the data or scikit-learn are not there.
     """
     data = read_tables(max_rows=2000 if size.quick else None)
+    trees = GradientBoosting(size.of(TREES.rounds, 2), TREES.learning_rate, TREES.depth, max_bins=TREES.bins)
+
+    # A toy key suffices: the key length does not affect the trees.
+    plans = {
+        name: hs.Plan(SecureBoost(trees=trees, label_epsilon=epsilon, security_level="toy"))
+        for name, epsilon in DEFENCES.items()
+    }
+    plans["/edition"] = hs.Plan(SecureBoost(security_level="toy"), defaults="0.6")
+
     figures = Figures()
-    for name, epsilon in list(DEFENCES.items())[: size.of(len(DEFENCES), 1)]:
-        auc, guest_auc, leak, host_auc = train_and_attack(data, size.of(TREES.rounds, 2), epsilon)
+    for name, plan in list(plans.items())[: size.of(len(plans), 1)]:
+        auc, guest_auc, leak, host_auc = train_and_attack(data, plan)
         figures.append(Figure(f"quality/secureboost{name}", auc, "AUC", "guest's features only", guest_auc))
         figures.append(Figure(f"quality/secureboost{name}/leak", leak, "AUC", "host's features only", host_auc))
 
     return figures
 
 
-def train_and_attack(data: Mapping[str, Any], rounds: int, epsilon: float | None) -> tuple[float, float, float, float]:
+def train_and_attack(data: Mapping[str, Any], plan: hs.Plan) -> tuple[float, float, float, float]:
     """Train, and return the AUC of the model, of the guest alone, of the host's attack, and of the attack's baseline."""
-    learner = hs.learners.GradientBoosting(rounds, TREES.learning_rate, TREES.depth, max_bins=TREES.bins)
+    assert isinstance(plan.protocol, SecureBoost)
+    learner = plan.protocol.trees
 
-    # A toy key suffices: the key length does not affect the trees.
-    plan = hs.Plan(SecureBoost(trees=learner, label_epsilon=epsilon, security_level="toy"))
     run = hs.simulate(plan, data, record=("host",)).raise_if_failed()
     part = run.results["guest"]
     assert isinstance(part, GuestTrees)
