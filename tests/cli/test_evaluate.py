@@ -80,7 +80,7 @@ def score_predictions(file, labels, is_counted):
     scores = pd.DataFrame(json.loads(hansa("predict", "run", file, "--probabilities", "--json")))[is_counted]
     labels = labels[is_counted]
     aucs = [roc_auc_score(labels == label, scores[f"probability_{label}"]) for label in labels.unique()]
-    return pytest.approx(np.mean(aucs), abs=2e-3)
+    return pytest.approx(np.mean(aucs), abs=1e-4)
 
 
 @pytest.fixture(autouse=True)

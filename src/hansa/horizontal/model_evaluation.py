@@ -246,7 +246,7 @@ def score_rows(learner: Learner, params: Params, train: Examples, test: Examples
         ConfigError: the model gives no scores for such rows.
     """
     # A person's rows are all on one side of most splits, but not of one by time, so both sides are scored as one.
-    totals = score_model(learner, params, test if is_held_out and len(test) else _join(train, test))
+    totals = score_model(learner, params, test if is_held_out and len(test) else join_examples(train, test))
     if totals is None:
         raise ConfigError(
             "the model gives no finite score for one class or number per row of these data; for survival times or"
@@ -257,7 +257,9 @@ def score_rows(learner: Learner, params: Params, train: Examples, test: Examples
     return ScoreTotals.zeros(totals.layout) if is_held_out and not len(test) else totals
 
 
-def _join(train: Examples, test: Examples) -> Examples:
+def join_examples(train: Examples, test: Examples) -> Examples:
+    """Return a site's training rows, followed by its test rows."""
+
     def join(first: Array | None, second: Array | None) -> Array | None:
         return None if first is None or second is None else np.concatenate([first, second])
 
