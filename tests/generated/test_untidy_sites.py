@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import random
+import shutil
 import warnings
 from dataclasses import dataclass
 from pathlib import Path
@@ -140,6 +141,14 @@ def test_nodes_train_the_simulated_model_and_the_submitter_can_use_it(tmp_path: 
     for site in SITES:
         write_export(tmp_path / "sites" / f"{site}.csv", habits[site], rng)
     options = draw_options(rng)
+
+    # A constant that no other site has would name its site, so the nodes refuse until the column is dropped.
+    wards = [ward for each in habits.values() for ward in each.wards]
+    if any(len(each.wards) == 1 and wards.count(each.wards[0]) == 1 for each in habits.values()):
+        shutil.copytree(tmp_path / "sites", tmp_path / "refused" / "sites")
+        with pytest.raises(AssertionError, match=r"(?i)'ward' would name the site"):
+            train_at_nodes(tmp_path / "refused", options)
+        options["drop"] = "note,ward"
 
     simulate(tmp_path, options)
     simulated = hs.read_run(tmp_path / "simulated")
