@@ -63,8 +63,8 @@ def test_simulation_matches_scikit_learn(tmp_path: Path, classes: int) -> None:
     for result in (central, pooled):  # the central test set is the union of the parties'
         check(result, plan.learner, run.params, data.central_test)
     assert run.metrics["party_pooled_roc_auc"] == pytest.approx(np.mean([curve.auc for curve in pooled.curves]))
-    page = report(tmp_path)
-    assert "Confusion matrix" in page and f"AUC {central.curves[0].auc:.4f}" in page and "There is no ROC" not in page
+    page = report(tmp_path)  # of two results on the same rows, it shows the sites'
+    assert "Confusion matrix" in page and f"AUC {pooled.curves[0].auc:.4f}" in page and "There is no ROC" not in page
 
     weighted = Examples(data.central_test.x, data.central_test.y, weights=np.arange(len(data.central_test)) % 3 + 0.5)
     measured = measure_central(plan.learner, run.params, weighted)

@@ -60,24 +60,25 @@ def measure_central(learner: Any, params: Params, test: Examples) -> Classificat
         return Classification("central", obstacle="only the learner's own code reads the central test set")
 
     # Reading a run's status needs neither.
-    from hansa.learners.evaluation.assessing import assess
-    from hansa.learners.evaluation.model_scores import score_model
+    from hansa.learners.evaluation.assessing import assess_scores
+    from hansa.learners.evaluation.model_scores import predict_scores
 
-    totals = None
+    scored = None
     obstacle = f"{type(learner).__name__} does not expose the model's class scores"
     if isinstance(learner, SupportsPredict) and isinstance(learner, SupportsOutputScale):
         try:
-            totals = score_model(learner, params, test)
+            scored = predict_scores(learner, params, test)
             obstacle = "the model's outputs are not finite, or do not fit the classes"
         except Exception as error:
             # A user's model may raise anything, and the trained model must not be lost for a plot.
             obstacle = f"predicting the central test set raised {type(error).__name__}"
 
-    if totals is None:
+    if scored is None:
         has_classes = test.labelled and test.y.ndim == 1 and test.y.dtype.kind in "iub"
         return Classification("central", obstacle=obstacle) if has_classes else None
 
-    assessment = assess(totals, "central")
+    layout, scores = scored
+    assessment = assess_scores(layout, test, scores, "central")
     return replace(_to_classification(assessment) or Classification("central"), assessment=assessment)
 
 

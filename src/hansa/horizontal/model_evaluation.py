@@ -54,8 +54,8 @@ from hansa.errors import ConfigError, PlanError, QuorumNotReached, RunError, joi
 from hansa.horizontal.engine.packed_totals import Packing, choose_packing
 from hansa.learners.evaluation import pooled_totals
 from hansa.learners.evaluation.metric_checks import NO_METRICS
-from hansa.learners.evaluation.model_scores import score_model
-from hansa.learners.evaluation.score_totals import ScoreTotals
+from hansa.learners.evaluation.model_scores import predict_scores
+from hansa.learners.evaluation.score_totals import ScoreLayout, ScoreTotals, sum_scores
 from hansa.learners.evaluation.site_totals import SiteTotals, add_offer, add_open_totals, match_weights
 
 THREAT_MODEL: Final = ThreatModel(
@@ -239,27 +239,40 @@ def digest_weights(params: Params) -> str:
     return digest.hexdigest()
 
 
-def score_rows(learner: Learner, params: Params, train: Examples, test: Examples, is_held_out: bool) -> ScoreTotals:
-    """Return a model's totals on a site's test rows, and unless ``is_held_out`` also on its training rows.
+def predict_rows(
+    learner: Learner, params: Params, train: Examples, test: Examples, is_held_out: bool
+) -> tuple[ScoreLayout, Examples, Array]:
+    """Return a model's layout, the rows that it scores, and their scores.
+
+    These are the test rows if ``is_held_out`` and the site has any, and otherwise all its rows.
 
     Raises:
         ConfigError: the model gives no scores for such rows.
     """
     # A person's rows are all on one side of most splits, but not of one by time, so both sides are scored as one.
-    totals = score_model(learner, params, test if is_held_out and len(test) else join_examples(train, test))
-    if totals is None:
+    examples = test if is_held_out and len(test) else _join(train, test)
+    scored = predict_scores(learner, params, examples)
+    if scored is None:
         raise ConfigError(
             "the model gives no finite score for one class or number per row of these data; for survival times or"
             " several labels, score its predictions yourself"
         )
 
+    layout, scores = scored
+    return layout, examples, scores
+
+
+def score_rows(learner: Learner, params: Params, train: Examples, test: Examples, is_held_out: bool) -> ScoreTotals:
+    """Return a model's totals on a site's test rows, and unless ``is_held_out`` also on its training rows."""
+    layout, examples, scores = predict_rows(learner, params, train, test, is_held_out)
+
     # A site without test rows has scored the others only to learn the layout.
-    return ScoreTotals.zeros(totals.layout) if is_held_out and not len(test) else totals
+    if is_held_out and not len(test):
+        return ScoreTotals.zeros(layout)
+    return sum_scores(layout, examples.y, scores, examples.weights, examples.persons)
 
 
-def join_examples(train: Examples, test: Examples) -> Examples:
-    """Return a site's training rows, followed by its test rows."""
-
+def _join(train: Examples, test: Examples) -> Examples:
     def join(first: Array | None, second: Array | None) -> Array | None:
         return None if first is None or second is None else np.concatenate([first, second])
 

@@ -14,9 +14,10 @@ from hansa.core.assessment import Assessment
 from hansa.core.examples import Examples
 from hansa.core.rng import Key
 from hansa.core.tensor import softmax
-from hansa.learners.evaluation.assessing import assess
+from hansa.learners.evaluation.assessing import assess, assess_scores
 from hansa.learners.evaluation.coarse_totals import coarsen
 from hansa.learners.evaluation.model_scores import score_model
+from hansa.learners.evaluation.paired import compare_pairs, pair_scores
 from hansa.learners.evaluation.score_totals import make_layout, sum_scores
 
 
@@ -84,6 +85,57 @@ def test_the_headline_is_that_of_the_pooled_rows(name, min_rows):
     assert result.rows == len(target)
     assert result.beats_constant
     assert msgspec.json.decode(msgspec.json.encode(result), type=Assessment) == result
+
+
+def crowd(scores):
+    """Return scores in the same order, which all share one bin of the sites' grid."""
+    return 0.3 + 1e-6 * scores
+
+
+@pytest.mark.parametrize("min_rows", [0, 5])
+@pytest.mark.parametrize("decimals", [1, 8], ids=["ties", "distinct"])
+@pytest.mark.parametrize("name", [name for name in STUDIES if STUDIES[name]["classes"]])
+def test_one_machine_ranks_close_scores_exactly(name, decimals, min_rows):
+    classes = STUDIES[name]["classes"]
+    target, scores, weights, persons = draw_study(np.random.default_rng(1), **STUDIES[name])
+    scores = crowd(scores.round(decimals))
+    if weights is not None:
+        weights[::7] = 0
+    layout = make_layout(classes, is_weighted=weights is not None)
+    examples = Examples(scores, target, weights=weights, persons=persons)
+
+    result = assess_scores(layout, examples, scores, "file", min_rows=min_rows)
+
+    expected = {"roc_auc": [], "average_precision": [], "ks": []}
+    for label in [1] if classes == 2 else range(classes):
+        task = (target == label, scores[:, label])
+        fpr, tpr, _ = metrics.roc_curve(*task, sample_weight=examples.weights)
+        expected["roc_auc"].append(metrics.auc(fpr, tpr))
+        expected["average_precision"].append(metrics.average_precision_score(*task, sample_weight=examples.weights))
+        expected["ks"].append(np.abs(tpr - fpr).max())
+
+    for metric, by_task in expected.items():
+        assert result.metrics[metric] == pytest.approx(np.mean(by_task), abs=1e-9)
+    assert result.interval[0] < result.metrics["roc_auc"] < result.interval[1]
+
+    # A released curve keeps to the grid's cuts, of which these scores have none.
+    assert [curve.auc for curve in result.curves] == pytest.approx([] if min_rows else expected["roc_auc"])
+
+
+def test_a_comparison_depends_only_on_the_order_of_the_scores():
+    rng = np.random.default_rng(3)
+    target, scores, _, _ = draw_study(rng, 600, 2)
+    worse = softmax(np.log(scores) + 2 * rng.normal(size=scores.shape))
+    examples = Examples(scores, target)
+
+    spread = compare_pairs([pair_scores(make_layout(2), scores, worse, examples)], "site")
+    crowded = compare_pairs([pair_scores(make_layout(2), crowd(scores), crowd(worse), examples)], "site")
+
+    gain = score_with_sklearn(2, target, scores, None) - score_with_sklearn(2, target, worse, None)
+    assert crowded.gain == pytest.approx(gain)
+    assert crowded.verdict == "better"
+    assert crowded.interval == pytest.approx(spread.interval)
+    assert crowded.federated.interval == pytest.approx(spread.federated.interval)
 
 
 @pytest.mark.parametrize("name", ["two classes", "rare", "weights"])

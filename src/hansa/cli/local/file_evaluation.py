@@ -13,7 +13,7 @@ from msgspec import structs
 from hansa.config.file_patterns import match_paths, match_tables
 from hansa.config.source_strings import split_source
 from hansa.core.assessment import Assessment
-from hansa.core.examples import Examples, RowProblems
+from hansa.core.examples import RowProblems
 from hansa.core.table.spelling import fold
 from hansa.data.raw import Address
 from hansa.data.readers import inference_rows
@@ -26,10 +26,8 @@ from hansa.data.site.reading import make_context
 from hansa.data.site.request import DataRequest
 from hansa.data.train_test_split import get_split_column
 from hansa.errors import ConfigError, DataError
-from hansa.horizontal.model_evaluation import Rows, describe_problems, join_examples, score_rows
-from hansa.learners.evaluation.assessing import assess
-from hansa.learners.evaluation.model_scores import predict_scores
-from hansa.learners.metrics import bind_weights, roc_auc
+from hansa.horizontal.model_evaluation import Rows, describe_problems, predict_rows
+from hansa.learners.evaluation.assessing import assess_scores
 from hansa.plan import Plan
 from hansa.plan.preparation import get_stated_options
 from hansa.remote.evaluation_plan import FinishedModel, make_plan
@@ -54,15 +52,12 @@ def evaluate_file(model: FinishedModel, file: Path, *, rows: Rows = "auto", targ
         site = _prepare_table(plan, file, recipe, is_held_out)
 
     shard = site.get_shard(site.examples)
-    totals = score_rows(model.artifact.learner, model.artifact.params, shard.train, shard.test, is_held_out)
-    if not totals.rows:
+    learner = model.artifact.learner
+    layout, examples, scores = predict_rows(learner, model.artifact.params, shard.train, shard.test, is_held_out)
+    if (is_held_out and not len(shard.test)) or not len(examples.drop_zero_weights()):
         raise DataError(f"the plan's split holds out no row of {file}; use --rows all")
 
-    assessment = assess(totals, "file")
-    if "roc_auc" in assessment.metrics:
-        examples = shard.test if is_held_out else join_examples(shard.train, shard.test)
-        assessment = _use_exact_auc(assessment, model, examples)
-
+    assessment = assess_scores(layout, examples, scores, "file")
     caveats = [
         _describe_overlap(model, file, is_held_out),
         *describe_problems(shard.row_problems or RowProblems()),
@@ -73,26 +68,6 @@ def evaluate_file(model: FinishedModel, file: Path, *, rows: Rows = "auto", targ
     if model.training is None:
         caveats.append("a model file records no study cohort, so none was applied")
     return structs.replace(assessment, is_held_out=is_held_out, caveats=caveats)
-
-
-def _use_exact_auc(assessment: Assessment, model: FinishedModel, examples: Examples) -> Assessment:
-    """Return the assessment with the AUC of the scores themselves.
-
-    In the histograms, close scores count as ties, which matters where a few trees give many rows nearly the same score.
-    The curves and the interval still rest on the histograms, so the interval is extended if it misses the exact value.
-    """
-    scored = predict_scores(model.artifact.learner, model.artifact.params, examples)
-    assert scored is not None, "the assessment comes from the same scores"
-    _, scores = scored
-    metric = bind_weights({"roc_auc": roc_auc}, examples.weights)["roc_auc"]
-    auc = metric(examples.y.astype(int).ravel(), scores)
-
-    interval = assessment.interval
-    if interval is not None:
-        low, high = interval
-        interval = (min(low, auc), max(high, auc))
-
-    return structs.replace(assessment, metrics={**assessment.metrics, "roc_auc": auc}, interval=interval)
 
 
 def _prepare_table(plan: Plan, file: Path, recipe: Mapping[str, Any], is_held_out: bool) -> PreparedSite:

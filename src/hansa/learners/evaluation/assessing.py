@@ -13,6 +13,7 @@ make the steps of a table larger, and never change the rows that a metric descri
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import Final
 
 import numpy as np
@@ -20,8 +21,10 @@ from msgspec.structs import replace
 
 from hansa.core.assessment import Assessment, Source
 from hansa.core.disclosure.suppression import add_complementary_cells, add_empty_cells, find_small_cells
+from hansa.core.examples import Examples
 from hansa.core.tensor import Array
 from hansa.learners.evaluation import score_tables
+from hansa.learners.evaluation.exact_ranks import count_ranks
 from hansa.learners.evaluation.intervals import (
     AUC_SUMS,
     R2_SUMS,
@@ -30,7 +33,7 @@ from hansa.learners.evaluation.intervals import (
     compute_r2_interval,
 )
 from hansa.learners.evaluation.score_grid import list_tasks
-from hansa.learners.evaluation.score_totals import ScoreTotals
+from hansa.learners.evaluation.score_totals import ScoreLayout, ScoreTotals, sum_scores
 from hansa.learners.metrics import r2, rmse
 
 _MAX_TIED_SHARE: Final = 0.25
@@ -39,8 +42,19 @@ _MIN_RELATIVE_SPREAD: Final = 1e-9
 """With a smaller ratio of a target's variance to its mean square, R² has fewer than six exact decimals."""
 
 
-def assess(totals: ScoreTotals, source: Source, *, min_rows: int = 0) -> Assessment:
+def assess_scores(
+    layout: ScoreLayout, examples: Examples, scores: Array, source: Source, *, min_rows: int = 0
+) -> Assessment:
+    """Return :func:`assess` of some examples that are all on this machine, whose ranking metrics are therefore exact."""
+    totals = sum_scores(layout, examples.y, scores, examples.weights, examples.persons)
+    ranks = count_ranks(layout.classes, examples.y, scores, examples.weights)
+    return assess(totals, source, min_rows=min_rows, ranks=ranks)
+
+
+def assess(totals: ScoreTotals, source: Source, *, min_rows: int = 0, ranks: Sequence[Array] = ()) -> Assessment:
     """Return what the totals say of a model, as far as each figure rests on ``min_rows`` people.
+
+    ``ranks`` is :func:`count_ranks` of the same rows. Without it, scores that share a bin of the totals count as ties.
 
     >>> from hansa.learners.evaluation.score_totals import make_layout, sum_scores
     >>> north = sum_scores(make_layout(2), np.array([0, 0]), np.array([0.1, 0.4]))
@@ -62,7 +76,7 @@ def assess(totals: ScoreTotals, source: Source, *, min_rows: int = 0) -> Assessm
 
     result = replace(result, rows=totals.rows)
     if totals.layout.classes:
-        return _assess_classifier(totals, result)
+        return _assess_classifier(totals, result, ranks)
     return _assess_regression(totals, result)
 
 
@@ -119,7 +133,7 @@ def _weigh_classes(totals: ScoreTotals) -> Array:
     return weights
 
 
-def _assess_classifier(totals: ScoreTotals, result: Assessment) -> Assessment:
+def _assess_classifier(totals: ScoreTotals, result: Assessment, ranks: Sequence[Array]) -> Assessment:
     n_classes = totals.layout.classes
     histograms, confusion = totals.get_tables(weighted=True)
     class_weights = _weigh_classes(totals)
@@ -147,13 +161,14 @@ def _assess_classifier(totals: ScoreTotals, result: Assessment) -> Assessment:
         constant["average_precision"] = float(shares[1]) if n_classes == 2 else 1 / len(tasks)
 
     result = replace(result, class_shares=_hide(shares, is_hidden), constant=constant)
-    result = _add_ranking_metrics(totals, result, tasks)
-    return _add_tables(totals, result, tasks, is_hidden)
+    result = _add_ranking_metrics(totals, result, tasks, ranks)
+    return _add_tables(totals, result, tasks, is_hidden, ranks)
 
 
-def _add_ranking_metrics(totals: ScoreTotals, result: Assessment, tasks: Array) -> Assessment:
+def _add_ranking_metrics(totals: ScoreTotals, result: Assessment, tasks: Array, ranks: Sequence[Array]) -> Assessment:
     """Return the result with the means of the metrics of the ``tasks``, which are those that have both classes."""
-    histograms = totals.get_tables(weighted=True)[0][tasks]
+    binned, _ = totals.get_tables(weighted=True)
+    histograms = [ranks[task] if ranks else binned[task] for task in tasks]
     auc, average_precision, ks, tied_share = np.mean([_measure_ranks(task) for task in histograms], axis=0).tolist()
     auc = _correct_auc(auc, totals)
 
@@ -166,7 +181,8 @@ def _add_ranking_metrics(totals: ScoreTotals, result: Assessment, tasks: Array) 
 
     caveats = []
     if tied_share > _MAX_TIED_SHARE:
-        caveats.append("many rows have the same or nearly the same score, and count as ties in the AUC")
+        likeness = "the same" if ranks else "the same or nearly the same"
+        caveats.append(f"many rows have {likeness} score, and count as ties in the AUC")
 
     return replace(
         result,
@@ -193,7 +209,9 @@ def _measure_ranks(histogram: Array) -> tuple[float, float, float, float]:
     return auc, float(np.diff(tpr) @ precision), float(np.abs(tpr - fpr).max()), float(np.diff(fpr) @ np.diff(tpr))
 
 
-def _add_tables(totals: ScoreTotals, result: Assessment, tasks: Array, is_hidden: Array) -> Assessment:
+def _add_tables(
+    totals: ScoreTotals, result: Assessment, tasks: Array, is_hidden: Array, ranks: Sequence[Array]
+) -> Assessment:
     """Return the result with its curves and tables. ``is_hidden`` marks the classes that get none."""
     layout = totals.layout
     counts, _ = totals.get_tables(weighted=False)
@@ -208,7 +226,7 @@ def _add_tables(totals: ScoreTotals, result: Assessment, tasks: Array, is_hidden
 
             # Without a cut, the curve would be the diagonal, however good the model is.
             if not is_hidden[label] and cuts != []:
-                curve = score_tables.build_curve(label, histograms[task], cuts)
+                curve = score_tables.build_curve(label, histograms[task], cuts, ranks=ranks[task] if ranks else None)
                 curves.append(replace(curve, auc=_correct_auc(curve.auc, totals)))
 
         result = replace(result, curves=curves, confusion=_release_confusion(totals, is_hidden, min_count))

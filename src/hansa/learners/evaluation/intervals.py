@@ -104,7 +104,7 @@ def sum_auc_design_effect(task_cells: Sequence[Array], bins: int, weights: Array
 
 
 def compute_auc_interval(
-    auc: float, histograms: Array, rows: Array, people: Array, sums: Array
+    auc: float, histograms: Sequence[Array], rows: Array, people: Array, sums: Array
 ) -> tuple[float, float] | None:
     """Return the interval of the mean AUC of some tasks; None if no task has two people on each side.
 

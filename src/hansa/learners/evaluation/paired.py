@@ -15,15 +15,16 @@ from typing import Final, NamedTuple
 import numpy as np
 from msgspec.structs import replace
 
-from hansa.core.assessment import Comparison, Source
+from hansa.core.assessment import Assessment, Comparison, Source
 from hansa.core.examples import Examples
 from hansa.core.params import Params
 from hansa.core.tensor import Array
 from hansa.learners.evaluation.assessing import assess
+from hansa.learners.evaluation.exact_ranks import count_ranks, rank_rows
 from hansa.learners.evaluation.intervals import compute_placements, find_t_quantile
 from hansa.learners.evaluation.model_scores import predict_scores
-from hansa.learners.evaluation.score_grid import find_bins, list_tasks
-from hansa.learners.evaluation.score_totals import ScoreLayout, sum_scores
+from hansa.learners.evaluation.score_grid import list_tasks
+from hansa.learners.evaluation.score_totals import ScoreLayout, ScoreTotals, sum_scores
 
 _MIN_PEOPLE: Final = 10
 _MIN_MINORITY: Final = 5
@@ -71,15 +72,21 @@ def compare_pairs(sites: Sequence[PairedScores], source: Source) -> Comparison:
     rows = _join_sites(sites)
     layout = rows.layout
 
-    # The totals are formed site by site, as in a run, so that the federation's model gets the figures that the run reports.
+    # The totals are formed site by site, as in a run, because the intervals treat the sites as strata.
     totals = reduce(
         add, (sum_scores(layout, site.target, site.federated, site.weights, site.persons) for site in sites)
     )
     alone_totals = reduce(
         add, (sum_scores(layout, site.target, site.alone, site.weights, site.persons) for site in sites)
     )
-    federated = replace(assess(totals, source), sites=len(sites), curves=[], thresholds=[], calibration=[])
-    alone = replace(assess(alone_totals, source), sites=len(sites), curves=[], thresholds=[], calibration=[])
+
+    def assess_model(model_totals: ScoreTotals, scores: Array) -> Assessment:
+        ranks = count_ranks(layout.classes, rows.target, scores, rows.weights)
+        assessment = assess(model_totals, source, ranks=ranks)
+        return replace(assessment, sites=len(sites), curves=[], thresholds=[], calibration=[])
+
+    federated = assess_model(totals, rows.federated)
+    alone = assess_model(alone_totals, rows.alone)
 
     headline = federated.headline
     if headline not in federated.metrics or headline not in alone.metrics:
@@ -137,15 +144,13 @@ def _join_sites(sites: Sequence[PairedScores]) -> PairedScores:
 
 def _find_auc_influences(rows: PairedScores, scores: Array) -> Array:
     """Return each row's influence on the mean AUC of the classes that occur."""
-    bins = rows.layout.bins
     by_task = []
     for label in list_tasks(rows.layout.classes):
         sides = (rows.target.ravel() == label).astype(np.intp)
         if not sides.any():
             continue
 
-        cells = sides * bins + find_bins(scores[:, label], bins)
-        histogram = np.bincount(cells, rows.weights, 2 * bins).reshape(2, bins)
+        histogram, cells = rank_rows(sides == 1, scores[:, label], rows.weights)
         _, deviations = compute_placements(histogram)
         by_task.append(rows.weights * deviations.ravel()[cells] / histogram.sum(axis=1)[sides])
 

@@ -73,13 +73,18 @@ def trace_rates(histogram: Array) -> Array:
     return rates
 
 
-def build_curve(label: int, histogram: Array, cuts: Sequence[int] | None = None) -> Curve:
-    """Return a class's ROC curve. Its corners lie on the ``cuts``, if given, but its area is that of all bins."""
-    fpr, tpr = trace_rates(histogram)
+def build_curve(
+    label: int, histogram: Array, cuts: Sequence[int] | None = None, *, ranks: Array | None = None
+) -> Curve:
+    """Return a class's ROC curve. Its corners lie on the ``cuts``, if given, but its area is that of all bins.
+
+    With the same rows' histogram of :mod:`.exact_ranks` as ``ranks``, the area is exact.
+    """
+    fpr, tpr = trace_rates(histogram if ranks is None else ranks)
     auc = float(np.trapezoid(tpr, fpr))
 
     # A positive and a negative in one bin count as half a correct pair, but may really be ordered one way or the other.
-    error = float(np.diff(fpr) @ np.diff(tpr)) / 2
+    error = float(np.diff(fpr) @ np.diff(tpr)) / 2 if ranks is None else 0.0
 
     if cuts is not None:
         fpr, tpr = trace_rates(merge_bins(histogram, cuts))

@@ -54,6 +54,9 @@ from hansa.simulation.baselines.trainers import (
 from hansa.simulation.run import Run
 from hansa.simulation.settings import Simulation
 
+_AUC_ROUNDING: Final = 0.0005
+"""A summary prints three decimals, so a smaller difference between two AUCs needs no explanation."""
+
 MAX_LOCAL_BASELINES: Final = 10
 """The maximum number of local models that are also evaluated on the central test set."""
 
@@ -294,17 +297,20 @@ def _compare(
 
 
 def _adopt_headline(comparison: Comparison, assessments: Sequence[Assessment]) -> Comparison:
-    """Return the comparison with the run's own AUC of the same rows, which differs slightly if sites merged their scores."""
+    """Return the comparison with the run's own AUC of the same rows, which differs slightly because sites bin their scores."""
     exact = comparison.federated
     reported = next((each for each in assessments if each.source == "parties" and each.rows == exact.rows), None)
     if reported is None or reported.is_noised or "roc_auc" not in reported.metrics.keys() & exact.metrics.keys():
         return comparison
-    if math.isclose(reported.metrics["roc_auc"], exact.metrics["roc_auc"]):
-        return comparison
+
+    notes = list(comparison.notes)
+    if abs(reported.metrics["roc_auc"] - exact.metrics["roc_auc"]) > _AUC_ROUNDING:
+        notes.append(
+            "the federated model's AUC is the run's approximate one, and the difference comes from the exact scores"
+        )
 
     federated = structs.replace(exact, metrics=reported.metrics, interval=reported.interval)
-    note = "the federated model's AUC is the run's approximate one, and the difference comes from the exact scores"
-    return structs.replace(comparison, federated=federated, notes=[*comparison.notes, note])
+    return structs.replace(comparison, federated=federated, notes=notes)
 
 
 def _describe_training(plan: Plan, data: FederatedData, local: Sequence[Trained]) -> list[str]:

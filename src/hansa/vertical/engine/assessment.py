@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from typing import Final
 
 import numpy as np
@@ -12,10 +11,8 @@ from hansa.core.assessment import Assessment
 from hansa.core.examples import Examples
 from hansa.core.party import Party
 from hansa.core.tensor import Array
-from hansa.learners.evaluation.assessing import assess
+from hansa.learners.evaluation.assessing import assess_scores
 from hansa.learners.evaluation.model_scores import find_layout
-from hansa.learners.evaluation.score_totals import sum_scores
-from hansa.learners.metrics import bind_weights, roc_auc
 from hansa.vertical.engine.metrics import Targets, select_rows
 
 _RANDOMIZED: Final = "the labels of these rows were randomized for label_epsilon, so the figures understate the model"
@@ -55,16 +52,11 @@ def assess_at_guest(
     if not layout.classes:  # a large offset would cancel the digits of the variance in R²
         predicted = predicted.reshape(target.shape) - target[0]
         target = target - target[0].astype(np.float64)
+        scored = Examples(scored.x, target, weights=scored.weights, persons=scored.persons)
 
     checker = me.data.output_checker
-    totals = sum_scores(layout, target, predicted, scored.weights, scored.persons)
-    assessment = assess(totals, "guest", min_rows=0 if checker is None else checker.min_rows)
-
-    # The round's metrics have the AUC of the exact scores, and a report must not show two figures for one model.
-    if "roc_auc" in assessment.metrics:
-        exact = bind_weights({"roc_auc": roc_auc}, scored.weights)["roc_auc"](target.ravel(), predicted)
-        if math.isfinite(exact):
-            assessment = replace(assessment, metrics={**assessment.metrics, "roc_auc": exact})
+    min_rows = 0 if checker is None else checker.min_rows
+    assessment = assess_scores(layout, scored, predicted, "guest", min_rows=min_rows)
 
     if label_epsilon is not None:
         assessment = replace(assessment, caveats=[*assessment.caveats, _RANDOMIZED])

@@ -144,7 +144,7 @@ class OwnModel(ABC):
         if own.kind == "times":
             paired = _compare_concordance(*scores)
         elif own.kind == "classes":
-            paired = _compare_classifiers(*scores, metrics)
+            paired = _compare_classifiers(*scores)
         else:
             paired = _compare_regressions(*scores)
         return replace(metrics, paired=paired)
@@ -165,7 +165,7 @@ class OwnModel(ABC):
         return notes
 
 
-def _compare_classifiers(test: Examples, joint: Array, alone: Array, exact: GuestComparison) -> Comparison | None:
+def _compare_classifiers(test: Examples, joint: Array, alone: Array) -> Comparison | None:
     """Return the paired comparison of two AUCs."""
     layout = find_layout("probabilities", joint, test)
     if layout is None:
@@ -173,25 +173,7 @@ def _compare_classifiers(test: Examples, joint: Array, alone: Array, exact: Gues
 
     joint = convert_to_probabilities(joint, "probabilities")
     alone = convert_to_probabilities(alone, "probabilities")
-    binned = compare_pairs([pair_scores(layout, joint, alone, test)], "guest")
-    gain = exact.federated["roc_auc"] - exact.alone["roc_auc"]
-    if binned.gain is None or not math.isfinite(gain):
-        return binned
-
-    # The run reports the AUC of the exact scores, and a summary must not show two figures for one model.
-    result = Comparison(
-        federated=replace(
-            binned.federated, metrics={**binned.federated.metrics, "roc_auc": exact.federated["roc_auc"]}
-        ),
-        alone=replace(binned.alone, metrics={**binned.alone.metrics, "roc_auc": exact.alone["roc_auc"]}),
-        gain=gain,
-        notes=binned.notes,
-    )
-    if binned.interval is None:
-        return result
-
-    low, high = binned.interval
-    return add_verdict(result, low + gain - binned.gain, high + gain - binned.gain)
+    return compare_pairs([pair_scores(layout, joint, alone, test)], "guest")
 
 
 def _compare_regressions(test: Examples, joint: Array, alone: Array) -> Comparison | None:
