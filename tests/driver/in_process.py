@@ -33,11 +33,13 @@ def write_table(path, seed=0, rows=160):
 
 
 @asynccontextmanager
-async def table_federation(folder, **owner_settings):
+async def table_federation(folder, *, offers_path=False, **owner_settings):
     """Yield a federation of four nodes, each with the table ``NAME.csv`` in ``folder``."""
     async with federation(folder, start=()) as fed:
         for seed, name in enumerate(fed.names):
             binding = Binding(write_table(folder / f"{name}.csv", seed), options={"target": "sick", "missing": "mean"})
+            if offers_path:
+                binding = Binding(f"site:{folder / name}.csv")
             policy = replace(POLICY, **owner_settings) if name == OWNER else POLICY
             fed.workers[name] = InlineWorkers(loading.load_serialized)
             await fed.start_node(name, NodeSettings(data={DATA: binding}, policy=policy))

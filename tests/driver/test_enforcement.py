@@ -396,7 +396,7 @@ def test_party_relays_only_the_declared_flower_messages(monkeypatch):
 @pytest.mark.slow
 def test_owner_is_told_that_nothing_checks_a_flower_reply(tmp_path):
     async def scenario():
-        async with table_federation(tmp_path, approval="manual") as fed:
+        async with table_federation(tmp_path, offers_path=True, approval="manual") as fed:
             return await read_review(fed, await fed.submit(make_flower_plan().to_toml(), server=COORDINATOR))
 
     review = drive(scenario())
