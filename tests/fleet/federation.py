@@ -19,7 +19,6 @@ import json
 import re
 import secrets
 import sqlite3
-import time
 import tomllib
 
 import hansa as hs
@@ -31,7 +30,7 @@ from hansa.device.backoff import Backoff
 from hansa.device.policy import Policy
 from hansa.device.sdk import Device
 from hansa.fleet.gateway.tokens import issue_token
-from hansa.fleet.intake.folder import DATABASE, FOLDER, LEASE_SECONDS
+from hansa.fleet.intake.folder import DATABASE, FOLDER
 from hansa.fleet.protocols.messages import MaskedSum
 from tests.deployment.faults.process_cluster import free_port
 from tests.generated.protocols.cluster import PATIENCE, ROOT, Cluster, Machine, until
@@ -188,7 +187,18 @@ class FleetFederation(Cluster):
         for job in self.connect().jobs():
             if job.view.status not in TERMINAL:
                 job.stop()
-                time.sleep(LEASE_SECONDS + 1)  # a gateway hands out the open round's task until its lease ends
+
+        until(lambda: not self.count_open_rounds(), "the gateways close the rounds of the ended runs")
+
+    def count_open_rounds(self):
+        """Return the number of rounds that are open at the running gateways."""
+        count = 0
+        for gateway in self.gateway_urls:
+            if self.machines[gateway].may_restart.is_set():
+                database = self.folder / gateway / FOLDER / DATABASE
+                with contextlib.closing(sqlite3.connect(database, timeout=PATIENCE)) as connection:
+                    count += connection.execute("SELECT count(*) FROM rounds WHERE closed IS NULL").fetchone()[0]
+        return count
 
     def fetch(self, run):
         """Run ``hansa fetch``, and return the new folder."""

@@ -103,6 +103,18 @@ def read_test_set(fed):
     return Examples(x, np.array([CLASSES.index(row["mode"]) for row in rows]))
 
 
+def test_devices_get_no_task_of_a_stopped_run(fed, tmp_path):
+    plan_file = write_plan(tmp_path)
+    fed.submit(plan_file)
+    until(lambda: fed.count_open_rounds() == 2, "both gateways open the first round")
+    fed.stop_runs()
+
+    # A phone asserts that its first task is one of this run.
+    run = fed.submit(plan_file)
+    Phones(fed, plan_file).report(run, 1, 2)
+    assert fed.wait(run)["status"] == "completed"
+
+
 def test_stopped_run_leaves_a_model_that_predicts(fed, tmp_path):
     plan_file = write_plan(tmp_path, protocol=WITHOUT_DP | {"rounds": 3})
     run = fed.submit(plan_file)

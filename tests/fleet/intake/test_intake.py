@@ -189,6 +189,16 @@ def test_tasks_are_refilled_and_stop_when_the_program_is_silent(machine: Machine
     assert check_in("c") is round
 
 
+@pytest.mark.parametrize(("run", "attempt", "is_open"), [("run", 2, False), ("run", 1, True), ("other", 2, True)])
+def test_end_of_a_run_spares_other_runs_and_later_attempts(machine: Machine, run, attempt, is_open) -> None:
+    machine.start_program(attempt=2).open_round(make_round(1))
+
+    cleanup.close_run(machine.home, run, attempt)
+
+    machine.view.synchronize()
+    assert (POPULATION in machine.view.open_rounds) == is_open
+
+
 def test_resting_device_returns_before_its_round_is_due(machine: Machine) -> None:
     selector = Selector(machine.view, GatewaySettings(), machine.now)
     for round, seconds in ((1, 600), (2, 100), (3, 0)):

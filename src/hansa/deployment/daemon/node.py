@@ -11,6 +11,7 @@ import os
 import time
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, final
 
@@ -80,12 +81,14 @@ class GatewayHosting:
         prepare: runs before the node starts, and returns what to call once its workers have ended.
         supervise: keeps the gateway's server running, and yields its address.
         follow_releases: fetches each model that the hub releases.
+        close_run: closes the rounds that an ended run has left open, up to an attempt.
         scrape: returns the gateway's metrics at a POSIX time.
     """
 
     prepare: Callable[[Path, GatewaySettings, Log], Callable[[], None]]
     supervise: Callable[[Path, NodeSettings], contextlib.AbstractAsyncContextManager[str]]
     follow_releases: Callable[[Node, Path], Coroutine[None, None, None]]
+    close_run: Callable[[Path, str, int], None]
     scrape: Callable[[Path, float], str]
 
 
@@ -255,6 +258,7 @@ async def _serve_node(
         table_cache.clear()  # left by a crash, and unreadable without the key of that process
         if hosting:
             after_workers.callback(hosting.prepare(home, settings.gateway, log))
+            node.active_runs.after_workers = partial(hosting.close_run, home)
         notifier = Notifier(node, home)
         await node.start()
         workers.warm()

@@ -8,7 +8,9 @@ of the node's *slots*, which limit how many run at once.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping, Sequence
+from functools import partial
 from hashlib import sha256
 from itertools import chain
 from pathlib import Path
@@ -122,6 +124,9 @@ class ActiveRuns:
 
         # The notifier replaces this callback, which is called when an active run ends.
         self.on_finish: Callable[[End], None] = lambda _: None
+
+        # A gateway sets this callback. It gets a run and its attempt, in a thread, once their workers have stopped.
+        self.after_workers: Callable[[str, int], None] | None = None
 
     def serialize_binding(self, offer: Offer, codebook: Mapping[str, Any]) -> dict[str, Any]:
         """Return a dataset's binding for a worker, with the programs and the secret that keys its split under DP.
@@ -354,9 +359,12 @@ class ActiveRuns:
         else:
             self._spawn(workers_stopped)
 
-        was_active = self._active.pop(run, None) is not None
-        if was_active:
+        active_run = self._active.pop(run, None)
+        if active_run is not None:
             self.on_finish(end)
+            if self.after_workers is not None:
+                clean_up = partial(self.after_workers, run, active_run.spec.attempt)
+                self._spawn(_call_after(workers_stopped, clean_up))
 
         self._sealed_channel.forget(run)
         self._egress.forget(run)
@@ -463,3 +471,8 @@ class ActiveRuns:
 
         self.end(End(spec.run, spec.attempt, "failed", cause))
         self._on_slot_freed()
+
+
+async def _call_after(earlier: Awaitable[object], function: Callable[[], None]) -> None:
+    await earlier
+    await asyncio.to_thread(function)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import time
 from pathlib import Path
 from typing import Final
 
@@ -43,6 +44,20 @@ def close_rounds(folder: IntakeFolder, round_ids: list[int], now: float) -> None
 
             totals = msgspec.json.encode(folder.read_counters(row["population"]))
             folder.execute("UPDATE rounds SET closed = ?, counters_after = ? WHERE id = ?", now, totals, round_id)
+
+
+def close_run(home: Path, run: str, attempt: int) -> None:
+    """Close the open rounds of a run that has ended. Those of a later ``attempt`` stay, because it may have resumed.
+
+    Until a round's lease ends, devices would otherwise train on its task, and charge their budgets for it.
+    """
+    with (
+        reporting("device-reports", "open round not closed", run=run),
+        contextlib.closing(IntakeFolder(home)) as folder,
+        folder.transaction(),
+    ):
+        rows = folder.execute("SELECT id FROM rounds WHERE run = ? AND attempt <= ? AND closed IS NULL", run, attempt)
+        close_rounds(folder, [row["id"] for row in rows], time.time())
 
 
 def delete_old_rounds(folder: IntakeFolder, now: float) -> None:
