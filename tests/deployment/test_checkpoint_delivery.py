@@ -98,7 +98,7 @@ def test_tampered_files_are_refused(tmp_path, digest):
             ((_, _, archive),) = fed.hub.journal.list_pretrained()
             flip_last_byte(fed.hub.spool.path(archive.blob))
             assert "digest mismatch in vocab.txt" in (await approve(fed, run)).cause
-            assert not list_weights(fed)
+            await fed.until(lambda: not list_weights(fed))  # the other node may have refused first
             assert (await approve(fed, await submit(fed.caller, digest))).status == "completed"
 
     drive(scenario())
