@@ -181,8 +181,8 @@ def _add_ranking_metrics(totals: ScoreTotals, result: Assessment, tasks: Array, 
 
     caveats = []
     if tied_share > _MAX_TIED_SHARE:
-        likeness = "the same" if ranks else "the same or nearly the same"
-        caveats.append(f"many rows have {likeness} score, and count as ties in the AUC")
+        tied_score = "the same score" if ranks else "the same or nearly the same score"
+        caveats.append(f"many rows have {tied_score}, and count as ties in the AUC")
 
     return replace(
         result,
