@@ -52,6 +52,11 @@ class _Project(msgspec.Struct, rename="kebab"):
     requires_python: str = ""
 
 
+def declares_requirements(files: Mapping[str, str]) -> bool:
+    """Return whether a bundle has a file in which requirements are declared."""
+    return REQUIREMENTS_FILE in files or PROJECT_FILE in files
+
+
 def compare_requirements(
     files: Mapping[str, str], environment: Environment, provided: Collection[str] = ()
 ) -> Comparison:

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final, final
 
-from hansa.config.bundles.format import PROJECT_FILE, REQUIREMENTS_FILE, Bundle
-from hansa.config.bundles.requirements import Comparison
+from hansa.config.bundles.format import Bundle
+from hansa.config.bundles.requirements import Comparison, declares_requirements
 from hansa.core.escaping import printable
 from hansa.deployment.bundles.review import CheckHardware, HardwareReport
 from hansa.deployment.guard.driver_runs import coordinates
@@ -98,8 +98,7 @@ class RequirementCheck:
 
         files = Bundle.decode(offer.bundle).files
         is_driver = coordinates(offer, described, self._name)
-        has_requirements = bool(files.keys() & {REQUIREMENTS_FILE, PROJECT_FILE})
-        if not (find_data_owner(offer, described, self._name) or (is_driver and has_requirements)):
+        if not (find_data_owner(offer, described, self._name) or (is_driver and declares_requirements(files))):
             return Findings()
 
         try:

@@ -17,7 +17,7 @@ import msgspec
 
 from hansa.config import hardware_probe
 from hansa.config.bundles.format import Bundle
-from hansa.config.bundles.requirements import Environment, compare_requirements
+from hansa.config.bundles.requirements import Environment, compare_requirements, declares_requirements
 from hansa.config.programs import PYTHON_VARIABLE, Program, read_program
 from hansa.core.site import RunContext, Site
 from hansa.deployment.worker.launcher_request import Findings, Hardware, Request
@@ -62,7 +62,10 @@ def _read_listing(launcher: Program, request: Request) -> _Listing:
     site = Site(request.party, scratch / "site", run=RunContext(logs=scratch, exchange=Path(request.exchange)))
     sources = [Path(list_packages.__file__), Path(hardware_probe.__file__)]
     probe = Bundle({source.name: source.read_text(encoding="utf-8") for source in sources})
-    launch = Launch(probe.digest, probe.encoded, "list_packages.py", args=(str(request.address_space),))
+
+    # The run waits for this check, and reading every package's metadata is its slowest step.
+    scope = list_packages.ALL_PACKAGES if declares_requirements(request.files) else list_packages.NO_PACKAGES
+    launch = Launch(probe.digest, probe.encoded, "list_packages.py", args=(scope, str(request.address_space)))
 
     # If the node stops waiting and ends this process, the launcher must end at once too.
     ScriptProcess(

@@ -2,6 +2,8 @@
 
 A launcher runs this file in place of a bundle, so it imports only the standard library. Its output is an
 :class:`~hansa.config.bundles.requirements.Environment`, with the result of the hardware probe that is copied beside it.
+
+Its first argument is :data:`ALL_PACKAGES` or :data:`NO_PACKAGES`. The hardware probe gets the others.
 """
 
 from __future__ import annotations
@@ -11,22 +13,35 @@ import os
 import platform
 import subprocess
 import sys
-from importlib.metadata import distributions
 from pathlib import Path
 from typing import Final
 
 FILE: Final = "packages.json"
+ALL_PACKAGES: Final = "all"
+NO_PACKAGES: Final = "none"
 _PROBE_TIMEOUT: Final = 15.0
 """Seconds for the hardware probe, so that the node still gets the packages if a driver hangs."""
 
 
-def _probe_hardware() -> object:
-    """Return what the probe prints, given this program's arguments; None if it fails."""
-    command = [sys.executable, "-I", "-S", str(Path(__file__).with_name("hardware_probe.py")), *sys.argv[1:]]
+def _probe_hardware(arguments: list[str]) -> object:
+    """Return what the probe prints; None if it fails."""
+    command = [sys.executable, "-I", "-S", str(Path(__file__).with_name("hardware_probe.py")), *arguments]
     try:
         return json.loads(subprocess.check_output(command, timeout=_PROBE_TIMEOUT))  # noqa: S603
     except (OSError, ValueError, subprocess.SubprocessError):
         return None
+
+
+def _list_packages() -> list[tuple[str, str, list[str]]]:
+    """Return each distribution's name, version and requirements."""
+    from importlib.metadata import distributions
+
+    packages = []
+    for distribution in distributions():
+        metadata = distribution.metadata
+        if "Name" in metadata and "Version" in metadata:  # an interrupted installation leaves a folder without them
+            packages.append((metadata["Name"], metadata["Version"], distribution.requires or []))
+    return packages
 
 
 def main() -> None:
@@ -45,13 +60,10 @@ def main() -> None:
         "sys_platform": sys.platform,
     }
 
-    packages = []
-    for distribution in distributions():
-        metadata = distribution.metadata
-        if "Name" in metadata and "Version" in metadata:  # an interrupted installation leaves a folder without them
-            packages.append((metadata["Name"], metadata["Version"], distribution.requires or []))
+    scope, *probe_arguments = sys.argv[1:]
+    packages = _list_packages() if scope == ALL_PACKAGES else []
 
-    listing = {"markers": markers, "packages": packages, "hardware": _probe_hardware()}
+    listing = {"markers": markers, "packages": packages, "hardware": _probe_hardware(probe_arguments)}
     draft = Path(f"draft-{os.urandom(8).hex()}")
     draft.write_text(json.dumps(listing), encoding="utf-8")
     draft.replace(FILE)
