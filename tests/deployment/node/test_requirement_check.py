@@ -34,9 +34,17 @@ def install_scanreader(folder):
     write(folder, {"scanreader-2.1.dist-info/METADATA": "Name: scanreader\nVersion: 2.1\n"})
 
 
-def test_each_site_names_what_its_launcher_lacks_until_it_is_installed(tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    "declaration",
+    [
+        {"requirements.txt": "numpy\nscanreader>=2\n"},
+        {"pyproject.toml": '[project]\ndependencies = ["numpy", "scanreader>=2"]\n'},
+    ],
+    ids=["requirements", "pyproject"],
+)
+def test_each_site_names_what_its_launcher_lacks_until_it_is_installed(tmp_path, monkeypatch, declaration):
     monkeypatch.setattr(hardware, "TIMEOUT", 600.0)
-    project = write(write_project(tmp_path), {"requirements.txt": "numpy\nscanreader>=2\n"})
+    project = write(write_project(tmp_path), declaration)
     (tmp_path / "packages-0").mkdir()
     install_scanreader(tmp_path / "packages-1")
 
