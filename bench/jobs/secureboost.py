@@ -56,20 +56,19 @@ def measure_against_release(size: Size) -> Iterator[Figure]:
     plan = _PLAN.format(edition="0.6", trees=trees, shape="")
     plan_of_same_trees = _PLAN.format(edition="0.6", trees=trees, shape=_FORMER_SHAPE)
 
-    with tempfile.TemporaryDirectory() as folder:
-        try:
-            release = extract_release("5e248edf", Path(folder), version="0.5.0")
-        except pytest.skip.Exception as missing:
-            raise Unavailable(str(missing)) from None
+    try:
+        release = extract_release("0.5.0")
+    except pytest.skip.Exception as missing:
+        raise Unavailable(str(missing)) from None
 
-        for rows in (2000,) if size.quick else (2000, 4000):
-            sample = table[: size.of(rows, 500)]
-            (former,) = _run_jobs(release, sample, "Status", [former_plan])
-            starter, same_trees = _run_jobs(CURRENT, sample, "Status", [plan, plan_of_same_trees])
+    for rows in (2000,) if size.quick else (2000, 4000):
+        sample = table[: size.of(rows, 500)]
+        (former,) = _run_jobs(release, sample, "Status", [former_plan])
+        starter, same_trees = _run_jobs(CURRENT, sample, "Status", [plan, plan_of_same_trees])
 
-            name = f"jobs/secureboost/release/{rows}"
-            yield Figure(name, starter.tree_seconds, "s/tree", "Hansa 0.5.0", former.tree_seconds)
-            yield Figure(f"{name}/same_trees", same_trees.tree_seconds, "s/tree", "Hansa 0.5.0", former.tree_seconds)
+        name = f"jobs/secureboost/release/{rows}"
+        yield Figure(name, starter.tree_seconds, "s/tree", "Hansa 0.5.0", former.tree_seconds)
+        yield Figure(f"{name}/same_trees", same_trees.tree_seconds, "s/tree", "Hansa 0.5.0", former.tree_seconds)
 
 
 def measure_rows(size: Size) -> Iterator[Figure]:

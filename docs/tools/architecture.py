@@ -1,4 +1,4 @@
-"""Generates the tables of the contributors' pages from the import contracts and the code.
+"""Generates the tables of the contributors' pages and of the stored formats from the import contracts and the code.
 
 ``python -m docs.tools.architecture`` writes them into the pages, where they can also be read without building the
 manual. A table stands between the comments ``<!-- generated: NAME -->`` and ``<!-- end -->``, and
@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from importlinter.api import read_configuration
 
+from docs.tools.format_versions import render_versions
 from hansa.config import registry
 from hansa.core.learner import batching, interface, optional
 
@@ -24,6 +25,7 @@ PAGES: Final = (
     ROOT / "docs" / "architecture.md",
     ROOT / "docs" / "internals" / "packages.md",
     ROOT / "docs" / "internals" / "learners.md",
+    ROOT / "docs" / "reference" / "stored-formats.md",
 )
 _REGION: Final = re.compile(r"(?<=<!-- generated: )(\w+) -->\n.*?(?=<!-- end -->)", re.DOTALL)
 
@@ -114,6 +116,7 @@ TABLES: Final[Mapping[str, Callable[[], str]]] = {
     "deployment": lambda: render_layers("deployment"),
     "contracts": render_contracts,
     "interfaces": render_interfaces,
+    "formats": render_versions,
 }
 
 

@@ -1,15 +1,20 @@
-"""The generated tables of the contributors' pages agree with the code."""
+"""The generated tables of the contributors' pages and of the stored formats agree with the code."""
 
 import pytest
 
 from docs.tools.architecture import PAGES, TABLES, refresh
 
-MAP, PACKAGES, LEARNERS = PAGES
+MAP, PACKAGES, LEARNERS, FORMATS = PAGES
 
 
 @pytest.mark.parametrize(
     "page",
-    [MAP, PACKAGES, pytest.param(LEARNERS, marks=pytest.mark.slow)],  # the last imports every learner's library
+    [
+        MAP,
+        PACKAGES,
+        FORMATS,
+        pytest.param(LEARNERS, marks=pytest.mark.slow),
+    ],  # the last imports every learner's library
     ids=lambda page: page.name,
 )
 def test_tables_are_current(page):

@@ -25,6 +25,8 @@ MARKERS: Final = {
     "runs/scales/model.safetensors": b"hansa.model/3",
     "runs/estimated_clip/plan.toml": b"adaptive_clip",
     "runs/fleet/plan.toml": b"verify_norms = true",
+    "runs/private_setup/codebook.toml": b"range",
+    "runs/assessed_trees/plan.toml": b"adaptive_bins = true",
     "homes/north/identity/hub.json": b'"defaults"',
     "files/model.enc": b"age-encryption.org/v1",
     "homes/hub/identity/format": b"hansa.home/1",
@@ -139,6 +141,8 @@ def _store_model_files() -> list[Table]:
         _record_answer("predict", "files/preprocessor.safetensors", "tables/mixed.csv", "--probabilities"),
         _record_answer("predict", "runs/scales/model.safetensors", "tables/untidy/north.csv", "--probabilities"),
         _record_answer("predict", "runs/secure_trees", "tables/untidy/north.csv", "--probabilities"),
+        _record_answer("predict", "runs/secureboost", "tables/bank.csv"),
+        _record_answer("predict", "runs/assessed_trees", "tables/untidy/north.csv", "--threshold", "0.55"),
         _record_answer("predict", "runs/transfer", "tables/shop.csv", "--probabilities"),
     ]
     Path("plain").unlink()

@@ -54,6 +54,7 @@ person = "36500d"
 [limits]
 run = "36500d"
 approval = "36500d"
+pause_timeout = "36500d"
 
 [data.patients]
 source = "csv:../../tables/rows/coast.csv?target=ill"
@@ -154,6 +155,7 @@ def store_federation(store_table: str = "") -> tuple[Table, str]:
             running = _start_long_run()
             waiting = _submit("federated.toml")
             wait_for(lambda: _is_waiting_for_nodes(waiting), "the busy nodes to answer")
+        wait_for(lambda: _is_paused(running), "the hub to pause the run whose nodes have stopped")
         found["under way"] = {"view": get_run(running)}
         found["waiting"] = {"view": get_run(waiting)}
 
@@ -196,7 +198,7 @@ def _write_plans() -> None:
     bundled = make_plan("fedavg", short, BUNDLED_SCRIPT, CLIP, MEAN)
     write_text("bundled.toml", f'name = "scans"\ncode = "bundle"\n{bundled}')
 
-    shares = make_edition_plan("fedavg", f"rounds = 2\n{CREDITS}", SOFTMAX, MEAN)
+    shares = make_edition_plan("fedavg", f"rounds = 2\n{CREDITS}", SOFTMAX, MEAN, edition="0.6")
     write_text("shares.toml", f'name = "shares"\n{shares}')
 
     latest = '[variables]\nlatest = { table = "labs", take = "last", value = "c", time = "day" }\n'
@@ -279,6 +281,10 @@ def read_answer(run: str) -> Table:
 def _is_waiting_for_nodes(run: str) -> bool:
     answers = [seat["answer"] for seat in get_run(run)["participants"]]
     return answers.count("pending") == len(NODES)
+
+
+def _is_paused(run: str) -> bool:
+    return "paused" in run_command("logs", run, "--home", "homes/ada")
 
 
 def _finish(run: str, fetcher: str, folder: str) -> Table:

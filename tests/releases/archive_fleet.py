@@ -33,17 +33,20 @@ gateway.nodes = ["{GATEWAY}"]
 
 
 def store_fleet() -> Table:
-    """Train two models on the devices, roll back to the first, and return what the current code finds.
+    """Release two models, roll back to the first, have a third held back, and return what the current code finds.
 
     The hub and the helper must be running.
     """
     write_text("phones.toml", make_edition_plan("fleet", SETTINGS, SOFTMAX, TABLES, ROWS))
+    # One round allows no comparison with the served model, and so this edition holds the new model back.
+    write_text("held.toml", make_edition_plan("fleet", SETTINGS, SOFTMAX, TABLES, ROWS, edition="0.6"))
     keys = [run_command("fleet", "key", "--home", f"homes/{name}").strip() for name in ("hub", HELPER)]
 
     with run_gateway() as url:
         devices = [open_device(name, url, keys) for name in DEVICES]
-        first_run = _train(devices)
-        _train(devices)
+        first_run = _train("phones.toml", devices)
+        _train("phones.toml", devices)
+        _train("held.toml", devices)
 
         run_command("fleet", "release", first_run, "--home", "homes/hub")
         for device in devices:
@@ -100,8 +103,8 @@ def wait_for_model(device: Device, run: str) -> None:
     wait_for(lambda: getattr(device.latest_model(), "run", None) == run, f"the gateway to serve the model of {run}")
 
 
-def _train(devices: list[Device]) -> str:
-    run = str(ask_json("submit", "phones.toml", "--home", "homes/ada")["run"])
+def _train(plan: str, devices: list[Device]) -> str:
+    run = str(ask_json("submit", plan, "--home", "homes/ada")["run"])
     for device in devices:
         _report(device)
 

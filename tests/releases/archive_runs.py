@@ -117,6 +117,10 @@ c = { range = [-4, 4] }
 d = { range = [-4, 4] }
 ill = { categories = ["no", "yes"] }
 """
+SETUP_BUDGET: Final = """[privacy]
+epsilon = 30.0
+"""
+"""The columns have no ranges, so the run learns them and stores them in ``codebook.toml``."""
 CLIENT_BUDGET: Final = """[privacy]
 epsilon = 50.0
 delta = 1e-3
@@ -170,9 +174,9 @@ def make_plan(protocol: str, settings: str, *tables: str) -> str:
     return "\n".join([header, *tables])
 
 
-def make_edition_plan(protocol: str, settings: str, *tables: str) -> str:
-    """Return the text of a plan as :func:`make_plan` does, with the edition "0.5" of the defaults."""
-    return 'defaults = "0.5"\n' + make_plan(protocol, settings, *tables)
+def make_edition_plan(protocol: str, settings: str, *tables: str, edition: str = "0.5") -> str:
+    """Return the text of a plan as :func:`make_plan` does, with an edition of the defaults."""
+    return f'defaults = "{edition}"\n' + make_plan(protocol, settings, *tables)
 
 
 CLIP: Final = make_stage("clip", "bound = 5.0")
@@ -180,6 +184,7 @@ MEAN: Final = make_stage("mean")
 SECURE_SUM: Final = make_stage("secure_sum")
 CREDITS: Final = 'attribution = { method = "retraining", seeds = 1 }'
 NOISED_MEAN: Final = make_stage("mean", 'weights = "uniform"') + make_stage("gaussian", "noise_multiplier = 0.1")
+SMALL_SECUREBOOST: Final = 'security_level = "toy"\ntrees = { rounds = 6, max_depth = 2 }'
 QUARANTINE: Final = make_stage("quarantine", "strikes = 1.5\nfar = 2.5") + make_stage("median")
 
 PLANS: Final = {
@@ -214,6 +219,13 @@ PLANS: Final = {
     "fleet": make_edition_plan("fleet", 'population = "phones"\nrounds = 6\ncohort = 3', SOFTMAX, ROWS),
     "credits": make_edition_plan("fedavg", f"rounds = 4\n{CREDITS}", SOFTMAX, SECURE_SUM, ROWS),
     "transfer": make_edition_plan("transfer_learning", "", COLUMNS),
+    "assessed_trees": make_edition_plan("boosting", "rounds = 6", TREES, SECURE_SUM, UNTIDY_SITES, edition="0.6"),
+    "assessed_softmax": make_edition_plan("fedavg", "rounds = 6", SOFTMAX, SECURE_SUM, UNTIDY_SITES, edition="0.6"),
+    "private_setup": 'target = "ill"\n'
+    + make_edition_plan("boosting", "rounds = 6", TREES, SECURE_SUM, SETUP_BUDGET, ROWS, edition="0.6"),
+    "secureboost": make_edition_plan("secureboost", SMALL_SECUREBOOST, COLUMNS, edition="0.6"),
+    "ridge_regression": make_edition_plan("mpc_regression", "epochs = 6", COLUMNS, edition="0.6"),
+    "split_learning": make_edition_plan("split_learning", "epochs = 6", COLUMNS, edition="0.6"),
 }
 SCRIPT_PLANS: Final = ("script", "bundle")
 """Their models are bare tensors, which Hansa can neither rebuild nor predict with."""

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 import tarfile
+import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,7 +20,9 @@ from hansa.data import Dirichlet
 from hansa.deployment import client
 from hansa.deployment.wire import api
 from tests.releases.harness import ROOT, SOURCE, TIMEOUT, wait_for, wait_or_kill, write_text
+from tests.releases.versions import COMMITS
 
+EXTRACTED = ROOT / ".venv" / "releases"
 NODES = ("east", "north", "south", "west")
 NODE_TOML = """listen = "{listen}"
 [data.patients]
@@ -74,14 +77,24 @@ class Release:
 CURRENT = Release(SOURCE.parent)
 
 
-def extract_release(commit, folder, version):
+def extract_release(version):
     """Return a release from the git history. Without the history, skip the test.
 
-    Args:
-        commit: the release's commit.
-        folder: where to put its source.
-        version: the version in its package metadata, which its machines announce.
+    A release never changes, and compiling it takes longer than a test. So its source and bytecode are kept for all
+    later tests and runs.
     """
+    folder = EXTRACTED / COMMITS[version]
+    if not folder.exists():
+        EXTRACTED.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=EXTRACTED) as draft:
+            _write_source(version, Path(draft))
+            with contextlib.suppress(OSError):  # another process of this run has been faster
+                Path(draft, "src").rename(folder)
+    return Release(folder)
+
+
+def _write_source(version, folder):
+    commit = COMMITS[version]
     try:
         archive = subprocess.run(["git", "archive", commit, "src"], cwd=ROOT, capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError) as error:
@@ -89,9 +102,11 @@ def extract_release(commit, folder, version):
 
     with tarfile.open(fileobj=io.BytesIO(archive)) as files:
         files.extractall(folder, filter="data")
-    metadata = folder / "src" / f"hansa-{version}.dist-info" / "METADATA"
-    write_text(metadata, f"Metadata-Version: 2.1\nName: hansa\nVersion: {version}\n")
-    return Release(folder / "src")
+
+    # A machine announces the version in its package metadata, and 0.2.0 calls itself 0.1.0.
+    announced = "0.1.0" if version == "0.2.0" else version
+    metadata = folder / "src" / f"hansa-{announced}.dist-info" / "METADATA"
+    write_text(metadata, f"Metadata-Version: 2.1\nName: hansa\nVersion: {announced}\n")
 
 
 class Federation(contextlib.AbstractContextManager):

@@ -1,5 +1,7 @@
 """Records the current code as a release: ``surface.json``, ``digests.json`` and ``stored.tar.xz`` in the folder COMMIT.
 
+It also keeps the versions of the formats for the manual's table.
+
 python -m tests.releases.record COMMIT
 """
 
@@ -11,6 +13,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from docs.tools.format_versions import record_versions
 from tests.releases import python_api, snapshot
 from tests.releases.archive import write_archive
 from tests.releases.digests import write_digests
@@ -69,6 +72,7 @@ def main(arguments: list[str]) -> int:
             write(file)
             print(f"wrote {file}")
 
+    record_versions()
     print(f"hash for test_releases.py: {hash_folder(folder)}")
     return 0
 

@@ -28,7 +28,7 @@ SCALARS = {
     types.NoneType: None,
     types.AnyType: "any",
 }
-VALID_FIELDS = {"Vocabulary": {"ranks": (0,)}}
+VALID_FIELDS = {"Vocabulary": {"ranks": (0,)}, "ScoreLayout": {"bins": 3}}
 """By class, the fields for which not every value of their type is valid."""
 
 
@@ -53,7 +53,7 @@ def find_classes():
 def make_sample(info, full, depth=0):
     """Return a value of a type; with ``full``, one that uses no default and no None."""
     match info:
-        case types.StructType() | types.DataclassType():
+        case types.StructType() | types.DataclassType() | types.NamedTupleType():
             sets_all = full and depth < MAX_DEPTH
             fields = [field for field in info.fields if field.required or sets_all]
             values = {field.name: make_sample(field.type, full, depth + 1) for field in fields}

@@ -140,7 +140,7 @@ class Fleet(Federation):
 
 
 def test_fleet_and_apps_of_0_4_survive_the_upgrade(tmp_path):
-    former = extract_release("ebc13814", tmp_path / "former", version="0.4.0")
+    former = extract_release("0.4.0")
     with Fleet(tmp_path, former) as fleet:
         fleet.set_up(former)
         fleet.start_nodes({HELPER: former})

@@ -9,6 +9,7 @@ from hansa.errors import MalformedMessage
 from tests.releases import snapshot, surface
 from tests.releases.harness import HERE, read_json
 from tests.releases.record_frames import find_classes
+from tests.releases.versions import COMMITS
 
 RECORDED = {file.stem: read_json(file) for file in (HERE / "frames").glob("*.json")}
 
@@ -61,11 +62,9 @@ def test_released_tags_keep_their_encoding(version):
     assert find_changed(RECORDED[version], find_classes()) == set()
 
 
-@pytest.mark.parametrize(
-    ("version", "commit"), [("0.2.0", "386ca667"), ("0.3.0", "8f520e83"), ("0.4.0", "ebc13814"), ("0.5.0", "5e248edf")]
-)
-def test_frames_cover_every_released_tag(version, commit):
-    tags = read_json(HERE / commit / "surface.json")["messages"]
+@pytest.mark.parametrize("version", list(COMMITS)[1:])  # machines of 0.1.0 work with no later release
+def test_frames_cover_every_released_tag(version):
+    tags = read_json(HERE / COMMITS[version] / "surface.json")["messages"]
     assert set(RECORDED[version]) == set(tags)
 
 

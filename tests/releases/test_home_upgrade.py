@@ -223,6 +223,7 @@ def test_opening_old_files_directly_changes_nothing(hub):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 @pytest.mark.parametrize(("home", "wal"), [("hub", False), ("hub", True), ("node", False)], indirect=["home"])
 def test_upgrade_killed_at_each_step_is_undone_or_completed(home, tmp_path, wal):
     # A spooled state makes the upgrade install a converted blob too.
@@ -267,6 +268,7 @@ def test_upgrade_killed_at_each_step_is_undone_or_completed(home, tmp_path, wal)
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_uncommitted_upgrade_does_not_overwrite_later_work_of_0_1_0(hub):
     script = (
         "import os, pathlib, sys; from hansa.deployment.machine import staging, upgrade;"
@@ -324,6 +326,7 @@ def test_tampering_with_the_kept_log_is_detected(hub, change):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 @pytest.mark.parametrize("upgraded", [False, True])
 def test_backup_restores_and_does_not_upgrade(home, tmp_path, upgraded):
     head = ask_json("audit", "head", "--home", home)["head"]

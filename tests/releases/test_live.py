@@ -16,13 +16,13 @@ DPSGD = f'seed = 7\n[protocol]\nname = "dpsgd"\nrounds = 3\ntopology = "ring"\n{
 
 
 @pytest.fixture(scope="module")
-def v1(tmp_path_factory):
-    return extract_release("d7f8cfc", tmp_path_factory.mktemp("v1"), version="0.1.0")
+def v1():
+    return extract_release("0.1.0")
 
 
 @pytest.fixture(scope="module")
-def v2(tmp_path_factory):
-    return extract_release("386ca667", tmp_path_factory.mktemp("v2"), version="0.1.0")  # it calls itself 0.1.0
+def v2():
+    return extract_release("0.2.0")
 
 
 @pytest.fixture
@@ -47,12 +47,14 @@ def check_runs_and_commands(federation, commands, nodes):
     assert "connected directly" in federation.read_log("north")
 
 
+@pytest.mark.essential
 def test_extracted_release_runs_its_own_code_and_metadata(v2):
     code = "import hansa, importlib.metadata as m; print(hansa.__version__, m.version('hansa'))"
     printed = subprocess.run([sys.executable, "-c", code], env=v2.env, capture_output=True, text=True, check=True)
     assert printed.stdout.split() == ["0.1.0", "0.1.0"]
 
 
+@pytest.mark.essential
 def test_current_hub_with_node_and_commands_of_0_2(federation, v2):
     nodes = dict.fromkeys(NODES, CURRENT) | {"north": v2}
     federation.start(CURRENT, v2, nodes)
@@ -80,6 +82,7 @@ def test_current_hub_with_node_and_commands_of_0_2(federation, v2):
     assert [run for run in (failed.run, without) if run in federation.read_audit_log("north")] == []
 
 
+@pytest.mark.essential
 def test_hub_of_0_2_with_current_nodes_and_commands(federation, v2):
     nodes = dict.fromkeys(NODES, CURRENT) | {"north": v2}
     federation.start(v2, CURRENT, nodes)
@@ -95,6 +98,7 @@ def test_hub_of_0_2_with_current_nodes_and_commands(federation, v2):
     assert "the hub runs Hansa 0.2.0" in refused.stderr and "a code bundle needs protocol 2" in refused.stderr
 
 
+@pytest.mark.essential
 def test_plain_run_continues_while_machines_are_upgraded_one_by_one(federation, v2):
     federation.start(v2, v2, dict.fromkeys(NODES, v2))
     run = federation.submit(v2, make_fedavg(rounds=100))
@@ -111,6 +115,7 @@ def test_plain_run_continues_while_machines_are_upgraded_one_by_one(federation, 
     federation.assert_fetched_model(CURRENT, "ada", run, federation.simulate(make_fedavg(rounds=100)).params)
 
 
+@pytest.mark.essential
 def test_secure_run_never_mixes_rules_while_machines_are_upgraded(federation, v2):
     federation.start(v2, v2, dict.fromkeys(NODES, v2))
     run = federation.submit(v2, make_fedavg(rounds=10_000, aggregation=SECURE_SUM))
@@ -157,6 +162,7 @@ def ecdh_psi(guest, *hosts):
     return f'[protocol]\nname = "psi"\nmethod = "ecdh"\n[deployment.roles]\n{roles}'
 
 
+@pytest.mark.essential
 def test_ecdh_psi_uses_x25519_only_among_current_nodes(federation, v2):
     start_psi_nodes(federation, v2, {"east": CURRENT, "north": v2, "south": CURRENT}, 1100)
     for parties in (["north", "east"], ["east", "north", "south"], ["east", "south"]):
@@ -165,6 +171,7 @@ def test_ecdh_psi_uses_x25519_only_among_current_nodes(federation, v2):
         assert ("blinded-x25519" in federation.read_audit_log("east")) == ("north" not in parties)
 
 
+@pytest.mark.essential
 def test_ecdh_psi_continues_after_its_nodes_are_upgraded(federation, v2):
     nodes = ("east", "south")
     start_psi_nodes(federation, CURRENT, dict.fromkeys(nodes, v2), 30_000)

@@ -39,8 +39,8 @@ while task := client.receive():
 
 
 @pytest.fixture(scope="module")
-def v3(tmp_path_factory):
-    return extract_release("8f520e83", tmp_path_factory.mktemp("v3"), version="0.3.0")
+def v3():
+    return extract_release("0.3.0")
 
 
 @pytest.fixture

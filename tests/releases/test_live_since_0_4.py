@@ -17,10 +17,11 @@ from tests.releases.live_checks import (
     make_query,
     start,
 )
+from tests.releases.versions import COMMITS, PREVIOUS
 
 pytestmark = pytest.mark.slow
 
-COMMITS = {"0.4.0": "ebc13814", "0.5.0": "5e248edf"}
+VERSIONS = list(COMMITS)[list(COMMITS).index("0.4.0") :]
 BOOSTING = f"""seed = 7
 protocol = {{ name = "boosting", rounds = 3 }}
 learner = {{ name = "boosted_trees", max_depth = 3 }}
@@ -28,11 +29,12 @@ learner = {{ name = "boosted_trees", max_depth = 3 }}
 
 
 @pytest.fixture
-def former(version, tmp_path_factory):
-    return extract_release(COMMITS[version], tmp_path_factory.mktemp("former"), version)
+def former(version):
+    return extract_release(version)
 
 
-@pytest.mark.parametrize("version", COMMITS)
+@pytest.mark.essential(keep=[PREVIOUS])
+@pytest.mark.parametrize("version", VERSIONS)
 def test_current_hub_with_former_nodes_and_commands(tmp_path, version, former):
     with Federation(tmp_path) as federation:
         start(federation, hub=CURRENT, commands=former, nodes=dict.fromkeys(NODES, former) | {"east": CURRENT})
@@ -44,7 +46,8 @@ def test_current_hub_with_former_nodes_and_commands(tmp_path, version, former):
             assert "(it needs an upgrade" in unreadable.cause and version in unreadable.cause
 
 
-@pytest.mark.parametrize("version", COMMITS)
+@pytest.mark.essential(keep=[PREVIOUS])
+@pytest.mark.parametrize("version", VERSIONS)
 def test_former_hub_with_current_nodes_and_commands(tmp_path, version, former):
     with Federation(tmp_path) as federation:
         start(federation, hub=former, commands=CURRENT, nodes=dict.fromkeys(NODES, CURRENT) | {"east": former})

@@ -88,8 +88,8 @@ def assert_equals_simulation(federation, answer):
 
 
 @pytest.fixture(scope="module")
-def former(tmp_path_factory):
-    return extract_release("5e248edf", tmp_path_factory.mktemp("former"), "0.5.0")
+def former():
+    return extract_release("0.5.0")
 
 
 def test_former_node_costs_only_the_models_with_an_extreme_value(tmp_path, former):

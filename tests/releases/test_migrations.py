@@ -12,7 +12,7 @@ from hansa.deployment.store.backends.migrations import MIGRATIONS
 
 STEP_1_OF_0_1_0 = "854157397f48338c3547013022faab6d584dc5fff4e7ef0280a9016ea27f80cc"
 # The SHA-256 of each migration for SQLite and for PostgreSQL. Release 0.2.0 has 8, 0.3.0 has 12, 0.4.0 has 21,
-# and 0.5.0 has 26.
+# 0.5.0 has 26, and 0.6.0 has 29.
 RELEASED = [
     (
         "c4f2b2c93f97f800ef1bd538f11e2ffa0aa7505ac509dd58dc85f0f24ec23361",
@@ -117,6 +117,18 @@ RELEASED = [
     (
         "ced3e1f2cec89391e179a50daa01f9a19d15b80b251fbc8129551028c7ea2c8b",
         "e84dd6a5efd4914c728750c2f50c284283a0bd91fbdf92ddde34a8c0ac58233c",
+    ),
+    (
+        "9a1705efa14153765c03e7449787c4847cc98c1c86311f5e8b290dc2a06711c5",
+        "8a17f8500feda74f1ad609fc6a3149d589d0d4af8beff2af780154733f7f3cb9",
+    ),
+    (
+        "eba9f5b4d300566652bc6d3a7419b243e7264ec14b32219bb058d57875ff6f56",
+        "6bd066591a31fff347a86684cf5b5d35fb2c4e7e9cc093ce9ab981cedcdd4b35",
+    ),
+    (
+        "2a551c19de2cd54ecc1f5d6a413775cc23a19f1bc2a901691356bb2e5c40c00d",
+        "9c41d0b50272928ae2438edb1c7df42b18c4e53a24ad8bb100bdcaa734ea27ef",
     ),
 ]
 

@@ -15,7 +15,7 @@ from tests.releases.record_postgresql import FOLDER, PLACEHOLDER_URL, replace_st
 from tests.releases.stored_homes import check_hub, check_nodes
 
 psycopg = pytest.importorskip("psycopg")
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.essential]
 
 KILLED_MIGRATION = """
 import os, signal, sys

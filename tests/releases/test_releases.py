@@ -9,6 +9,7 @@ import pytest
 from tests.releases.check import RELEASES, check
 from tests.releases.harness import HERE, ROOT
 from tests.releases.record import hash_folder
+from tests.releases.versions import COMMITS
 
 HASHES = {
     "d7f8cfc": "671292d003e4acfd3a2b821f9d1a17c3924d2a68adda5cde1c4a5cd7aebb3398",  # 0.1.0
@@ -16,11 +17,13 @@ HASHES = {
     "8f520e83": "3761b70044ade6e359164e3896bdcf4a186fd873836fc2b288f35026b526e8a1",  # 0.3.0
     "ebc13814": "5e86ebbffe624a65530231f066042b6c70135cb131b2f357fa7c1d59a4f397c0",  # 0.4.0
     "5e248edf": "5ef43cf66357216a9109ec575dea21ccb7398c58119e44cb5835393fba72eb91",  # 0.5.0
+    "e3d40851": "08140d2c7e2e4cc576cb0eaf92745b38eb485cfd5582acb6e5f3c72e802bf1ca",  # 0.6.0
 }
 
 
 def test_recorded_releases_are_unchanged():
     assert {commit: hash_folder(HERE / commit) for commit in RELEASES} == HASHES
+    assert set(COMMITS.values()) == set(RELEASES)
 
 
 def test_only_the_first_release_has_accepted_breaks():
@@ -40,6 +43,7 @@ def test_plan_digests(commit):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 @pytest.mark.parametrize("part", ["programs", "stored"])
 @pytest.mark.parametrize("commit", RELEASES)
 def test_programs_and_stored_data(commit, part):

@@ -80,7 +80,7 @@ def compare_costs(first: Cost, last: Cost) -> Figures:
 def _found_and_upgrade(consortium: Consortium) -> None:
     """Found the consortium on 0.4.0, and upgrade one machine at a time, each in the middle of a training."""
     try:
-        release = extract_release("ebc13814", consortium.folder / "release", version="0.4.0")
+        release = extract_release("0.4.0")
     except pytest.skip.Exception as reason:
         raise Unavailable(str(reason)) from None
 
