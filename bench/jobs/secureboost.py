@@ -53,8 +53,8 @@ def measure_against_release(size: Size) -> Iterator[Figure]:
     table = pd.read_csv(find_data("ordinary-tables", "credit-data.csv.gz")).sample(frac=1, random_state=0)
     trees = size.of(8, 3)
     former_plan = _PLAN.format(edition="0.5", trees=trees, shape="")
-    plan = _PLAN.format(edition="0.6", trees=trees, shape="")
-    plan_of_same_trees = _PLAN.format(edition="0.6", trees=trees, shape=_FORMER_SHAPE)
+    plan = _PLAN.format(edition="0.7", trees=trees, shape="")
+    plan_of_same_trees = _PLAN.format(edition="0.7", trees=trees, shape=_FORMER_SHAPE)
 
     try:
         release = extract_release("0.5.0")
@@ -77,7 +77,7 @@ def measure_rows(size: Size) -> Iterator[Figure]:
         write_table(Path(folder, "table.csv"), size.of(100_000, 5000))
         table = pd.read_csv(Path(folder, "table.csv"))
 
-    plans = [_PLAN.format(edition="0.6", trees=size.of(10, 3), shape="")]
+    plans = [_PLAN.format(edition="0.7", trees=size.of(10, 3), shape="")]
     (small,) = _run_jobs(CURRENT, table[: len(table) // 10], "ill", plans)
     (large,) = _run_jobs(CURRENT, table, "ill", plans)
 

@@ -44,7 +44,7 @@ def run_study(seed: int, is_regression: bool) -> tuple[float, bool]:
         stop=hs.EarlyStopping("party_loss", patience=1),
     )
     learner = BoostedTrees(loss="squared_error" if is_regression else "log_loss")
-    run = hs.simulate(hs.Plan(protocol, learner, defaults="0.6"), sites, seed=seed, workers=1).raise_if_failed()
+    run = hs.simulate(hs.Plan(protocol, learner, defaults="0.7"), sites, seed=seed, workers=1).raise_if_failed()
 
     (assessment,) = run.assessments
     assert run.params is not None and assessment.interval is not None

@@ -39,7 +39,7 @@ A plan is a TOML file, or the equal Python value. A table selects a component by
 
 | Key | Content | In the digest |
 |---|---|---|
-| `defaults` | The [edition of the defaults](../train/plans.md#the-edition-of-the-defaults), `"0.6"` in a new plan | its values |
+| `defaults` | The [edition of the defaults](../train/plans.md#the-edition-of-the-defaults), `"0.7"` in a new plan | its values |
 | `seed` | The seed of all public randomness | yes |
 | `published_constructions_only` | Selects [published constructions](cryptographic-constructions.md), and rejects the plan if it needs another | yes |
 | `[protocol]` | One of the [protocols](protocols/index.md) | yes |
@@ -71,7 +71,7 @@ TABLE_OPTIONS_INTRODUCTION = """\
 ## Options of all tables
 
 A plan can also set these in its `[preparation]` table, which applies at every node: {in_plans}.
-With `defaults = "0.6"`, `missing` and `standardize` follow from the learner. [File formats and databases](../data-sources.md) says how values are read."""
+With `defaults = "0.7"`, `missing` and `standardize` follow from the learner. [File formats and databases](../data-sources.md) says how values are read."""
 
 
 def render_settings(component: Any, omit: Collection[str] = ()) -> Iterator[str]:

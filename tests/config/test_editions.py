@@ -47,7 +47,7 @@ def test_plans_and_policies_end_with_the_same_edition():
 
 
 def test_unknown_edition_names_the_known_ones():
-    with pytest.raises(PlanError, match=r'defaults must be "0.5" or "0.6"'):
+    with pytest.raises(PlanError, match=r'defaults must be "0.5" or "0.6" or "0.7"'):
         parse(PLAN.format(settings="").replace('"test"', '"0.4"'), {})
 
 

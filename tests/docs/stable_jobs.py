@@ -7,6 +7,7 @@ from pathlib import Path
 
 import hansa as hs
 from hansa.config.toml import to_toml
+from hansa.core.editions import LATEST_EDITION
 from hansa.vertical import PredictionRequest
 from tests.docs.planted_sites import DIAGNOSES, ID, SITES
 from tests.generated.small_driver import REFERENCE
@@ -131,7 +132,7 @@ def _describe_vertical(job):
         roles["guest"] += "&weight=age"
 
     return {
-        "defaults": "0.6",
+        "defaults": LATEST_EDITION,
         "published_constructions_only": True,
         "protocol": {"name": job, **VERTICAL[job]},
         "data": {"roles": roles},

@@ -15,6 +15,7 @@ import hansa as hs
 from hansa.artifacts import model_file
 from hansa.config import registry
 from hansa.config.source_strings import TABLE_SCHEMES
+from hansa.core.editions import LATEST_EDITION
 from hansa.core.examples import LocalData
 from hansa.deployment.guard.offer_checks import list_offer_obstacles
 from hansa.deployment.machine.settings import NodeSettings
@@ -34,7 +35,7 @@ from tests.generated.source_cases import FILE_OPTIONS, HERE, choose_options, wri
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
 
-EDITIONS = ["", "0.6"]
+EDITIONS = ["", LATEST_EDITION]
 CASES = [
     (scheme, option)
     for scheme in registry.BUILT_IN["sources"]
@@ -164,7 +165,7 @@ def test_the_plan_replaces_the_owners_encoding(get_source, scheme, stated, bound
 @pytest.mark.parametrize("scheme", ["npz", "folder"])
 def test_the_plans_split_applies_to_any_data(get_source, scheme):
     source, _ = get_source(scheme)
-    assert_same_examples(make_plan(source, {}, "0.6", test=0.4, seed=3), Binding(source))
+    assert_same_examples(make_plan(source, {}, LATEST_EDITION, test=0.4, seed=3), Binding(source))
 
 
 @pytest.mark.parametrize(
@@ -254,7 +255,7 @@ def test_nodes_train_on_the_plans_images_and_the_model_says_how(tmp_path, get_so
     model = f"{HERE}:make_image_model"
     sites = {"north": {}, "south": {}}
     data = DataSpec(f"{source}?size=6&channels=1&mean=0.5", sites=sites, test=0.0)
-    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), hs.learners.Torch(model=model), data=data, defaults="0.6")
+    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), hs.learners.Torch(model=model), data=data, defaults=LATEST_EDITION)
 
     async def scenario():
         policy = replace(ANYTHING, allowed_imports=(model,), min_rows=5)

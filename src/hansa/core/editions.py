@@ -7,5 +7,5 @@ from __future__ import annotations
 
 from typing import Final
 
-LATEST_EDITION: Final = "0.6"
+LATEST_EDITION: Final = "0.7"
 """The edition that starters and new nodes get, and that messages advise."""

@@ -1,7 +1,7 @@
 """Editions of a plan's defaults.
 
 A better default would change what an existing plan means. So the defaults come in editions, each named after the release
-that introduced it, and a plan selects one with ``defaults = "0.6"``. An edition is only a table of values. They are written
+that introduced it, and a plan selects one with ``defaults = "0.7"``. An edition is only a table of values. They are written
 into the plan as it is read, so its text and digest show them, and no other code knows which edition they came from.
 """
 
@@ -390,10 +390,12 @@ _EDITION_0_6: Final = Edition(
         Default("protocol", ("fleet",), {"min_separation": SameAs("rounds")}, when=_protects_devices),
     ),
 )
+"""It is released, so its values never change."""
+_EDITION_0_7: Final = _EDITION_0_6
 
 FIRST_EDITION: Final = "0.5"
 """The edition that every release with editions knows."""
-EDITIONS: Final[Mapping[str, Edition]] = {"0.5": _EDITION_0_5, "0.6": _EDITION_0_6}
+EDITIONS: Final[Mapping[str, Edition]] = {"0.5": _EDITION_0_5, "0.6": _EDITION_0_6, "0.7": _EDITION_0_7}
 
 
 def apply_edition(name: str, fields: Mapping[str, Any], document: Mapping[str, Any] | None = None) -> dict[str, Any]:

@@ -58,7 +58,7 @@ class Simulation:
         emulate_secure_sums: compute the integer sums of secure aggregation without its cryptography. Models are
             bit-identical to those of the real protocol, but the run's messages protect nothing, so ``record`` is rejected.
         node: a ``node.toml`` whose policy and disclosure rules every party follows, relative to the plan's folder. Without
-            one, a plan with ``defaults = "0.6"`` on sites' tables follows those of a new node.
+            one, a plan with ``defaults = "0.7"`` on sites' tables follows those of a new node.
     """
 
     workers: int = 1

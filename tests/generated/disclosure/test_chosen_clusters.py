@@ -6,6 +6,7 @@ from scipy import stats
 
 import hansa as hs
 from hansa.analytics import Analysis, Cox, Regression
+from hansa.core.editions import LATEST_EDITION
 from tests.analytics.cohorts import SECURE, split_by_site
 from tests.analytics.visits import make_visits
 
@@ -16,7 +17,7 @@ PATIENTS = PATIENTS.assign(number=np.arange(600), ward=np.arange(600) // 20, lin
 
 
 def fit(query, clusters, *, is_checked):
-    edition = {"defaults": "0.6"} if is_checked else {}
+    edition = {"defaults": LATEST_EDITION} if is_checked else {}
     plan = hs.Plan(Analysis(query=query, min_rows=5), aggregation=SECURE, variables={"unit": clusters}, **edition)
     return hs.simulate(plan, hs.data.load(split_by_site(PATIENTS)), progress=False).raise_if_failed().results["server"]
 

@@ -12,6 +12,7 @@ from scipy.stats import norm
 
 import hansa as hs
 from hansa.analytics import Analysis
+from hansa.core.editions import LATEST_EDITION
 from tests.generated.estimates.reference import estimate_in_r, remove_named_people
 
 EQUAL = "equal"
@@ -20,7 +21,7 @@ HIDDEN = "hidden"
 REFUSED = "refused"
 
 _INTERACTION = " interaction_p_value"
-EDITION = "0.6"
+EDITION = LATEST_EDITION
 _NODE = """
 [data.rows]
 source = "csv:rows.csv"

@@ -13,6 +13,7 @@ import pytest
 import hansa as hs
 from hansa.config import registry
 from hansa.config.stability import find_evidence
+from hansa.core.editions import LATEST_EDITION
 from hansa.core.pipeline import stages
 from hansa.core.privacy.events import is_mechanism
 from hansa.core.protocol import Aggregation
@@ -112,7 +113,7 @@ def train(folder, aggregation, sizes, has_codebook):
         data=DataSpec(f"csv:{folder}/{len(sizes)}.csv?party=site"),
         target="kind",
         codebook=codebook if has_codebook else {},
-        defaults="0.6",
+        defaults=LATEST_EDITION,
     )
     run = hs.simulate(plan, progress=False, emulate_secure_sums=aggregation.is_secure).raise_if_failed()
     return np.mean(run.predict(new) == new["kind"])

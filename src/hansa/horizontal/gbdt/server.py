@@ -195,10 +195,10 @@ class FederatedGBDT(ValuesClients):
         evaluation: when and on which data the model is evaluated.
         stop: the early stopping rule.
         attribution: values each client by retraining on coalitions; None disables it.
-        tight_noise: whether the noise under DP is the smallest that meets the budget, as with ``defaults = "0.6"``. The budget
+        tight_noise: whether the noise under DP is the smallest that meets the budget, as with ``defaults = "0.7"``. The budget
             then covers fewer repeated rounds, and each further repetition costs the model one round's trees.
         guided_splits: whether the random splits of private trees prefer the features that earlier trees found useful, and
-            nearly empty leaves are damped, as with ``defaults = "0.6"``. That costs no privacy.
+            nearly empty leaves are damped, as with ``defaults = "0.7"``. That costs no privacy.
         public_ranges: the codebook's ranges under a privacy budget. The plan sets this, and it never appears in a plan file.
         noised_evaluation: the evaluation that shares that budget, which the plan sets likewise.
         setup_share: the share of that budget which learns the codebook. The plan sets this too.

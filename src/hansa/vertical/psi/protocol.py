@@ -128,7 +128,7 @@ class PSI(ReviewsIds, Protocol):
     share. With ``split``, it also marks the test rows.
 
     The number ``17.0`` matches ``17``, but an id that has lost digits in a spreadsheet, such as ``4.00123E+11``, is an
-    error. A row whose id is empty or unreadable is left out if the plan has ``defaults = "0.6"``, or if the source sets
+    error. A row whose id is empty or unreadable is left out if the plan has ``defaults = "0.7"``, or if the source sets
     ``missing`` to ``drop``, ``mean`` or ``keep``, and is an error otherwise. The owner sees the number of such rows
     before the run. Placeholders such as ``unknown``, ``n/a`` or a repeated ``000000`` never match; list others in the
     source's ``na_values``.

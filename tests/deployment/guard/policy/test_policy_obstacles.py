@@ -8,6 +8,7 @@ import pytest
 
 import hansa as hs
 from hansa.config.stability import load_evidence
+from hansa.core.editions import LATEST_EDITION
 from hansa.deployment.guard.policy import PolicyRule, Required, RunRequest, list_obstacles
 from hansa.deployment.machine.settings import NodeSettings, load_new_node_policy, template_node
 from hansa.deployment.machine.settings import parse as parse_settings
@@ -80,7 +81,7 @@ ECDH = hs.vertical.PSI(method="ecdh")
 
 
 def load_edition(edition):
-    text = template_node().replace('defaults = "0.6"', f'defaults = "{edition}"')
+    text = template_node().replace(f'defaults = "{LATEST_EDITION}"', f'defaults = "{edition}"')
     policy = parse_settings(NodeSettings, text, Path("node.toml"), will_join=True).policy
     return replace(policy, submitters=("ada",), data=("rows",))
 

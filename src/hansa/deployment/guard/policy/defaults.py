@@ -19,18 +19,20 @@ from hansa.deployment.guard.policy.table import Policy
 
 _SINCE_0_4: Final = {"trust_hub": False, "published_constructions_only": True, "check_every_delta": True}
 _SINCE_0_5: Final = {**_SINCE_0_4, "disclosure": {"max_parameters_per_row": 0.33}}
+_SINCE_0_6: Final = {
+    **_SINCE_0_5,
+    "disclosure": {"max_parameters_per_row": 0.33, "hide_empty_cells": False, "check_implied_counts": False},
+    "allow_evaluation": True,
+    "allow_checkpoints": True,
+    "allow_okamoto_uchiyama": True,
+    "allow_vertical_models": True,
+}
 EDITIONS: Final[Mapping[str, Mapping[str, Any]]] = {
     "0.3": {},
     "0.4": {**_SINCE_0_4, "disclosure": {}},  # an empty table switches on every rule of the output checker
     "0.5": _SINCE_0_5,
-    "0.6": {
-        **_SINCE_0_5,
-        "disclosure": {"max_parameters_per_row": 0.33, "hide_empty_cells": False, "check_implied_counts": False},
-        "allow_evaluation": True,
-        "allow_checkpoints": True,
-        "allow_okamoto_uchiyama": True,
-        "allow_vertical_models": True,
-    },
+    "0.6": _SINCE_0_6,
+    "0.7": _SINCE_0_6,
 }
 """The settings that each edition adds to a ``[policy]`` table that lacks them, as TOML would give them.
 
