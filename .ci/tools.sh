@@ -27,6 +27,7 @@ install_tools() {
   need bwrap bubblewrap "the sandbox of approved code will not be tested"
   need age age "encrypted files will not be checked with a second implementation"
   need nginx nginx "the tunnel will not be tested behind an ingress"
+  need wrk wrk "the benchmark of a gateway's check-ins will not be tested"
   need promtool prometheus "the alerts will not be tested"
   need systemd-analyze systemd "the systemd units will not be verified"
   need wine wine "Windows clients will not be tested"

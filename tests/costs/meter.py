@@ -24,12 +24,15 @@ class Cost:
 
     Attributes:
         calls: of Python and C functions in the calling thread, including each resumption of a coroutine.
-        allocations: by Python and by native code, in all threads, whether or not they were freed again.
-        copied: the bytes of those allocations that have at least ``BUFFER_BYTES``, such as arrays and ``bytes``.
+        allocations: by Python and by native code in the calling thread, whether or not they were freed again.
+        other_allocations: those of all other threads. Earlier tests leave threads that allocate a little whenever they
+            wake, so this count grows with the time that the call takes.
+        copied: the bytes of the allocations in any thread that have at least ``BUFFER_BYTES``, such as arrays.
     """
 
     calls: float
     allocations: float
+    other_allocations: float
     copied: float
 
 
@@ -49,7 +52,7 @@ def count_calls(function):
 
 
 def list_allocations(functions):
-    """Return for each function the size of each allocation during its call.
+    """Return for each function the allocations during its call: the size of each, and whether this thread made it.
 
     Starting a tracker patches every loaded library, which is slow, so the functions share one.
     """
@@ -60,11 +63,15 @@ def list_allocations(functions):
                 np.empty(SEPARATOR_BYTES, np.uint8)
                 function()
         with memray.FileReader(path) as reader:
-            sizes = [record.size for record in reader.get_allocation_records() if record.allocator not in DEALLOCATORS]
+            records = reader.get_allocation_records()
+            by_thread = [(record.size, record.tid) for record in records if record.allocator not in DEALLOCATORS]
 
-    separators = [index for index, size in enumerate(sizes) if size == SEPARATOR_BYTES]
+    separators = [index for index, (size, _) in enumerate(by_thread) if size == SEPARATOR_BYTES]
     assert len(separators) == len(functions)
-    return [sizes[start + 1 : end] for start, end in pairwise([*separators, len(sizes)])]
+
+    _, own_thread = by_thread[separators[0]]
+    allocations = [(size, thread == own_thread) for size, thread in by_thread]
+    return [allocations[start + 1 : end] for start, end in pairwise([*separators, len(allocations)])]
 
 
 def measure_each(*functions):
@@ -78,10 +85,13 @@ def measure_each(*functions):
         if collecting:
             gc.enable()
 
-    return [
-        Cost(calls, len(sizes), sum(size for size in sizes if size >= BUFFER_BYTES))
-        for calls, sizes in zip(call_counts, allocations, strict=True)
-    ]
+    return [_sum_cost(calls, made) for calls, made in zip(call_counts, allocations, strict=True)]
+
+
+def _sum_cost(calls, allocations):
+    n_own = sum(is_own for _, is_own in allocations)
+    copied = sum(size for size, _ in allocations if size >= BUFFER_BYTES)
+    return Cost(calls, n_own, len(allocations) - n_own, copied)
 
 
 def measure(function):

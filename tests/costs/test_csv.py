@@ -49,7 +49,7 @@ def test_row_needs_no_python_call_or_object(write_file):
 
     # What remains is the work for each block, divided by its rows. One object for each cell of one column would add 1.
     check_budget(cost.calls, 0.05)
-    check_budget(cost.allocations, 0.3)
+    check_budget(cost.allocations + cost.other_allocations, 0.3)
 
 
 def test_file_is_read_once_although_a_column_needs_the_evidence_of_the_others(write_file, monkeypatch):

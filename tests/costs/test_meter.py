@@ -1,3 +1,5 @@
+from concurrent.futures import ThreadPoolExecutor
+
 import numpy as np
 import pytest
 
@@ -24,9 +26,20 @@ def test_allocations_are_counted_even_if_freed():
         for _ in range(count):
             identity(bytearray(5000) if allocate else None)
 
-    # Allocations of other threads count too, so there are enough units to outweigh them.
-    with_buffer, without = (measure_per_unit(lambda n, a=a: run(n, a), 1000, 21000).allocations for a in (True, False))
+    with_buffer, without = (measure_per_unit(lambda n, a=a: run(n, a), 100, 1100).allocations for a in (True, False))
     assert with_buffer - without == pytest.approx(2, abs=0.1)  # the object and its buffer
+
+
+@pytest.mark.slow
+def test_allocations_of_another_thread_are_counted_apart():
+    def allocate(count):
+        for _ in range(count):
+            identity(bytearray(5000))
+
+    with ThreadPoolExecutor(1) as pool:
+        cost = measure_per_unit(lambda count: pool.submit(allocate, count).result(), 1000, 3000)
+    assert cost.allocations == pytest.approx(0, abs=0.1)
+    assert cost.other_allocations >= 2
 
 
 @pytest.mark.slow

@@ -20,6 +20,8 @@ from hansa.privacy.sphere_sampling import expected_alignment, sample_direction
 from hansa.testing import LeastSquares, laws, regression
 
 DRAWS = 1000
+SIZE = 900
+"""The elements of an update in a simulated run; enough to estimate the noise from one message."""
 
 
 def key(number: int) -> bytes:
@@ -143,15 +145,36 @@ def test_epsilons_compose_over_rounds() -> None:
     assert account(LocalDPEvent(Laplace(2 / 3))).epsilon == pytest.approx(3.0, abs=2e-3)
 
 
-@pytest.mark.parametrize("stage", [hs.local_laplace(5.0), hs.duchi(1.0), hs.priv_unit(5.0)])
-def test_only_randomized_update_is_sent(stage: Any) -> None:
-    data = regression((8, 9, 7), features=5)
+@pytest.mark.parametrize(
+    ("stage", "noise_norm"),
+    [
+        # The Laplace scale is b = 2 C sqrt(d) / epsilon, and each of the d elements has the variance 2 b^2.
+        (hs.local_laplace(5.0), 2 * math.sqrt(2) * SIZE / 5.0),
+        # These send a point of a sphere, whose radius makes the estimate unbiased and far exceeds C.
+        (hs.duchi(1.0), 1 / expected_alignment(SIZE, 1.0, np.array(0.5))),
+        (hs.priv_unit(5.0), 1 / expected_alignment(SIZE, 5.0, np.array(optimize_cap_fraction(SIZE, 5.0)))),
+    ],
+    ids=["local_laplace", "duchi", "priv_unit"],
+)
+def test_only_randomized_update_is_sent(stage: Any, noise_norm: float) -> None:
+    data = regression((8, 9, 7), features=SIZE)
     protocol = hs.FedAvg(rounds=2, cohort=3, evaluation=hs.Evaluation(parties=0))
     plan = hs.Plan(protocol, LeastSquares(), hs.clip(1.0) | stage | hs.mean())
     laws.survives_state_loss(plan, data)
+
     received = [message for _, message in hs.simulate(plan, data, record=("server",)).view("server").messages]
     assert len(received) == 6
     assert all(isinstance(sent, Contribution) and sent.weight == 1.0 and not sent.scalars for sent in received)
+
+    # A clipped update has a norm of at most C = 1, so nearly all of a message is noise.
+    sent = np.stack([contribution.delta.array for contribution in received])
+    norms = np.linalg.norm(sent, axis=1)
+    np.testing.assert_allclose(norms, noise_norm, rtol=0.2)
+
+    # Noise that two clients or rounds shared would cancel in the difference of their messages.
+    directions = sent / norms[:, None]
+    cosines = (directions @ directions.T)[np.triu_indices(len(sent), k=1)]
+    assert np.abs(cosines).max() < 5 / math.sqrt(SIZE)
 
 
 @pytest.mark.parametrize("stage", [hs.local_laplace, hs.duchi, hs.priv_unit])

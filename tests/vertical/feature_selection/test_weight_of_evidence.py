@@ -1,4 +1,4 @@
-"""Optimal binning finds the feasible grouping with the largest information value, as exhaustive search and optbinning do."""
+"""Optimal binning finds the feasible grouping with the largest information value, as exhaustive search does."""
 
 from __future__ import annotations
 
@@ -105,20 +105,15 @@ def test_only_a_bin_that_lacks_a_class_is_smoothed():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("trend", ["ascending", "descending", "peak", "valley", "none"])
-def test_grouping_is_as_good_as_that_of_optbinning(trend):
-    optbinning = pytest.importorskip("optbinning")
+def test_grouping_of_a_wavy_rate_is_the_best_of_all(trend):
     rng = np.random.default_rng(0)
-    x = rng.integers(0, 16, 4000)
+    x = rng.integers(0, 14, 4000)
     y = rng.random(4000) < 0.2 + 0.12 * np.sin(x / 2)
-
-    oracle = optbinning.OptimalBinning(
-        user_splits=np.arange(1, 16) - 0.5, monotonic_trend=None if trend == "none" else trend, min_bin_size=0.1
-    ).fit(x, y)
 
     prebins = with_rows(np.column_stack([np.bincount(x, y), np.bincount(x, ~y)]))
     totals = prebins[:, :2].sum(axis=0)
-    iv = measure(prebins, merge_prebins(prebins, totals, trend, 400, 10), totals, trend, 400)
-    oracle_iv = measure(prebins, np.searchsorted(oracle.splits, np.arange(16)), totals, trend, 400)
+    groupings = [np.cumsum([0, *starts]) for starts in product([0, 1], repeat=len(prebins) - 1)]
+    best = max(measure(prebins, groups, totals, trend, 400) for groups in groupings)
 
-    # optbinning sometimes misses the feasible grouping with the largest IV, so its own can be slightly lower.
-    assert oracle_iv - 1e-12 <= iv <= oracle_iv + 0.005
+    groups = merge_prebins(prebins, totals, trend, 400, 10)
+    assert measure(prebins, groups, totals, trend, 400) == pytest.approx(best, rel=1e-9)
