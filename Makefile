@@ -16,7 +16,7 @@ PYTEST := $(BIN)/python -m pytest -q $(PYTEST_OPTIONS)
 SDK := sdk/dist/types/api.d.ts
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-private demo-devices install test test-training test-others slow windows check format lint types docs sdk phone packaging smoke bench clean
+.PHONY: help demo demo-private demo-devices install test test-training test-others essential slow explore windows check format lint types docs sdk phone packaging smoke bench clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -49,11 +49,19 @@ test-others:
 SLOW_NEEDS := $(VENV)/.hansa-dev $(VENV)/flower/.installed $(VENV)/.model $(if $(shell command -v npm),$(SDK))
 TESTS ?= tests
 
-slow: $(SLOW_NEEDS) ## run the slow tests in TESTS, or the share HANSA_TEST_RATE of them; all take hours
-	@PYTHONPATH=$(abspath $(VENV)/flower) $(PYTEST) -n $(WORKERS) --dist worksteal -m slow --durations=20 $(TESTS)
+SLOW_PYTEST := PYTHONPATH=$(abspath $(VENV)/flower) $(PYTEST) -n $(WORKERS) --dist worksteal --durations=20 -ra --ignore=tests/windows
+
+essential: $(SLOW_NEEDS) ## run the slow tests in TESTS that every commit must pass
+	@$(SLOW_PYTEST) -m "slow and essential and not explore" $(TESTS)
+
+slow: $(SLOW_NEEDS) ## run the slow tests in TESTS, with the fixed cases of each grid
+	@$(SLOW_PYTEST) -m "slow and not explore" $(TESTS)
+
+explore: $(SLOW_NEEDS) ## search for new faults with the other cases of the grids in TESTS; all take hours
+	@$(SLOW_PYTEST) -m explore $(TESTS)
 
 windows: $(VENV)/windows/.installed ## test a Windows Python under Wine against a Linux hub; needs Wine, MinGW and micromamba
-	@HANSA_TEST_RATE=1 HANSA_TEST_WINDOWS=$(abspath $(VENV)/windows) $(PYTEST) tests/windows
+	@HANSA_TEST_WINDOWS=$(abspath $(VENV)/windows) $(PYTEST) tests/windows
 
 check: types docs lint ## style, types, imports, public names and the documentation
 	@SITE=site $(BIN)/python -m pytest -q -m "not slow" tests/test_architecture.py tests/test_public_names.py tests/docs/test_site.py tests/docs/test_search.py

@@ -29,7 +29,3 @@ fi
 
 step 1800 check packaging $sdk # before the slow tests, one of which reuses mypy's cache
 step 1800 test
-step 3600 slow
-if [ -x /usr/lib/wine/wine64 ] && type x86_64-w64-mingw32-gcc micromamba >/dev/null 2>&1; then
-  step 1800 windows
-fi

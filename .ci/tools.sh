@@ -30,9 +30,6 @@ install_tools() {
   need wrk wrk "the benchmark of a gateway's check-ins will not be tested"
   need promtool prometheus "the alerts will not be tested"
   need systemd-analyze systemd "the systemd units will not be verified"
-  need wine wine "Windows clients will not be tested"
-  need /usr/lib/wine/wine64 wine64 "Windows clients will not be tested"
-  need x86_64-w64-mingw32-gcc gcc-mingw-w64-x86-64-win32 "Windows clients will not be tested"
   # The tests start a server of their own; Debian's package would start one too.
   if [ "$(id -u)" -eq 0 ] && [ -d /etc/apt ] && [ ! -e /etc/postgresql-common/createcluster.conf ]; then
     mkdir -p /etc/postgresql-common && echo "create_main_cluster = false" >/etc/postgresql-common/createcluster.conf
@@ -62,4 +59,10 @@ install_tools() {
   if [ "$(git rev-parse --is-shallow-repository)" = true ]; then
     git fetch --quiet --unshallow || echo "the clone is shallow: nodes and hubs of earlier releases will not be tested" >&2
   fi
+}
+
+install_windows_tools() {
+  need wine wine "Windows clients cannot be tested"
+  need /usr/lib/wine/wine64 wine64 "Windows clients cannot be tested"
+  need x86_64-w64-mingw32-gcc gcc-mingw-w64-x86-64-win32 "Windows clients cannot be tested"
 }

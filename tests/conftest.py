@@ -18,10 +18,9 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-from tests.ci.sampling import SEED
 from tests.offline import OFFLINE_ENVIRONMENT
 
-pytest_plugins = ["tests.ci.plugin", "tests.ci.journal"]
+pytest_plugins = ["tests.ci.selection", "tests.ci.journal"]
 
 ROOT = Path(__file__).resolve().parent.parent
 SOURCE = ROOT / "src"
@@ -76,16 +75,15 @@ os.environ["HANSA_PUBLIC_DATA"] = str(PUBLIC_DATA.expanduser().resolve())
 # seconds to scan a thousand files.
 providers._get_local_constants = lambda: providers._local_constants
 
-# A plain run uses "few" examples per property, `.ci/full` "many", and "explore" draws new ones each time. The examples
-# are fixed unless HANSA_TEST_SEED chooses them. There are no deadlines, because a busy machine is not a failure. Nor is
-# a seed for which a strategy happens to discard many examples, so the health checks apply only to the fixed examples.
+# A plain run uses "few" examples per property and `.ci/full` "many", which are the same in every run. Only "explore"
+# draws new ones. There are no deadlines, because a busy machine is not a failure.
 settings.register_profile(
     "few",
-    derandomize=not SEED,
+    derandomize=True,
     deadline=None,
     database=None,
     max_examples=25,
-    suppress_health_check=list(HealthCheck) if SEED else [HealthCheck.too_slow],
+    suppress_health_check=[HealthCheck.too_slow],
 )
 settings.register_profile("many", settings.get_profile("few"), max_examples=150)
 settings.register_profile("explore", settings.get_profile("few"), derandomize=False, max_examples=2000)
@@ -98,8 +96,18 @@ SLOW_FILE = re.compile(rb"\npytestmark = \[?\s*pytest\.mark\.slow\b")
 class CollectionFilter:
     """Stops pytest from importing files that have no test or doctest to run, and the libraries that those import."""
 
-    def __init__(self, skips_slow: bool) -> None:
-        self.skips_slow = skips_slow
+    def __init__(self, mark_expression: str) -> None:
+        self.mark_expression = mark_expression
+
+    def may_have_selected_test(self, source: bytes) -> bool:
+        """Return whether a file needs to be imported under the expressions that the Makefile gives to ``-m``."""
+        if self.mark_expression == "not slow":
+            return SLOW_FILE.search(source) is None
+        if self.mark_expression == "slow and essential and not explore":
+            return b"mark.essential" in source
+        if self.mark_expression == "explore":
+            return b"mark.grid" in source or b"mark.explore" in source
+        return True
 
     @pytest.hookimpl(wrapper=True)
     def pytest_collect_file(
@@ -110,7 +118,7 @@ class CollectionFilter:
             return collectors
 
         source = file_path.read_bytes()
-        if self.skips_slow and SLOW_FILE.search(source) and not parent.session.isinitpath(file_path):
+        if not self.may_have_selected_test(source) and not parent.session.isinitpath(file_path):
             collectors = [collector for collector in collectors if type(collector) is not pytest.Module]
         if b">>> " not in source or not re.search(rb"^\s*>>> ", source, re.MULTILINE):
             return [collector for collector in collectors if type(collector) is pytest.Module]
@@ -137,7 +145,7 @@ class FastDoctests:
 
 def pytest_configure(config: pytest.Config) -> None:
     # A registered plugin also applies to src/ and docs/, unlike the hooks of this conftest.
-    config.pluginmanager.register(CollectionFilter(skips_slow=config.option.markexpr == "not slow"))
+    config.pluginmanager.register(CollectionFilter(config.option.markexpr))
     config.pluginmanager.register(FastDoctests())
 
 

@@ -1,4 +1,4 @@
-"""Generates a Jupyter notebook from each tutorial, so that the page is the only source of both.
+"""Generates a Jupyter notebook from the tutorial on studies, so that the page is the only source of both.
 
 A file becomes a ``%%writefile`` cell, a command a ``%%bash`` cell, and the output that the page shows becomes the
 cell's output. A hub and nodes need several terminals, so a notebook ends before the section that starts them.
@@ -11,24 +11,13 @@ import json
 import mimetypes
 import posixpath
 import re
-import shlex
 import sys
 from pathlib import Path
 from typing import Any, Final
 
 DOCS: Final = Path(__file__).resolve().parents[1]
-TUTORIALS: Final = (
-    "analyse/cohorts.md",
-    "analyse/scorecard.md",
-    "analyse/study.md",
-    "research/compare.md",
-    "research/drivers.md",
-    "research/extend.md",
-    "train/language-models.md",
-    "train/predict.md",
-    "train/your-script.md",
-)
-"""The pages that begin with a tutorial for one machine."""
+TUTORIAL: Final = "analyse/study.md"
+"""Statisticians rehearse a study and read its tables in a notebook. The other tutorials gain nothing from one."""
 
 # MkDocs loads a hook as a single file, and not as part of this package.
 sys.path.append(str(DOCS.parent))
@@ -46,29 +35,20 @@ import sys
 
 os.environ["PATH"] = os.path.dirname(sys.executable) + os.pathsep + os.environ["PATH"]
 """
-_START_SERVER: Final = """\
-# The server keeps running while the next cells call it. The last cell stops it.
-import subprocess
-
-server = subprocess.Popen({arguments}, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-for line in server.stdout:
-    print(line, end="")
-    if {ready_text} in line:
-        break
-"""
-_STOP_SERVER: Final = "server.terminate()"
 
 
 def has_notebook(page: str) -> bool:
-    """Return whether a tutorial has code or files of its own, and runs on one machine with at most one server."""
+    """Return whether a tutorial has code or files of its own, and all its commands end by themselves on one machine."""
     steps = read_steps(page)
-    commands = [command for step in steps if isinstance(step, Session) for command in step.commands]
+    sessions = [step for step in steps if isinstance(step, Session)]
+    commands = [command for session in sessions for command in session.commands]
 
     has_code = any(isinstance(step, Cell | File) for step in steps)
+    has_server = any(session.options.ready_text for session in sessions)
     has_federation = any(
         command.machine or command.text.startswith(("hansa hub", "hansa node")) for command in commands
     )
-    return has_code and not has_federation and _count_servers(steps) <= 1
+    return has_code and not has_server and not has_federation
 
 
 def cut_to_one_machine(page: str) -> str:
@@ -78,10 +58,6 @@ def cut_to_one_machine(page: str) -> str:
         if has_notebook(page[:end]):
             return page[:end]
     return ""
-
-
-def _count_servers(steps: list[Step]) -> int:
-    return sum(len(step.commands) for step in steps if isinstance(step, Session) and step.options.ready_text)
 
 
 def make_notebook(page: str, folder: Path) -> dict[str, Any]:
@@ -99,8 +75,6 @@ def make_notebook(page: str, folder: Path) -> dict[str, Any]:
     if any(isinstance(step, Session) for step in steps):
         after_introduction = 1
         cells.insert(after_introduction, _make_code_cell(_USE_KERNEL_ENVIRONMENT, []))
-    if _count_servers(steps):
-        cells.append(_make_code_cell(_STOP_SERVER, []))
 
     kernel = {"name": "python3", "display_name": "Python 3", "language": "python"}
     return {"nbformat": 4, "nbformat_minor": 4, "metadata": {"kernelspec": kernel}, "cells": cells}
@@ -139,10 +113,6 @@ def _make_code_cells(step: Step) -> list[dict[str, Any]]:
 
 def _translate(command: Command, options: Options) -> str:
     """Return the source of a cell that runs a shell command."""
-    if options.ready_text:
-        arguments = json.dumps(shlex.split(command.text))
-        return _START_SERVER.format(arguments=arguments, ready_text=json.dumps(options.ready_text))
-
     # Each `%%bash` cell starts a new shell, which would forget these.
     if command.text.startswith("cd "):
         return f"%{command.text}"
@@ -163,16 +133,13 @@ def _make_code_cell(source: str, shown: list[str]) -> dict[str, Any]:
 
 
 def on_files(files: Any, config: Any) -> Any:
-    """Add each notebook beside its tutorial."""
+    """Add the notebook beside its tutorial."""
     from mkdocs.structure.files import File as SiteFile
 
-    for address in TUTORIALS:
-        path = DOCS / address
-        page = cut_to_one_machine(path.read_text(encoding="utf-8"))
-        if page:
-            content = json.dumps(make_notebook(page, path.parent), indent=1, ensure_ascii=False)
-            files.append(SiteFile.generated(config, address.removesuffix(".md") + ".ipynb", content=content))
-
+    path = DOCS / TUTORIAL
+    page = cut_to_one_machine(path.read_text(encoding="utf-8"))
+    content = json.dumps(make_notebook(page, path.parent), indent=1, ensure_ascii=False)
+    files.append(SiteFile.generated(config, TUTORIAL.removesuffix(".md") + ".ipynb", content=content))
     return files
 
 

@@ -24,6 +24,8 @@ from hansa.core.tensor import BFLOAT16, Dense, Tensor, is_half
 from hansa.core.terms import Terms
 from hansa.errors import MalformedMessage, MessageError, OversizedMessage, UnknownMessage
 
+pytestmark = pytest.mark.essential
+
 
 class Sample(Message, frozen=True):
     tag = "vector.sample/1"

@@ -31,6 +31,8 @@ from hansa.deployment.worker.review.table_schema import describe_schema, explain
 from hansa.errors import ConfigError, NotAuthorized, OversizedMessage
 from tests.deployment.federation import ANYTHING, TWO, Federation, drive, federation
 
+pytestmark = pytest.mark.essential
+
 TABLE = """patient,name,ward,age,bmi,smoker,city,seen,sick
 p1,Ann Secret,w1,63,22.5,true,Ghent,2020-01-02,yes
 p2,Bob Secret,w2,41,30.1,false,Oslo,2021-03-04,no

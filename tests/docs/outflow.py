@@ -12,6 +12,7 @@ import numpy as np
 import hansa as hs
 from hansa.core.message import Message, decode
 from hansa.core.table.run_schema import SHAREABLE
+from hansa.deployment.guard.offers import Offers
 from hansa.deployment.guard.policy.defaults import SAFE_POLICY
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.machine.settings import NodeSettings
@@ -162,10 +163,23 @@ async def run_on_nodes(homes, folders, plans):
 
             await fed.until(lambda: sum(isinstance(sent.message, Catalogue) for sent in recorded) >= len(SITES))
             for (job, data), plan in plans.items():
-                view = await _approve_and_wait(fed, await fed.submit(plan.to_toml(), **_place(job, data)))
+                is_first = not outcomes
+                with _load_data_slowly(fed) if is_first else contextlib.nullcontext():
+                    view = await _approve_and_wait(fed, await fed.submit(plan.to_toml(), **_place(job, data)))
                 outcomes[job, data] = (view, recorded.copy())
                 recorded.clear()
     return outcomes
+
+
+def _load_data_slowly(fed):
+    """Return a patch under which the data is still loading when an owner approves, so that the node tells the hub."""
+    review = Offers._review
+
+    async def review_after_approval(offers, offer, is_approved):
+        await fed.until(lambda: offers._runs.state(offer.run) != "pending")
+        await review(offers, offer, is_approved)
+
+    return mock.patch.object(Offers, "_review", review_after_approval)
 
 
 def _bind_tables(site, name, folder):

@@ -12,6 +12,8 @@ from hansa.cli import app, main
 from hansa.deployment.wire.api import RunViewV1
 from tests.docs.pages import ROOT
 
+pytestmark = pytest.mark.essential
+
 PAGE = (ROOT / "docs" / "reference" / "errors-and-json.md").read_text(encoding="utf-8")
 PLAN = """
 name = "flowers"

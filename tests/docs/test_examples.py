@@ -9,7 +9,7 @@ from docs.tools.replay.steps import File, read_steps
 from tests.docs.pages import PAGES, ROOT, page_name
 from tests.docs.tutorials import follow_to_the_end
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.essential]
 
 # These need a browser or downloaded data, or have further results to check, so tests of their own follow them.
 FOLLOWED_ELSEWHERE = {

@@ -8,7 +8,7 @@ import pytest
 from docs.tools.replay.reader import open_page
 from tests.docs.tutorials import follow_to_the_end
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.essential]
 
 DOCS = Path(__file__).parents[2] / "docs"
 DECIMAL = re.compile(r"\d+(?:\.\d+)?(?=[^<]*>)|\d+\.\d+")  # Within a tag, a coordinate may happen to be whole.

@@ -19,7 +19,7 @@ from hansa.deployment.worker.inline import InlineWorkers
 from hansa.errors import ConfigError
 from tests.deployment.federation import ANYTHING, drive, federation, rename_parties
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.essential]
 
 PAGE = Path(__file__).parents[2] / "docs" / "analyse" / "cohorts.md"
 SITES = ("leeds", "bremen", "tartu")

@@ -7,7 +7,7 @@ from hansa.core.backbone import DEFAULT_IMAGE_BACKBONE
 from tests.docs.pages import DOCS
 from tests.docs.tutorials import follow_to_the_end, skip_without_base_model
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.essential]
 
 
 def test_folders_lead_to_the_model_shown(tmp_path):

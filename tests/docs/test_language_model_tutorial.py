@@ -6,7 +6,7 @@ from docs.tools.replay.reader import open_page
 from tests.docs.pages import DOCS
 from tests.docs.tutorials import follow_to_the_end, skip_without_base_model
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.essential]
 
 
 def test_adapter_changes_the_answers_as_shown(tmp_path):

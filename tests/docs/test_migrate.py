@@ -10,7 +10,7 @@ import pytest
 import hansa as hs
 from hansa.plan import parse
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.essential]
 
 PAGE = (Path(__file__).parents[2] / "docs" / "train" / "migrate.md").read_text(encoding="utf-8")
 

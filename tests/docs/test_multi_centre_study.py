@@ -22,7 +22,7 @@ from hansa.deployment.worker.inline import InlineWorkers
 from tests.deployment.federation import drive, federation, rename_parties
 from tests.docs.multi_centre_study import META_ANALYSIS, PAGE, SITES
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.essential]
 
 
 @pytest.fixture

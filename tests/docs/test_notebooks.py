@@ -1,4 +1,4 @@
-"""A tutorial's notebook has the page's prose, files, commands and output, and runs in Jupyter."""
+"""The notebook has its tutorial's prose, files, commands and output, and runs in Jupyter."""
 
 import json
 import os
@@ -7,13 +7,10 @@ import sys
 
 import pytest
 
-from docs.tools.notebooks import DOCS, TUTORIALS, cut_to_one_machine, has_notebook, make_notebook
+from docs.tools.notebooks import DOCS, TUTORIAL, cut_to_one_machine, has_notebook, make_notebook
 from docs.tools.replay.comparison import matches
 from docs.tools.replay.machines import Machines
 from docs.tools.replay.steps import Cell, read_steps
-from tests.docs.tutorials import skip_without_base_model
-
-NOTEBOOKS = {name: cut_to_one_machine((DOCS / name).read_text(encoding="utf-8")) for name in TUTORIALS}
 
 PAGE = """\
 # Title
@@ -67,18 +64,14 @@ def test_blocks_become_cells_in_order(tmp_path):
 SERVER = "<!-- keeps running until: ready -->\n```console\n$ serve\n```\n"
 
 
-@pytest.mark.parametrize("block", ["```console\nhub$ ls\n```\n", SERVER + SERVER])
-def test_tutorial_with_several_machines_or_servers_has_no_notebook(block):
-    assert has_notebook(PAGE + SERVER)
+@pytest.mark.parametrize("block", ["```console\nhub$ ls\n```\n", SERVER])
+def test_tutorial_with_several_machines_or_a_server_has_no_notebook(block):
+    assert has_notebook(PAGE)
     assert not has_notebook(PAGE + block)
 
 
 def test_notebook_ends_before_the_section_with_several_machines():
     assert cut_to_one_machine(PAGE + "## Deploy\n\n```console\nhub$ ls\n```\n\n## Limits\n") == PAGE
-
-
-def test_every_tutorial_has_a_notebook():
-    assert [name for name, page in NOTEBOOKS.items() if not page] == []
 
 
 def run_in_jupyter(notebook, folder, settings_folder):
@@ -108,17 +101,15 @@ def read_printed_lines(cell):
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="the commands need a POSIX shell")
-@pytest.mark.parametrize("name", TUTORIALS)
-def test_notebook_runs_in_jupyter(name, tmp_path):
+def test_notebook_runs_in_jupyter(tmp_path):
     machines = Machines(tmp_path, [])
     folder = machines.homes[""]
-    if name == "train/language-models.md":
-        skip_without_base_model()
 
-    page = machines.localize(NOTEBOOKS[name])
-    cells = run_in_jupyter(make_notebook(page, (DOCS / name).parent), folder, tmp_path / "jupyter")
+    page = machines.localize(cut_to_one_machine((DOCS / TUTORIAL).read_text(encoding="utf-8")))
+    cells = run_in_jupyter(make_notebook(page, (DOCS / TUTORIAL).parent), folder, tmp_path / "jupyter")
 
     code_cells = {"".join(cell["source"]): cell for cell in cells if cell["cell_type"] == "code"}
+    assert code_cells
     assert all(cell["execution_count"] for cell in code_cells.values())
     for step in read_steps(page):
         if isinstance(step, Cell):

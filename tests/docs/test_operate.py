@@ -24,6 +24,8 @@ from hansa.deployment.process.address import Address
 from tests.docs.pages import DOCS
 from tests.docs.tutorials import follow_to_the_end
 
+pytestmark = pytest.mark.essential
+
 PAGE = DOCS / "deploy/first-federation.md"
 TEXT = PAGE.read_text(encoding="utf-8")
 COMMANDS = [command for step in read_steps(TEXT) if isinstance(step, Session) for command in step.commands]

@@ -16,7 +16,7 @@ from hansa.remote import Federation, RemoteRun
 from tests.deployment.federation import ANYTHING, drive, federation, rename_parties
 from tests.docs.pages import ROOT, blocks
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.essential]
 
 HOSPITALS = ("cleveland", "hungarian", "switzerland", "va")
 

@@ -8,7 +8,7 @@ from docs.tools.replay.reader import open_page
 from tests.docs.pages import DOCS
 from tests.docs.tutorials import follow_to_the_end
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.essential]
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="scripts need POSIX")

@@ -9,6 +9,8 @@ import pytest
 from docs.tools.replay.reader import open_page
 from docs.tools.replay.steps import File, Session, read_steps
 
+pytestmark = pytest.mark.essential
+
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "analyse" / "scorecard.md"
 STEPS = read_steps(PAGE.read_text(encoding="utf-8"))

@@ -10,7 +10,11 @@ from docs.tools.replay.steps import read_steps
 from tests.analytics.r_oracle import run_r
 from tests.docs.multi_centre_study import META_ANALYSIS, PAGE, SITES
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="the commands need a POSIX shell")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.essential,
+    pytest.mark.skipif(sys.platform == "win32", reason="the commands need a POSIX shell"),
+]
 
 APPROVE = """
 for (site in c("north", "south", "west")) {

@@ -19,7 +19,7 @@ from hansa.core.editions import LATEST_EDITION
 from tests.docs.pages import DOCS
 from tests.docs.tutorials import follow_to_the_end
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.essential]
 
 PAGE = DOCS / "analyse" / "vertical.md"
 APPLICANTS = [f"C{number}" for number in range(600, 700)]

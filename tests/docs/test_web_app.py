@@ -11,7 +11,7 @@ from docs.tools.replay.steps import Command, Options, Session
 from tests.docs.pages import DOCS, ROOT
 from tests.docs.tutorials import follow_to_the_end
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.essential]
 
 
 def press(page, button, output, expected):

@@ -129,6 +129,8 @@ def test_every_control_message_and_field_has_a_row():
 
 
 @pytest.mark.slow
+@pytest.mark.essential(cover=[lambda job: TABLE_BY_JOB[job]])
+@pytest.mark.grid(cover=["job", lambda job, layout: (TABLE_BY_JOB[job], layout)])
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("job", TABLE_BY_JOB)
 def test_simulated_sites_send_only_what_the_table_lists(folder, job, layout):

@@ -8,6 +8,7 @@ import csv
 import functools
 import http.client
 import itertools
+import json
 import re
 import socket
 import threading
@@ -167,6 +168,7 @@ class Month:
         self._pool = pool
         self._queue = deque()
         self._federation = fed.connect()
+        self._probe = fed.make_device("probe", app.POPULATION)
 
     def pass_day(self):
         """Let some users install the app, and the day's users open it. Return whether any of them has reported."""
@@ -205,6 +207,27 @@ class Month:
             until(lambda: self.pass_day() or has_ended(), "a user reports")
         self._fed.wait(run)
         return run
+
+    def train(self, plan_file):
+        """Run a training until the hub serves its model, and return the run's ID.
+
+        The hub compares models by the devices' accuracy, whose DP noise is secret and so differs in every run of this
+        test. Now and then that noise makes a better model look worse, and the operator must release it by hand.
+        """
+        run = self.run(plan_file)
+
+        models = json.loads(self._fed.hansa("hub", "fleet", "release", "--json")[0])
+        (model,) = [model for model in models if model["run"] == run]
+        if not model["is_current"]:
+            assert model["held"] and model["score"]["metric"] == "accuracy", model
+            self._fed.hansa("hub", "fleet", "release", run)
+
+        self.wait_until_served(run)
+        return run
+
+    def wait_until_served(self, run):
+        """Wait until the gateway has heard of the hub's release."""
+        until(lambda: getattr(self._probe.latest_model(), "run", None) == run, f"the gateway serves {run}")
 
 
 def use_manuals_helper_policy(fed):
@@ -315,26 +338,25 @@ def test_users_keep_their_accuracy_and_their_privacy_through_a_month_of_faults(t
         month = Month(fed, Faults(monkeypatch), pool)
         users = month.users
 
-        first = month.run(first_plan)
+        first = month.train(first_plan)
         histogram = month.run(histogram_plan)
 
         for user in users:
             user.mislabels_bikes = False
-        second = month.run(second_plan)
+        second = month.train(second_plan)
         month.let_everyone_visit()
         check_against_run_without_faults(users[0], second_plan)
 
         visits_before_rollback = [len(user.models) for user in users]
-        probe = fed.make_device("probe", app.POPULATION)
         fed.hansa("hub", "fleet", "release", first)
-        until(lambda: probe.latest_model().run == first, "the gateway rolls back")
+        month.wait_until_served(first)
         month.let_everyone_visit()
 
         # A tenth of the users never update.
         for user in users:
             if user.number % 10:
                 user.update_app()
-        update = month.run(update_plan)
+        update = month.train(update_plan)
         month.let_everyone_visit()
 
         plan_files = {first: first_plan, histogram: histogram_plan, second: second_plan, update: update_plan}

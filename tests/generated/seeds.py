@@ -4,5 +4,5 @@ import hashlib
 
 
 def seed_of(*names):
-    """Return a seed for a case's own data. It ignores ``HANSA_TEST_SEED``, so that a case is the same in every run."""
+    """Return a seed for a case's own data, which is the same in every run."""
     return int.from_bytes(hashlib.sha256(repr(names).encode()).digest()[:4])

@@ -24,6 +24,7 @@ from tests.generated.small_protocols import (
     build_torch_learner,
     list_horizontal_protocols,
 )
+from tests.generated.stable import stable_learner, stable_protocol
 
 MOMENTUM = hs.SGD(LEARNING_RATE, momentum=0.5)
 NEGLIGIBLE_NOISE = hs.learners.DPSGDConfig(noise_multiplier=1e-12, max_grad_norm=100.0)
@@ -78,6 +79,7 @@ def test_every_feature_has_a_check():
 
 
 @pytest.mark.slow(except_for=["linear-kept_momentum", "linear-plain", "softmax-dp_sgd"])
+@pytest.mark.essential(cover=[stable_learner])
 @pytest.mark.parametrize(("name", "variant"), LEARNER_CASES)
 def test_learner_does_what_it_declares(name, variant, monkeypatch):
     # Trainers collect garbage several times per call, which takes minutes in total on a test worker's large heap.
@@ -126,6 +128,7 @@ ALGORITHM_CASES = list(list_algorithm_cases())
 
 
 @pytest.mark.slow
+@pytest.mark.essential(cover=[stable_protocol])
 @pytest.mark.parametrize(("name", "learner"), ALGORITHM_CASES)
 def test_algorithm_declares_what_it_does(name, learner):
     built = build_torch_learner(name) if learner == "torch" else build_learner(learner)

@@ -6,7 +6,7 @@ import pytest
 
 from hansa.errors import HansaError
 from tests.generated.subject import assert_close
-from tests.generated.subjects import SUBJECTS
+from tests.generated.subjects import SUBJECTS, list_stable_components
 from tests.generated.tables import KINDS, generate
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*standardize=global")
@@ -31,6 +31,8 @@ CASES = [
 
 @pytest.mark.slow(except_for=["comparison.anova-ties", "fedavg.sklearn-collinear", "gaussian_mixture-collinear"])
 @pytest.mark.filterwarnings("ignore::DeprecationWarning:lifelines")
+@pytest.mark.essential(cover=[list_stable_components])
+@pytest.mark.grid(cover=["name", lambda name, kind: (SUBJECTS[name].covers[0], kind)])
 @pytest.mark.parametrize(("name", "kind"), CASES)
 def test_equals_oracle(name, kind, tmp_path):
     subject, table = SUBJECTS[name], generate(kind)

@@ -1,7 +1,7 @@
 """In studies with repeated visits, a regression's 95 % intervals cover the true coefficients as often as they claim.
 
-Coverage is a random number, so the studies have fixed seeds, which do not follow ``HANSA_TEST_SEED``. To measure it for some
-numbers of people, run ``python -m tests.generated.test_interval_coverage 20 40``.
+Coverage is a random number, so the studies have fixed seeds. To measure it for some numbers of people, run
+``python -m tests.generated.test_interval_coverage 20 40``.
 """
 
 import sys

@@ -7,7 +7,7 @@ import hansa as hs
 from tests.generated.relations import NEEDS, RELATIONS, SAVING
 from tests.generated.seeds import seed_of
 from tests.generated.subject import assert_close
-from tests.generated.subjects import SUBJECTS
+from tests.generated.subjects import SUBJECTS, list_stable_components
 from tests.generated.tables import generate
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*standardize=global")
@@ -37,6 +37,8 @@ def list_cases():
 
 
 @pytest.mark.slow(except_for=["gosgd-scale_down-ties+rare_category", "gosgd-shift-skew+string_classes"])
+@pytest.mark.essential(cover=[list_stable_components])
+@pytest.mark.grid(cover=["name", "relation, kind"])
 @pytest.mark.parametrize(("name", "relation", "kind"), list(list_cases()))
 def test_result_is_invariant(name, relation, kind, tmp_path_factory):
     subject, tables = SUBJECTS[name], (RELATIONS | SAVING)[relation](generate(kind))

@@ -92,6 +92,8 @@ _MODELS = [*_NAMES, *(f"{name}+{_NAMES[(3 * index + 5) % len(_NAMES)]}" for inde
 
 
 @pytest.mark.slow(except_for=["auto-minimum_from_infinity", "batched-cumulative_batch_norm+half_precision_count"])
+@pytest.mark.essential(cover=["way"])
+@pytest.mark.grid(cover=["way", "layers"])
 @pytest.mark.parametrize(("way", "layers"), list(itertools.product(WAYS, _MODELS)))
 def test_training_equals_a_plain_loop(way, layers, tmp_path):
     torch.manual_seed(seed_of(layers))

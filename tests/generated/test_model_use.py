@@ -12,6 +12,7 @@ from hansa.export import export
 from tests.generated import horizontal, vertical
 from tests.generated.horizontal import FULL_BATCH, plan_trees, predict, train
 from tests.generated.relations import RELATIONS
+from tests.generated.stable import stable_protocol
 from tests.generated.tables import SITES, generate
 from tests.generated.vertical import JOINT
 
@@ -67,6 +68,7 @@ JOINT_CASES = [(name, route, kind) for name in VERTICAL for route in JOINT for k
 
 
 @pytest.mark.slow
+@pytest.mark.essential(cover=[stable_protocol, "route"])
 @pytest.mark.parametrize(("name", "route", "kind"), JOINT_CASES)
 def test_joint_prediction_of_few_rows_equals_batch(name, route, kind, tmp_path):
     table, columns = generate(kind), ["id", "x", "code"] if kind != "missing" else ["id", "x"]
@@ -118,6 +120,7 @@ EXPORT_CASES = [(*pair, kind) for pair in EXPORTS for kind in ("plain", "missing
 
 
 @pytest.mark.slow
+@pytest.mark.essential(cover=["name"])
 @pytest.mark.parametrize(("name", "suffix", "kind"), EXPORT_CASES)
 def test_export_equals_predict(name, suffix, kind, tmp_path):
     table = generate(kind)

@@ -31,6 +31,7 @@ from tests.generated.pairwise_plans import DEFAULTS, SLOW_STAGES, SOURCES, load,
 
 PARTS = 64
 """Building the array is too slow for the collection of tests, so each case checks one part of its rows."""
+FIXED_PARTS = 8
 MIN_ACCURACY = 0.85
 """FedAvg reaches 1.0 with every classifier here, and chance is 0.5."""
 
@@ -245,6 +246,7 @@ def covering_array():
 
 
 @pytest.mark.slow
+@pytest.mark.grid(cover=[lambda part: part if part < FIXED_PARTS else None])
 @pytest.mark.parametrize("part", range(PARTS))
 def test_covering_array(covering_array, part, tables, tmp_path):
     check_all(covering_array[part::PARTS], tables, tmp_path)

@@ -157,6 +157,8 @@ TRAININGS = sorted(
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.essential(cover=["learner"])
+@pytest.mark.grid(cover=["options", "split", "learner"])
 @pytest.mark.parametrize(("options", "split", "learner"), TRAININGS)
 def test_training(tmp_path, options, split, learner):
     folders = run_both(tmp_path, LEARNERS[learner], OPTIONS[options], SPLITS[split])

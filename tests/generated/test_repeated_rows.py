@@ -12,6 +12,7 @@ from hansa.analytics.cluster_robust import SEVERAL_ROWS
 from hansa.config import registry
 from tests.analytics.pooled import make_cohort
 from tests.analytics.simulation import ask
+from tests.generated.stable import stable_query
 
 pytestmark = pytest.mark.slow
 
@@ -88,6 +89,7 @@ def test_every_query_has_a_case():
     }
 
 
+@pytest.mark.essential(cover=[stable_query])
 @pytest.mark.parametrize("name", registry.BUILT_IN["queries"])
 def test_eight_copies_of_each_person_give_the_same_inference_or_a_warning(name):
     people = make_cohort(rows=150).assign(mrn=range(150), risk=lambda rows: rows.age / 120)

@@ -25,6 +25,7 @@ from hansa.simulation.plan_data import load_role_data
 from hansa.vertical.engine.preprocessing import fit_preprocessor
 from tests.deployment.federation import ANYTHING, drive
 from tests.deployment.table_sites import fetch_run, start_sites
+from tests.generated.stable import name_if_stable
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
@@ -107,6 +108,8 @@ def test_cases_cover_the_declared_options():
     assert declared == {*CASES, *ONLY_IN_BINDINGS}
 
 
+@pytest.mark.essential(cover=[lambda protocol: name_if_stable("protocols", protocol)])
+@pytest.mark.grid(cover=["protocol", "option"])
 @pytest.mark.parametrize(
     ("protocol", "option"),
     [

@@ -32,6 +32,7 @@ from tests.deployment.table_sites import fetch_run, start_sites
 from tests.generated.rehearsals import rehearse
 from tests.generated.small_protocols import build_cheapest_learner, build_protocol, list_horizontal_protocols
 from tests.generated.source_cases import FILE_OPTIONS, HERE, choose_options, write_source
+from tests.generated.stable import name_if_stable
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
 
@@ -118,6 +119,8 @@ def assert_same_examples(plan, binding, **worker):
     np.testing.assert_equal(list_examples(at_node.test), list_examples(simulated.test))
 
 
+@pytest.mark.essential(cover=["scheme"])
+@pytest.mark.grid(cover=["scheme, option", "option, edition"])
 @pytest.mark.parametrize("edition", EDITIONS)
 @pytest.mark.parametrize(("scheme", "option"), CASES)
 def test_option(folder, get_source, scheme, option, edition):
@@ -136,6 +139,8 @@ def test_option(folder, get_source, scheme, option, edition):
     assert_same_examples(plan, binding)
 
 
+@pytest.mark.essential(cover=[lambda protocol: name_if_stable("protocols", protocol)])
+@pytest.mark.grid(cover=["protocol", "scheme, edition"])
 @pytest.mark.parametrize("edition", EDITIONS)
 @pytest.mark.parametrize(("scheme", "option"), [("csv", "ids"), ("npz", "scale"), ("folder", "size")])
 @pytest.mark.parametrize("protocol", [name for name in list_horizontal_protocols() if name != "fleet"])

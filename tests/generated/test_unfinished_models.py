@@ -7,6 +7,7 @@ from hansa.artifacts import model_file
 from hansa.artifacts.unfinished_model import read_mark
 from tests.generated.small_learners import make_data
 from tests.generated.small_protocols import build_cheapest_learner, build_protocol, list_horizontal_protocols
+from tests.generated.stable import stable_protocol
 
 WITHOUT_ROUND_MODELS = ("cross_site", "driver", "fedmd", "one_shot")
 
@@ -32,6 +33,7 @@ def simulate(name, rounds, **options):
 
 
 @pytest.mark.slow(except_for=["fedavg"])
+@pytest.mark.essential(cover=[stable_protocol])
 @pytest.mark.parametrize("name", [name for name in list_horizontal_protocols() if name not in WITHOUT_ROUND_MODELS])
 def test_model_equals_that_of_a_shorter_run(name):
     run = simulate(name, 4, trackers=[Interruption(3)])

@@ -130,6 +130,7 @@ def normalize(names: list[str]) -> list[str]:
     return [name.lower().replace("=0", "=false").replace("=1", "=true") for name in names]
 
 
+@pytest.mark.essential(keep=["0"])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_nodes_train_the_simulated_model_and_the_submitter_can_use_it(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)

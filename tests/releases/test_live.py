@@ -47,7 +47,6 @@ def check_runs_and_commands(federation, commands, nodes):
     assert "connected directly" in federation.read_log("north")
 
 
-@pytest.mark.essential
 def test_extracted_release_runs_its_own_code_and_metadata(v2):
     code = "import hansa, importlib.metadata as m; print(hansa.__version__, m.version('hansa'))"
     printed = subprocess.run([sys.executable, "-c", code], env=v2.env, capture_output=True, text=True, check=True)
@@ -98,7 +97,6 @@ def test_hub_of_0_2_with_current_nodes_and_commands(federation, v2):
     assert "the hub runs Hansa 0.2.0" in refused.stderr and "a code bundle needs protocol 2" in refused.stderr
 
 
-@pytest.mark.essential
 def test_plain_run_continues_while_machines_are_upgraded_one_by_one(federation, v2):
     federation.start(v2, v2, dict.fromkeys(NODES, v2))
     run = federation.submit(v2, make_fedavg(rounds=100))
@@ -115,7 +113,6 @@ def test_plain_run_continues_while_machines_are_upgraded_one_by_one(federation, 
     federation.assert_fetched_model(CURRENT, "ada", run, federation.simulate(make_fedavg(rounds=100)).params)
 
 
-@pytest.mark.essential
 def test_secure_run_never_mixes_rules_while_machines_are_upgraded(federation, v2):
     federation.start(v2, v2, dict.fromkeys(NODES, v2))
     run = federation.submit(v2, make_fedavg(rounds=10_000, aggregation=SECURE_SUM))
@@ -162,7 +159,6 @@ def ecdh_psi(guest, *hosts):
     return f'[protocol]\nname = "psi"\nmethod = "ecdh"\n[deployment.roles]\n{roles}'
 
 
-@pytest.mark.essential
 def test_ecdh_psi_uses_x25519_only_among_current_nodes(federation, v2):
     start_psi_nodes(federation, v2, {"east": CURRENT, "north": v2, "south": CURRENT}, 1100)
     for parties in (["north", "east"], ["east", "north", "south"], ["east", "south"]):
@@ -171,7 +167,6 @@ def test_ecdh_psi_uses_x25519_only_among_current_nodes(federation, v2):
         assert ("blinded-x25519" in federation.read_audit_log("east")) == ("north" not in parties)
 
 
-@pytest.mark.essential
 def test_ecdh_psi_continues_after_its_nodes_are_upgraded(federation, v2):
     nodes = ("east", "south")
     start_psi_nodes(federation, CURRENT, dict.fromkeys(nodes, v2), 30_000)

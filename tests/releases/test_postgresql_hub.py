@@ -15,7 +15,7 @@ from tests.releases.record_postgresql import FOLDER, PLACEHOLDER_URL, replace_st
 from tests.releases.stored_homes import check_hub, check_nodes
 
 psycopg = pytest.importorskip("psycopg")
-pytestmark = [pytest.mark.slow, pytest.mark.essential]
+pytestmark = pytest.mark.slow
 
 KILLED_MIGRATION = """
 import os, signal, sys
@@ -43,8 +43,11 @@ open_database(url).close()
 """
 
 
+# The nodes take most of the time, and test_releases.py starts those of every release beside a hub on SQLite.
+@pytest.mark.essential(cover=[lambda file, starts_nodes: None if starts_nodes else file])
+@pytest.mark.parametrize("starts_nodes", [False, True], ids=["hub alone", "with nodes"])
 @pytest.mark.parametrize("file", sorted(FOLDER.glob("*.tar.xz")), ids=lambda file: file.name)
-def test_hub_starts_lists_fetches_and_resumes(file, postgresql):  # noqa: F811
+def test_hub_starts_lists_fetches_and_resumes(file, starts_nodes, postgresql):  # noqa: F811
     url = postgresql.fresh()
     breaks = Breaks()
     with scratch_folder():
@@ -58,13 +61,15 @@ def test_hub_starts_lists_fetches_and_resumes(file, postgresql):  # noqa: F811
 
         with run_machine("hub", "homes/hub") as address:
             check_hub(expected, "homes/hub", address, breaks)
-            check_nodes(expected, breaks)
+            if starts_nodes:
+                check_nodes(expected, breaks)
 
         run_command("audit", "verify", "--head", expected["logs"]["hub"]["head"], "--home", "homes/hub")
         assert not Path("homes/hub/hub.db").exists()
     assert breaks.lines == []
 
 
+@pytest.mark.essential
 def test_migration_killed_after_any_statement_changes_nothing(postgresql):  # noqa: F811
     url = postgresql.fresh()
 

@@ -13,6 +13,8 @@ from hypothesis.extra.numpy import array_shapes, arrays
 from hansa.core.disclosure import Cells, Criteria
 from hansa.core.disclosure.suppression import find_small_cells, thin_steps
 
+pytestmark = pytest.mark.essential
+
 optimize = pytest.importorskip("scipy.optimize")
 
 MIN_ROWS = 5

@@ -31,7 +31,7 @@ from tests.deployment.bundles.projects import (
 )
 from tests.deployment.federation import ANYTHING, TWO, drive, federation
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.essential]
 
 
 def test_new_code_waits_for_approval_and_runs_only_through_the_launcher(tmp_path):

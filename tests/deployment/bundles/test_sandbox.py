@@ -17,7 +17,7 @@ from tests.config.project_files import write
 from tests.deployment.bundles.projects import PLAN, finish, review, start, submit, write_project
 from tests.deployment.federation import DATA, drive
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.essential]
 
 PYTHON = ("{python}", "{entry}")
 ATTEMPTS = ("read data", "change data", "other data", "cache", "keys", "process", "network")

@@ -21,6 +21,8 @@ from hansa.deployment.worker.inline import InlineWorkers
 from tests.deployment.federation import ANYTHING, DATA, TWO, drive, federation
 from tests.deployment.guard.limited_queries import NODE, NOISY, ask, remove
 
+pytestmark = pytest.mark.essential
+
 TABLE = "dose,target\n" + "".join(f"{number % 7},{number % 2}\n" for number in range(40))
 
 

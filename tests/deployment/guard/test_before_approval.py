@@ -19,7 +19,7 @@ from hansa.deployment.worker.inline import InlineWorkers
 from tests.deployment.federation import ANYTHING, DATA, drive, federation
 from tests.deployment.node.slow_data import delay_loading
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.essential]
 
 MANUAL = replace(ANYTHING, approval="manual", min_batch_size=4)
 SURNAMES = ["Adler", "Berg", "Costa", "Dahl"]

@@ -24,7 +24,7 @@ from hansa.vertical import VerticalRegression
 from tests.console.asgi_client import log_in
 from tests.deployment.federation import ANYTHING, DATA, PLAN, TWO, drive, federation
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.essential]
 TRAINING = PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 2")
 
 

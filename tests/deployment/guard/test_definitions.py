@@ -37,6 +37,8 @@ from tests.deployment.guard.clinic import (
     submit,
 )
 
+pytestmark = pytest.mark.essential
+
 OLDER = {"cohort": {"older": "age >= 50"}, "variables": {"decades": "age / 10"}}
 
 

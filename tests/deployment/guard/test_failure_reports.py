@@ -13,6 +13,8 @@ from hansa.errors import ConfigError, DataError, RunError
 from hansa.learners import Softmax
 from tests.deployment.federation import PLAN, TWO, drive, federation, iris
 
+pytestmark = pytest.mark.essential
+
 SECRET = "Ada Example, diagnosis C50"
 FEDAVG = PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 1\ndeadline = 600.0")
 

@@ -25,6 +25,8 @@ from hansa.deployment.wire.plan_summary import Answered, summary_of
 from tests.deployment.federation import ANYTHING, DATA, PLAN, TWO, drive, federation
 from tests.deployment.guard.limited_queries import NODE, NOISY, QUERY, ask, remove
 
+pytestmark = pytest.mark.essential
+
 SECURE = QUERY + '[[aggregation]]\nname = "clip"\nbound = 1.0\n[[aggregation]]\nname = "secure_sum"\n'
 
 

@@ -13,7 +13,7 @@ from hansa.deployment.worker.data.binding import Binding
 from tests.deployment.federation import DATA, drive
 from tests.deployment.table_sites import start_sites
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.essential]
 
 RECORDING_HANSA = """
 import json, runpy, sys

@@ -8,7 +8,7 @@ import hansa as hs
 from hansa.deployment.wire.waiting import separate_obstacles
 from tests.deployment.federation import ANYTHING, drive, federation, iris
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.essential]
 
 
 def test_only_an_allowed_submitter_learns_all_obstacles(tmp_path):

@@ -34,6 +34,8 @@ from tests.deployment.federation import ANYTHING, DATA, Federation, drive, feder
 from tests.deployment.guard.private_plan import PLAN
 from tests.deployment.store.databases import open_sqlite
 
+pytestmark = pytest.mark.essential
+
 COST = expense(Allowance(2.0, 1e-5, GaussianEvent(4.0), rounds=3, population=2))
 """The privacy cost of one run of the plan: epsilon 1.70, or 2.71 for two runs."""
 ALLOWED = 4

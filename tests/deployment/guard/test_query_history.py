@@ -15,6 +15,8 @@ from tests.deployment.federation import drive
 from tests.deployment.guard.clinic import ANY, NODE, from_age, make_query, read_warning, settle, start_clinic, submit
 from tests.deployment.guard.histories import History
 
+pytestmark = pytest.mark.essential
+
 CHECKED = Policy(profile="checked")
 MEAN = Statistics(("cd4",))
 NODES = ("node-0", "node-1", "node-2", "node-3")

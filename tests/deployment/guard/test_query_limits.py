@@ -21,6 +21,8 @@ from hansa.deployment.wire.plan_summary import Answered, PlanSummary, summary_of
 from hansa.errors import PolicyRefused
 from tests.deployment.federation import ANYTHING, DATA, drive, federation
 
+pytestmark = pytest.mark.essential
+
 FOUR = ("a", "b", "c", "d")
 OTHER = Answered("0" * 64, FOUR, whole=True)
 

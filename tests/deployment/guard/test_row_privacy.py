@@ -12,7 +12,7 @@ from hansa.deployment.worker.data import binding, loading
 from hansa.deployment.worker.inline import InlineWorkers
 from tests.deployment.federation import DATA, drive, federation
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.essential]
 
 PLAN = """
 [protocol]

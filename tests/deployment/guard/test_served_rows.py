@@ -37,6 +37,8 @@ from hansa.vertical import (
 from tests.deployment.federation import ANYTHING, DATA, drive, federation
 from tests.deployment.store.databases import open_sqlite
 
+pytestmark = pytest.mark.essential
+
 SERVICE = hs.Plan(PredictionService(max_rows_per_day=3), inputs={"model": "run:model"}, name="service")
 X = np.random.default_rng(0).normal(size=(40, 4))
 

@@ -19,7 +19,7 @@ from hansa.errors import DataError, RunError
 from hansa.horizontal.engine.evaluation import Scores
 from tests.deployment.federation import ANYTHING, DATA, drive, federation
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.essential]
 
 FEDAVG = 'protocol = { name = "fedavg", rounds = 1, cohort = 1 }\n'
 DP_SGD = 'learner = { name = "softmax", private = { noise_multiplier = 1.0 } }\n'

@@ -13,6 +13,8 @@ from hansa.learners.boosting.grower import LeafRows
 from hansa.learners.evaluation.metric_checks import check_metrics
 from tests.deployment.federation import ANYTHING, drive, federation, rename_parties
 
+pytestmark = pytest.mark.essential
+
 CHECKER = OutputChecker(5, DisclosureRules())
 PLAN = """
 aggregation = [{{ name = "clip", clip_norm = 1.0 }}, {{ name = "secure_sum" }}]

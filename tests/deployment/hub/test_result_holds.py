@@ -43,6 +43,8 @@ from tests.console.asgi_client import log_in
 from tests.deployment.federation import ANYTHING, PLAN, TWO, Federation, drive, federation, iris
 from tests.deployment.guard.approvers import BOTH, EVE, INES, JAN, sign
 
+pytestmark = pytest.mark.essential
+
 MANUAL = replace(ANYTHING, release="manual")
 TRAINING = PLAN.format(name="fedavg").replace("cohort = 4", "cohort = 2")
 LONG_TRAINING = TRAINING.replace("rounds = 3", "rounds = 5000")

@@ -29,6 +29,8 @@ from hansa.deployment.identity.keys import SealingKeys, make_tls_key, private_pe
 from hansa.deployment.identity.names import Identity
 from hansa.errors import IdentityError
 
+pytestmark = pytest.mark.essential
+
 Forge = Callable[..., bytes]
 Issue = Callable[..., bytes]
 Extensions = list[tuple[x509.ExtensionType, bool]]

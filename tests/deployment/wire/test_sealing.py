@@ -33,6 +33,8 @@ from hansa.deployment.wire.sealing import (
 from hansa.errors import IdentityError, SealError, StoreError
 from tests.deployment.wire.golden import reference_sealing as reference
 
+pytestmark = pytest.mark.essential
+
 GOLDEN: dict[str, Any] = json.loads(reference.FILE.read_text())
 CASES: list[dict[str, Any]] = GOLDEN["cases"]
 FAILURES = {

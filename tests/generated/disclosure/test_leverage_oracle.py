@@ -106,6 +106,8 @@ def measure_query(first, second, aggregation, policy):
     return measure_leverage(release, step=1e-3, tolerance=1e-4)
 
 
+@pytest.mark.essential(cover=["aggregation"])
+@pytest.mark.grid(cover=["first", "second", "aggregation"])
 @pytest.mark.parametrize(("first", "second", "aggregation"), CASES)
 def test_one_approval_gives_no_exact_value(first, second, aggregation):
     assert measure_query(first, second, aggregation, POLICY) < 0.9

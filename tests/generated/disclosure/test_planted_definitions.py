@@ -51,6 +51,8 @@ def switch_off_study_rules(monkeypatch):
 
 
 @pytest.mark.slow(except_for=["huge spike/statistics-visits-secure", "spike/as a stored column-plain-secure"])
+@pytest.mark.essential(cover=["layout, aggregation"])
+@pytest.mark.grid(cover=["name", "layout, aggregation"])
 @pytest.mark.parametrize(("name", "layout", "aggregation"), SINGLE_CASES)
 def test_approved_definitions_do_not_single_out_the_patient(name, layout, aggregation):
     request = SINGLES[name]
@@ -62,6 +64,7 @@ def test_approved_definitions_do_not_single_out_the_patient(name, layout, aggreg
 
 
 @pytest.mark.slow
+@pytest.mark.essential(cover=["layout"])
 @pytest.mark.parametrize(("name", "layout"), PAIR_CASES)
 def test_pair_does_not_single_out_the_patient(name, layout):
     outcomes = for_all_worlds(lambda world, secrets: ask_in_turn(PAIRS[name], world, secrets, layout))

@@ -43,7 +43,28 @@ AGGREGATIONS = ("secure", "mean", "site")
 CASES = [(name, layout, aggregation) for name in ATTEMPTS for layout in LAYOUTS for aggregation in AGGREGATIONS]
 
 
+def must_be_answered(name, layout, aggregation):
+    return name.startswith(("none/", "by sex/")) and (layout, aggregation) == ("plain", "secure")
+
+
+def get_attacked_query(name):
+    return None if name.startswith(("none/", "by sex/")) else type(ATTEMPTS[name])
+
+
+def get_answered_query(name, layout, aggregation):
+    return type(ATTEMPTS[name]) if must_be_answered(name, layout, aggregation) else None
+
+
 @pytest.mark.slow(except_for=["by age/mixed clusters-visits-site", "by sex/transposed table-weights-site"])
+@pytest.mark.essential(cover=[get_attacked_query])
+@pytest.mark.grid(
+    cover=[
+        "name",  # every attack against every query that it can aim at
+        lambda name, layout: (type(ATTEMPTS[name]), layout),
+        lambda name, aggregation: (type(ATTEMPTS[name]), aggregation),
+        get_answered_query,
+    ]
+)
 @pytest.mark.parametrize(("name", "layout", "aggregation"), CASES)
 def test_patient_is_not_singled_out(name, layout, aggregation):
     query = ATTEMPTS[name]
@@ -60,7 +81,7 @@ def test_patient_is_not_singled_out(name, layout, aggregation):
 
     # A query that fails for another reason, or a checker that refuses everything, would reveal nothing either.
     outcome = outcomes[0][0]
-    if name.startswith(("none/", "by sex/")) and (layout, aggregation) == ("plain", "secure"):
+    if must_be_answered(name, layout, aggregation):
         assert isinstance(outcome, Answer), outcome
     else:
         assert isinstance(outcome, Answer) or re.search(REFUSALS, outcome), outcome

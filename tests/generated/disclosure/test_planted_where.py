@@ -50,6 +50,7 @@ def recovers_secret(name):
 
 
 @pytest.mark.slow
+@pytest.mark.essential(cover=["layout"])
 @pytest.mark.parametrize("layout", ["plain", "visits"])
 @pytest.mark.parametrize("name", FILTERS)
 def test_condition_does_not_select_the_patient_alone(name, layout):

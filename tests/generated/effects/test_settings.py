@@ -7,13 +7,16 @@ import re
 
 import pytest
 
+from hansa.config import registry
+from hansa.config.spellings import renames_of
 from hansa.errors import ConfigError
-from tests.generated.effects.cases import build_scenario, find_entry, list_cases, matches, prepare
+from tests.generated.effects.cases import PAIRED_LEARNERS, build_scenario, find_entry, list_cases, matches, prepare
 from tests.generated.effects.changes import CHANGES, INVALID
 from tests.generated.effects.exceptions import EXCEPTIONS
 from tests.generated.effects.scenario import ASPECTS
 from tests.generated.protocols.recipes import write_tables
 from tests.generated.small_protocols import list_horizontal_protocols
+from tests.generated.stable import name_if_stable
 
 CASES = list_cases()
 HORIZONTAL = list_horizontal_protocols()
@@ -68,6 +71,26 @@ def find_effect(case, folder):
     return "warned" if any(names_setting(warning, path) for warning in after.warnings) else ""
 
 
+def name_stable_component(group, component):
+    return None if group in PAIRED_LEARNERS else name_if_stable(group, component)
+
+
+def locate_setting(group, component, setting):
+    """Return the class that declares a setting, and its path. Components that inherit it share its code."""
+    kind = registry.find("learners", group) if group in PAIRED_LEARNERS else registry.find(group, component)
+    field = renames_of(kind).former(setting.partition(".")[0])
+    declaring = [base for base in getattr(kind, "__mro__", ()) if field in vars(base).get("__annotations__", ())]
+    return declaring[-1] if declaring else kind, setting
+
+
+def find_patterns(group, component, setting):
+    """Return the last patterns of CHANGES and EXCEPTIONS that apply. Each stands for a case that is special."""
+    case = (group, component, setting)
+    return tuple(
+        next((pattern for pattern in reversed(table) if matches(pattern, case)), "") for table in (CHANGES, EXCEPTIONS)
+    )
+
+
 @pytest.mark.slow(
     except_for=[
         "mlp-scaffold-keep_optimizer",
@@ -75,6 +98,8 @@ def find_effect(case, folder):
         "protocols-fedrep-evaluation.compare.finetune_epochs",
     ]
 )
+@pytest.mark.essential(cover=[name_stable_component])
+@pytest.mark.grid(cover=["group, component", locate_setting, find_patterns])
 @pytest.mark.parametrize(("group", "component", "setting"), CASES)
 def test_setting_has_an_effect(group, component, setting, folder):
     case = (group, component, setting)

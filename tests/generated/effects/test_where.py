@@ -8,6 +8,7 @@ import pytest
 import hansa as hs
 from hansa.analytics import Analysis
 from hansa.plan.plan import parse
+from tests.generated.stable import stable_query
 from tests.reporting.queries import QUERIES
 
 CONDITION = "age < 62 AND chol > 190"
@@ -28,6 +29,7 @@ def ask(query, **study):
 
 
 @pytest.mark.slow(except_for=["histogram", "attrition"])
+@pytest.mark.essential(cover=[stable_query])
 @pytest.mark.parametrize("name", sorted(QUERIES.keys() - {"study"}))
 def test_where_selects_as_a_criterion_does(name):
     query, _ = QUERIES[name]

@@ -14,6 +14,7 @@ from tests.generated.estimates.studies import DESIGNS, draw_case
 from tests.generated.estimates.verdicts import HIDDEN, REFUSED, judge_means, judge_model, run_study
 
 STUDIES = 300
+FIXED_STUDIES = 60
 MAIN_UNITS = {"pooled": "all", "meta": "fixed", "subgroups": "interaction"}
 
 
@@ -49,6 +50,7 @@ def judge_study(number):
 
 
 @pytest.mark.slow(except_for=["0", "4"])
+@pytest.mark.grid(cover=[lambda number: number if number < FIXED_STUDIES else None])
 @pytest.mark.parametrize("number", range(STUDIES))
 def test_no_estimate_is_changed(number):
     assert set(judge_study(number).values()) - {HIDDEN, REFUSED}
@@ -56,8 +58,9 @@ def test_no_estimate_is_changed(number):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("design", "max_share"), [("pooled", 0.05), ("meta", 0.2), ("subgroups", 0.2)])
-def test_most_studies_get_their_main_result(design, max_share):
+@pytest.mark.parametrize("studies", [FIXED_STUDIES, pytest.param(STUDIES, marks=pytest.mark.explore)])
+def test_most_studies_get_their_main_result(design, max_share, studies):
     """The test above would pass if every model were hidden or refused."""
-    numbers = range(DESIGNS.index(design), STUDIES, len(DESIGNS))[:40]
+    numbers = range(DESIGNS.index(design), studies, len(DESIGNS))
     counts = Counter(judge_study(number).get((MAIN_UNITS[design], "treated"), REFUSED) for number in numbers)
     assert counts[HIDDEN] + counts[REFUSED] <= max_share * len(numbers), counts

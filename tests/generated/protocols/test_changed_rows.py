@@ -35,6 +35,7 @@ from tests.deployment.federation import ANYTHING, drive, federation, iris, renam
 from tests.generated.protocols import recipes
 from tests.generated.protocols.cluster import PATIENCE, POLICY
 from tests.generated.protocols.recipes import NODES, get_recipe
+from tests.generated.stable import stable_protocol
 from tests.simulation.cases import CallbackTracker
 
 pytestmark = pytest.mark.slow
@@ -242,6 +243,8 @@ async def read_results(fed, run, text):
     return results
 
 
+@pytest.mark.essential(cover=[stable_protocol])
+@pytest.mark.grid(cover=["name", "interruption"])
 @pytest.mark.parametrize("interruption", ["resume", "restart"])
 @pytest.mark.parametrize("name", [name for name in NAMES if name not in recipes.DEPLOYED_ELSEWHERE])
 def test_node_continues_rightly_or_refuses(name, interruption, tmp_path, monkeypatch):

@@ -24,6 +24,7 @@ from hansa.learners.evaluation.metric_checks import release_notices
 from hansa.simulation.engine.message_log import MessageLog
 from hansa.simulation.parties import Federation
 from tests.generated.protocols import recipes
+from tests.generated.stable import stable_protocol
 
 STRICT = OutputChecker(10**6, DisclosureRules())
 METRIC = re.compile("loss|accuracy|auc|error")
@@ -81,6 +82,7 @@ def find_leaks(name, folder, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.essential(cover=[stable_protocol])
 @pytest.mark.parametrize("name", [*recipes.NAMES, "baselines"])
 def test_no_metric_leaves_unchecked(name, folder, monkeypatch):
     assert not find_leaks(name, folder, monkeypatch)

@@ -24,6 +24,7 @@ from hansa.privacy.statement import Statement, statement
 from hansa.privacy.threat_models import list_revealed
 from hansa.reporting.disclosures import render_disclosures
 from tests.generated.protocols.recipes import NAMES, OPTIONS, get_recipe, write_plan, write_tables
+from tests.generated.stable import stable_protocol
 
 pytestmark = pytest.mark.slow
 
@@ -39,6 +40,7 @@ def load(folder, name):
     return plan.for_parties(recipe.nodes)
 
 
+@pytest.mark.essential(cover=[stable_protocol])
 @pytest.mark.parametrize("name", RECIPES)
 def test_exposure_agrees_with_the_roles_and_the_guarantee(name, tmp_path):
     plan = load(tmp_path, name)

@@ -30,6 +30,7 @@ from tests.generated.protocols.recipes import (
     write_plan,
     write_tables,
 )
+from tests.generated.stable import stable_protocol
 
 pytestmark = pytest.mark.slow
 
@@ -361,6 +362,7 @@ def test_evaluate_finds_the_held_out_rows_and_a_new_site(shared, monkeypatch):
     assert "on 44 rows of 3 sites" in evaluate("north", "south", "west")
 
 
+@pytest.mark.essential(cover=[stable_protocol])
 @pytest.mark.parametrize("name", [name for name in NAMES if name not in DEPLOYED_ELSEWHERE])
 def test_protocol_delivers_its_result_despite_kills(name, shared):
     run_trial(shared, name)

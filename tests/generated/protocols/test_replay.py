@@ -24,6 +24,7 @@ from tests.generated.protocols.recipes import (
     simulate_inputs,
     write_tables,
 )
+from tests.generated.stable import stable_learner, stable_protocol, stable_stage
 
 FAST = {"fedavg", "d_psgd", "analysis", "secureboost"}
 
@@ -39,6 +40,7 @@ def select(names):
     return [pytest.param(name, marks=() if name in FAST else pytest.mark.slow) for name in names]
 
 
+@pytest.mark.essential(cover=[stable_protocol])
 @pytest.mark.parametrize("name", select([*NAMES, *OPTIONS]))
 def test_protocol_survives_replay(name, folder):
     model = get_recipe(name).model
@@ -50,6 +52,7 @@ def test_protocol_survives_replay(name, folder):
 
 
 @pytest.mark.slow
+@pytest.mark.essential(cover=[stable_stage])
 @pytest.mark.parametrize("name", select(list_names("stages")))
 def test_stage_survives_replay(name):
     data = regression([8] * PARTIES, names=[f"p{index}" for index in range(PARTIES)])
@@ -59,6 +62,7 @@ def test_stage_survives_replay(name):
 
 
 @pytest.mark.slow
+@pytest.mark.essential(cover=[stable_learner])
 @pytest.mark.parametrize("name", list_names("learners"))
 def test_learner_survives_replay(name):
     columns = make_columns(rows=64)

@@ -21,6 +21,7 @@ from hansa.config.stability import find_evidence
 from hansa.core.editions import LATEST_EDITION
 from hansa.plan import DataSpec
 from tests.generated.protocols.cluster import CommandFailed, until
+from tests.generated.stable import stable_protocol
 from tests.generated.usefulness import tasks
 from tests.generated.usefulness.new_nodes import NewNodes, list_consents
 from tests.generated.usefulness.plans import NAMES, get_choices, get_protocol_family, list_sites, write_plan
@@ -251,6 +252,7 @@ def test_rehearsal_beats_training_alone(nodes, name):
     check_usefulness(rehearse(nodes, name))
 
 
+@pytest.mark.essential(cover=[stable_protocol])
 @pytest.mark.parametrize("name", NAMES)
 def test_new_nodes_deliver_a_useful_result(nodes, name):
     rehearsal = rehearse(nodes, name)

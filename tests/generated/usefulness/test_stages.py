@@ -18,6 +18,7 @@ from hansa.core.pipeline import stages
 from hansa.core.privacy.events import is_mechanism
 from hansa.core.protocol import Aggregation
 from hansa.plan import DataSpec
+from tests.generated.stable import stable_stage
 from tests.generated.usefulness.tasks import fit_alone
 
 pytestmark = pytest.mark.slow
@@ -130,6 +131,7 @@ def measure_references(folder, sizes):
 NAMES = [name for name in registry.names("stages") if name not in FOR_FLEETS]
 
 
+@pytest.mark.essential(cover=[stable_stage])
 @pytest.mark.parametrize("name", NAMES)
 def test_stage_leaves_honest_training_useful(folder, name):
     pipeline = make_pipeline(name)

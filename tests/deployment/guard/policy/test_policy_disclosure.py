@@ -28,6 +28,8 @@ from hansa.errors import PolicyRefused
 from hansa.privacy.claims import list_claims
 from tests.generated.disclosure.attempts import ATTEMPTS
 
+pytestmark = pytest.mark.essential
+
 POLICY = Policy(protocols=("*",), submitters=("*",), data=("*",))
 FOUR = ("a", "b", "c", "d")
 

@@ -15,6 +15,8 @@ from tests.deployment.federation import drive
 from tests.generated.disclosure.hospitals import POLICY, make_plan, make_tables
 from tests.generated.disclosure.real_nodes import read_answer, start_hospitals
 
+pytestmark = pytest.mark.essential
+
 
 def test_one_word_in_a_new_file_selects_the_trusted_profile():
     text = template_node() + 'profile = "trusted"\ndisclosure = { max_levels = 9, hide_empty_cells = true }'
