@@ -97,6 +97,7 @@ def make_query(by, **settings):
 
 
 @pytest.mark.slow(except_for=["False-None-9"])
+@pytest.mark.grid(cover=["seed", "by, secure"])
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("by", [None, "ill", "site"])
 @pytest.mark.parametrize("secure", [False, True])

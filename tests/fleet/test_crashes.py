@@ -117,6 +117,7 @@ def check_single_versions(fed, run, rounds):
         assert {round: len(versions) for round, versions in digests.items()} == dict.fromkeys(rounds, 1)
 
 
+@pytest.mark.grid(cover=["victim", "phase"])
 @pytest.mark.parametrize(("victim", "phase"), list(product(VICTIMS, PHASES)))
 def test_run_is_unchanged_by_a_kill(fed, expected, tmp_path, victim, phase):
     plan_file = write_noisy_plan(tmp_path, f"{victim}-{phase}")

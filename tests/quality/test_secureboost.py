@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 
+import hansa as hs
 from bench.quality import secureboost, split_learning
 from hansa.learners.metrics import roc_auc
+from hansa.vertical import SecureBoost
 
 pytestmark = pytest.mark.slow
 
@@ -28,6 +31,9 @@ def test_trees_match_xgboost_on_joined_table(real_data: Callable[[str], Path]) -
 def test_host_features_help_and_leaves_leak_little(real_data: Callable[[str], Path]) -> None:
     real_data("fate-vertical-and-horizontal")  # skips the test without it
     data = split_learning.read_tables(max_rows=6000)
-    auc, guest_auc, leak, host_auc = secureboost.train_and_attack(data, 5, None)
+    trees = replace(secureboost.TREES, rounds=5)
+    plan = hs.Plan(SecureBoost(trees=trees, security_level="toy"))
+
+    auc, guest_auc, leak, host_auc = secureboost.train_and_attack(data, plan)
     assert auc > guest_auc + 0.02
     assert leak < host_auc + 0.06

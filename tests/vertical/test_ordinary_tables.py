@@ -83,6 +83,7 @@ def add_preprocessing(estimator):
     return make_pipeline(encoder, estimator)
 
 
+@pytest.mark.grid(cover=["name", "protocol"])
 @pytest.mark.parametrize("protocol", CLASSIFIERS)
 @pytest.mark.parametrize("name", TARGETS)
 def test_defaults_match_scikit_learn_and_beat_a_constant(name, protocol, real_data, tmp_path, monkeypatch):

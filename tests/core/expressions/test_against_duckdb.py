@@ -46,6 +46,7 @@ def is_same(cell: Any, expected: Any) -> bool:
     return bool(cell == expected)
 
 
+@pytest.mark.grid(cover=[lambda seed: seed if seed < 20 else None])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_every_form_with_random_operands(seed: int) -> None:
     random = Random(seed)

@@ -60,6 +60,7 @@ def generate_table(random: Random) -> Table:
     return Table({name: generate_column(random) for name in grammar.DUCKDB_TYPES}, ROWS)
 
 
+@pytest.mark.grid(cover=[lambda seed: seed if seed < 8 else None])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_value_or_type_fails(seed: int) -> None:
     random = Random(seed)
@@ -75,6 +76,7 @@ def test_no_value_or_type_fails(seed: int) -> None:
             assert all(problem.isprintable() for problem in find_problems(expression, rows.__getitem__))
 
 
+@pytest.mark.grid(cover=[lambda seed: seed if seed < 8 else None])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_row_does_not_depend_on_other_rows(seed: int) -> None:
     """Each table keeps its first row, which has a value in every column and so fixes the columns' types."""
@@ -94,6 +96,7 @@ def put_value_first(column: Column) -> Column:
     return column.take(np.argsort(~column.valid, kind="stable"))
 
 
+@pytest.mark.grid(cover=[lambda seed: seed if seed < 8 else None])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_row_alone_in_its_file_has_the_same_result(seed: int) -> None:
     """Alone, a whole number makes an integer column, and a missing cell a column without a type."""
@@ -132,6 +135,7 @@ TOKENS = """
 """
 
 
+@pytest.mark.grid(cover=[lambda seed: seed if seed < 8 else None])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_damaged_text_is_rejected_or_round_trips(seed: int) -> None:
     random = Random(seed)

@@ -156,6 +156,7 @@ def describe(folder, options):
 
 
 @pytest.mark.slow
+@pytest.mark.grid(keep=["0", "200", "400"])
 @pytest.mark.parametrize("first_seed", range(0, 3000, 200))
 def test_generated_columns_are_read_as_by_the_general_parsers(tmp_path, monkeypatch, first_seed):
     monkeypatch.setattr(column_types, "_MIN_BULK_ROWS", 0)

@@ -108,6 +108,7 @@ def describe_contents(path, options):
 
 
 @pytest.mark.slow
+@pytest.mark.grid(keep=["0", "60", "120", "180"])
 @pytest.mark.parametrize("first_seed", range(0, 1500, 60))
 def test_generated_files_match_the_reference_parser(tmp_path, stream, first_seed):
     path, streamed = tmp_path / "t.csv", 0
@@ -159,6 +160,7 @@ def describe_storage(path):
 
 
 @pytest.mark.slow
+@pytest.mark.grid(cover=["index", "in_threads"])
 @pytest.mark.parametrize("index", range(len(LATE_CELLS)))
 @pytest.mark.parametrize("in_threads", [False, True])
 def test_odd_cell_after_the_sample_is_read_as_without_conversion(tmp_path, stream, monkeypatch, in_threads, index):

@@ -162,6 +162,7 @@ PARTS = 8
 """The files are known only at run time, so each case damages one part of them."""
 
 
+@pytest.mark.grid(cover=["machine, part", "machine, damage"])
 @pytest.mark.parametrize("part", range(PARTS))
 @pytest.mark.parametrize("damage", DAMAGES)
 @pytest.mark.parametrize("machine", [HUB, NODE])

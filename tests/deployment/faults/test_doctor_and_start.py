@@ -103,6 +103,7 @@ def homes(used, tmp_path_factory):
     return homes
 
 
+@pytest.mark.grid(cover=["machine", "damage"])
 @pytest.mark.parametrize("damage", DAMAGES)
 @pytest.mark.parametrize("machine", [HUB, NODE, GATEWAY])
 def test_home_that_passes_the_doctor_starts(homes, tmp_path, machine, damage):
