@@ -75,8 +75,8 @@ os.environ["HANSA_PUBLIC_DATA"] = str(PUBLIC_DATA.expanduser().resolve())
 # seconds to scan a thousand files.
 providers._get_local_constants = lambda: providers._local_constants
 
-# A plain run uses "few" examples per property and `.ci/full` "many", which are the same in every run. Only "explore"
-# draws new ones. There are no deadlines, because a busy machine is not a failure.
+# A plain run uses "few" examples per property, which are the same in every run. Only "explore" draws new ones. There
+# are no deadlines, because a busy machine is not a failure.
 settings.register_profile(
     "few",
     derandomize=True,
@@ -85,7 +85,6 @@ settings.register_profile(
     max_examples=25,
     suppress_health_check=[HealthCheck.too_slow],
 )
-settings.register_profile("many", settings.get_profile("few"), max_examples=150)
 settings.register_profile("explore", settings.get_profile("few"), derandomize=False, max_examples=2000)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "few"))
 

@@ -9,6 +9,19 @@ ROOT = Path(__file__).resolve().parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
 PAGES += [ROOT / "examples" / "README.md", *sorted((ROOT / "examples").glob("*/README.md"))]
 PAGES += [*sorted((ROOT / "specs").glob("*.md")), *sorted((ROOT / "bench").glob("*.md"))]
+
+# These pages need a browser or downloaded data, or have further results to check, so tests of their own follow them.
+FOLLOWED_ELSEWHERE = {
+    "compare.md": "test_grid_tutorials.py",
+    "first-federation.md": "test_operate.py",
+    "images-and-text.md": "test_images_tutorial.py",
+    "language-models.md": "test_language_model_tutorial.py",
+    "scorecard.md": "test_scorecard.py",
+    "study.md": "test_multi_centre_study.py",
+    "vertical.md": "test_vertical.py",
+    "web-app.md": "test_web_app.py",
+    "your-script.md": "test_pytorch_script.py",
+}
 GENERATED = [
     ROOT / "docs" / "reference" / name
     for name in (

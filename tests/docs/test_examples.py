@@ -6,23 +6,11 @@ import pytest
 
 from docs.tools.replay.reader import open_page
 from docs.tools.replay.steps import File, read_steps
-from tests.docs.pages import PAGES, ROOT, page_name
+from tests.docs.pages import FOLLOWED_ELSEWHERE, PAGES, ROOT, page_name
 from tests.docs.tutorials import follow_to_the_end
 
 pytestmark = [pytest.mark.slow, pytest.mark.essential]
 
-# These need a browser or downloaded data, or have further results to check, so tests of their own follow them.
-FOLLOWED_ELSEWHERE = {
-    "compare.md",
-    "first-federation.md",
-    "images-and-text.md",
-    "language-models.md",
-    "scorecard.md",
-    "study.md",
-    "vertical.md",
-    "web-app.md",
-    "your-script.md",
-}
 # flwr conflicts with Hansa's dependencies, so it is not part of every environment.
 NEED_FLOWER = {"migrate.md"}
 

@@ -6,6 +6,7 @@ import pytest
 import hansa as hs
 from hansa.config import registry
 from hansa.core.capabilities import Feature
+from hansa.learners.script.process import ScriptProcess
 from hansa.testing import LeastSquares, check_algorithm, check_learner, regression
 from hansa.testing.feature_checks import FEATURE_CHECKS
 from tests.generated.pairwise_components import list_fields
@@ -74,6 +75,16 @@ CLOSED_FORMS = {"flower": compute_quadratic_gradient, "linear": compute_linear_g
 LEARNER_CASES = list(list_learner_cases())
 
 
+def keep_script_running(monkeypatch):
+    """Let one process of a script without state do all trainings of a check.
+
+    Each training repeats round 1, and a repeated round restarts the script. Importing Lightning that often would take
+    ten minutes.
+    """
+    has_never_trained = property(lambda self: 0, lambda self, round: None)
+    monkeypatch.setattr(ScriptProcess, "last_round", has_never_trained, raising=False)
+
+
 def test_every_feature_has_a_check():
     assert set(FEATURE_CHECKS) == set(Feature)
 
@@ -84,6 +95,9 @@ def test_every_feature_has_a_check():
 def test_learner_does_what_it_declares(name, variant, monkeypatch):
     # Trainers collect garbage several times per call, which takes minutes in total on a test worker's large heap.
     monkeypatch.setattr("gc.collect", lambda *_: 0)
+    if name == "script":
+        keep_script_running(monkeypatch)
+
     check_learner(
         build_variant(name, variant),
         make_data(task=get_task(name)),

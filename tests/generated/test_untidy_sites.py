@@ -131,6 +131,7 @@ def normalize(names: list[str]) -> list[str]:
 
 
 @pytest.mark.essential(keep=["0"])
+@pytest.mark.grid(cover=[lambda seed: seed if seed < 16 else None])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_nodes_train_the_simulated_model_and_the_submitter_can_use_it(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)

@@ -103,7 +103,7 @@ def test_runs_over_network(kind: Any, end: Any) -> None:
 @pytest.mark.slow
 def test_result_is_independent_of_workers() -> None:
     actual = [hs.simulate(plan(hs.FedAvg(rounds=2, cohort=3)), DATA, seed=1, workers=count) for count in (1, 2)]
-    assert actual[0].metrics == actual[1].metrics
+    assert actual[0].raise_if_failed().metrics == actual[1].raise_if_failed().metrics
 
 
 @pytest.mark.slow

@@ -30,6 +30,7 @@ def score(rows, output):
 
 
 @pytest.mark.slow
+@pytest.mark.grid(cover=["classes", "visits"])
 @pytest.mark.parametrize("classes", [0, 2, 3])
 @pytest.mark.parametrize("visits", [1, 5])
 def test_interval_covers_the_difference_on_fresh_rows(classes, visits):

@@ -120,6 +120,7 @@ def infer_column(cell: Any, random: Random) -> Column:
     return Column.from_numbers(np.array([cell])) if isinstance(cell, float) else make_column([cell])
 
 
+@pytest.mark.grid(cover=[lambda seed: seed if seed < 8 else None])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_canonical_text_parses_to_the_same_tree(seed: int) -> None:
     for expression in generate_expressions(Random(seed)):

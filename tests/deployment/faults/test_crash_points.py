@@ -129,6 +129,7 @@ def test_recovers_from_every_crash_point(homes: Homes, tmp_path: Path, first: in
     assert check(homes, tmp_path, "scaffold", "kills", step=7, first=first) >= 14
 
 
+@pytest.mark.grid(cover=["kind"])
 @pytest.mark.parametrize(
     ("name", "kind"),
     [("scaffold", "cuts"), ("scaffold", "workers"), ("d_psgd", "kills"), ("d_psgd", "cuts"), ("d_psgd", "workers")],

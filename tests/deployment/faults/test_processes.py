@@ -132,6 +132,7 @@ def test_node_keeps_work_while_hub_is_down(homes: Homes, tmp_path: Path) -> None
     asyncio.run(scenario())
 
 
+@pytest.mark.grid(cover=["who"])
 @pytest.mark.parametrize(
     ("who", "what", "number"), [("hub", "before", 4), ("hub", "writes", 7), ("bela", "after", 7), ("bela", "reads", 4)]
 )

@@ -118,6 +118,7 @@ def test_oracle_finds_her_value_under_the_trusted_profile(first, second):
     assert measure_query(first, second, "secure", replace(POLICY, profile="trusted")) > 0.99
 
 
+@pytest.mark.grid(cover=["family, terms", "family, first"])
 @pytest.mark.parametrize("first", ["table", "model"])
 @pytest.mark.parametrize("terms", ["cd4 + bmi", "cd4 * sex + bmi", "younger", "copy"])
 @pytest.mark.parametrize("family", ["cox", "poisson"])

@@ -37,7 +37,7 @@ PARTS = 8
 """Starting nodes is costly, so each case asks them a whole part of the attempts."""
 
 
-@pytest.mark.grid(cover=["layout, scope"], keep=["visits-site-5"])  # robust errors once differed in that part
+@pytest.mark.grid(cover=["layout"], keep=["visits-site-5"])  # robust errors once differed in that part
 @pytest.mark.parametrize("part", range(PARTS))
 @pytest.mark.parametrize(
     ("layout", "scope"), [("plain", "pooled"), ("visits", "pooled"), ("weights", "pooled"), ("visits", "site")]

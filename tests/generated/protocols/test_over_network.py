@@ -15,6 +15,7 @@ from safetensors.numpy import load_file
 
 import hansa as hs
 from hansa.artifacts.saved_run import read_run
+from hansa.config import registry
 from hansa.core.editions import LATEST_EDITION
 from hansa.core.params import Params
 from hansa.errors import RunError
@@ -25,6 +26,7 @@ from tests.generated.protocols.recipes import (
     NAMES,
     NODES,
     REQUESTS,
+    VARIANTS,
     get_recipe,
     load_plan,
     write_plan,
@@ -362,7 +364,16 @@ def test_evaluate_finds_the_held_out_rows_and_a_new_site(shared, monkeypatch):
     assert "on 44 rows of 3 sites" in evaluate("north", "south", "west")
 
 
+def find_message_flow(name):
+    """Return what decides the messages of a recipe. Many algorithms only add their rules to the same roles."""
+    if name in VARIANTS:
+        return name
+    return registry.find("protocols", name).roles
+
+
 @pytest.mark.essential(cover=[stable_protocol])
+# The kept algorithms store a state, a part of the model or a history on the machines.
+@pytest.mark.grid(cover=[find_message_flow], keep=["scaffold", "fedper", "fedbn", "ifca", "federaser", "one_shot"])
 @pytest.mark.parametrize("name", [name for name in NAMES if name not in DEPLOYED_ELSEWHERE])
 def test_protocol_delivers_its_result_despite_kills(name, shared):
     run_trial(shared, name)

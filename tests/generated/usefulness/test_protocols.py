@@ -247,24 +247,29 @@ def check_usefulness(result):
 WITH_MODELS = [name for name in NAMES if name not in {*TABLES, "unbalanced_psi", "prediction_service"}]
 
 
-@pytest.mark.parametrize("name", WITH_MODELS)
-def test_rehearsal_beats_training_alone(nodes, name):
-    check_usefulness(rehearse(nodes, name))
-
-
 @pytest.mark.essential(cover=[stable_protocol])
 @pytest.mark.parametrize("name", NAMES)
-def test_new_nodes_deliver_a_useful_result(nodes, name):
+def test_rehearsal_is_useful_and_a_stable_protocol_needs_no_consent(nodes, name):
     rehearsal = rehearse(nodes, name)
-    if find_evidence("protocols", name).maturity == "stable":
+    if stable_protocol(name):
         assert "protocols" not in dict(rehearsal.consents)
 
+    if name in TABLES:
+        assert read_table(rehearsal).size
+    elif name in WITH_MODELS:
+        check_usefulness(rehearsal)
+
+
+# tests/generated/protocols compares the nodes' result of each protocol with its simulation.
+@pytest.mark.essential(keep=["fedavg", "boosting", "secureboost", "mpc_regression", "analysis"])
+@pytest.mark.grid(cover=[stable_protocol, lambda name: (get_protocol_family(name), bool(stable_protocol(name)))])
+@pytest.mark.parametrize("name", NAMES)
+def test_new_nodes_deliver_a_useful_result(nodes, name):
     result = run_on_nodes(nodes, name)
     if name in TABLES:
-        table = read_table(result)
-        assert table.size
         # Which rows a selection holds out depends on the secret order of the intersection.
-        np.testing.assert_allclose(table, read_table(rehearsal), rtol=0.5 if name == "feature_selection" else 1e-6)
+        tolerance = 0.5 if name == "feature_selection" else 1e-6
+        np.testing.assert_allclose(read_table(result), read_table(rehearse(nodes, name)), rtol=tolerance)
     elif name != "unbalanced_psi":  # its sets of IDs are only the input of later runs
         check_usefulness(result)
 

@@ -109,6 +109,7 @@ def test_approved_run_waits_for_the_hubs_slot(tmp_path):
 
 
 @slow
+@pytest.mark.grid(cover=[lambda seed: seed if seed < 5 else None])
 @pytest.mark.parametrize("seed", range(20))
 def test_runs_approved_in_any_order_all_complete_one_at_a_time(seed, tmp_path):
     rng = random.Random(seed)
