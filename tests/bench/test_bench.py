@@ -38,6 +38,11 @@ INSTALLED = [
     and not name.startswith("analytics/stroke")  # the study has no quick size
     and name != "deployment/soak"  # even its smoke test takes minutes; test_soak.py has its criteria
 ]
+FIXED_SUITES = [
+    "aggregation/mean", "analytics/regression", "cli/starter", "console/page", "crypto/log", "data/tables",
+    "deployment/small_round", "fleet/check_ins", "horizontal/boosting", "incentives/gtg_shapley", "learners/boosting",
+    "scaling/time", "simulation/logistic", "vertical/secureboost",
+]  # fmt: skip
 
 PEERS = [name for name in command.SUITES if name.startswith("peers/")]
 
@@ -47,6 +52,8 @@ def make_record(number: int) -> RoundRecord:
 
 
 @pytest.mark.slow(except_for=["analytics/statistics"])
+# A benchmark gates no release, so only one suite of each folder is fixed.
+@pytest.mark.grid(keep=FIXED_SUITES)
 @pytest.mark.parametrize("suite", INSTALLED)
 def test_every_suite_prints_well_formed_figures(suite: str, capsys: pytest.CaptureFixture[str]) -> None:
     if suite == "deployment/postgresql":

@@ -3,9 +3,13 @@
 The marks ``essential`` and ``grid`` choose among the cases of one test function, with two arguments:
 
 - ``cover`` lists aspects of a case, and one case is chosen for each value of each aspect. An aspect is a parameter's
-  name, several names with commas for their combinations, or a function of parameters. A function returns None for a
+  name, comma-separated names whose combinations are covered, or a function whose arguments are named like
+  parameters. A function returns None for a
   case that need not be covered.
 - ``keep`` lists the IDs of further cases.
+
+The slow cases that a ``grid`` does not choose get the mark ``explore``, unless they are essential.
+``slow(except_for=[...])`` lists the IDs of the cases that stay in ``make test``.
 """
 
 from __future__ import annotations
@@ -58,10 +62,9 @@ def _mark_exploring_cases(cases: list[pytest.Function]) -> None:
         return
 
     chosen = choose_cases(cases, **marker.kwargs)
-    essential_marker = _find_marker(cases, "essential")
     for case in cases:
-        is_fixed = case in chosen or essential_marker in case.own_markers
-        if case.get_closest_marker("slow") and not is_fixed:
+        is_selected = case in chosen or case.get_closest_marker("essential") is not None
+        if case.get_closest_marker("slow") and not is_selected:
             case.add_marker("explore")
 
 

@@ -115,6 +115,7 @@ def split_by_dirichlet(y, seed):
 
 
 @slow
+@pytest.mark.grid(cover=["source"])
 @pytest.mark.parametrize(("source", "draw"), [("digits", None), ("mnist", None), ("mnist", 1), ("mnist", 2)])
 def test_shares_are_within_three_points_of_separate_runs(source, draw, real_data):
     if source == "digits":
@@ -142,6 +143,7 @@ def test_shares_are_within_three_points_of_separate_runs(source, draw, real_data
 
 
 @slow
+@pytest.mark.grid(keep=["4"])
 @pytest.mark.parametrize("n_parties", [4, 8])
 def test_equal_data_earns_equal_pay_and_random_labels_earn_nothing(n_parties):
     x, y, test = load_digits()

@@ -52,7 +52,7 @@ def switch_off_study_rules(monkeypatch):
 
 @pytest.mark.slow(except_for=["huge spike/statistics-visits-secure", "spike/as a stored column-plain-secure"])
 @pytest.mark.essential(cover=["layout, aggregation"])
-@pytest.mark.grid(cover=["name", "layout, aggregation"])
+@pytest.mark.grid(cover=["name", "layout, aggregation"], keep=["filter by age/histogram-plain-mean"])
 @pytest.mark.parametrize(("name", "layout", "aggregation"), SINGLE_CASES)
 def test_approved_definitions_do_not_single_out_the_patient(name, layout, aggregation):
     request = SINGLES[name]

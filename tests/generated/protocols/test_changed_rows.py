@@ -257,6 +257,10 @@ def test_node_continues_rightly_or_refuses(name, interruption, tmp_path, monkeyp
         await fed.until(lambda: stall.has_begun, "the run is halfway")
 
         if interruption == "resume":
+            if recipes.get_family(get_recipe(name).protocol["name"]) == "decentralized" and name != "gosgd":
+                # A stop loses the messages in flight, and a peer that lags behind would then mix without its neighbour.
+                await fed.until(lambda: stall.counts[NODES[0], Saved] >= stall.counts[CHANGED, Saved])
+
             fed.hub.runs.stop(run, "the test")
             await fed.until(lambda: fed.nodes[CHANGED].runs.state(run) == "ended")
         else:
