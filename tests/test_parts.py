@@ -17,7 +17,7 @@ from safetensors.numpy import load_file
 
 import hansa
 from hansa._parts import PARTS
-from hansa.config.services import Service
+from hansa.core.services import Service
 
 pytestmark = pytest.mark.slow
 
@@ -227,15 +227,26 @@ for module in pkgutil.walk_packages(hansa.__path__, "hansa."):
     assert "optional part" not in output, output
 
 
-def test_every_service_is_provided_by_a_part():
+def test_every_service_is_provided_by_a_part_or_an_adapter():
     services = set()
     for file in (SOURCE / "hansa").rglob("*.py"):
-        if "hansa.config.services import" in file.read_text(encoding="utf-8"):
+        if "hansa.core.services import" in file.read_text(encoding="utf-8"):
             module = importlib.import_module(".".join(file.relative_to(SOURCE).with_suffix("").parts))
             services.update(value for value in vars(module).values() if isinstance(value, Service))
 
     assert services
     prefixes = tuple(f"{module}." for part in PARTS for module in part.modules)
     for service in services:
-        assert f"{service.provider}.".startswith(prefixes)
+        assert f"{service.provider}.".startswith((*prefixes, "hansa._compat."))
         assert service.load() is not None
+
+
+@pytest.mark.slow
+def test_each_adapter_can_be_imported_first():
+    """An adapter imports the module that declares its service, and that import may run a patch of ``_compat``."""
+    declarations = "\n".join(file.read_text(encoding="utf-8") for file in (SOURCE / "hansa").rglob("*.py"))
+    adapters = set(re.findall(r'Service\(\s*"(hansa\._compat[\w.]+)"', declarations))
+    assert adapters
+
+    for adapter in adapters:
+        subprocess.run([sys.executable, "-c", f"import {adapter}"], check=True)

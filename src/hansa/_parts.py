@@ -1,7 +1,7 @@
 """The five optional parts of Hansa. Every module that is not listed here belongs to the core.
 
 The wheel contains all parts, but the core works without them. It reaches a part only through :mod:`hansa.config.registry`
-and :mod:`hansa.config.services`. The import contract ``parts`` enforces that from this table.
+and :mod:`hansa.core.services`. The import contract ``parts`` enforces that from this table.
 """
 
 from __future__ import annotations

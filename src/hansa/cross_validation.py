@@ -24,9 +24,9 @@ from hansa.core.protocol import get_protocol_facts
 from hansa.core.terms import PartyShare
 from hansa.errors import ConfigError, RunError
 from hansa.learners.evaluation.calibration import tabulate_calibration
-from hansa.learners.evaluation.metric_distribution import TOTAL_WEIGHT, distribution, pool_sums
+from hansa.learners.evaluation.metric_distribution import distribution, pool_sums
 from hansa.learners.evaluation.pooled_totals import FOLD_TOTALS, pool_folds
-from hansa.learners.metrics import WITHHELD, own_metrics, values
+from hansa.learners.metrics import TOTAL_WEIGHT, WITHHELD, own_metrics, values
 from hansa.plan import Plan
 from hansa.simulation.parties import assign_to_roles
 from hansa.simulation.plan_data import load_role_data

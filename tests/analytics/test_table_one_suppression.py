@@ -158,7 +158,7 @@ def find_leaks(seed, at_nodes):
     return leaks
 
 
-@pytest.mark.grid(cover=["seed"], keep=["False-85", "True-85", "False-142", "True-142"])
+@pytest.mark.grid(cover=["seed"], keep=["True-44", "False-85", "True-85", "False-142", "True-142"])
 @pytest.mark.parametrize("seed", [*range(60), 85, 142])
 @pytest.mark.parametrize("at_nodes", [False, True])
 def test_no_suppressed_count_can_be_recomputed(seed, at_nodes):

@@ -128,7 +128,8 @@ def test_rehearsal_names_the_column():
     plan = hs.Plan(PLAN.protocol, Linear(), defaults="0.5")
     run = hs.simulate(plan, data.partition(hs.data.ByColumn("file"), test=0.0), progress=False).raise_if_failed()
 
-    assert "changed: single people stand out in 'planted', so training left out 1 person at 1 site" in str(run)
+    (line,) = [line for line in run.rehearsal if "'planted'" in line]
+    assert "1 person" in line
 
 
 @pytest.mark.parametrize("visits", [1, 6])

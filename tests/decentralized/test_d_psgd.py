@@ -38,6 +38,7 @@ from hansa.decentralized.topology import (
     Torus,
 )
 from hansa.errors import ConfigError, PartyFailed
+from hansa.learners.evaluation.site_evaluation import SiteEvaluation
 from hansa.learners.optimizers import SGD
 from hansa.simulation import Run
 from hansa.simulation.engine.network import Crash, Device, Devices, FaultPlan, NetworkPartition
@@ -380,7 +381,7 @@ def test_discloses_only_neighbours_models(data: SmallData) -> None:
         view = outcome.view(peer).messages
         assert {sender for sender, message in view if isinstance(message, PeerModel)} == {PEERS[j] for j in graph[i]}
         others = {type(message) for _, message in view} - {PeerModel}
-        assert others == ({PeerScores} if i == 0 else set())
+        assert others == ({SiteEvaluation} if i == 0 else set())
         assert all(len(arrays(message)) == 1 for _, message in view if isinstance(message, PeerModel))
 
 
@@ -388,7 +389,7 @@ def test_messages_and_state_round_trip_through_codec(data: SmallData) -> None:
     outcome = run(d_psgd(topology=Ring(), evaluate_every=1), data, record=("peer-0",))
     role = d_psgd().roles(LEARNER, mean())["peer"]
     kinds = {type(message): message for _, message in outcome.view("peer-0").messages}
-    assert set(kinds) == {PeerModel, PeerScores}
+    assert set(kinds) == {PeerModel, SiteEvaluation}
     for message in kinds.values():
         assert encode(decode(encode(message), role.receives)) == encode(message)
     for state in outcome.states.values():

@@ -3,6 +3,7 @@
 import inspect
 import pkgutil
 import re
+from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple
@@ -10,8 +11,12 @@ from typing import NamedTuple
 import msgspec.inspect
 from markdown.extensions.toc import slugify
 
+from hansa.core.protocol import Progress
+from tests.docs.planted_sites import walk
+
 PAGE = Path(__file__).parents[2] / "docs" / "protect" / "what-leaves.md"
 SUMMED = "server, as a sum"
+EVALUATIONS = {"SiteEvaluation", "ModelEvaluated", "TreeRules"}
 MASKED = {"Masked", "Remasked", "MaskedShare"}
 READERS = {"host": "hosts", "peer": "sites", "region": "edge", "observer": "report"}
 """The manual's word for a role, where the two differ."""
@@ -75,6 +80,26 @@ def find_unlisted(rows, outflow, *, is_secure):
     return unlisted
 
 
+def find_undeclared_values(rows, outflow, metric_names):
+    """Return the fields of the sites' evaluations that no row names, and each key that is not in ``metric_names``.
+
+    A key of a mapping is no field, so a value that travels in one would otherwise escape the tables.
+    """
+    documented = {(kind, field) for row in rows for kind, fields in row.classes.items() for field in fields}
+    undeclared = set()
+    for message, _, _ in outflow:
+        if type(message).__name__ in EVALUATIONS:
+            undeclared |= {f"{kind}.{field}" for kind, field in list_fields(type(message)) - documented}
+
+        if isinstance(message, Progress):  # a server's report, which the tables list as a whole
+            continue
+
+        for path, value in walk(message):
+            if isinstance(value, Mapping) and path and path[-1].endswith((".metrics", ".sums", ".scalars")):
+                undeclared |= {f"{path[-1]}[{key!r}]" for key in value if key not in metric_names}
+    return undeclared
+
+
 def list_declared(plan):
     """Return the class and the receiver of each message that a site may send under a plan. A runtime rejects all others."""
     roles = plan.protocol.roles(plan.learner, plan.aggregation)
@@ -117,7 +142,7 @@ def find_false_claims(rows, outflow, declared):
     for kind, receiver, functions in {(type(sent.message), sent.receiver, sent.functions) for sent in outflow}:
         # One call sends a class or its variant, depending on the run.
         names = {each.__name__ for each in (*kind.__mro__, *kind.__subclasses__())}
-        if receiver == "hub":
+        if receiver == "hub" or kind.__name__ in EVALUATIONS:
             names |= {struct for struct, _ in list_fields(kind)}
         senders |= {(name, function) for name in names for function in functions}
         receivers.add((kind.__name__, receiver))

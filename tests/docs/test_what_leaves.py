@@ -1,6 +1,7 @@
 """The manual's tables of what leaves a site agree with what simulated sites and real nodes send."""
 
 import contextlib
+import re
 import tomllib
 import warnings
 from functools import cache
@@ -17,11 +18,13 @@ from hansa.core.protocol import Withdraw
 from hansa.core.tensor import Tensor
 from hansa.deployment.wire import packets
 from hansa.deployment.wire.catalogue import Catalogue
+from hansa.learners.evaluation.site_evaluation import SiteEvaluation
 from tests.deployment.federation import drive
 from tests.docs import outflow, planted_sites
 from tests.docs.outflow_tables import (
     PAGE,
     find_false_claims,
+    find_undeclared_values,
     find_unlisted,
     list_declared,
     list_fields,
@@ -33,6 +36,9 @@ from tests.docs.stable_jobs import PREDICTIONS, VARIANTS_OF_FEDAVG, list_request
 
 TEXT = PAGE.read_text(encoding="utf-8")
 TABLES = parse_tables(TEXT)
+ALL_ROWS = [row for table in TABLES.values() for row in table.rows]
+METRIC_NAMES = {*registry.BUILT_IN["metrics"], "loss", "steps", *re.findall(r"`(\w+)`", TEXT)}
+"""The keys that the jobs' mappings of metrics may have: the metrics themselves, and what the page names."""
 JOBS_BY_TABLE = {
     "boosted-trees": ("starter", "open-trees", "bagging"),
     "private-trees": ("private-starter",),
@@ -141,6 +147,7 @@ def test_simulated_sites_send_only_what_the_table_lists(folder, job, layout):
     assert get_protocol_name(run.plan) in TABLES[TABLE_BY_JOB[job]].protocols
     assert not find_unlisted(rows, by_sites, is_secure=run.plan.aggregation.is_secure)
     assert not find_undocumented(rows, run.plan)
+    assert not find_undeclared_values(ALL_ROWS, by_sites, METRIC_NAMES)
 
     # Masks hide her from this search, but not from what the server makes of the sums.
     assert not find_traces([*(sent.message for sent in by_sites), *by_servers, run.results.get("server")])
@@ -157,6 +164,7 @@ def test_nodes_send_only_what_the_table_lists(on_nodes, job, data):
 
     assert view.status == "completed", view.cause
     assert not find_unlisted(list_rows(TABLES, TABLE_BY_JOB[job]), select_outgoing(recorded), is_secure=True)
+    assert not find_undeclared_values(ALL_ROWS, select_outgoing(recorded), METRIC_NAMES)
     assert not find_traces(sent.message for sent in recorded)
 
 
@@ -213,10 +221,9 @@ def test_every_row_names_true_senders_and_readers(folder, on_nodes):
     plans = [FLOWER, *(run.plan for run, _, _ in simulations)]
     messages = [sent for _, by_sites, _ in simulations for sent in by_sites]
     messages += [sent for _, recorded in on_nodes.values() for sent in select_outgoing(recorded)]
-    rows = [row for table in TABLES.values() for row in table.rows]
 
     assert set(map(get_protocol_name, plans)) == STABLE
-    assert not find_false_claims(rows, messages, set().union(*map(list_declared, plans)))
+    assert not find_false_claims(ALL_ROWS, messages, set().union(*map(list_declared, plans)))
 
 
 @pytest.mark.slow
@@ -251,6 +258,16 @@ def test_a_query_on_visits_without_a_person_names_the_rare_level(folder):
     run, _, _ = simulate(folder / "visits", "study-without-person")
 
     assert find_planted(run.results["server"]) == {"rare level"}
+
+
+def test_an_undeclared_field_or_key_is_noticed():
+    def find(text, metrics):
+        rows = [row for table in parse_tables(text).values() for row in table.rows]
+        return find_undeclared_values(rows, [(SiteEvaluation(1, metrics, 40), "server", ())], METRIC_NAMES)
+
+    assert not find(TEXT, {"accuracy": 0.5})
+    assert find(TEXT, {"notice:left_out:1": 1.0}) == {"SiteEvaluation.metrics['notice:left_out:1']"}
+    assert find(TEXT.replace("cells, outliers)", "cells)"), {}) == {"SiteEvaluation.outliers"}
 
 
 def test_a_leak_is_noticed():

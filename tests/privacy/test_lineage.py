@@ -134,7 +134,7 @@ def test_chain_composes_in_summary_report_and_card():
     card = model_card(hs.read_run("runs/c"))
     for shown in (run.summary(), card, Path("runs/c/report.html").read_text(encoding="utf-8"), run.statement.guarantee):
         assert text in shown
-    assert "derived from: run a, epsilon 2" in card.partition("## Lineage")[2]
+    assert "derived from: run a, a rehearsal whose model is not private, epsilon 2" in card.partition("## Lineage")[2]
 
 
 @pytest.mark.slow

@@ -90,3 +90,30 @@ def test_surface_check_judges_a_new_field(kind, expected, monkeypatch):
     monkeypatch.setattr(snapshot, "describe_messages", lambda: {Fetch.tag: snapshot.describe_fields(kind)})
     breaks = surface.compare_messages({Fetch.tag: snapshot.describe_fields(Fetch)})
     assert list(breaks) == [f"message {Fetch.tag}: {text}" for text in expected]
+
+
+class Outgrown(
+    msgspec.defstruct("Fields", [(name, int, 0) for name in ("method", *"abcdefghijklmno")], omit_defaults=True)
+):
+    """Has 16 fields, and begins as a privacy statement does."""
+
+
+class AlwaysLong(
+    msgspec.defstruct("Fields", [(name, object, None) for name in "abcdefghijklmnop"], omit_defaults=True)
+):
+    pass
+
+
+class Holder(Message, frozen=True):
+    tag = "test.holder/1"
+    value: object
+
+
+def test_only_the_header_of_an_outgrown_struct_is_shortened():
+    long_form = msgspec.msgpack.encode(Outgrown(method=1))
+    short_form = msgspec.msgpack.encode({"method": 1})
+    assert long_form != short_form
+
+    sent = AlwaysLong(a=[Outgrown(method=1)], b=long_form)
+    expected = AlwaysLong(a=[msgspec.Raw(short_form)], b=long_form)
+    assert msgspec.msgpack.encode(expected) in encode(Holder(sent))

@@ -171,7 +171,12 @@ def test_guarantee_is_green_only_with_differential_privacy(tmp_path: Path) -> No
     hs.simulate(
         replace(plan, aggregation=hs.clip(1.0) | hs.secure_sum()), DATA, folder=tmp_path / "sum", progress=False
     )
-    assert 'class="guarantee good"' in report(tmp_path / "dp") and 'class="guarantee open"' in report(tmp_path / "sum")
+    assert 'class="guarantee open"' in report(tmp_path / "sum")
+    assert 'class="guarantee good"' not in report(tmp_path / "dp")  # a simulation's noise is public
+
+    status = tmp_path / "dp" / "status.json"
+    status.write_text(re.sub(r'"(has_public_noise|virtual)": ?true', r'"\1": false', status.read_text()))
+    assert 'class="guarantee good"' in report(tmp_path / "dp")
 
 
 def test_unspent_budget_is_not_infinite(tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ import pytest
 from sklearn.metrics import r2_score, roc_auc_score
 
 import hansa as hs
+from hansa.core.editions import LATEST_EDITION
 from hansa.plan import parse
 from hansa.plan.without_dp import read_without_dp
 from hansa.simulation.baselines import without_dp
@@ -83,7 +84,7 @@ def test_the_other_job_is_the_starter_without_privacy():
 
 
 def test_an_earlier_edition_trains_nothing_more():
-    assert read_both(write_job()[0].replace('"0.6"', '"0.5"'))[1] is None
+    assert read_both(write_job()[0].replace(f'"{LATEST_EDITION}"', '"0.5"'))[1] is None
 
 
 def test_a_large_job_is_not_repeated(monkeypatch):

@@ -39,6 +39,8 @@ def install() -> None:
 
 
 def _attach_party_flags(module: ModuleType) -> None:
-    from hansa._compat.wire.parties import attach_flags  # here, so that `import hansa` does not load hansa.core
+    from hansa._compat.wire.party_properties import (
+        attach_flags,
+    )  # here, so that `import hansa` does not load hansa.core
 
     attach_flags(module)

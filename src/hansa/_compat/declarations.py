@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from hansa.core.capabilities.data_options import OPTIONS
 from hansa.core.capabilities.features import PARTIAL_TRAINING, Feature
+from hansa.core.capabilities.lookup import ADAPT_REQUIREMENTS
 from hansa.core.capabilities.records import Requirements
 from hansa.core.introspection import find_declaration
 
@@ -83,3 +84,6 @@ def defines(component: object, name: str) -> bool:
     """Return whether one of the component's classes outside Hansa defines the attribute."""
     external_classes = [kind for kind in type(component).__mro__ if not kind.__module__.startswith(_BASE_PACKAGES)]
     return any(name in vars(kind) for kind in external_classes)
+
+
+ADAPT_REQUIREMENTS.provide(adapt_requirements)

@@ -19,10 +19,10 @@ from typing import Any, Final, TypeAlias
 import msgspec
 import numpy as np
 
-from hansa.config.services import Service
 from hansa.core import message
 from hansa.core.message import Frame, Message, decode, encode, tag_in
 from hansa.core.params import Params
+from hansa.core.services import Service
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import MalformedMessage, MessageError
 

@@ -10,13 +10,13 @@ import msgspec
 
 from hansa.config import validation
 from hansa.config.schema import FILE_DEFAULT
-from hansa.config.services import Service
 from hansa.config.settings import coerce_fields
 from hansa.core.params import Params
 from hansa.core.pipeline import Adaptive, Projection, adds_aggregate_noise, stages
 from hansa.core.protocol import Aggregation
 from hansa.core.protocol.coalitions import Coalitions
 from hansa.core.rng import Key
+from hansa.core.services import Service
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import PartyCount, PartyShare
 from hansa.core.update import Credit, Seen

@@ -61,6 +61,7 @@ from hansa.analytics.rounds.messages import LastAnswer as LastAnswer  # noqa: PL
 from hansa.analytics.rounds.messages import Question as Question  # noqa: PLC0414
 from hansa.analytics.rounds.party import PartyRows, ReleasedVector
 from hansa.analytics.rounds.questions import PreparedQuestion, QuestionReader
+from hansa.analytics.rounds.run_checks import require_same_checks
 from hansa.analytics.rounds.setup import DEFAULT_MAX_ABS_SUM, QuerySetup
 from hansa.analytics.rounds.size import count_derived_terms
 from hansa.analytics.scheduling import programs
@@ -97,7 +98,7 @@ from hansa.core.table import Reading
 from hansa.core.table import Table as TypedTable
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
-from hansa.core.wire_features import WireFeature
+from hansa.core.wire_features import Peers, WireFeature
 from hansa.errors import ConfigError, DataError, MessageRefused, PolicyRefused, RunError
 
 THREAT_MODEL: Final = ThreatModel(
@@ -568,12 +569,7 @@ class Analysis(Protocol):
 
     def _make_initial_state(self, setup: QuerySetup, me: Party) -> PublicState:
         """Return the state of a new run, which asks for no sums that one of its parties could not send."""
-        if setup.has_noise:  # the noise would not cover any further sum
-            return setup.make_first_state(PLAIN_SUMS_ONLY)
-
-        has_study = bool(setup.study.criteria or setup.study.compared_labels)
-        needs_extended_sums = setup.checks_outputs or has_study or isinstance(setup.query, Attrition)
-        return setup.make_first_state(settle_peers(get_peers(me), needs_extended_sums=needs_extended_sums))
+        return setup.make_first_state(_choose_peers(setup, me))
 
     async def _run_round(
         self, aggregation: Aggregation[Any, Any], me: Party, setup: QuerySetup, checkpoint: Inquiry, quorum: int
@@ -696,7 +692,9 @@ class Analysis(Protocol):
             if self.is_compound:
                 await programs.answer_question(me, server, question, reader.setup, aggregation)
             else:
-                await self._answer_question(me, server, question, reader.prepare(question), aggregation)
+                prepared = reader.prepare(question)
+                require_same_checks(prepared.round.state.peers, partial(_choose_peers, reader.setup, me))
+                await self._answer_question(me, server, question, prepared, aggregation)
         except DisclosureRefusal as refusal:
             # Other machines know an error by the name of its class, so this one leaves under the public name.
             await me.send(server, Withdraw(question.round, PolicyRefused.__name__))
@@ -756,6 +754,16 @@ class Analysis(Protocol):
                 f"{type(self.query).__name__} has no answer after {max_rounds} rounds",
                 remedy="check for dropouts; a custom query must declare its rounds",
             )
+
+
+def _choose_peers(setup: QuerySetup, me: Party) -> Peers:
+    """Return the features on which a plain query relies. The server and each party find them by themselves."""
+    if setup.has_noise:  # the noise would not cover any further sum
+        return PLAIN_SUMS_ONLY
+
+    has_study = bool(setup.study.criteria or setup.study.compared_labels)
+    needs_extended_sums = setup.checks_outputs or has_study or isinstance(setup.query, Attrition)
+    return settle_peers(get_peers(me), needs_extended_sums=needs_extended_sums)
 
 
 def _make_sum(

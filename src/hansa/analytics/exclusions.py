@@ -16,7 +16,7 @@ class ExclusionRule(msgspec.Struct, frozen=True, omit_defaults=True):
     Args:
         levels: the factors' levels at the time of the finding, which determine the design matrix.
         covariates: the names by which the answer describes the finding.
-        identities: whoever breaks one of these is left out.
+        identities: those that all remaining rows satisfy, each of which makes a column redundant.
         grams: pooled Gram matrices by the name of their support. Whoever has too much leverage in one is left out.
         min_site_people: a site with fewer people than this leaves them out.
     """

@@ -25,13 +25,13 @@ from hansa.artifacts.sklearn_hint import NotAnEstimator
 from hansa.artifacts.unfinished_model import describe_mark, read_mark
 from hansa.config import registry, schema
 from hansa.config.extras import Need, require
-from hansa.config.services import Service
 from hansa.core.encoded_tensors import decode_tensors
 from hansa.core.learner import Learner, SupportsNativeModel, has_local_statistics
 from hansa.core.model.scaling import Scaling, remove_scaling
 from hansa.core.params import Params
 from hansa.core.protocol import get_protocol_facts
 from hansa.core.renames.interfaces import with_standard_names
+from hansa.core.services import Service
 from hansa.core.tensor import Array
 from hansa.data import FederatedData
 from hansa.data.preprocessor import allow_empty_cells

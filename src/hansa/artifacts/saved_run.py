@@ -20,6 +20,7 @@ from msgspec import structs
 
 from hansa import plan as plans
 from hansa._compat import run_folder
+from hansa._compat.statement_sentences import load_statement
 from hansa.artifacts import formats, manifest_file, model_file, part_file, personal_models
 from hansa.artifacts.gains import Gains, read_gains
 from hansa.artifacts.manifest import Manifest
@@ -33,7 +34,6 @@ from hansa.artifacts.sklearn_hint import NotAnEstimator
 from hansa.artifacts.strict_json import finite
 from hansa.artifacts.unfinished_model import describe_mark, read_mark
 from hansa.config.bundles.folder import read_bundle
-from hansa.config.services import Service
 from hansa.config.toml import Lines, respell_text, tables_of
 from hansa.core.encoded_tensors import decode_tensors
 from hansa.core.learner import Learner, SupportsNativeModel, has_local_statistics
@@ -41,6 +41,7 @@ from hansa.core.model.scaling import remove_scaling
 from hansa.core.params import Params
 from hansa.core.protocol import Protocol
 from hansa.core.renames.interfaces import with_standard_names
+from hansa.core.services import Service
 from hansa.data.signature.signature import UNKNOWN, Signature, parse_signature
 from hansa.errors import ConfigError, PlanError, nearest
 from hansa.learners.metric_traits import MetricTraits
@@ -580,9 +581,12 @@ class SavedRun(NotAnEstimator):
     def statement(self) -> Statement | None:
         """The plan's privacy statement, or None if the folder has none, as in earlier versions."""
         try:
-            statement: Statement | None = msgspec.convert(self.status.get("statement"), Statement | None)
+            statement = load_statement(self.status)
         except (msgspec.ValidationError, UnicodeEncodeError):  # the latter for a lone surrogate
             return None
+
+        if statement is not None and self.virtual:  # releases up to 0.6.0 did not record that
+            statement = statement.as_rehearsal()
 
         inputs = select_data_inputs(self.table("inputs"))
         if statement is None or statement.ancestors or not inputs:

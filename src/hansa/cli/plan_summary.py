@@ -17,6 +17,7 @@ from hansa.core.capabilities import check_components, describe_effective_weights
 from hansa.core.initial_model import SupportsGivenLayout
 from hansa.core.pipeline import stages
 from hansa.core.plurals import format_count
+from hansa.core.privacy.threat_model import ADJUSTS_FOR_SITE
 from hansa.core.site import list_programs
 from hansa.core.study import Study
 from hansa.core.terms import Terms, share_of
@@ -26,7 +27,6 @@ from hansa.data.neighbours import list_public_sizes
 from hansa.errors import ConfigError, MissingExtra
 from hansa.plan import Plan
 from hansa.plan.fleet_services import DESCRIBE_ROUNDS, TRY_EXPORT
-from hansa.privacy import phrases
 from hansa.privacy.extra_tensors import find_payload
 from hansa.privacy.query_text import format_driver_queries, format_study
 from hansa.privacy.statement import Disclosure, Statement, models_in, statement
@@ -119,7 +119,7 @@ class Explanation:
             lines.append(
                 "This holds only under the plan's threat model, which also says what each role can still infer."
             )
-        lines += [text for text in self.threat_models if phrases.ADJUSTS_FOR_SITE in text]  # it limits the secure sum
+        lines += [text for text in self.threat_models if ADJUSTS_FOR_SITE in text]  # it limits the secure sum
         lines += [f"note: {setting.describe()}" for setting in self.training if setting.overridden_by]
         lines += [f"note: {note}" for note in self.stage_notes]
         if self.has_devices:  # these say whether a fleet can fill its rounds, and how long it takes

@@ -11,8 +11,10 @@ errors call the plan's model "here" and the file "there".
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from dataclasses import replace
+from hashlib import sha256
 from typing import Any, Final, Protocol, runtime_checkable
 
 import numpy as np
@@ -58,6 +60,13 @@ def serialize_layout(layout: Layout) -> dict[str, Any]:
     if layout.scaling:
         data["scaling"] = layout.scaling.hex()
     return data
+
+
+def digest_weights(params: Params) -> str:
+    """Return the SHA-256 of a model's layout and values. A site can check it, although it never gets the model's file."""
+    digest = sha256(json.dumps(serialize_layout(params.layout), sort_keys=True).encode())
+    digest.update(params.flat.tobytes())
+    return digest.hexdigest()
 
 
 def files_of(inputs: Mapping[str, str]) -> dict[str, str]:

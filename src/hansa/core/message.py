@@ -60,6 +60,9 @@ _TAG_LENGTH_OFFSET: Final = 5
 _ALIGN: Final = 16
 _LONG_HEADER_OF_TERMS: Final = re.compile(rb"\xde\x00[\x00-\x0f]\xa6rounds")
 """Matches a "map 16" header with fewer than 16 entries before the first field of :class:`~hansa.core.terms.Terms`."""
+_OUTGROWN_HEADER: Final = re.compile(rb"\xde\x00[\x00-\x0f](\xa6method|\xa4unit)")
+"""The same for ``Statement`` and ``DPClaim``."""
+_MAP_16: Final = 0xDE
 
 _TENSOR_EXTENSION: Final = 1
 _EXTENSION_FIXED_BYTES: Final = 10
@@ -84,6 +87,10 @@ _DTYPES: Final[dict[int, np.dtype[Any]]] = {
 }
 _CODES: Final = {dtype: code for code, dtype in _DTYPES.items()}
 
+ContentKind: TypeAlias = Literal["data", "test metrics", "overlap", "sizes", "control"]
+"""What a message holds: a party's test metrics, the IDs that the parties share, only counts of rows or columns, only
+keys and signals, or any other data. An owner's review lists the first and the last in full, and sums up the others."""
+
 
 class Message(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The base class of all messages.
@@ -97,6 +104,7 @@ class Message(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     tag: ClassVar[str] = ""
     discloses: ClassVar[str] = ""
+    content_kind: ClassVar[ContentKind] = "data"
 
 
 M = TypeVar("M", bound=Message)
@@ -313,14 +321,41 @@ def _encode_body(message: Message, encode_custom: Callable[[Any], Any]) -> bytes
     """Return a message's fields as MessagePack, in the form that earlier releases wrote.
 
     msgspec chooses a struct's map header before it omits unset fields, so a struct with 16 or more fields keeps the long
-    header even if fewer remain. ``Terms`` has 16 with the keyword fields of its renames, but was released with the short
-    header, so a body that contains it is encoded again from plain values. :func:`wire_size` counts the long header.
-    Other structs must keep theirs, because some were released and stored with it.
+    header even if fewer remain. Some structs were released and stored with that header, and must keep it. Three were
+    released with the short header and have grown since:
+
+    - A body that contains ``Terms`` is encoded again from plain values, as released versions do.
+    - In any other body, only the headers of ``Statement`` and ``DPClaim`` are shortened.
+
+    :func:`wire_size` counts the long header.
     """
     body = msgspec.msgpack.Encoder(enc_hook=encode_custom, order="deterministic").encode(message)
     if _LONG_HEADER_OF_TERMS.search(body):
         return msgspec.msgpack.encode(msgspec.msgpack.decode(body))
-    return body
+    return _shorten_headers(body)
+
+
+def _shorten_headers(encoded: bytes) -> bytes:
+    """Return one MessagePack value with a short header in place of each :data:`_OUTGROWN_HEADER`.
+
+    The same bytes may also occur within a string of bytes, so this descends through the maps and arrays.
+    """
+    if not _OUTGROWN_HEADER.search(encoded):
+        return encoded
+
+    try:
+        parts = msgspec.msgpack.decode(encoded, type=dict[Any, msgspec.Raw] | list[msgspec.Raw])
+    except msgspec.ValidationError:
+        return encoded
+
+    if isinstance(parts, list):
+        return msgspec.msgpack.encode([msgspec.Raw(_shorten_headers(bytes(item))) for item in parts])
+
+    fields = {name: msgspec.Raw(_shorten_headers(bytes(value))) for name, value in parts.items()}
+    shortest = msgspec.msgpack.encode(fields)
+
+    keeps_long_header = encoded[0] == _MAP_16 and len(fields) < 16 and not _OUTGROWN_HEADER.match(encoded)
+    return encoded[:3] + shortest[1:] if keeps_long_header else shortest
 
 
 def _are_equivalent(sent: Any, expected: Any) -> bool:

@@ -13,7 +13,7 @@ from typing import Final, final
 
 OLDEST_PROTOCOL: Final = 1
 """The oldest protocol version that this release speaks. It has none of the features."""
-FIRST_RELEASES: Final = {2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0"}
+FIRST_RELEASES: Final = {2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0"}
 """By protocol version, the release that introduces it. A version is spoken once it has a feature."""
 
 
@@ -114,6 +114,9 @@ class WireFeature(Enum):
     ROUND_STATUS = 5, "reporting why a fleet's round stays open"
     MEMBER_SCORES = 5, "scoring a coalition's model on its members' rows"
     GUEST_TRAINS_ALONE = 5, "valuing hosts without a joint training of the empty coalition"
+
+    RUN_PROTOCOL = 6, "telling a node the protocol version of its run"
+    TYPED_EVALUATIONS = 6, "a site's evaluation as a typed message"
 
     # What a hub and one node or client need of each other.
     PACKET_BATCHES = 2, "batches of packets"

@@ -8,7 +8,7 @@ The site leaves those people out and counts them, so that the model is that of t
 
 A site's own rows can only overstate a pooled leverage, and in a wide table of rare flags most people stand out. If they are
 more than a few, the site therefore keeps them, and replaces their values in the blamed columns by those that the other people
-predict. The run's note says which of the two has happened.
+predict. The run's note says which of the two has happened. Only the site's owner learns the columns.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from hansa.core.study.embeddings import collapse_features, find_embedded_column
 from hansa.core.table.spelling import fold
 from hansa.core.tensor import Array
 from hansa.data.signature.affine import ColumnCode, list_columns
+from hansa.errors import join_names
 from hansa.plan import Plan
 
 _SPARE_PEOPLE: Final = 20
@@ -82,6 +83,18 @@ def check_table(shard: Shard, declared: Collection[str], *, keeps_rows: bool = F
         if checked is remaining:
             return structs.replace(remaining, neutralized=tuple(columns), people_left_out=left_out)
     return neutralized
+
+
+def describe_check(shard: Shard) -> str:
+    """Return what :func:`check_table` has changed, for the site's owner alone; empty if it has changed nothing."""
+    if not shard.neutralized:
+        return ""
+
+    change = "uses typical values in place of theirs"
+    if shard.people_left_out:
+        change = "leaves out 1 person" if shard.people_left_out == 1 else f"leaves out {shard.people_left_out} people"
+    columns = join_names([repr(column) for column in shard.neutralized])
+    return f"a few people stand out in {columns}, so training {change}"
 
 
 def _count_people(train: Examples) -> int:

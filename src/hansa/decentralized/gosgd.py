@@ -65,6 +65,7 @@ class RoundsMade(Numbered, frozen=True):
 
     tag = "hansa.rounds-made/1"
     discloses = "that a peer has finished training, to all others"
+    content_kind = "control"
 
 
 class FreeState(MassState, frozen=True):

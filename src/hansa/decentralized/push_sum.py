@@ -65,6 +65,7 @@ class SumTaken(Numbered, frozen=True):
 
     tag = "hansa.sum-taken/1"
     discloses = "that a peer received a neighbour's message of this round"
+    content_kind = "control"
 
 
 class Owed(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -15,7 +15,6 @@ duty: it gathers all peers' metrics, and reports each round to the run's observe
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Generic, Literal, TypeVar
@@ -23,6 +22,7 @@ from typing import Any, Final, Generic, Literal, TypeVar
 import msgspec
 import numpy as np
 
+from hansa._compat.wire.evaluations import read_entries, write_entries, write_stored_entries
 from hansa.aggregation.statistics.agreed_scaling import SiteMoments
 from hansa.aggregation.statistics.moments import describe_hidden
 from hansa.config import validation
@@ -40,24 +40,32 @@ from hansa.core.capabilities import (
 from hansa.core.disclosure import Released
 from hansa.core.frozen_tensors import FrozenTensors
 from hansa.core.learner import Learner, LocalWork, get_learner_note, has_local_statistics, uses_dp_sgd
-from hansa.core.message import Message, check_scalar_count, decode, encode
+from hansa.core.message import Message, decode, encode
 from hansa.core.params import Params
-from hansa.core.party import Party, broadcast, fit_key
+from hansa.core.party import Party, broadcast, fit_key, get_peers
 from hansa.core.protocol import MAX_LISTED_PARTIES, OBSERVER, Numbered, Progress, Protocol, Role, Withdraw, sent_by
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.core.update import Update
+from hansa.core.wire_features import WireFeature
 from hansa.decentralized.latency import PeerLinks, PeerPlaces, PeerProbe, place_by_latency
 from hansa.decentralized.mixing import RoundGraph, describe_consensus_rate, get_meeting
 from hansa.decentralized.scaling import make_scaled_model
 from hansa.decentralized.topology import Ring, Topology
-from hansa.errors import ConfigError, DeadlineExpired, MessageError, NonFinite
+from hansa.errors import ConfigError, DeadlineExpired, NonFinite
 from hansa.learners.evaluation.metric_checks import NO_METRICS, check_metrics, check_training_metrics, note_withheld
 from hansa.learners.evaluation.metric_distribution import add_total_weight
-from hansa.learners.evaluation.site_metrics import add_notices, describe_notices, hides_own_metrics, summarize_sites
+from hansa.learners.evaluation.site_evaluation import SiteEvaluation, make_empty_evaluation, make_evaluation
+from hansa.learners.evaluation.site_metrics import (
+    add_site_facts,
+    describe_site_facts,
+    hides_own_metrics,
+    select_reports,
+    summarize_sites,
+)
 from hansa.learners.evaluation.site_totals import add_open_totals, measure_totals
-from hansa.learners.metrics import WITHHELD, own_metrics, split_count, values
+from hansa.learners.metrics import own_metrics, split_count
 
 RESUMED: Final = "resumed"
 """The reason of a :class:`~hansa.core.protocol.Withdraw` from its round and all earlier ones; see :func:`rejoin`."""
@@ -74,10 +82,11 @@ LINEAR_STEPS: Final = OptimizerConstraint(
 
 
 class PeerScores(Message, frozen=True):
-    """A peer's evaluation metrics after a round, sent to the first peer."""
+    """A peer's evaluation after a round, as the first peer stores it, and as it is sent in a run with 0.6.0 or earlier."""
 
     tag = "hansa.peer-scores/1"
     discloses = "one peer's metrics and counts on its own test examples, to the first peer"
+    content_kind = "test metrics"
 
     round: int
     metrics: Released
@@ -102,7 +111,7 @@ class PeerState(Message, frozen=True):
         round, params: the round that it has completed, and its model after that round.
         ahead: the neighbours' messages for later rounds.
         silent: the neighbours that timed out in that round.
-        scores: at the first peer, the metrics that have not been reported yet, keyed by ``ROUND/PEER``.
+        scores: at the first peer, the evaluations that have not been reported yet, keyed by ``ROUND/PEER``.
         agreement: the runtime's ``me.agreement`` when the state was saved. On resuming, it shows whether messages may have
             been lost since.
         places: with latency-aware placement, the roster index of the peer at each vertex of the topology.
@@ -208,7 +217,7 @@ def make_peer_role(
     """Return a method's single role, whose peers send each other messages of ``kinds`` and their metrics."""
     probe_kinds = (PeerProbe, PeerLinks, PeerPlaces) if protocol.placement == "links" else ()
     scaling_kinds = (SiteMoments,) if protocol.scaling_request.reads_rows else ()
-    receives = sent_by("peer", kinds=(*kinds, PeerScores, Withdraw, *probe_kinds, *scaling_kinds))
+    receives = sent_by("peer", kinds=(*kinds, SiteEvaluation, PeerScores, Withdraw, *probe_kinds, *scaling_kinds))
     return {
         "peer": Role(
             program,
@@ -385,20 +394,21 @@ async def receive(
         like: a template tensor for each message field. Messages with other shapes or dtypes are ignored.
     """
     inbox = _Inbox(protocol, me, neighbourhood, state, kind, like)
+    kinds: Any = (kind, SiteEvaluation, PeerScores, Withdraw)  # recv has overloads for up to three classes
     deadline = me.now() + protocol.deadline
     while True:
         # Once no neighbour is missing, only drain the messages that have already arrived.
         within = deadline - me.now() if inbox.is_waiting() else 0.0
         try:
-            sender, message = await me.recv((kind, PeerScores, Withdraw), within=within)
+            sender, message = await me.recv(kinds, within=within)
         except DeadlineExpired:
             break
 
         if isinstance(message, Withdraw):
             inbox.add_withdrawal(sender, message)
-        elif isinstance(message, PeerScores):
-            inbox.add_scores(sender, message)
-        else:
+        elif isinstance(message, SiteEvaluation | PeerScores):
+            inbox.add_scores(sender, _to_stored(message))
+        elif isinstance(message, kind):
             inbox.add_model(sender, message)
 
     return inbox.get_received(), inbox.update_state(state)
@@ -525,6 +535,19 @@ class _Inbox(Generic[L]):
         return msgspec.structs.replace(state, ahead=list(self._ahead.values()), scores=scores, silent=timed_out)
 
 
+def _to_stored(message: SiteEvaluation | PeerScores) -> PeerScores:
+    """Return a peer's evaluation in the form that a :class:`PeerState` holds."""
+    if isinstance(message, PeerScores):
+        return message
+    return PeerScores(message.round, write_stored_entries(message), message.examples)
+
+
+def _to_evaluation(message: SiteEvaluation | PeerScores) -> SiteEvaluation:
+    if isinstance(message, SiteEvaluation):
+        return message
+    return read_entries(message.round, message.metrics, message.examples)
+
+
 def waive_scores(
     protocol: Gossip, me: Party, scores: Mapping[str, PeerScores], peer: str, round: int
 ) -> dict[str, PeerScores]:
@@ -619,7 +642,7 @@ async def finish_round(
     return state
 
 
-async def _score_local_model(learner: Learner, me: Party, state: PeerState) -> PeerScores:
+async def _score_local_model(learner: Learner, me: Party, state: PeerState) -> SiteEvaluation:
     """Evaluate the state's model on this peer's test data, which must not be empty."""
     result = await me.compute(learner.evaluate, state.params, me.data.test.after_round(state.round))
     test_metrics, examples = split_count(add_total_weight(result, me.data.test), me.data.test)
@@ -627,7 +650,15 @@ async def _score_local_model(learner: Learner, me: Party, state: PeerState) -> P
         me.data.output_checker, test_metrics, me.data.test, examples, declared=own_metrics(learner)
     )
     totals = await measure_totals(me, learner, state.params, test_metrics)
-    return PeerScores(state.round, add_open_totals(add_notices(released, me.data), totals), examples)
+    evaluation = add_site_facts(make_evaluation(state.round, released, examples), me.data)
+    return add_open_totals(evaluation, totals)
+
+
+async def _send_evaluation(me: Party, first_peer: str, evaluation: SiteEvaluation) -> None:
+    if get_peers(me).support(WireFeature.TYPED_EVALUATIONS):
+        await me.send(first_peer, evaluation)
+    else:
+        await me.send(first_peer, PeerScores(evaluation.round, write_entries(evaluation), evaluation.examples))
 
 
 async def _report(protocol: Gossip, learner: Learner, me: Party, state: S, metrics: dict[str, float], note: str) -> S:
@@ -639,29 +670,28 @@ async def _report(protocol: Gossip, learner: Learner, me: Party, state: S, metri
     round = state.round
     names = me.roster["peer"]
     due = _is_evaluated(protocol, round)
-    local_scores = PeerScores(round, NO_METRICS, 0)
+    local_scores = make_empty_evaluation(round)
     if due and me.data.test.total:
         local_scores = await _score_local_model(learner, me, state)
 
     if not _is_first_peer(me):
         if due:
-            await me.send(names[0], local_scores)
+            await _send_evaluation(me, names[0], local_scores)
         return state
 
-    parties: dict[str, dict[str, float]] = {}
+    parties: dict[str, SiteEvaluation] = {}
     if due:
         state, peer_scores = await _gather_scores(protocol, me, names, state)
-        for name, scores in {me.name: local_scores, **peer_scores}.items():
-            if scores.examples > 0 or WITHHELD in scores.metrics:
-                parties[name] = {**scores.metrics, "examples": float(scores.examples)}
+        parties = select_reports({me.name: local_scores, **peer_scores})
 
     summary = summarize_sites(parties, len(names), own_metrics(learner))
     if hides_own_metrics(me.data):  # the training metrics are this peer's alone
         metrics = {name: value for name, value in metrics.items() if not name.startswith("train_")}
 
-    notes = [note, *(f"{topic}: {text}" for topic, text in describe_notices(parties.values()).items())]
+    notes = [note, *(f"{topic}: {text}" for topic, text in describe_site_facts(parties.values()).items())]
     progress = note_withheld(
-        Progress(round, metrics | summary.metrics, summary.by_site, "; ".join(filter(None, notes))), summary.made_up
+        Progress(round, metrics | summary.metrics, summary.by_site, "; ".join(filter(None, notes))),
+        summary.covered_by_scores,
     )
     await me.send(OBSERVER, summary.attach(progress, is_last=round == protocol.rounds))
     return state
@@ -669,7 +699,7 @@ async def _report(protocol: Gossip, learner: Learner, me: Party, state: S, metri
 
 async def _gather_scores(
     protocol: Gossip, me: Party, names: Sequence[str], state: S
-) -> tuple[S, dict[str, PeerScores]]:
+) -> tuple[S, dict[str, SiteEvaluation]]:
     """Gather the other peers' metrics for this round; return them with a state that buffers only later ones."""
     # Some metrics have arrived already, during the exchange of models or an earlier round.
     gathered = {}
@@ -677,7 +707,7 @@ async def _gather_scores(
     for key, scores in state.scores.items():
         if scores.round == state.round:
             _, _, peer = key.partition("/")
-            gathered[peer] = scores
+            gathered[peer] = _to_evaluation(scores)
         elif scores.round > state.round:
             later[key] = scores
 
@@ -686,7 +716,7 @@ async def _gather_scores(
     ahead = list(state.ahead)
     while waiting:
         try:
-            sender, message = await me.recv((PeerScores, Withdraw), within=deadline - me.now())
+            sender, message = await me.recv((SiteEvaluation, PeerScores, Withdraw), within=deadline - me.now())
         except DeadlineExpired:
             break
 
@@ -696,12 +726,10 @@ async def _gather_scores(
             if message.reason == RESUMED:  # The message is consumed here, but later rounds must know of it.
                 ahead.append(_mark_passed(sender, message.round))
         elif state.round < message.round <= protocol.rounds:
-            later[f"{message.round}/{sender}"] = message
+            later[f"{message.round}/{sender}"] = _to_stored(message)
         elif message.round == state.round and sender in waiting:
             waiting.discard(sender)
-            with contextlib.suppress(MessageError):  # drop a report with more metrics than the run's tables allow
-                check_scalar_count(values(message.metrics))
-                gathered[sender] = message
+            gathered[sender] = _to_evaluation(message)
 
     state = msgspec.structs.replace(state, scores=later, ahead=ahead)
     return state, {name: gathered[name] for name in names if name in gathered}

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from hansa._compat.wire.evaluations import write_entries
 from hansa.aggregation.dp.failures import conceal_failure
 from hansa.aggregation.statistics.agreed_scaling import MomentsTask, ScalingAgreement
 from hansa.aggregation.statistics.exact_sum import is_noisy
@@ -24,16 +25,18 @@ from hansa.core.learner import Learner, LocalWork, has_local_statistics, uses_dp
 from hansa.core.message import Message
 from hansa.core.model.scaling import fill_gaps
 from hansa.core.params import Params
-from hansa.core.party import Party, fit_key, get_initial_model
+from hansa.core.party import Party, fit_key, get_initial_model, get_peers
 from hansa.core.protocol import NOTHING, Aggregation, Numbered, RoundContext, Withdraw
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
+from hansa.core.wire_features import WireFeature
 from hansa.distillation.public_dataset import hash_dataset, load_public_dataset
 from hansa.distillation.training import Distillation, apply_round_schedule, compute_logits, distil
 from hansa.errors import DataError
-from hansa.learners.evaluation.metric_checks import NO_METRICS, check_metrics, check_training_metrics
+from hansa.learners.evaluation.metric_checks import check_metrics, check_training_metrics
 from hansa.learners.evaluation.metric_distribution import add_total_weight
-from hansa.learners.evaluation.site_metrics import add_notices
+from hansa.learners.evaluation.site_evaluation import SiteEvaluation, make_empty_evaluation, make_evaluation
+from hansa.learners.evaluation.site_metrics import add_site_facts
 from hansa.learners.evaluation.site_totals import add_open_totals, measure_totals
 from hansa.learners.metrics import own_metrics, split_count
 
@@ -70,10 +73,11 @@ class Lesson(Numbered, frozen=True):
 
 
 class Examined(Numbered, frozen=True):
-    """A client's metrics on its local test set, after the last round."""
+    """A client's metrics on its local test set after the last round, in a run with a machine of 0.6.0 or earlier."""
 
     tag = "hansa.examined/1"
     discloses = "one party's metrics on its local test set, and its size or total weight"
+    content_kind = "test metrics"
 
     metrics: Released
     examples: int
@@ -173,12 +177,12 @@ async def _handle_task(
 
     # Under DP, an error must not show, so a failure within these blocks leaves the neutral answer in place.
     if task.round > method.rounds:
-        examined = Examined(task.round, metrics=NO_METRICS, examples=0)
+        examined = make_empty_evaluation(task.round)
         with conceal_failure(aggregation, me):
             examined = await _evaluate_final_model(
                 method, local_learner, me, saved, task, x, is_private=is_noisy(aggregation)
             )
-        await me.send(server, examined)
+        await _send_evaluation(me, server, examined)
         return
 
     context = make_round_context(me, learner, task, len(x))
@@ -190,9 +194,16 @@ async def _handle_task(
     await aggregation.contribute(me, server, context, contribution, NOTHING)
 
 
+async def _send_evaluation(me: Party, server: str, evaluation: SiteEvaluation) -> None:
+    if get_peers(me).support(WireFeature.TYPED_EVALUATIONS):
+        await me.send(server, evaluation)
+    else:
+        await me.send(server, Examined(evaluation.round, write_entries(evaluation), evaluation.examples))
+
+
 async def _evaluate_final_model(
     method: Method, learner: Learner, me: Party, saved: OwnModel | None, task: Lesson, x: Array, *, is_private: bool
-) -> Examined:
+) -> SiteEvaluation:
     """Learn from the last average, save the final model, and return its metrics on the local test set."""
     # Start from the global model if there is one, or else from the client's own; a client that never trained has none.
     params = task.params if saved is None or method.has_global_model else saved.params
@@ -214,7 +225,7 @@ async def _evaluate_final_model(
         me.data.output_checker, add_total_weight(metrics, test), test, examples, declared=own_metrics(learner)
     )
     totals = None if is_private else await measure_totals(me, learner, params, metrics)
-    return Examined(task.round, add_open_totals(add_notices(released, me.data), totals), examples)
+    return add_open_totals(add_site_facts(make_evaluation(task.round, released, examples), me.data), totals)
 
 
 async def _compute_contribution(

@@ -15,6 +15,7 @@ from typing import Any, Final
 import numpy as np
 from msgspec.structs import replace as replaced
 
+from hansa._compat.wire.evaluations import read_entries
 from hansa.aggregation.compression.soteria import Soteria
 from hansa.aggregation.robust import FedMGDA, FoolsGold
 from hansa.aggregation.statistics.agreed_scaling import ScalingAgreement
@@ -29,7 +30,7 @@ from hansa.core.frozen_tensors import FrozenTensors
 from hansa.core.introspection import implements
 from hansa.core.learner import Learner, get_full_model, uses_dp_sgd
 from hansa.core.learner.optional import SupportsScaling
-from hansa.core.message import Message, check_scalar_count
+from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast
 from hansa.core.patterns.phase import at_least, gather
@@ -64,10 +65,11 @@ from hansa.distillation.client import (
 )
 from hansa.distillation.public_dataset import hash_dataset, load_public_dataset
 from hansa.distillation.training import Distillation, apply_round_schedule, compute_logits, distil, have_same_privacy
-from hansa.errors import ConfigError, MessageError, NonFinite, RunError
+from hansa.errors import ConfigError, NonFinite, RunError
 from hansa.learners.evaluation.metric_checks import check_metrics, note_withheld
-from hansa.learners.evaluation.site_metrics import describe_notices, summarize_sites
-from hansa.learners.metrics import WITHHELD, own_metrics, split_count, values
+from hansa.learners.evaluation.site_evaluation import SiteEvaluation
+from hansa.learners.evaluation.site_metrics import describe_site_facts, select_reports, summarize_sites
+from hansa.learners.metrics import own_metrics, split_count, values
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties. The server sees as much of each client's logits as the plan's aggregation reveals; with the"
@@ -182,7 +184,7 @@ class Distilling(Protocol):
         roles = {
             "server": Role(
                 server,
-                sent_by("client", kinds=(*aggregation.messages, Withdraw, Examined)),
+                sent_by("client", kinds=(*aggregation.messages, Withdraw, SiteEvaluation, Examined)),
                 starts=True,
                 saves=AverageScores,
                 saves_model=method.server_distils,
@@ -403,12 +405,12 @@ class _Server:
         metrics = dict(train_metrics)
 
         # The clients evaluate only once. Their final task asks for no contribution, so it needs no stage settings.
-        client_metrics: dict[str, dict[str, float]] = {}
+        evaluations: dict[str, SiteEvaluation] = {}
         if state.round == self.method.rounds:
             final_task = replaced(self._make_task(state, x), told=_describe_scaling(state))
-            client_metrics = await self._collect_metrics(final_task)
+            evaluations = await self._collect_evaluations(final_task)
 
-        summary = summarize_sites(client_metrics, len(me.roster["client"]), own_metrics(self.learner))
+        summary = summarize_sites(evaluations, len(me.roster["client"]), own_metrics(self.learner))
         metrics |= summary.metrics
 
         model_digest = ""
@@ -422,7 +424,7 @@ class _Server:
                 metrics |= {f"test_{name}": value for name, value in values(released).items()}
             model_digest = sha256(state.params.tensor.stored.data.cast("B")).hexdigest()
 
-        remarks = {**collected.refused, **collected.notes, **describe_notices(client_metrics.values())}
+        remarks = {**collected.refused, **collected.notes, **describe_site_facts(evaluations.values())}
         if state.round == 1:
             remarks |= describe_hidden(state.params, me.data.features)
         progress = Progress(
@@ -434,7 +436,7 @@ class _Server:
             invited=self._explain_absences(collected),
             model=model_digest,
         )
-        progress = summary.attach(note_withheld(progress, summary.made_up))
+        progress = summary.attach(note_withheld(progress, summary.covered_by_scores))
         progress = attach_codes(progress, collected.verdict_codes)
         await me.send(OBSERVER, progress)
 
@@ -453,26 +455,19 @@ class _Server:
             reasons[name] = "" if name in contributors else collected.refused.get(name, "no answer in time")
         return reasons
 
-    async def _collect_metrics(self, task: Lesson) -> dict[str, dict[str, float]]:
-        """Send the final task, and collect each client's test metrics."""
+    async def _collect_evaluations(self, task: Lesson) -> dict[str, SiteEvaluation]:
+        """Send the final task, and return the evaluation of each client that has measured anything."""
         me = self.me
         parties = self.me.roster["client"]
-        metrics = dict[str, dict[str, float]]()
+        answers: dict[str, SiteEvaluation] = {}
 
-        def take(party: str, reply: Examined) -> str | None:
-            """Record a client's metrics, or return the reason for rejecting them."""
-            try:
-                check_scalar_count(values(reply.metrics))
-            except MessageError as error:  # too many metrics for the run's tables
-                return str(error)
-
-            if reply.examples > 0 or WITHHELD in reply.metrics:
-                metrics[party] = {**reply.metrics, "examples": float(reply.examples)}
-
-            return None
+        def take(party: str, reply: SiteEvaluation | Examined) -> None:
+            if isinstance(reply, Examined):
+                reply = read_entries(reply.round, reply.metrics, reply.examples)
+            answers[party] = reply
 
         await broadcast(me, parties, task)
-        await gather(
-            me, Examined, parties, round=task.round, until=me.now() + task.seconds, take=take, has_quorum=at_least(0)
-        )
-        return {name: metrics[name] for name in parties if name in metrics}
+        deadline = me.now() + task.seconds
+        kinds: tuple[type[SiteEvaluation | Examined], ...] = (SiteEvaluation, Examined)
+        await gather(me, kinds, parties, round=task.round, until=deadline, take=take, has_quorum=at_least(0))
+        return select_reports({name: answers[name] for name in parties if name in answers})

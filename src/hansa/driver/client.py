@@ -209,7 +209,7 @@ async def _evaluate(limits: Limits, me: Party, server: str, call: EvaluateCall) 
         await me.send(server, Withdraw(call.round, type(error).__name__))
         raise
 
-    metrics = add_count(scores.metrics, scores.examples)
+    metrics = scores.flatten()
     if limits.shows_replies:
         await me.send(server, PartyMetrics(call.round, metrics))
     else:

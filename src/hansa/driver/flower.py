@@ -332,9 +332,11 @@ async def _sum_metrics(server: Coordinator, pending: Mapping[str, Any], totals: 
 
     reporters = [party for party in contributors if party in reported]
     holders = Counter(name for party in reporters for name in reported[party] if name in totals)
+    examples = pooled.pop("examples")
+    means = {name: value for name, value in values(pooled).items() if not name.endswith(TOTAL)}
     return {
-        "examples": pooled.pop("examples"),
-        "metrics": values(pooled) | {name: pooled[name + TOTAL] for name in holders},
+        "examples": examples,
+        "metrics": means | {name: pooled[name + TOTAL] for name in holders},
         "holders": holders,
         "parties": len(reporters),
     }

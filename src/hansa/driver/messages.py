@@ -38,6 +38,7 @@ class PartyMetrics(Numbered, frozen=True):
 
     tag = "hansa.driver.party-metrics/1"
     discloses = "one party's metrics and counts on its own test examples, to the driver"
+    content_kind = "test metrics"
 
     metrics: Released
 

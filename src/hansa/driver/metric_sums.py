@@ -43,8 +43,12 @@ async def contribute_metrics(limits: Limits, me: Party, server: str, request: Su
     if limits.sums_train_metrics:  # a NaN must spoil its total, where a mean would leave the party out
         metrics |= {name + TOTAL: math.inf if math.isnan(value) else value for name, value in held.metrics.items()}
 
-    table = tabulate(metrics, request.names, _MAX_MAGNITUDE)
+    table = tabulate(metrics, request.names, _MAX_MAGNITUDE, totals=_list_totals(request.names))
     await _make_sum(limits, me, request, held.binding).contribute(me, server, table.ravel())
+
+
+def _list_totals(names: Sequence[str]) -> list[str]:
+    return [name for name in names if name.endswith(TOTAL)]
 
 
 async def collect_names(
@@ -82,7 +86,7 @@ async def collect_metrics(
     request = SumMetrics(number, sorted(set[str]().union(*names.values())))
     await me.send_many(list(names), request)
     total, contributors, _ = await _make_sum(limits, me, request, binding).collect(me, list(names), {})
-    return compute_means(total, request.names, digits), contributors
+    return compute_means(total, request.names, digits, totals=_list_totals(request.names)), contributors
 
 
 def _get_terms(limits: Limits, number: int) -> Terms:

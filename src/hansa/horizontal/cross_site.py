@@ -16,6 +16,7 @@ from typing import Any, Final, final
 
 import numpy as np
 
+from hansa._compat.wire.evaluations import read_entries, write_entries
 from hansa.aggregation.statistics.agreed_scaling import MomentsTask, ScalingAgreement
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
@@ -24,7 +25,7 @@ from hansa.core.disclosure import Released
 from hansa.core.learner import Learner, LocalWork, has_local_statistics
 from hansa.core.message import Message
 from hansa.core.params import Params
-from hansa.core.party import Party, apply_inputs, broadcast, fit_key
+from hansa.core.party import Party, apply_inputs, broadcast, fit_key, get_peers
 from hansa.core.patterns.phase import Arrived, at_least, gather
 from hansa.core.privacy.threat_model import THE_SERVER, SiteOutput, ThreatModel
 from hansa.core.protocol import (
@@ -40,14 +41,23 @@ from hansa.core.protocol import (
 )
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
+from hansa.core.wire_features import WireFeature
 from hansa.errors import QuorumNotReached, RunError
 from hansa.horizontal.engine.local_training import STATISTICS_STEPS
-from hansa.horizontal.engine.scoring import UNWEIGHTED_NOTE, Scores, collect_scores, is_unweighted
-from hansa.learners.evaluation.metric_checks import add_count, check_metrics, note_withheld
+from hansa.horizontal.engine.scoring import UNWEIGHTED_NOTE
+from hansa.learners.evaluation.metric_checks import check_metrics, note_withheld
 from hansa.learners.evaluation.metric_distribution import add_total_weight, select_measured
-from hansa.learners.evaluation.site_metrics import add_notices, describe_notices, must_pool, summarize_sites
+from hansa.learners.evaluation.site_evaluation import SiteEvaluation, flatten_reports, make_evaluation
+from hansa.learners.evaluation.site_metrics import (
+    add_site_facts,
+    describe_site_facts,
+    is_unweighted,
+    must_pool,
+    select_reports,
+    summarize_sites,
+)
 from hansa.learners.evaluation.site_totals import add_open_totals, measure_totals
-from hansa.learners.metrics import own_metrics, split_count, values
+from hansa.learners.metrics import WITHHELD, own_metrics, split_count, values
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties. The server sees each client's locally trained model. So does every other client, without the"
@@ -56,7 +66,6 @@ THREAT_MODEL: Final = ThreatModel(
     reveals=(SiteOutput("models", reader=f"{THE_SERVER} and all sites"),),
 )
 
-_COUNT: Final = "examples:count"
 COMMON = "common"
 """The row label of the global model from an earlier run."""
 
@@ -66,6 +75,7 @@ class TrainAlone(Numbered, frozen=True):
 
     tag = "hansa.train-alone/1"
     discloses = "nothing: a randomly initialized model"
+    content_kind = "control"
 
     params: Params
 
@@ -91,10 +101,11 @@ class Measure(Numbered, frozen=True):
 
 
 class Measured(Numbered, frozen=True):
-    """A model's metrics on one client's test set."""
+    """A model's metrics on one client's test set, in a run with a machine of 0.6.0 or earlier."""
 
     tag = "hansa.measured/1"
     discloses = "one party's metrics on its own test rows, for a model"
+    content_kind = "test metrics"
 
     metrics: Released
 
@@ -197,7 +208,10 @@ class CrossSiteEvaluation(Protocol):
             await _run_client(agreement, me, sends_count=not self.local_models)
 
         requests = (TrainAlone, Measure) if self.local_models else (Measure,)
-        answers = (TrainedAlone, Measured, Withdraw) if self.local_models else (Measured, Withdraw)
+        answers: tuple[type[Message], ...] = (SiteEvaluation, Measured, Withdraw)
+        if self.local_models:
+            answers = (TrainedAlone, *answers)
+
         roles = {
             "server": Role(server, sent_by("client", kinds=answers), starts=True, result=CrossSiteTable),
             "client": Role(
@@ -231,28 +245,28 @@ async def _serve(protocol: CrossSiteEvaluation, agreement: ScalingAgreement, me:
 
     # Each evaluation is a round of messages of its own. The results are keyed by (the model's owner, the site).
     results: dict[tuple[str, str], dict[str, float]] = {}
-    received: dict[str, dict[str, float]] = {}
+    received: dict[str, SiteEvaluation] = {}
     for round, owner in enumerate(shuffled_owners, 2):  # training was round 1
-        metrics_by_site = await _evaluate_at_sites(protocol, me, models[owner], round)
-        for site, metrics in metrics_by_site.items():
-            results[owner, site] = values(metrics)
-            received.setdefault(site, {}).update(metrics)
+        evaluations = await _evaluate_at_sites(protocol, me, models[owner], round)
+        for site, evaluation in evaluations.items():
+            results[owner, site] = dict(evaluation.metrics)
+            if evaluation.has_withheld:
+                results[owner, site][WITHHELD] = 1.0
+
+            # A site states its rules only with results, so an answer without any must not replace one with them.
+            if site not in received or evaluation.is_pooled_only:
+                received[site] = evaluation
 
     owners = sorted(models, key=lambda owner: (owner == COMMON, owner))  # the global model comes last
     table = _build_table(owners, me.roster["client"], results)
-    notes = scaling_notes | describe_notices(received.values())
+    notes = scaling_notes | describe_site_facts(received.values())
     await me.send(OBSERVER, note_withheld(Progress(1, table.means(), note=_join_notes(notes))))
     return _blank_table(table) if must_pool(received.values()) else table
 
 
 async def _evaluate_only(protocol: CrossSiteEvaluation, learner: Learner, me: Party, model: Params) -> CrossSiteTable:
     """Have every client evaluate one model, and report the scores as a federated evaluation does."""
-    answers = {}
-    for site, metrics in (await _evaluate_at_sites(protocol, me, model, round=1)).items():
-        count = metrics.get(_COUNT, 0.0)
-        answers[site] = Scores(1, metrics, int(count) if np.isfinite(count) else 0)
-
-    scores = collect_scores(answers)
+    scores = select_reports(await _evaluate_at_sites(protocol, me, model, round=1))
     if not scores:
         raise RunError(
             "no party evaluated the model", remedy="give the parties test rows, or let their script evaluate"
@@ -260,11 +274,11 @@ async def _evaluate_only(protocol: CrossSiteEvaluation, learner: Learner, me: Pa
 
     sites = me.roster["client"]
     summary = summarize_sites(scores, len(sites), own_metrics(learner))
-    notes = describe_notices(scores.values()) | (UNWEIGHTED_NOTE if is_unweighted(scores) else {})
+    notes = describe_site_facts(scores.values()) | (UNWEIGHTED_NOTE if is_unweighted(scores) else {})
     progress = Progress(1, summary.metrics, parties=summary.by_site, note=_join_notes(notes))
-    await me.send(OBSERVER, summary.attach(note_withheld(progress, summary.made_up)))
+    await me.send(OBSERVER, summary.attach(note_withheld(progress, summary.covered_by_scores)))
 
-    results = {(COMMON, site): values(metrics) for site, metrics in select_measured(scores).items()}
+    results = {(COMMON, site): values(metrics) for site, metrics in select_measured(flatten_reports(scores)).items()}
     table = _build_table([COMMON], sites, results)
     return _blank_table(table) if must_pool(scores.values()) else table
 
@@ -300,22 +314,21 @@ async def _collect_local_models(protocol: CrossSiteEvaluation, me: Party, fresh:
 
 async def _evaluate_at_sites(
     protocol: CrossSiteEvaluation, me: Party, model: Params, round: int
-) -> dict[str, Released]:
-    """Have each client evaluate a model on its test set, and return the metrics by client."""
+) -> dict[str, SiteEvaluation]:
+    """Have each client evaluate a model on its test set, and return the evaluations by client."""
     clients = me.roster["client"]
-    metrics: dict[str, Released] = {}
+    evaluations: dict[str, SiteEvaluation] = {}
 
-    def accept_metrics(party: str, answer: Measured) -> None:
-        metrics[party] = answer.metrics
+    def accept(party: str, answer: SiteEvaluation | Measured) -> None:
+        evaluations[party] = read_entries(round, answer.metrics) if isinstance(answer, Measured) else answer
 
     has_quorum = at_least(share_of(len(clients), protocol.quorum))
     await broadcast(me, clients, Measure(round, model))
     deadline = me.now() + protocol.deadline
-    arrived = await gather(
-        me, Measured, clients, round=round, until=deadline, take=accept_metrics, has_quorum=has_quorum
-    )
+    kinds: tuple[type[SiteEvaluation | Measured], ...] = (SiteEvaluation, Measured)
+    arrived = await gather(me, kinds, clients, round=round, until=deadline, take=accept, has_quorum=has_quorum)
     _check_quorum(protocol, me, len(clients), arrived, "evaluated a model")
-    return metrics
+    return evaluations
 
 
 def _check_quorum(protocol: CrossSiteEvaluation, me: Party, count: int, arrived: Arrived, action: str) -> None:
@@ -357,18 +370,7 @@ async def _run_client(agreement: ScalingAgreement, me: Party, sends_count: bool)
     learner = agreement.learner
     try:
         if isinstance(task, Measure):
-            model = await _add_local_statistics(learner, me, task)
-            metrics, count = split_count(await me.compute(learner.evaluate, model, me.data.test), me.data.test)
-            if sends_count:
-                metrics = add_total_weight(metrics, me.data.test)
-
-            released, count = check_metrics(
-                me.data.output_checker, metrics, me.data.test, count, declared=own_metrics(learner)
-            )
-            if sends_count:
-                totals = await measure_totals(me, learner, model, metrics)
-                released = add_open_totals(add_count(released, count, _COUNT), totals)
-            answer: Message = Measured(task.round, add_notices(released, me.data))
+            answer = await _evaluate(learner, me, task, sends_count=sends_count)
         else:
             key = fit_key(me, learner, task.round)
             update = await me.compute(learner.fit, task.params, me.data.train, LocalWork(round=1), key)
@@ -378,6 +380,24 @@ async def _run_client(agreement: ScalingAgreement, me: Party, sends_count: bool)
         raise
 
     await me.send(server, answer)
+
+
+async def _evaluate(learner: Learner, me: Party, task: Measure, *, sends_count: bool) -> Message:
+    """Return the client's evaluation of a model. Only one that the server pools has counts and totals."""
+    model = await _add_local_statistics(learner, me, task)
+    test = me.data.test
+    metrics, count = split_count(await me.compute(learner.evaluate, model, test), test)
+    if sends_count:
+        metrics = add_total_weight(metrics, test)
+
+    released, count = check_metrics(me.data.output_checker, metrics, test, count, declared=own_metrics(learner))
+    evaluation = add_site_facts(make_evaluation(task.round, released, count if sends_count else 0), me.data)
+    if sends_count:
+        evaluation = add_open_totals(evaluation, await measure_totals(me, learner, model, metrics))
+
+    if get_peers(me).support(WireFeature.TYPED_EVALUATIONS):
+        return evaluation
+    return Measured(task.round, write_entries(evaluation, with_count=sends_count))
 
 
 async def _add_local_statistics(learner: Learner, me: Party, task: Measure) -> Params:

@@ -8,15 +8,14 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from hashlib import sha256
 from typing import Any, Final, Literal, TypeAlias, final
 
 import numpy as np
 from msgspec import structs
 
+from hansa._compat.wire.evaluations import read_entries, write_entries
 from hansa.aggregation.statistics.exact_sum import ExactSum, make_summation
 from hansa.config import schema, validation
 from hansa.config.settings import coerce_fields
@@ -24,11 +23,11 @@ from hansa.core.assessment import Assessment
 from hansa.core.capabilities import Requirements
 from hansa.core.disclosure import Released
 from hansa.core.examples import Examples, RowProblems, Shard
-from hansa.core.initial_model import serialize_layout
+from hansa.core.initial_model import digest_weights
 from hansa.core.learner import Learner, SupportsOutputScale
 from hansa.core.message import Message
 from hansa.core.params import Params
-from hansa.core.party import HasParams, Party, broadcast, get_initial_model
+from hansa.core.party import HasParams, Party, broadcast, get_initial_model, get_peers
 from hansa.core.patterns.phase import at_least, gather
 from hansa.core.patterns.progress import attach_assessments
 from hansa.core.pipeline import stages
@@ -53,10 +52,10 @@ from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError, PlanError, QuorumNotReached, RunError, join_names
 from hansa.horizontal.engine.packed_totals import Packing, choose_packing
 from hansa.learners.evaluation import pooled_totals
-from hansa.learners.evaluation.metric_checks import NO_METRICS
 from hansa.learners.evaluation.model_scores import predict_scores
 from hansa.learners.evaluation.score_totals import ScoreLayout, ScoreTotals, sum_scores
-from hansa.learners.evaluation.site_totals import SiteTotals, add_offer, add_open_totals, match_weights
+from hansa.learners.evaluation.site_evaluation import SiteEvaluation, make_empty_evaluation
+from hansa.learners.evaluation.site_totals import SiteTotals, add_open_totals, match_weights
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties. Every site gets the model. Behind a secure sum, the server sees only the sites' total counts of"
@@ -66,9 +65,8 @@ THREAT_MODEL: Final = ThreatModel(
 
 Rows: TypeAlias = Literal["auto", "held_out", "all"]
 
-_CRAFTED_MODEL: Final = (
-    "The submitter chose the model. One that was made for it, or two evaluations that differ by one site or a few rows, can"
-    " reveal that site's figures or a person's values."
+_DIFFERENCING: Final = (
+    "Two evaluations that differ by one site or a few rows can reveal that site's figures or a person's values."
 )
 _PROBLEMS: Final = (
     "left out {} without a label, or with an empty cell that the model cannot fill",
@@ -87,8 +85,29 @@ class ScoreModel(Numbered, frozen=True):
     params: Params
 
 
+class ModelEvaluated(Numbered, frozen=True):
+    """A site's answer to :class:`ScoreModel`; from protocol 6 on.
+
+    Args:
+        evaluation: its offer for the secure sum or, in a plan without one, its totals too.
+        is_unchanged: whether its data has the version that trained the model.
+        problems: its numbers of rows that do not fit the model; None if they go into the secure sum.
+    """
+
+    tag = "hansa.model-evaluated/1"
+    discloses = (
+        "whether one party's data has changed since the training, and whether it has fewer than min_rows people; without a"
+        " secure sum, also its counts of scores by class in groups of min_rows, or its sums of errors, and its numbers of"
+        " rows that do not fit the model"
+    )
+
+    evaluation: SiteEvaluation
+    is_unchanged: bool
+    problems: RowProblems | None = None
+
+
 class ModelScored(Numbered, frozen=True):
-    """A site's offer for the secure sum. ``is_unchanged`` says that its data has the version that trained the model."""
+    """What replaces a :class:`ModelEvaluated` before a secure sum, in a run with a machine of 0.6.0."""
 
     tag = "hansa.model-scored/1"
     discloses = "whether one party's data has changed since the training, and whether it has fewer than min_rows people"
@@ -171,8 +190,8 @@ class ModelEvaluation(Protocol):
     @property
     def privacy_warnings(self) -> tuple[str, ...]:
         if self.site:
-            return ("Only one site evaluates, so the submitter gets that site's own figures.", _CRAFTED_MODEL)
-        return (_CRAFTED_MODEL,)
+            return ("Only one site evaluates, so the submitter gets that site's own figures.", _DIFFERENCING)
+        return (_DIFFERENCING,)
 
     def requirements(self) -> Requirements:
         return Requirements(
@@ -213,11 +232,11 @@ class ModelEvaluation(Protocol):
             await _run_client(self, learner, aggregation, me)
 
         requests: tuple[type[Message], ...] = (ScoreModel,)
-        answers: tuple[type[Message], ...] = (OpenScores, Withdraw)
+        answers: tuple[type[Message], ...] = (ModelEvaluated, OpenScores, Withdraw)
         if aggregation.is_secure:
             summation = make_summation(aggregation, self.terms())
             requests = (ScoreModel, AddTotals, *summation.answers)
-            answers = (ModelScored, Withdraw, *summation.messages)
+            answers = (ModelEvaluated, ModelScored, Withdraw, *summation.messages)
 
         return {
             "server": Role(server, sent_by("client", kinds=answers), starts=True),
@@ -230,13 +249,6 @@ class ModelEvaluation(Protocol):
                 verifies_signatures_of=("client",) if aggregation.is_secure else (),
             ),
         }
-
-
-def digest_weights(params: Params) -> str:
-    """Return the SHA-256 of a model's layout and values. A site can check it, although it never gets the model's file."""
-    digest = sha256(json.dumps(serialize_layout(params.layout), sort_keys=True).encode())
-    digest.update(params.flat.tobytes())
-    return digest.hexdigest()
 
 
 def predict_rows(
@@ -323,15 +335,35 @@ async def _answer(
     problems = _release_problems(me.data, is_summed=aggregation.is_secure)
 
     if not aggregation.is_secure:
-        await me.send(server, OpenScores(1, add_open_totals(NO_METRICS, site), is_unchanged, problems))
+        evaluation = add_open_totals(make_empty_evaluation(1), site)
+        await _send_answer(me, server, ModelEvaluated(1, evaluation, is_unchanged, problems))
         return
 
     offer, totals = site.release(is_summed=True)
-    await me.send(server, ModelScored(1, add_offer(NO_METRICS, offer), is_unchanged))
+    outline = structs.replace(make_empty_evaluation(1), offer=offer)
+    await _send_answer(me, server, ModelEvaluated(1, outline, is_unchanged))
     if totals is not None:
         _, request = await me.recv(AddTotals, within=2 * protocol.deadline, sender=server)
         vector = request.packing.pack(match_weights(totals, request.packing.layout))
         await _make_sum(protocol, aggregation, request).contribute(me, server, np.append(vector, problems))
+
+
+async def _send_answer(me: Party, server: str, answer: ModelEvaluated) -> None:
+    """Send a site's answer in the form that the run's machines can read."""
+    if get_peers(me).support(WireFeature.TYPED_EVALUATIONS):
+        await me.send(server, answer)
+    elif answer.problems is None:
+        await me.send(server, ModelScored(1, write_entries(answer.evaluation), answer.is_unchanged))
+    else:
+        await me.send(server, OpenScores(1, write_entries(answer.evaluation), answer.is_unchanged, answer.problems))
+
+
+def _read_answer(message: ModelEvaluated | ModelScored) -> ModelEvaluated:
+    if isinstance(message, ModelEvaluated):
+        return message
+
+    problems = message.problems if isinstance(message, OpenScores) else None
+    return ModelEvaluated(1, read_entries(1, message.report), message.is_unchanged, problems)
 
 
 def _release_problems(shard: Shard, *, is_summed: bool) -> RowProblems:
@@ -382,13 +414,18 @@ async def _serve(protocol: ModelEvaluation, learner: Learner, aggregation: Aggre
 
 
 async def _collect_answers(
-    protocol: ModelEvaluation, me: Party, sites: Sequence[str], kind: type[ModelScored]
-) -> dict[str, ModelScored]:
+    protocol: ModelEvaluation, me: Party, sites: Sequence[str], former_kind: type[ModelScored]
+) -> dict[str, ModelEvaluated]:
     """Return the answers of a quorum of the sites, in their order."""
-    answers: dict[str, ModelScored] = {}
+    answers: dict[str, ModelEvaluated] = {}
+
+    def take(site: str, message: ModelEvaluated | ModelScored) -> None:
+        answers[site] = _read_answer(message)
+
     quorum = share_of(len(sites), protocol.quorum)
     deadline = me.now() + protocol.deadline
-    await gather(me, kind, sites, round=1, until=deadline, take=answers.__setitem__, has_quorum=at_least(quorum))
+    kinds: tuple[type[ModelEvaluated | ModelScored], ...] = (ModelEvaluated, former_kind)
+    await gather(me, kinds, sites, round=1, until=deadline, take=take, has_quorum=at_least(quorum))
 
     if len(answers) < quorum:
         problem = f"{len(answers)} of {len(sites)} sites scored the model, and {quorum} are required"
@@ -397,7 +434,7 @@ async def _collect_answers(
 
 
 async def _pool(
-    protocol: ModelEvaluation, aggregation: Aggregation[Any, Any], me: Party, answers: Mapping[str, ModelScored]
+    protocol: ModelEvaluation, aggregation: Aggregation[Any, Any], me: Party, answers: Mapping[str, ModelEvaluated]
 ) -> tuple[pooled_totals.PooledScores, RowProblems]:
     """Return the sums of the sites' totals and of their problems.
 
@@ -408,7 +445,7 @@ async def _pool(
         "the sites' min_rows and min_parties allow no result, because too few of them have enough people of each class",
         remedy="evaluate at more sites or on more rows; an owner can run hansa evaluate RUN TABLE on the site's own file",
     )
-    reports = {site: answer.report for site, answer in answers.items()}
+    reports = {site: answer.evaluation for site, answer in answers.items()}
     offers = pooled_totals.select_offers(reports)
 
     if not aggregation.is_secure:
@@ -416,7 +453,7 @@ async def _pool(
         pooled = pooled_totals.pool_open_totals(reports, "parties", min_sites)
         if pooled is None:
             raise too_few
-        counts = [answer.problems for answer in map(answers.get, offers) if isinstance(answer, OpenScores)]
+        counts = [answers[site].problems or RowProblems() for site in offers]
         return pooled, RowProblems(*map(sum, zip(*counts, strict=True)))
 
     if not pooled_totals.hides_each_site(offers.values()):
@@ -432,7 +469,9 @@ async def _pool(
     return pooled, RowProblems(*map(int, problems))
 
 
-def _describe_rows(protocol: ModelEvaluation, assessment: Assessment, answers: Mapping[str, ModelScored]) -> Assessment:
+def _describe_rows(
+    protocol: ModelEvaluation, assessment: Assessment, answers: Mapping[str, ModelEvaluated]
+) -> Assessment:
     """Return the assessment with whose rows it describes, and with each reason why they may flatter the model."""
     held_out = [site for site in answers if protocol.holds_out(site)]
     fully_scored = [site for site in answers if site not in held_out]

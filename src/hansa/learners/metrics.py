@@ -30,7 +30,7 @@ function receives those sufficient statistics instead of targets and scores. A l
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial, update_wrapper
 from typing import Any, Final, Literal, TypeAlias, final, get_args
@@ -42,6 +42,7 @@ from hansa.config import registry, validation
 from hansa.config.schema import ASIDE
 from hansa.core.capabilities import get_learner_facts
 from hansa.core.examples import Examples, LocalData
+from hansa.core.learner.script_reports import is_script_report
 from hansa.core.tensor import Array, softmax
 from hansa.errors import ConfigError, DataError, nearest
 from hansa.learners import metric_traits
@@ -62,6 +63,8 @@ _METRICS_BY_TASK: Final[Mapping[bool | None, tuple[str, ...]]] = {
 """What that means for a regression, for a classifier, and while the task is unknown."""
 MOST_SUMS: Final = 4096
 """The maximum number of sufficient statistics reported per metric; beyond it, aggregation is a weighted mean."""
+TOTAL_WEIGHT: Final = "examples:weight"
+"""The key of a party's total sample weight. Like a sufficient statistic, it is not reported as a metric."""
 WITHHELD: Final = "metrics_withheld"
 """The metric, always 1, with which a party says that its node withheld others; see :mod:`hansa.learners.evaluation.metric_checks`."""
 
@@ -893,13 +896,31 @@ def _require_binary_targets(name: str, target: Array) -> None:
         raise DataError(f"metric {name!r} needs targets of 0 and 1, got {invalid:g}; for regression, use r2 or mae")
 
 
-def values(found: Mapping[str, float]) -> dict[str, float]:
-    """Return the metrics without their sufficient statistics.
+def find_metric_name(key: str, keys: Container[str]) -> str:
+    """Return the metric to which a key of a learner's result belongs: the key itself, unless it is a statistic's.
 
-    >>> values({"loss": 0.5, "f1": 1.0, "f1:0": 3.0})
-    {'loss': 0.5, 'f1': 1.0}
+    The sufficient statistics of a metric ``NAME`` have the keys ``NAME:0``, ``NAME:1`` and so on. Any other key may
+    contain colons too.
+
+    >>> [find_metric_name(key, {"f1", "f1:0", "top:5"}) for key in ("f1", "f1:0", "top:5")]
+    ['f1', 'f1', 'top:5']
     """
-    return {name: value for name, value in found.items() if ":" not in name}
+    name, _, index = key.rpartition(":")
+    is_statistic = index.isdecimal() and name in keys and f"{name}:0" in keys
+    return name if is_statistic else key
+
+
+def values(found: Mapping[str, float]) -> dict[str, float]:
+    """Return the metrics without their sufficient statistics, the total weight, and what a script reports of itself.
+
+    >>> values({"loss": 0.5, "f1": 1.0, "f1:0": 3.0, "recall of C50: breast": 0.7})
+    {'loss': 0.5, 'f1': 1.0, 'recall of C50: breast': 0.7}
+    """
+    return {key: value for key, value in found.items() if ":" not in key or _is_metric(key, found)}
+
+
+def _is_metric(key: str, keys: Container[str]) -> bool:
+    return key != TOTAL_WEIGHT and not is_script_report(key) and find_metric_name(key, keys) == key
 
 
 def split_count(metrics: Mapping[str, float], data: Examples) -> tuple[dict[str, float], int]:

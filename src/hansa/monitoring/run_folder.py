@@ -37,6 +37,7 @@ from typing import Any, final
 
 import msgspec
 
+from hansa._compat.statement_sentences import store_statement
 from hansa.artifacts import (
     checkpoint_file,
     formats,
@@ -319,7 +320,7 @@ def _build_initial_status(info: RunInfo) -> dict[str, Any]:
         "virtual": info.virtual,
         "began": info.began,
         "inputs": dict(info.inputs),
-        "statement": None if info.statement is None else msgspec.to_builtins(info.statement),
+        **({"statement": None} if info.statement is None else store_statement(info.statement)),
     }
     if info.examples:
         status["examples"] = info.examples

@@ -18,12 +18,12 @@ from enum import StrEnum
 from typing import ClassVar, Final, Literal, Self, TypeAlias, cast, final
 
 from hansa.config.aliases import accepts_former_spellings
-from hansa.config.services import Service
 from hansa.config.settings import coerce_fields
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner
 from hansa.core.params import Params
 from hansa.core.rng import Key
+from hansa.core.services import Service
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 

@@ -9,10 +9,10 @@ from typing import Any, Final, Protocol
 
 from hansa.config.bundles.folder import collect_bundle
 from hansa.config.bundles.format import DIGEST, Bundle, Code
-from hansa.config.services import Service
 from hansa.core.capabilities import get_learner_facts
 from hansa.core.introspection import implements
 from hansa.core.learner import Learner
+from hansa.core.services import Service
 
 _USER_CODE: Final = re.compile(r"(?!(hansa|sklearn|torch|hf|sha256)[.:])[A-Za-z_][\w.]*:[A-Za-z_][\w.]*|.+\.py")
 """Matches a script's file, or an import path outside the libraries that learners name in their ordinary settings."""

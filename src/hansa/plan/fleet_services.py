@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, TypeAlias, final
 
-from hansa.config.services import Service
 from hansa.core.message import Message
 from hansa.core.protocol import Protocol
+from hansa.core.services import Service
 from hansa.plan.plan import Plan
 
 DESCRIBE_ROUNDS: Final[Service[Callable[[Protocol, int | None], list[str]]]] = Service("hansa.fleet.protocols.duration")

@@ -1,4 +1,8 @@
-"""What a plan's source says about examples, apart from where the submitter's own files are and how they are parsed."""
+"""The options of a plan's data source that every node must apply, such as an image's size or a text's tokenizer.
+
+A plan's source names the submitter's own sample, whereas a node reads its own files. The submitter's paths and parsing
+options are therefore omitted, and the options that decide what an example looks like are sent with the plan.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +25,15 @@ class StatedSource(msgspec.Struct, frozen=True):
     """The options that a node must apply, or else refuse the plan.
 
     Args:
-        scheme: the scheme of the plan's source; that of a table if it has none.
-        code: the user's code that receives the options; see :func:`name_code`.
+        scheme: the scheme of the plan's source, or ``csv`` if the plan has no source.
+        code: the user's code that receives the options; see :func:`get_loader_name`.
         options: those of all sites.
         by_site: the further ones of each entry of ``[data.sites]``, if they differ.
-        in_study: the options that reach a table through the plan's study, as those of a plan with an edition do.
+        in_study: the names of the options that the plan's ``[preparation]`` already applies to a table, so that the
+            source need not.
         target: the plan's own ``target``, which replaces that of any source.
-        trains: whether the plan trains a learner. Nothing is applied for a query, so the binding must agree with it.
+        trains: whether the plan trains a learner. A node applies no options for a query, so its own binding must
+            already match them.
     """
 
     scheme: str
@@ -49,7 +55,7 @@ class StatedSource(msgspec.Struct, frozen=True):
 
     @property
     def prepares_other_data(self) -> bool:
-        """Whether nodes apply some of the options to data that is no table."""
+        """Whether nodes apply some of the options to data that is not a table. A matched option is only compared."""
         uses = {get_use(self.scheme, option, value) for option, value in self.options.items()}
         return self.trains and self.scheme not in TABLE_SCHEMES and bool(uses - {Use.MATCHED})
 
@@ -61,7 +67,7 @@ class StatedSource(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(self, options=options)
 
 
-def name_code(source: str) -> str:
+def get_loader_name(source: str) -> str:
     """Return the function or the scheme that receives a source's options; empty if Hansa reads the source itself."""
     scheme, location, _ = split_source(source)
     if scheme in USES:
@@ -75,37 +81,22 @@ def find_stated_source(plan: Plan) -> StatedSource | None:
         return None
 
     spec = plan.data if plan.data is not None and plan.data.source else DataSpec("csv:")
-    scheme, _, query = split_source(spec.source)
-    written = dict(parse_qsl(query, keep_blank_values=True))
-    if scheme == "sql":  # the rest of its query string belongs to the database's URL
-        written = {option: value for option, value in written.items() if option in USES[scheme]}
-    written |= spec.options
-    if written.get("drop_first") == "":  # a flag without a value is set
-        written["drop_first"] = "yes"
-
+    scheme, _, _ = split_source(spec.source)
+    code = get_loader_name(spec.source)
     trains = "learner" in plan.protocol.uses
+
+    options = _read_written_options(spec)
     resolved = get_stated_options(plan) if trains else {}
     if trains and scheme in TABLE_SCHEMES:
-        # These follow the plan's own target, and so may be absent although the source has them.
-        written = {key: value for key, value in written.items() if key == "drop_first" or key not in OPTIONS}
-        written |= {option: value for option, value in resolved.items() if value != AUTO}
-        if plan.target:
-            written.pop("target", None)
+        options = _apply_resolved_options(options, resolved, has_target=bool(plan.target))
 
-    sites = {name: _without_owners(scheme, {**written, **own}) for name, own in spec.sites.items()}
-    shared = _without_owners(scheme, written)
-    if sites:
-        first = next(iter(sites.values()))
-        shared = {key: value for key, value in first.items() if all(own.get(key) == value for own in sites.values())}
-
-    code = name_code(spec.source)
-    by_site = {name: {key: own[key] for key in own if key not in shared} for name, own in sites.items()}
-    if code:  # the arguments of one site say which data its own code reads
-        shared = {key: value for key, value in shared.items() if key in written}
+    shared, by_site = _split_by_site(scheme, options, spec.sites)
+    if code:
+        # An argument that differs by site only locates the submitter's sample, so no node gets it.
+        shared = {option: value for option, value in shared.items() if option in options}
         by_site = {}
-
-    if scheme == "text" and (digest := plan.checkpoints.get(str(shared.get("tokenizer")))):
-        shared["tokenizer"] = format_pinned(shared["tokenizer"], digest)
+    if scheme == "text":
+        shared = _pin_tokenizer(shared, plan.checkpoints)
 
     return StatedSource(
         scheme=scheme,
@@ -118,7 +109,62 @@ def find_stated_source(plan: Plan) -> StatedSource | None:
     )
 
 
-def _without_owners(scheme: str, options: Mapping[str, Any]) -> dict[str, Any]:
+def _read_written_options(spec: DataSpec) -> dict[str, Any]:
+    """Return the options in a source's query string and in its table of options, which takes precedence."""
+    scheme, _, query = split_source(spec.source)
+    in_query = dict(parse_qsl(query, keep_blank_values=True))
+    if scheme == "sql":  # the rest of its query string belongs to the database's URL
+        in_query = {option: value for option, value in in_query.items() if option in USES[scheme]}
+
+    options = {**in_query, **spec.options}
+    if options.get("drop_first") == "":  # a flag without a value is set
+        options["drop_first"] = "yes"
+    return options
+
+
+def _apply_resolved_options(
+    written: Mapping[str, Any], resolved: Mapping[str, Any], *, has_target: bool
+) -> dict[str, Any]:
+    """Return a table's options, with those for its preparation as the plan has ``resolved`` them.
+
+    If the plan has its own target, that replaces the source's, and the options that no longer apply are dropped.
+    """
+    unrelated = {option: value for option, value in written.items() if option == "drop_first" or option not in OPTIONS}
+    decided = {option: value for option, value in resolved.items() if value != AUTO}
+
+    options = unrelated | decided
+    if has_target:
+        options.pop("target", None)
+    return options
+
+
+def _split_by_site(
+    scheme: str, common: Mapping[str, Any], sites: Mapping[str, Mapping[str, Any]]
+) -> tuple[dict[str, Any], dict[str, dict[str, Any]]]:
+    """Return the options that are the same at all sites, and the further ones of each entry of ``[data.sites]``."""
+    if not sites:
+        return _drop_local_options(scheme, common), {}
+
+    complete = {site: _drop_local_options(scheme, {**common, **own}) for site, own in sites.items()}
+    first, *others = complete.values()
+    shared = {option: value for option, value in first.items() if all(own.get(option) == value for own in others)}
+
+    by_site = {}
+    for site, own in complete.items():
+        by_site[site] = {option: value for option, value in own.items() if option not in shared}
+    return shared, by_site
+
+
+def _pin_tokenizer(options: dict[str, Any], checkpoints: Mapping[str, str]) -> dict[str, Any]:
+    """Return a text source's options with its tokenizer's digest, if the plan pins that checkpoint."""
+    digest = checkpoints.get(str(options.get("tokenizer")))
+    if not digest:
+        return options
+    return {**options, "tokenizer": format_pinned(options["tokenizer"], digest)}
+
+
+def _drop_local_options(scheme: str, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options without the empty ones, and without those that only concern the submitter's own files."""
     return {
         option: value
         for option, value in options.items()

@@ -15,15 +15,15 @@ from typing import Final
 
 from msgspec import structs
 
+from hansa._compat import statements as former_statements
 from hansa.core.learner import Learner, SupportsDP, example_release, uses_dp_sgd
 from hansa.core.pipeline import Pipeline, stages
 from hansa.core.privacy import events
-from hansa.core.privacy.claim import DPClaim, GaussianReleases
+from hansa.core.privacy.claim import DPClaim, GaussianReleases, NoiseSource
 from hansa.core.protocol import get_protocol_facts
 from hansa.core.terms import Terms
 from hansa.errors import MissingExtra
 from hansa.plan import Plan
-from hansa.privacy import phrases
 from hansa.privacy.accountant import account, account_replacement, reduce_to_gaussian
 from hansa.privacy.budget import accounting_terms
 from hansa.privacy.dp_sgd import DPSGDConfig
@@ -62,12 +62,12 @@ _OWN_LOOP_ASSUMPTIONS: Final = (
     ),
 )
 _EXPERIMENTER_METRICS: Final = (
-    f"{phrases.TEST_METRICS}, and the best round or early stop that they select: a simulation computes them exactly from the"
+    "test metrics, and the best round or early stop that they select: a simulation computes them exactly from the"
     " clients' held-out rows, as the experimenter's view; nodes (0.3.0 or later) report none, and a hub uses its own"
     " test set"
 )
 _SIMULATED_METRICS: Final = (
-    f"{phrases.TEST_METRICS} other than the noised evaluation, and the best round or early stop that they select: a simulation"
+    "test metrics other than the noised evaluation, and the best round or early stop that they select: a simulation"
     " computes them exactly from the clients' held-out rows, as the experimenter's view, and a hub from its own test set"
 )
 _CLIENT_METRICS: Final = (
@@ -113,8 +113,12 @@ def list_claims(plan: Plan, population: int | None = None, sizes: Collection[int
         notes = ["; ".join(filter(None, (claim.note, describe_setup(setup)))) for claim in claims]
         claims = tuple(structs.replace(claim, note=note) for claim, note in zip(claims, notes, strict=True))
 
-    exclusions = (*_list_metric_exclusions(plan), _INFERRED_NAMES if setup is None else _COLUMN_TYPES)
-    return tuple(structs.replace(claim, exclusions=(*claim.exclusions, *exclusions)) for claim in claims)
+    metric_exclusions = _list_metric_exclusions(plan)
+    exclusions = (*metric_exclusions, _INFERRED_NAMES if setup is None else _COLUMN_TYPES)
+    return tuple(
+        structs.replace(claim, exclusions=(*claim.exclusions, *exclusions), metric_exclusions=metric_exclusions)
+        for claim in claims
+    )
 
 
 def _add_evaluation(claim: DPClaim, plan: Plan) -> DPClaim:
@@ -213,6 +217,7 @@ def _account_clients(
         unit="client",
         adjacency="replace-one" if uses_replace_one else "add/remove",
         mechanism=_name_mechanism(release),
+        noise_source="sender" if is_local else "shares" if is_distributed else "aggregator",
         epsilon=None,
         delta=delta,
         noise_multiplier=getattr(noise, "multiplier", None),
@@ -236,8 +241,7 @@ def _account_clients(
         claim = structs.replace(claim, assumptions=(_describe_secret_cohorts(claim, release, further),))
 
     if not rounds:
-        note = f"{phrases.PER_ROUND}; the run has no round limit"
-        return structs.replace(claim, epsilon=epsilon, note=note)
+        return structs.replace(claim, epsilon=epsilon, note="per round; the run has no round limit", is_per_round=True)
     return structs.replace(claim, epsilon=epsilon, releases=_merge_releases(reduce_to_gaussian(event), further))
 
 
@@ -283,31 +287,47 @@ def _describe_secret_cohorts(claim: DPClaim, release: events.Event, further: flo
     )
 
 
+def find_noise_source(claim: DPClaim) -> NoiseSource:
+    """Return who adds a claim's noise."""
+    return former_statements.upgrade_claim(claim).noise_source or "sender"
+
+
+def is_per_round(claim: DPClaim) -> bool:
+    """Return whether a claim's epsilon covers only one round, because its run has no round limit."""
+    return former_statements.upgrade_claim(claim).is_per_round
+
+
+def list_exclusions(claim: DPClaim, *, reports_metrics: bool) -> tuple[str, ...]:
+    """Return what a claim does not cover at a party. Test metrics are no gap for one that reports none."""
+    irrelevant = () if reports_metrics else former_statements.upgrade_claim(claim).metric_exclusions
+    return tuple(text for text in claim.exclusions if text not in irrelevant)
+
+
 def has_central_noise(claim: DPClaim) -> bool:
     """Return whether a claim's noise is added by the aggregator, which is then trusted with the updates."""
-    return claim.mechanism.startswith((phrases.CENTRAL, phrases.DP_FTRL))
+    return find_noise_source(claim) == "aggregator"
 
 
 def has_distributed_noise(claim: DPClaim) -> bool:
     """Return whether each party adds only a share of a claim's noise, and so relies on the others' shares."""
-    return claim.mechanism.startswith(phrases.DISTRIBUTED)
+    return find_noise_source(claim) == "shares"
 
 
 def _name_mechanism(release: events.Event) -> str:
-    """Return a claim's ``mechanism``. It is stored, and :func:`has_central_noise` reads its first words."""
+    """Return a claim's ``mechanism``."""
     match release:
         case events.LocalDPEvent(events.PureDPEvent(epsilon)) | events.PureDPEvent(epsilon):
             return f"local randomizer with ε = {epsilon:g} per round"
         case events.LocalDPEvent(event):
             return f"local {_name_noise(event)}"
         case events.SkellamEvent():
-            return f"{phrases.DISTRIBUTED} Skellam"
+            return "distributed Skellam"
         case events.DiscreteGaussianEvent():
-            return f"{phrases.DISTRIBUTED} discrete Gaussian"
+            return "distributed discrete Gaussian"
         case events.Correlated(correlation=correlation):
-            return f"{phrases.DP_FTRL} with {correlation}"
+            return f"DP-FTRL with {correlation}"
         case _:
-            return f"{phrases.CENTRAL} {_name_noise(release)}"
+            return f"central {_name_noise(release)}"
 
 
 def _name_noise(event: events.Event) -> str:
@@ -325,7 +345,8 @@ def _list_example_claims(plan: Plan, terms: Terms, sizes: Collection[int]) -> li
     claim = DPClaim(
         unit="example",
         adjacency="add/remove",
-        mechanism=phrases.DP_SGD,
+        mechanism="DP-SGD",
+        noise_source="learner",
         epsilon=None,
         delta=_DEFAULT_DELTA,
         rounds=terms.rounds,

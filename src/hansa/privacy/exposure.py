@@ -17,7 +17,6 @@ from hansa.core.privacy.threat_model import THE_SERVER, Harm, Leak, Noise, SiteO
 from hansa.core.protocol import Aggregation, Protocol, get_protocol_facts
 from hansa.core.site import list_programs
 from hansa.plan import Plan
-from hansa.privacy import phrases
 from hansa.privacy.claims import has_central_noise, has_distributed_noise, needs_client_metrics
 from hansa.privacy.rating import rate_guarantee
 from hansa.privacy.threat_models import list_revealed
@@ -29,6 +28,11 @@ _UNDECLARED: Final = (
 _SURVEYS: Final = (
     "the hub's operator sees each site's own frequent categories and noisy histograms of its numbers, outside any secure sum"
     " but under the same differential privacy"
+)
+TWO_SITES: Final = "with only two sites in a sum, each can subtract its own part from a result, and see the other's"
+"""The exposure that a statement also has if the number of sites is not known, and may be two."""
+_OTHER_QUERY: Final = (
+    "a query is not Hansa's own, so assume that the server's operator can read single people's records"
 )
 _TOY_KEYS: Final = "whoever receives a ciphertext can break its toy key, and read single people's outcomes or values"
 _OTHER_CODE: Final = (
@@ -71,6 +75,16 @@ def describe_exposure(plan: Plan, claims: Sequence[DPClaim], cohort: int | None)
     return list(dict.fromkeys(leak.text for leak in leaks)), _name_remedy(plan, claims)
 
 
+def has_plugin_query(protocol: Protocol) -> bool:
+    """Return whether a protocol runs a query that is not Hansa's own."""
+    return any(not type(query).__module__.startswith("hansa.") for query in _list_queries(protocol))
+
+
+def _list_queries(protocol: Protocol) -> list[object]:
+    queries = [protocol.question, *get_protocol_facts(protocol).analysis.list_subqueries()]
+    return [query for query in queries if query is not None]
+
+
 def _runs_other_code(plan: Plan) -> bool:
     return plan.bundles_learner or bool(list_programs(plan.learner) or get_learner_facts(plan.learner).entry_point)
 
@@ -100,11 +114,10 @@ def _list_views(
     if claim is not None:
         noise = "others" if has_distributed_noise(claim) or has_central_noise(claim) else "own"
 
-    queries = [protocol.question, *get_protocol_facts(protocol).analysis.list_subqueries()]
-    if any(query is not None and not type(query).__module__.startswith("hansa.") for query in queries):
-        yield Leak(phrases.OTHER_QUERY, Harm.RECORDS)
+    if has_plugin_query(protocol):
+        yield Leak(_OTHER_QUERY, Harm.RECORDS)
 
-    for component in (protocol, *queries, *pipeline):
+    for component in (protocol, *_list_queries(protocol), *pipeline):
         situation = Situation(component, plan.learner, is_secure, cohort, plan.bundles_learner, noise)
         for revealed in list_revealed(type(component).__module__):
             if not situation.meets(revealed.when):
@@ -142,7 +155,7 @@ def _list_gaps_of_sum(
     """Yield the ways in which a sum fails to hide one site among all others."""
     allows_two = not is_secure or any(get_stage_facts(stage).allows_two_parties for stage in stages(aggregation))
     if cohort == 2 or (cohort is None and allows_two):
-        yield Leak(f"{phrases.TWO_SITES}, each can subtract its own part from a result, and see the other's", Harm.SITE)
+        yield Leak(TWO_SITES, Harm.SITE)
 
     if is_secure and protocol.coalitions is not None:
         yield Leak(

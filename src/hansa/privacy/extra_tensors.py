@@ -8,7 +8,6 @@ from typing import Final
 from hansa.config import schema
 from hansa.core.extra_tensors import Extra, Payload
 from hansa.core.protocol import Role
-from hansa.privacy import phrases
 
 _REDUCTIONS: Final = {
     "sum": "summed",
@@ -59,4 +58,4 @@ def _describe_extra(name: str, extra: Extra, is_secure: bool) -> str:
         view = "the server learns only the result"
 
     meaning = extra.meaning.replace(". ", "; ")
-    return f"{phrases.SENDS_EXTRA} {name!r} ({meaning}), which is {', then '.join(steps)}; {view}"
+    return f"each party sends the extra tensor {name!r} ({meaning}), which is {', then '.join(steps)}; {view}"

@@ -1,4 +1,4 @@
-"""The sentences of a privacy statement that say what is guaranteed, and who sees single updates."""
+"""The facts of a privacy statement on what is guaranteed and who sees single updates, and the sentences that say so."""
 
 from __future__ import annotations
 
@@ -10,18 +10,47 @@ from hansa.core.plurals import format_count
 from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.events import Event, Mechanism
+from hansa.core.privacy.facts import Fact
 from hansa.core.terms import Terms
 from hansa.errors import MissingExtra
 from hansa.plan import Plan
-from hansa.privacy import phrases
 from hansa.privacy.accountant import account
 from hansa.privacy.claims import estimate_exposure, has_central_noise, list_example_events
 from hansa.privacy.noise_to_signal import describe_excess_noise
 
 _TRAINS_COALITIONS: Final = "To value the parties, this plan also trains on coalitions"
-_NO_NOISE: Final = f"No noise is added, so {phrases.NO_DP} holds"
-_SEES_UPDATES: Final = f"the aggregating party {phrases.SEES_UPDATES}"
-_SEES_NOISY_UPDATES: Final = f"{_SEES_UPDATES}, {phrases.SENDER_ADDS_NOISE}"
+_NO_NOISE: Final = "No noise is added, so no differential privacy holds"
+_SEES_UPDATES: Final = "the aggregating party sees every update"
+_SEES_NOISY_UPDATES: Final = f"{_SEES_UPDATES}, after its sender has added the noise"
+_COALITIONS_DIFFER: Final = "the sums of two coalitions differ by one party's contribution"
+
+
+def list_guarantee_facts(plan: Plan, stages: Sequence[Any]) -> Iterator[Fact]:
+    """Yield whether anything protects a plan's messages, and whether it has no DP. Arguments are as below."""
+    trains_learner = "learner" in plan.protocol.uses
+    has_label_dp = not trains_learner and any(claim.unit == "label" for claim in plan.protocol.dp_claims)
+    has_noise = any(isinstance(stage, Mechanism) for stage in stages) or (trains_learner and uses_dp_sgd(plan.learner))
+    has_dp = bool(plan.protocol.promise) or has_noise or has_label_dp
+    if not has_dp:
+        yield "denies_dp"
+
+    # A protocol without a learner sends only the messages that its threat model describes.
+    if has_dp or not trains_learner or (stages and plan.aggregation.is_secure):
+        yield "protects"
+
+
+def list_visibility_facts(plan: Plan, stages: Sequence[Any], claims: Sequence[DPClaim]) -> Iterator[Fact]:
+    """Yield what the aggregating party sees of single updates. A protocol that ``exposes`` more says so itself."""
+    if not stages:
+        return
+
+    is_secure = plan.aggregation.is_secure
+    if not plan.protocol.exposes:
+        yield "hides_updates" if is_secure else "shows_updates"
+    if _sees_only_noisy_updates(plan, claims):
+        yield "senders_add_noise"
+    if is_secure and plan.protocol.coalitions is not None:
+        yield "coalitions_differ"
 
 
 def describe_guarantee(
@@ -74,7 +103,7 @@ def describe_guarantee(
         return f"{_describe_aggregator_view(plan, stages)}. {_NO_NOISE}"
 
     trusted = "the aggregating party is trusted" if stages else "every receiver sees its messages unprotected"
-    return f"{phrases.NO_GUARANTEE}. {_NO_NOISE}; no secure aggregation, so {trusted}"
+    return f"none. {_NO_NOISE}; no secure aggregation, so {trusted}"
 
 
 def qualify_claims(claims: Sequence[DPClaim]) -> Iterator[str]:
@@ -156,7 +185,7 @@ def describe_coalitions(plan: Plan) -> str:
     if plan.aggregation.is_secure:
         extent = "up to the noise" if plan.dp_unit else "exactly"
         sentences.append(
-            f"Secure aggregation hides each sum's terms, but {phrases.COALITIONS_DIFFER}: the server can work out a party's"
+            f"Secure aggregation hides each sum's terms, but {_COALITIONS_DIFFER}: the server can work out a party's"
             f" first update, or its column statistics and first histograms, {extent}."
         )
         sentences.append("Each coalition also scores its own test rows, so the server can estimate a party's metrics.")
@@ -175,7 +204,7 @@ def _describe_aggregator_view(plan: Plan, stages: Sequence[Any]) -> str:
     if plan.protocol.exposes:  # the protocol reveals something about single parties, whatever the aggregation
         view = plan.protocol.exposes
     elif stages and plan.aggregation.is_secure:
-        view = phrases.HIDES_UPDATES
+        view = "no party sees a single update"
     else:
         view = f"{_SEES_UPDATES} and is trusted"
 
@@ -183,7 +212,7 @@ def _describe_aggregator_view(plan: Plan, stages: Sequence[Any]) -> str:
         group_size = plan.aggregation.group_size
         view += f", but the aggregating party sees the mean of each group of at least {group_size} parties"
     if plan.protocol.coalitions is not None and plan.aggregation.is_secure:
-        view += f", but {phrases.COALITIONS_DIFFER}"
+        view += f", but {_COALITIONS_DIFFER}"
     if plan.protocol.scaling_request.reads_rows:
         whose = "the pooled" if plan.aggregation.is_secure else "each party's"
         view += f"; it also learns {whose} count, mean and variance of a table's numeric columns"

@@ -22,7 +22,7 @@ from hansa.core.initial_model import GRAPHS, SCHEME, UNTRAINED, files_of
 from hansa.core.privacy.claim import Adjacency, DPClaim, GaussianReleases, Unit, format_epsilon
 from hansa.core.privacy.relation import Relation, apply_group_privacy, count_steps
 from hansa.errors import join_names
-from hansa.privacy import phrases
+from hansa.privacy.claims import is_per_round
 from hansa.privacy.composition import compose_releases
 from hansa.privacy.data_versions import is_data_version
 
@@ -63,6 +63,8 @@ class Ancestor(msgspec.Struct, frozen=True, omit_defaults=True):
             return f"{name}, of unknown origin"
         if not self.claims:
             return f"{name}, without DP"
+        if any(claim.has_public_noise for claim in self.claims):
+            name += ", a rehearsal whose model is not private"
         return f"{name}, " + " and ".join(claim.format(claim.epsilon) for claim in self.claims)
 
 
@@ -136,8 +138,8 @@ def dump_lineage(ancestors: Iterable[Ancestor]) -> str:
     """Serialize the lineage of a model for its file. It holds no key, time or party size, so equal runs give equal files."""
 
     def shorten(claim: DPClaim) -> DPClaim:
-        note = phrases.PER_ROUND if _is_per_round(claim) else ""
-        return msgspec.structs.replace(claim, assumptions=(), note=note)
+        note = "per round" if is_per_round(claim) else ""
+        return msgspec.structs.replace(claim, assumptions=(), note=note, metric_exclusions=())
 
     entries = []
     for ancestor in ancestors:
@@ -175,11 +177,6 @@ def _is_out_of_range(claim: DPClaim) -> bool:
     return not 0 <= claim.delta <= 1 or min(claim.epsilon or 0, claim.replace_epsilon or 0) < 0
 
 
-def _is_per_round(claim: DPClaim) -> bool:
-    """Return whether a claim's epsilon covers only one round, because its run had no round limit."""
-    return phrases.PER_ROUND in claim.note
-
-
 def deduplicate(ancestors: Iterable[Ancestor]) -> tuple[Ancestor, ...]:
     """Return each ancestor once, in order of first appearance."""
     return tuple({ancestor.key: ancestor for ancestor in ancestors}.values())
@@ -207,7 +204,9 @@ def compose(claim: DPClaim, ancestors: Sequence[Ancestor], fingerprints: Collect
     voided_by = list[str]()
     not_covered = list[str]()
     for ancestor in ancestors:
-        tightest = _find_tightest_claim(ancestor, target)
+        # Two rehearsals compose as their plans would on nodes, but a rehearsal's model gives a real run no guarantee.
+        is_public = any(earlier.has_public_noise for earlier in ancestor.claims or ())
+        tightest = None if is_public and not claim.has_public_noise else _find_tightest_claim(ancestor, target)
         if tightest is not None:
             if math.isfinite(tightest.epsilon):
                 claims.append(tightest.claim)
@@ -303,7 +302,7 @@ def _convert(claim: DPClaim, target: Relation) -> tuple[float, float] | None:
     steps = count_steps(Relation(claim.unit, claim.adjacency), target)
     if steps is None:
         return None
-    if claim.epsilon is None or _is_per_round(claim):
+    if claim.epsilon is None or is_per_round(claim):
         return math.inf, claim.delta
     if steps == 1:
         return claim.epsilon, claim.delta

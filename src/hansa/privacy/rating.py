@@ -11,8 +11,7 @@ from typing import final
 
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.strength import describe_weakness
-from hansa.privacy import phrases
-from hansa.privacy.claims import has_central_noise
+from hansa.privacy.claims import has_central_noise, is_per_round
 from hansa.privacy.lineage import ModelGuarantee
 
 
@@ -50,7 +49,7 @@ def rate_guarantee(claims: Sequence[DPClaim], model_guarantees: Sequence[ModelGu
         warning = _warn_of_parameters(claim, composed)
         if warning:
             warnings.append(warning)
-        elif _covers_whole_run(claim) and _covers_ancestors(composed):
+        elif _covers_whole_run(claim) and _covers_ancestors(composed) and not claim.has_public_noise:
             strong_claims.append(claim)
 
     conditions = []
@@ -80,7 +79,7 @@ def _warn_of_parameters(claim: DPClaim, composed: ModelGuarantee | None) -> str:
 
 def _covers_whole_run(claim: DPClaim) -> bool:
     """Return whether a claim has a known epsilon for all rounds, and protects more than the records' labels."""
-    return claim.epsilon is not None and phrases.PER_ROUND not in claim.note and claim.unit != "label"
+    return claim.epsilon is not None and not is_per_round(claim) and claim.unit != "label"
 
 
 def _covers_ancestors(composed: ModelGuarantee | None) -> bool:

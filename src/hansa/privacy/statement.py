@@ -1,12 +1,8 @@
-"""The privacy statement of a plan: who receives which messages, what protects them, and the resulting guarantee.
+"""Builds a plan's privacy statement from what its protocol, learner and stages declare about themselves.
 
-:func:`statement` collects what the plan's components declare about themselves into a :class:`Statement`. The guarantee
-appears twice in it: as data in ``dp`` (:mod:`hansa.privacy.claims`), and as prose in ``guarantee``
+The guarantee appears twice in a :class:`Statement`: as data in ``dp`` and ``facts``, and as prose in ``guarantee``
 (:mod:`hansa.privacy.guarantee_text`). A runtime that knows the origin of the run's inputs then calls
 :meth:`Statement.with_lineage`, which composes the guarantee with theirs (:mod:`hansa.privacy.lineage`).
-
-Statements are stored, and older releases decode them, so some facts have no field of their own. The properties of
-:class:`Statement` recognize these by the fixed sentences in :mod:`hansa.privacy.phrases`.
 """
 
 from __future__ import annotations
@@ -14,28 +10,28 @@ from __future__ import annotations
 import inspect
 import re
 import typing
-from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from dataclasses import is_dataclass
 from functools import lru_cache
-from typing import Any, Final, final
+from typing import Any, Final
 
 import msgspec
 
-from hansa._compat import statements as former_statements
 from hansa.config import catalog, registry, schema
 from hansa.config.spellings import renames_of
 from hansa.core.assessment import asks_for_totals
 from hansa.core.capabilities import get_learner_facts, get_stage_facts
 from hansa.core.extra_tensors import Payload
-from hansa.core.message import Message
+from hansa.core.message import ContentKind, Message
 from hansa.core.params import Params
 from hansa.core.patterns.progress import AssessedProgress, PooledProgress
 from hansa.core.pipeline import Projection, Stage, stages
 from hansa.core.pipeline_typing import list_accuracy_warnings
 from hansa.core.privacy.claim import DPClaim
-from hansa.core.privacy.construction import MATURITY_LABELS, Construction
+from hansa.core.privacy.construction import Construction
 from hansa.core.privacy.events import Mechanism
-from hansa.core.privacy.threat_model import THE_SERVER, Situation
+from hansa.core.privacy.facts import Fact
+from hansa.core.privacy.threat_model import Situation
 from hansa.core.protocol import OBSERVER, Aggregation, Progress, Protocol, Role, get_protocol_facts
 from hansa.core.query_facts.lookup import get_query_facts
 from hansa.core.tensor import Tensor
@@ -43,27 +39,30 @@ from hansa.core.terms import Terms
 from hansa.plan import Plan, plain
 from hansa.plan.exported_learner import find_original_learner
 from hansa.plan.preparation import get_group_column
-from hansa.privacy import phrases
 from hansa.privacy.budget import accounting_terms
 from hansa.privacy.claims import list_claims, needs_client_metrics
-from hansa.privacy.data_versions import is_data_version
-from hansa.privacy.exposure import describe_exposure
+from hansa.privacy.exposure import TWO_SITES, describe_exposure, has_plugin_query
 from hansa.privacy.extra_tensors import describe_extras, describe_message, find_payload
-from hansa.privacy.guarantee_text import describe_coalitions, describe_guarantee, describe_visibility, qualify_claims
+from hansa.privacy.guarantee_text import (
+    describe_coalitions,
+    describe_guarantee,
+    describe_visibility,
+    list_guarantee_facts,
+    list_visibility_facts,
+    qualify_claims,
+)
 from hansa.privacy.lineage import (
-    Ancestor,
-    ModelGuarantee,
-    compose,
-    deduplicate,
-    dump_lineage,
     make_unknown,
     select_data_inputs,
 )
 from hansa.privacy.noise_to_signal import describe_excess_noise
-from hansa.privacy.rating import Rating, rate_guarantee
+from hansa.privacy.statement_record import Disclosure as Disclosure  # noqa: PLC0414 - also imported from here
+from hansa.privacy.statement_record import Statement as Statement  # noqa: PLC0414 - also imported from here
+from hansa.privacy.statement_record import render_exposure
 from hansa.privacy.threat_models import find_threat_model
 
-HUB_OPERATOR: Final = "the hub's operator"
+_EXACT_METRICS: Final = "Clients report exact metrics and counts of their test rows, which no epsilon covers."
+_NO_MODEL_UPDATE: Final = "has no effect on the extra tensors, and the parties send no model update"
 _BUNDLED_CODE: Final = (
     "The code bundle {} reads each party's data, and can do whatever that party's launcher allows, such as using the"
     " network. Clipping, noise and secure aggregation run outside it and cover the update that it returns. They do not"
@@ -96,291 +95,6 @@ _HISTOGRAMS: Final = (
 )
 
 
-@final
-class Disclosure(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What one role learns from one message class.
-
-    Args:
-        receiver: the receiving role, or the observer (the run's owner).
-        senders: the sending roles, as text.
-        message: the name of the message class.
-        discloses: what the receiver learns.
-        models: the minimum number of model-sized vectors in one message.
-        several: whether several parties have the receiving role.
-        tag: the class's wire tag.
-        small: whether the message has no tensors, whose size would depend on the model, the data or the settings.
-    """
-
-    receiver: str
-    senders: str
-    message: str
-    discloses: str
-    models: int
-    several: bool = False
-    tag: str = ""
-    small: bool = True
-
-
-@final
-class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """A plan's privacy statement as plain data, which a machine can store without the plan's libraries.
-
-    Args:
-        method, model: short descriptions of the protocol and the learner; ``model`` is empty without a learner.
-        disclosures: every message class, by receiver.
-        protections: the stages that an update passes through, each with its effect, and then the extra tensors.
-        guarantee: the guarantee against the participating parties, in prose.
-        threats: the threat models of the protocol and the stages, and then :attr:`exposure` and :attr:`remedy`.
-        settings: the plan with all defaults filled in.
-        dp: the DP guarantees. This and the following fields are empty in a statement stored by 0.2.0.
-        visibility: who sees individual updates; empty if the threat model alone says so.
-        warnings: sentences that a user should read before running the plan.
-        constructions: the cryptographic and DP constructions that the plan can use.
-        ancestors: the runs and files that the run derives from, directly or not. ``dp`` does not cover them.
-        fingerprints: identify the run's data: two runs that share one used the same data. The data versions among them
-            (:mod:`.data_versions`) are only a record.
-    """
-
-    method: str
-    model: str
-    disclosures: tuple[Disclosure, ...]
-    protections: tuple[tuple[str, str], ...]
-    guarantee: str
-    threats: tuple[str, ...]
-    settings: dict[str, Any]
-    dp: tuple[DPClaim, ...] = ()
-    visibility: str = ""
-    warnings: tuple[str, ...] = ()
-    constructions: tuple[Construction, ...] = ()
-    ancestors: tuple[Ancestor, ...] = ()
-    fingerprints: tuple[str, ...] = ()
-
-    @property
-    def exposure(self) -> list[str]:
-        """What each party can learn in this run, as clauses with the worst first; empty if 0.5.0 or earlier stored it."""
-        return self._list_threats_after(phrases.EXPOSURE)
-
-    @property
-    def remedy(self) -> str:
-        """What would protect the records from every party, as a noun phrase; empty if none is needed or offered."""
-        return "".join(self._list_threats_after(phrases.REMEDY))
-
-    def _list_threats_after(self, opening: str) -> list[str]:
-        return [text.removeprefix(opening).removesuffix(".") for text in self.threats if text.startswith(opening)]
-
-    def summarize_exposure(self, *, on_hub: bool) -> list[str]:
-        """Return a sentence on the worst exposure, and one on its remedy, if any. ``on_hub`` says that the hub is the server."""
-        if not self.exposure:
-            return []
-
-        worst = self.exposure[0]
-        if on_hub:
-            worst = worst.replace(THE_SERVER, HUB_OPERATOR)
-
-        sentences = [f"{worst[:1].upper()}{worst[1:]}."]
-        if self.remedy:
-            sentences.append(f"{phrases.REMEDY}{self.remedy}.")
-        return sentences
-
-    @property
-    def protects(self) -> bool:
-        """Whether secure aggregation, DP or a cryptographic protocol protects anything."""
-        return not self.guarantee.startswith(phrases.NO_GUARANTEE)
-
-    @property
-    def denies_dp(self) -> bool:
-        """Whether the statement says that no DP holds. One with neither this nor ``dp`` has its own kind of guarantee."""
-        return phrases.NO_DP in self.guarantee
-
-    @property
-    def shows_updates(self) -> bool:
-        """Whether the aggregating party sees every single update."""
-        return phrases.SEES_UPDATES in self.visibility
-
-    @property
-    def sends_extras(self) -> bool:
-        """Whether the parties send extra tensors, which ``protections`` then lists."""
-        return any(effect.startswith(phrases.SENDS_EXTRA) for _, effect in self.protections)
-
-    @property
-    def sends_model(self) -> bool:
-        """Whether the parties send model updates, given that they train a model."""
-        return all(effect != phrases.NO_MODEL_UPDATE for _, effect in self.protections)
-
-    @property
-    def has_former_replace_one_claim(self) -> bool:
-        """Whether this is a statement of 0.2.0, which has no ``dp``, whose guarantee is under replace-one adjacency."""
-        return not self.dp and former_statements.REPLACE_ONE in self.guarantee
-
-    @property
-    def asks_for_exact_metrics(self) -> bool:
-        """Whether a plan with DP makes its clients report their test metrics, which they otherwise withhold."""
-        return phrases.EXACT_METRICS in self.warnings
-
-    @property
-    def hides_participation(self) -> bool:
-        """Whether client-level DP protects the fact that a party took part."""
-        if not self.dp:
-            return former_statements.ADDS_OR_REMOVES_PARTY in self.guarantee
-        return any((claim.unit, claim.adjacency) == ("client", "add/remove") for claim in self.dp)
-
-    @property
-    def code(self) -> str:
-        """The digest of the plan's code bundle; empty if it has none."""
-        return str(self.settings.get("code", ""))
-
-    @property
-    def purpose(self) -> str:
-        """Why the run is wanted, in its submitter's words, which nobody has verified."""
-        return str(self.settings.get("purpose", ""))
-
-    @property
-    def own_guarantee(self) -> str:
-        """The part of ``guarantee`` that describes this run alone."""
-        own, _, _ = self.guarantee.partition(phrases.WITH_ANCESTORS)
-        return own
-
-    @property
-    def _claims(self) -> tuple[DPClaim, ...] | None:
-        """``dp``, or the claims in the prose of a statement of 0.2.0; None if those cannot be read."""
-        if self.dp or self.fingerprints:  # Only 0.2.0 stored neither.
-            return self.dp
-        return former_statements.parse_claims(self.own_guarantee)
-
-    @property
-    def model_guarantees(self) -> tuple[ModelGuarantee, ...]:
-        """Each claim of ``dp``, composed with the ancestors; empty if there are none."""
-        if not self.ancestors:
-            return ()
-        return tuple(compose(claim, self.ancestors, self.fingerprints) for claim in self._claims or ())
-
-    @property
-    def rating(self) -> Rating:
-        """How strong the run's differential privacy is. With toy keys it counts for nothing."""
-        claims = self._claims if self.protects else None
-        return rate_guarantee(claims or (), self.model_guarantees)
-
-    def with_lineage(self, ancestors: Iterable[Ancestor], fingerprints: Collection[str]) -> Statement:
-        """Return the statement of a run with these ancestors, on the data with these fingerprints."""
-        unique = deduplicate(ancestors)
-
-        # A hash of the rows is an output without noise, so a DP run keeps only those that an ancestor has released.
-        if self.dp:
-            released = {fingerprint for ancestor in unique for fingerprint in ancestor.fingerprints}
-            fingerprints = [item for item in fingerprints if item in released or not _is_hash_of_rows(item)]
-        linked = msgspec.structs.replace(self, ancestors=unique, fingerprints=tuple(fingerprints))
-
-        guarantee = self.own_guarantee
-        composed = "; ".join(map(str, linked.model_guarantees))
-        if composed:
-            guarantee += phrases.WITH_ANCESTORS + composed
-        return msgspec.structs.replace(linked, guarantee=guarantee)
-
-    def pass_on(self, name: str, key: str, fingerprints: Collection[str] = ()) -> tuple[Ancestor, ...]:
-        """Return the ancestors that a run inherits from this one: this run's, and then this run.
-
-        Args:
-            name, key: this run's name and :attr:`Ancestor.key`.
-            fingerprints: identify this run's data if the statement is of 0.2.0, which has none.
-        """
-        # The data versions name the sites, and a model file is passed on to others.
-        own_fingerprints = self.fingerprints
-        if self.hides_participation:
-            own_fingerprints = tuple(item for item in own_fingerprints if not is_data_version(item))
-
-        own = Ancestor(
-            name=f"run {name}",
-            key=key,
-            claims=self._claims,
-            fingerprints=own_fingerprints or tuple(fingerprints),
-            code=self.code,
-        )
-        return (*self.ancestors, own)
-
-    def dump_lineage(self, name: str) -> str:
-        """Return what the model file of this run, named ``name``, records about its origin."""
-        return dump_lineage(self.pass_on(name or "without a name", ""))
-
-    def summarize(self) -> list[str]:
-        """Return one line for each DP claim of the run and, if it has ancestors, for each guarantee of its model.
-
-        A warning follows for each of them that is weak.
-        """
-        alone = ", for this run alone" if self.ancestors else ""
-        return [
-            *(f"privacy: {claim.format(claim.epsilon)}{alone}" for claim in self.dp),
-            *(f"model guarantee: {guarantee}" for guarantee in self.model_guarantees),
-            *(f"warning: {text}" for text in self.rating.warnings),
-        ]
-
-    @property
-    def budget_scope(self) -> str:
-        """The delta, unit and adjacency of the epsilon in the run's records; empty if the statement has no such claim."""
-        return next((claim.scope for claim in self.dp if claim.budget is not None), "")
-
-    def rows(self) -> list[tuple[str, str]]:
-        """Return the guarantee as labelled rows. A label that starts with spaces belongs to the row above it."""
-        rows = [("Model guarantee", str(guarantee)) for guarantee in self.model_guarantees]
-        rows += [("Derived from", ancestor.describe()) for ancestor in self.ancestors]
-        rows += self._guarantee_rows()
-        rows += self._construction_rows()
-        rows += [("Warning", text) for text in (*self.rating.warnings, *self.warnings)]
-        return rows
-
-    def _guarantee_rows(self) -> list[tuple[str, str]]:
-        """Return the rows of each DP claim and of the visibility; without claims, the guarantee in prose."""
-        if not self.dp:
-            return [("guarantee", self.guarantee)]
-
-        scope = ", for this run alone" if self.ancestors else ""
-        rows = []
-        for claim in self.dp:
-            rows.append(("Differential privacy", claim.headline + scope))
-            rows += [(f"  {label}", text) for label, text in claim.rows()]
-
-        if self.visibility:
-            rows.append(("Visibility", self.visibility))
-        return rows
-
-    def _construction_rows(self) -> list[tuple[str, str]]:
-        """Return a row of constructions for each level of maturity, and where the unpublished ones are specified."""
-        rows = []
-        for maturity, label in MATURITY_LABELS.items():
-            listed = [used for used in self.constructions if used.maturity == maturity]
-            if listed:
-                rows.append(("Constructions", f"{label}: {'; '.join(used.name for used in listed)}"))
-
-            paths = [used.specification for used in listed if used.specification and not used.published]
-            if paths:
-                rows.append(("  specified in", f"{', '.join(paths)} (in the source distribution)"))
-
-        return rows
-
-    def lines(self) -> list[str]:
-        """Return :meth:`rows` for a terminal."""
-        return [
-            f"{label}: {text}" if label in ("guarantee", "Warning") else f"{label:<22} {text}"
-            for label, text in self.rows()
-        ]
-
-    def without_details(self) -> Statement:
-        """Return the statement with only the fields that 0.2.0 can decode."""
-        return Statement(
-            method=self.method,
-            model=self.model,
-            disclosures=self.disclosures,
-            protections=self.protections,
-            guarantee=self.guarantee,
-            threats=self.threats,
-            settings=self.settings,
-        )
-
-
-def _is_hash_of_rows(fingerprint: str) -> bool:
-    """Return whether a fingerprint was computed from the data, as opposed to naming a dataset."""
-    return fingerprint.startswith("rows:")
-
-
 def statement(plan: Plan, population: int | None = None, sizes: Collection[int] = ()) -> Statement:
     """Build the privacy statement of ``plan`` from the declarations of its protocol, learner and stages.
 
@@ -402,45 +116,86 @@ def statement(plan: Plan, population: int | None = None, sizes: Collection[int] 
     roles = plan.protocol.roles(plan.learner, plan.aggregation)
     disclosures = _list_disclosures(plan, roles)
 
-    guarantee = describe_guarantee(plan, terms, pipeline, claims, population, sizes)
-    sentences = [guarantee, *qualify_claims(claims)]
-    if plan.bundles_learner and not guarantee.startswith(phrases.NO_GUARANTEE):
+    payload = find_payload(roles)
+    cohort = _count_cohort(plan, population)
+    facts = tuple(_list_facts(plan, pipeline, claims, payload))
+
+    sentences = [describe_guarantee(plan, terms, pipeline, claims, population, sizes), *qualify_claims(claims)]
+    if plan.bundles_learner and "protects" in facts:
         sentences.append(_BUNDLE_ASSUMPTION)
 
-    # The threat models of clipping and noise assume a trusted server. That of a fleet's aggregation covers both instead.
-    own_threats = [stage for stage in pipeline if isinstance(stage, Aggregation) or not terms.has_devices]
-    if _has_fixed_point_sums(plan):
-        own_threats = [stage for stage in own_threats if not stage.effect_on_sums.startswith(phrases.NO_EFFECT)]
-    components = (plan.protocol, plan.protocol.question, *_list_query_components(plan), *own_threats)
-    cohort = _count_cohort(plan, population)
-    threats: list[str] = []
-    for component in components:
-        situation = Situation(component, plan.learner, plan.aggregation.is_secure, cohort, plan.bundles_learner)
-        threats += find_threat_model(component, situation=situation)
-    constructions = _list_constructions(plan, population)
-
-    exposure, remedy = describe_exposure(plan, claims, cohort)
-    threats += [f"{phrases.EXPOSURE}{clause}." for clause in exposure]
-    if remedy:
-        threats.append(f"{phrases.REMEDY}{remedy}.")
-
+    leaks, remedy = describe_exposure(plan, claims, cohort)
     result = Statement(
         method=_summarize(plan.protocol, "protocols"),
         model=_summarize_learner(plan) if "learner" in plan.protocol.uses else "",
         disclosures=disclosures,
-        protections=_list_protections(plan, pipeline, population, find_payload(roles)),
+        protections=_list_protections(plan, pipeline, population, payload),
         guarantee=". ".join(sentences),
-        threats=tuple(dict.fromkeys(threats)),
+        threats=(*_list_threat_models(plan, pipeline, cohort), *render_exposure(leaks, remedy)),
         settings=plain(plan, defaults=True),
         dp=claims,
         visibility=describe_visibility(plan, pipeline, claims),
         warnings=_list_warnings(plan, pipeline, terms),
-        constructions=constructions,
+        constructions=_list_constructions(plan, population),
+        facts=facts,
+        leaks=tuple(leaks),
+        leak_remedy=remedy,
+        two_site_leaks=(TWO_SITES,) if TWO_SITES in leaks else (),
+        idle_protections=tuple(index for index, stage in enumerate(pipeline) if _is_idle(plan, stage, payload)),
     )
 
     # The plan only names its inputs; a runtime that knows their origin replaces these.
     inputs = [make_unknown(reference) for reference in select_data_inputs(plan.inputs).values()]
     return _flag_toy_keys(result, plan).with_lineage(inputs, fingerprints=())
+
+
+def _list_facts(
+    plan: Plan, pipeline: Sequence[Any], claims: Sequence[DPClaim], payload: Payload | None
+) -> Iterator[Fact]:
+    """Yield the facts that hold for a plan, whose stages are ``pipeline`` and whose clients contribute ``payload``."""
+    yield from list_guarantee_facts(plan, pipeline)
+    yield from list_visibility_facts(plan, pipeline, claims)
+
+    if payload is not None and payload.extras:
+        yield "sends_extras"
+    if payload is not None and not payload.has_model:
+        yield "omits_model"
+    if _asks_for_exact_metrics(plan):
+        yield "asks_for_exact_metrics"
+
+    analyses = [analysis for analysis, _ in plan.protocol.list_analyses(plan.aggregation)]
+    if any(map(has_plugin_query, (plan.protocol, *analyses))):
+        yield "has_plugin_query"
+
+
+def _asks_for_exact_metrics(plan: Plan) -> bool:
+    return bool(plan.dp_unit) and "learner" in plan.protocol.uses and needs_client_metrics(plan)
+
+
+def _list_threat_models(plan: Plan, pipeline: Sequence[Any], cohort: int | None) -> list[str]:
+    """Return the threat models of the protocol, its queries and its stages, except those that exact sums bypass."""
+    # The threat models of clipping and noise assume a trusted server. In a fleet, the aggregation's replaces them.
+    has_devices = plan.protocol.terms().has_devices
+    described_stages = [stage for stage in pipeline if isinstance(stage, Aggregation) or not has_devices]
+    if _has_fixed_point_sums(plan):
+        described_stages = [stage for stage in described_stages if not stage.is_idle_on_sums]
+
+    threats: list[str] = []
+    for component in (plan.protocol, plan.protocol.question, *_list_query_components(plan), *described_stages):
+        situation = Situation(component, plan.learner, plan.aggregation.is_secure, cohort, plan.bundles_learner)
+        threats += find_threat_model(component, situation=situation)
+    return list(dict.fromkeys(threats))
+
+
+def _is_idle(plan: Plan, stage: Any, payload: Payload | None) -> bool:
+    """Return whether a stage does nothing in a plan."""
+    return _gets_no_update(stage, payload) or (_has_fixed_point_sums(plan) and stage.is_idle_on_sums)
+
+
+def _gets_no_update(stage: Any, payload: Payload | None) -> bool:
+    """Return whether a stage has nothing to act on: the parties send only extra tensors, and it is not a secure sum."""
+    is_secure_sum = isinstance(stage, Aggregation) and stage.is_secure
+    return payload is not None and not payload.has_model and not is_secure_sum
 
 
 def _list_query_components(plan: Plan) -> list[object]:
@@ -485,14 +240,13 @@ def _list_protections(
             settings["collusion"] = facts.describe_collusion(_count_cohort(plan, population))
         if facts.describe_estimation is not None:
             settings["estimation"] = facts.describe_estimation()
+
         effect = template.format(**settings)
-        sends_model = payload is None or payload.has_model  # a payload lists what is sent besides or instead of it
-        is_secure_sum = isinstance(stage, Aggregation) and stage.is_secure
-        if sends_model:
+        if _gets_no_update(stage, payload):
+            effect = _NO_MODEL_UPDATE
+        elif payload is None or payload.has_model:
             effect += _describe_fidelity(plan, stage, population)
-        elif not is_secure_sum:
-            effect = phrases.NO_MODEL_UPDATE
-        protections.append((name, effect or "not said"))
+        protections.append((name, effect or "this stage does not describe its effect"))
 
     if payload is not None:
         protections += describe_extras(payload, plan.aggregation.is_secure)
@@ -531,8 +285,8 @@ def _list_warnings(plan: Plan, pipeline: Sequence[Any], terms: Terms) -> tuple[s
     excess_noise = describe_excess_noise(pipeline, terms.cohort, has_devices=terms.has_devices)
     if excess_noise:
         warnings.append(f"{excess_noise}.")
-    if plan.dp_unit and "learner" in plan.protocol.uses and needs_client_metrics(plan):
-        warnings.append(phrases.EXACT_METRICS)
+    if _asks_for_exact_metrics(plan):
+        warnings.append(_EXACT_METRICS)
 
     return tuple(dict.fromkeys(warnings))
 
@@ -546,7 +300,7 @@ def _flag_toy_keys(result: Statement, plan: Plan) -> Statement:
     if level != "toy":
         return result
 
-    guarantee = f"{phrases.TOY_KEYS} the encryption protects nothing"
+    guarantee = "none. With toy keys the encryption protects nothing"
     if plan.protocol.promise:
         guarantee += f". {plan.protocol.promise}"
 
@@ -557,6 +311,7 @@ def _flag_toy_keys(result: Statement, plan: Plan) -> Statement:
     return msgspec.structs.replace(
         result,
         guarantee=guarantee,
+        facts=("has_toy_keys", *(fact for fact in result.facts or () if fact not in ("protects", "denies_dp"))),
         threats=("With toy keys, nothing below that relies on encryption holds.", *result.threats),
         warnings=(warning, *result.warnings),
     )
@@ -566,20 +321,22 @@ def disclosed(kind: type[Message], plan: Plan, *, payload: Payload | None = None
     """Return what the receiver learns from a message class under ``plan``, whose clients contribute ``payload``."""
     if _sends_totals(kind, plan):
         return f"{kind.discloses}{_TOTALS}"
+
+    # A message class describes its content as a model update. The rest replaces that by what this plan's clients send.
     if payload is not None:
         return describe_message(kind.discloses, payload)
 
     has_driver_queries = bool(plan.protocol.list_analyses(plan.aggregation))
     if has_driver_queries and "learner" in plan.protocol.uses:
         return kind.discloses.replace("model update", "model update or local sums for a query")
-    if plan.protocol.sums or has_driver_queries:  # its contributions carry neither an update nor a weight or metrics
+    if plan.protocol.sums or has_driver_queries:  # a query's sums come without a weight or metrics
         return re.sub("model update(, its number of examples and its training metrics)?", "local sums", kind.discloses)
     return kind.discloses.replace("model update", plan.protocol.contributes)
 
 
 def _sends_totals(kind: type[Message], plan: Plan) -> bool:
     """Return whether a message class carries a party's test metrics, which come with score totals under this plan."""
-    if not re.match("one (party|peer)'s metrics .*test", kind.discloses):
+    if _get_content_kind(kind) != "test metrics":
         return False
     if plan.dp_unit or plan.protocol.driver:
         return False
@@ -650,13 +407,20 @@ def _list_stages(plan: Plan) -> Sequence[Any]:
 
 def _count_cohort(plan: Plan, population: int | None) -> int | None:
     """Return the number of parties in a sum; None if it is not known."""
-    terms = plan.protocol.terms()
-    trainers = population and population - (terms.held_out or 0)
-    cohort = len(terms.named) if terms.named is not None else terms.cohort or trainers
-
     # In a hierarchy the secure sums are those of the regions, several of which make up one server round.
-    cohort, _ = get_protocol_facts(plan.protocol).leaf_means or (cohort, 0)
-    return cohort
+    leaf_means = get_protocol_facts(plan.protocol).leaf_means
+    if leaf_means is not None:
+        parties_per_region, _ = leaf_means
+        return parties_per_region
+
+    terms = plan.protocol.terms()
+    if terms.named is not None:
+        return len(terms.named)
+    if terms.cohort:
+        return terms.cohort
+    if not population:
+        return population
+    return population - (terms.held_out or 0)
 
 
 def _describe_fidelity(plan: Plan, stage: Any, population: int | None) -> str:
@@ -698,27 +462,31 @@ def _list_disclosures(plan: Plan, roles: Mapping[str, Role]) -> tuple[Disclosure
                 several=role.multi_party,
                 tag=kind.tag,
                 small=not _has_tensors(kind),
+                sender_roles=tuple(senders),
+                content_kind=_get_content_kind(kind),
             )
             disclosures.append(disclosure)
 
-    # The run's owner receives the progress reports of the roles that drive the run. The reports with codes are not
-    # listed apart, because a code only repeats its verdict's reason.
-    reporters = " or ".join(name for name, role in roles.items() if role.starts)
+    # The run's owner receives the progress reports of the roles that drive the run. Reports that add a reason code
+    # are not listed separately, because the code reveals no more than the reason's text.
+    reporters = tuple(name for name, role in roles.items() if role.starts)
     reports: list[type[Progress]] = [Progress]
     if plan.sends_histograms:
         reports.append(PooledProgress)
-    sends_totals = any(disclosure.discloses.endswith(_TOTALS) for disclosure in disclosures)
+    sends_totals = any(_sends_totals(kind, plan) for role in roles.values() for kind in role.receives)
     if sends_totals or _assesses_model(plan, has_guest="guest" in roles):
         reports.append(AssessedProgress)
 
     for report in reports:
         disclosure = Disclosure(
             receiver=OBSERVER,
-            senders=reporters,
+            senders=" or ".join(reporters),
             message=report.__name__,
             discloses=report.discloses,
             models=0,
             tag=report.tag,
+            sender_roles=reporters,
+            content_kind=_get_content_kind(report),
         )
         disclosures.append(disclosure)
 
@@ -726,13 +494,23 @@ def _list_disclosures(plan: Plan, roles: Mapping[str, Role]) -> tuple[Disclosure
 
 
 def _assesses_model(plan: Plan, has_guest: bool) -> bool:
-    """Return whether a run ends with an assessment, although its parties add no exact totals to their metrics."""
+    """Return whether a run is assessed without score totals: on a finished model, with noise, or on a guest's labels."""
     facts = get_protocol_facts(plan.protocol)
     if not has_guest:
         return facts.scored_model is not None or facts.noised_evaluation is not None
 
     vertical = facts.vertical
     return vertical.uses_labels and (vertical.test_fraction is not None or "model" in plan.inputs)
+
+
+def _get_content_kind(kind: type[Message]) -> ContentKind:
+    """Return what a message holds.
+
+    A class that overrides ``discloses`` must also override ``content_kind``. Otherwise its content counts as data.
+    """
+    declaring = next(base for base in kind.__mro__ if "discloses" in vars(base))
+    is_declared = any("content_kind" in vars(base) for base in kind.__mro__[: kind.__mro__.index(declaring) + 1])
+    return kind.content_kind if is_declared else "data"
 
 
 def _has_tensors(kind: type[Message]) -> bool:

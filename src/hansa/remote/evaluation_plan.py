@@ -16,6 +16,7 @@ from hansa.artifacts.model_artifact import ModelArtifact, read_model
 from hansa.artifacts.saved_run import read_run
 from hansa.config import registry
 from hansa.config.plan_files import content_of
+from hansa.core.initial_model import digest_weights
 from hansa.core.learner import Learner, uses_dp_sgd
 from hansa.core.protocol import get_protocol_facts
 from hansa.core.study import Study
@@ -23,7 +24,7 @@ from hansa.core.study.embeddings import collapse_features
 from hansa.data.readers.derived.variables import get_recorded_study
 from hansa.data.signature.affine import list_columns
 from hansa.errors import ConfigError
-from hansa.horizontal.model_evaluation import ModelEvaluation, Rows, digest_weights
+from hansa.horizontal.model_evaluation import ModelEvaluation, Rows
 from hansa.plan import Plan
 from hansa.plan.preparation import get_stated_options, is_vertical, may_read_table
 from hansa.privacy.data_versions import list_data_versions

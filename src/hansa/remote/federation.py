@@ -15,12 +15,12 @@ from hansa.aggregation.dp.record_level import RecordLevelDP
 from hansa.artifacts import model_file
 from hansa.artifacts.plan_text import override_code
 from hansa.config.aliases import accepts_spellings_of
-from hansa.config.services import Service
 from hansa.config.settings import shown
 from hansa.config.spellings import get_former_class_name
 from hansa.config.toml import inline
 from hansa.core.escaping import printable
 from hansa.core.protocol import Aggregation, Protocol
+from hansa.core.services import Service
 from hansa.deployment import client
 from hansa.deployment.catalogue import listing
 from hansa.deployment.catalogue.codebook_draft import draft_codebook

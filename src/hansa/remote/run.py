@@ -18,13 +18,13 @@ from hansa.artifacts.records import RoundRecord, Status
 from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.sklearn_hint import NotAnEstimator
 from hansa.artifacts.unfinished_model import UnfinishedModel, read_mark
-from hansa.config.services import Service
 from hansa.config.toml import tables_of
 from hansa.core.escaping import printable, printable_lines
 from hansa.core.examples import Examples
 from hansa.core.message import Message, decode
 from hansa.core.params import Params
 from hansa.core.plurals import format_count
+from hansa.core.services import Service
 from hansa.data.signature.signature import Signature
 from hansa.deployment.wire.api import RunView
 from hansa.errors import ConfigError, RunError

@@ -13,6 +13,7 @@ from typing import Final
 
 from markupsafe import Markup
 
+from hansa._compat.wire.message_names import name_as_declared
 from hansa.artifacts import emulation_labels
 from hansa.artifacts.saved_run import SavedRun
 from hansa.core.plurals import format_count
@@ -80,7 +81,7 @@ def _was_sent(run: SavedRun, disclosure: Disclosure) -> bool | None:
         return None
     if disclosure.receiver == OBSERVER:
         return bool(run.records)
-    if run.traffic.get(disclosure.message, {}).get("messages"):
+    if run.traffic.get(name_as_declared(disclosure.message, run.traffic), {}).get("messages"):
         return True
     if not run.traffic:
         return None
@@ -127,7 +128,7 @@ def _list_cards(run: SavedRun, disclosures: Sequence[Disclosure], verb: str) -> 
         items = [
             (item.discloses, _describe_source(run, item, shared=n_receivers[item.message] > 1)) for item in received
         ]
-        cards.append((f"The {name} {verb}", items))
+        cards.append((f"The {name} {verb}", list(dict.fromkeys(items))))
 
     return cards
 
@@ -135,7 +136,7 @@ def _list_cards(run: SavedRun, disclosures: Sequence[Disclosure], verb: str) -> 
 def _describe_source(run: SavedRun, disclosure: Disclosure, shared: bool) -> str:
     """Return a message's senders and volume; ``shared`` is whether other roles receive it too, and share its counts."""
     volume = ""
-    sent = run.traffic.get(disclosure.message)
+    sent = run.traffic.get(name_as_declared(disclosure.message, run.traffic))
     if sent and not run.secure_sum_emulation:
         bytes_sent = size(sent["bytes"]).replace(" ", "\N{NO-BREAK SPACE}")
         volume = f": {format_count(sent['messages'], 'message')}, {bytes_sent}"

@@ -18,7 +18,6 @@ from hansa.config.respell import to_standard
 from hansa.config.toml import tables_of
 from hansa.errors import ConfigError
 from hansa.privacy.data_versions import list_data_versions
-from hansa.privacy.phrases import NO_EFFECT
 
 ENDED: Final = frozenset({"completed", "stopped", "interrupted", "failed"})
 """The statuses of a run that has ended."""
@@ -156,8 +155,7 @@ def format_setting(value: object) -> str:
 
 def list_stage_effects(run: SavedRun) -> list[str]:
     """Return what the aggregation's stages do, without those that do nothing in this run."""
-    protections = () if run.statement is None else run.statement.protections
-    return [effect for _, effect in protections if not effect.startswith(NO_EFFECT)]
+    return [] if run.statement is None else run.statement.effects
 
 
 def get_status(run: SavedRun) -> str:
@@ -185,12 +183,12 @@ def get_placement(run: SavedRun, key: Literal["hosts", "roles", "datasets"]) -> 
 
 
 def summarize_exposure(run: SavedRun) -> str:
-    """Return the worst that a party can learn in the run, and its remedy; empty if the run has not recorded it."""
+    """Return the worst that a party can learn in the run, and its remedy, after a rehearsal's caveat; empty if unknown."""
     if run.statement is None:
         return ""
 
     on_hub = get_placement(run, "hosts").get("server") == "hub"
-    return " ".join(run.statement.summarize_exposure(on_hub=on_hub))
+    return " ".join([run.statement.caveat, *run.statement.summarize_exposure(on_hub=on_hub)]).strip()
 
 
 def name_party(run: SavedRun, party: str) -> str:

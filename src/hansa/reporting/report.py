@@ -31,6 +31,7 @@ from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
 from hansa.core.assessment import Assessment
 from hansa.core.plurals import format_count
+from hansa.core.privacy.claim import PUBLIC_NOISE
 from hansa.errors import ConfigError
 from hansa.learners.evaluation.metric_distribution import smaller_is_better
 from hansa.presentation import svg_charts
@@ -622,6 +623,8 @@ def _privacy_figures(run: SavedRun) -> list[_Figure]:
     spent = math.inf if epsilons[-1] is None else epsilons[-1]
 
     remarks = []
+    if run.statement is not None and run.statement.caveat:
+        remarks.append(PUBLIC_NOISE)
     if run.statement is not None and run.statement.rating.warnings:
         remarks.append("very weak, as the guarantee below explains")
     if run.statement is not None and run.statement.ancestors:

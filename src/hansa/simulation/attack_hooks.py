@@ -8,8 +8,8 @@ from typing import Any, Final, TypeAlias, final
 
 from hansa.artifacts.attack_effect import AttackEffect
 from hansa.artifacts.records import RoundRecord
-from hansa.config.services import Service
 from hansa.core.protocol import Aggregation, Role
+from hansa.core.services import Service
 from hansa.data import FederatedData
 from hansa.plan import Plan
 from hansa.plan.attack import Attack

@@ -23,7 +23,7 @@ from hansa.data.federated import Packed
 from hansa.data.forms import add_table
 from hansa.data.lazy.parties import LocalDataset, restore_former_parties
 from hansa.data.readers.arrow import is_frame
-from hansa.data.training_check import check_table, needs_check
+from hansa.data.training_check import check_table, describe_check, needs_check
 from hansa.errors import DataError, PlanError
 from hansa.plan import Plan
 from hansa.plan.plan import avoid_retraining
@@ -108,6 +108,11 @@ class Federation:
                     )
                 shard = self._checked[role, index]
         return shard if self.public is None else replace(shard, public=self.public)
+
+    def describe_checks(self) -> list[str]:
+        """Return what each site's check of its training table has changed, which a node would tell only its owner."""
+        changes = {self.rosters[role][index]: describe_check(shard) for (role, index), shard in self._checked.items()}
+        return [f"at {site}, {change}" for site, change in changes.items() if change]
 
     def list_train(self, role: str, indices: Sequence[int]) -> Sequence[Examples]:
         """Return the training examples of the parties at ``indices`` in a role's roster."""

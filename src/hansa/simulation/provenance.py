@@ -44,7 +44,9 @@ class Provenance:
 
     def build_statement(self, plan: Plan) -> Statement:
         """Return the run's privacy statement, with its lineage."""
-        result = statement(plan, self.population, self.sizes).with_lineage(self.ancestors, self.fingerprints)
+        result = (
+            statement(plan, self.population, self.sizes).as_rehearsal().with_lineage(self.ancestors, self.fingerprints)
+        )
         if self.emulates_secure_sums:
             from hansa.artifacts import emulation_labels  # only a run needs it, and hansa explain should start quickly
 

@@ -174,6 +174,7 @@ class Session:
         self.round_started = self.started
         self.phase_seconds: dict[str, float] = {}  # the current round's compute time, by method or function name
         self.longest_call = 0.0  # the seconds of one party's longest computation
+        self._describe_checks: Callable[[], list[str]] = list  # what the sites' checks of their tables have changed
         self.pooled_report: Progress | None = None  # the latest report with assessments or pooled counts
 
     def check(self) -> Manifest:
@@ -302,6 +303,7 @@ class Session:
                 argument = "asked" if name in self.owner_requests else "record"
                 raise ConfigError(f"{argument}: no party is named {name!r}")
 
+        self._describe_checks = parties.describe_checks
         _check_names(settings, parties.rosters, roles)
         warn_of_drawn_servers(settings.devices, parties.rosters, roles)
 
@@ -470,6 +472,7 @@ class Session:
         losses = []
         if follows_rules:
             losses = list_losses(self.history, result_table.read_answer({"answer": answer}), self.failures)
+            losses += [f"changed: {change}" for change in self._describe_checks()]
         parameters = 0 if final is None else final.size
         has_failed = status == "failed"
         rehearsal = Rehearsal(

@@ -30,6 +30,7 @@ from typing import Any, Final, TypeAlias, final
 
 import numpy as np
 
+from hansa._compat.wire.message_names import name_as_declared
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo
 from hansa.artifacts.round_timing import RoundTiming
 from hansa.core.message import Message
@@ -262,6 +263,8 @@ def _assert_declared_types(
             declared = observed & reports
         else:
             declared = {kind.__name__ for kind in received.get(role, ())}
+
+        observed = {name_as_declared(name, declared) for name in observed}
 
         # A secure sum chooses its variant from the roster, so declaring SecAgg's key exchange covers a session too.
         if declared & {"Keys", "KeyRoster"}:

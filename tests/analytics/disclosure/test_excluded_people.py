@@ -12,7 +12,6 @@ from tests.analytics.disclosure.extreme_patients import (
     INDEX,
     MODELS,
     PATIENTS,
-    ROWS,
     ask,
     ask_without,
     assert_same_estimates,
@@ -25,26 +24,32 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.parametrize("model", MODELS)
 def test_every_model_keeps_its_confounder(model):
-    answer = ask(MODELS[model]("treated + troponin + dialysis"))
+    answer = ask(MODELS[model]("treated + troponin"))
 
-    assert_same_estimates(answer, ask_without([0, 3, 4, 5], MODELS[model]("treated + troponin")))
-    assert [step.rows for step in answer.accounting.left_out] == [4]
-    assert (
-        "4 people are left out of this model for an extreme or rare value of dialysis or troponin"
-        in answer.sentences[0]
-    )
-    assert np.isnan(answer["coefficient"]["dialysis"])
+    assert_same_estimates(answer, ask_without([0], MODELS[model]("treated + troponin")))
+    assert [step.rows for step in answer.accounting.left_out] == [1]
+    assert "1 person is left out of this model for an extreme value of troponin" in answer.sentences[0]
     assert not answer.fit.exclusions
+
+
+@pytest.mark.parametrize("model", MODELS)
+def test_node_of_an_earlier_edition_leaves_nobody_out(model):
+    refused = run(MODELS[model]("treated + troponin"), policy=change_rules(POLICY, check_implied_counts=True))
+    assert "'troponin'" in refused.cause
+
+
+def test_node_refuses_a_server_that_leaves_someone_out_against_its_rules(monkeypatch):
+    leave_out = server.leave_out
+    monkeypatch.setattr(server, "leave_out", lambda *arguments, may_exclude: leave_out(*arguments, may_exclude=True))
+
+    refused = run(MODELS["linear"]("treated + troponin"), policy=change_rules(POLICY, check_implied_counts=True))
+    assert "MessageRefused" in refused.cause
 
 
 @pytest.mark.parametrize(
     ("terms", "rows", "estimable"),
     [
         ("treated + masked", [0, 1], "treated + masked"),
-        ("treated + assigned", [0, 1], "treated"),
-        ("treated * frail", [0, 1], "treated + frail"),
-        ("age * dialysis", [3, 4, 5], "age"),
-        ("age + I(1 - dialysis)", [3, 4, 5], "age"),
         ("ward + troponin", [0, 1, 2, 3, 4], "ward + troponin"),
         ("0 + troponin + age", [0], "0 + troponin + age"),
     ],
@@ -60,20 +65,31 @@ def test_estimates_equal_those_of_statsmodels_without_the_people(terms, rows, es
     assert sum(step.rows for step in answer.accounting.left_out) == len(rows)
 
 
-@pytest.mark.parametrize("covariates", [("age", "dialysis"), ("age", "ward=a")])
+@pytest.mark.parametrize("model", MODELS)
+@pytest.mark.parametrize("flag", ["dialysis", "I(1 - dialysis)", "in_words"])
+def test_every_model_names_its_rare_flag(model, flag):
+    patients = PATIENTS.assign(in_words=np.where(PATIENTS.dialysis, "yes", "no"))
+    assert f"'{flag}'" in run(MODELS[model](f"age + {flag}"), patients).cause
+
+
+@pytest.mark.parametrize(("terms", "named"), [("treated + assigned", "assigned"), ("treated * frail", "frail")])
+def test_rare_combination_of_flags_is_named(terms, named):
+    assert named in run(MODELS["linear"](terms)).cause
+
+
+@pytest.mark.parametrize("flag", ["dialysis", "ward=a"])
 @pytest.mark.parametrize("profile", ["checked", "trusted"])
-def test_rare_flag_costs_its_people_under_each_profile(profile, covariates):
+def test_rare_flag_is_refused_under_each_profile(profile, flag):
     patients = PATIENTS.assign(ward=np.where(PATIENTS.dialysis, "a", "b"))
-    answer = ask(an.Regression(covariates, target="score"), patients=patients, policy=replace(POLICY, profile=profile))
-    assert_same_estimates(answer, ask_without([3, 4, 5], MODELS["linear"]("age")))
+    refused = run(an.Regression(("age", flag), target="score"), patients, replace(POLICY, profile=profile))
+    assert f"'{flag}'" in refused.cause
 
 
 @pytest.mark.parametrize("hide_empty_cells", [False, True])
-def test_flag_that_nobody_has_costs_nobody(hide_empty_cells):
+def test_refusal_does_not_tell_whether_anyone_has_the_flag(hide_empty_cells):
     policy = change_rules(POLICY, hide_empty_cells=hide_empty_cells)
-    answer = ask(MODELS["linear"]("age + dialysis"), patients=PATIENTS.assign(dialysis=0), policy=policy)
-    assert answer.fit.left_out == ["dialysis"]
-    assert answer.accounting.rows_used == ROWS
+    query = MODELS["linear"]("age + dialysis")
+    assert run(query, PATIENTS.assign(dialysis=0), policy).cause == run(query, PATIENTS, policy).cause != ""
 
 
 def test_all_rows_of_a_person_are_left_out():
@@ -102,11 +118,13 @@ def test_residuals_do_not_give_her_outcome(weights):
 
 
 def test_smaller_cox_model_may_have_only_a_redundant_column():
-    query, estimable = (
-        replace(MODELS["cox by site"](terms), likelihood_ratio_tests=("age",)) for terms in ("age + dialysis", "age")
-    )
-    answers = ask(query), ask_without([3, 4, 5], estimable)
-    np.testing.assert_allclose(*(answer.tables["likelihood ratio tests"].values for answer in answers), rtol=1e-6)
+    patients = PATIENTS.assign(planned=np.where(INDEX == 0, 20.0, PATIENTS.age))
+    query = replace(MODELS["cox by site"]("age + planned"), likelihood_ratio_tests=("age",))
+    answer = ask(query, patients=patients)
+
+    assert [step.rows for step in answer.accounting.left_out] == [1]
+    assert np.isnan(answer["coefficient"]["planned"])
+    assert_same_estimates(answer, ask_without([0], MODELS["cox by site"]("age")))
 
 
 def test_validation_says_whom_its_fits_leave_out():
@@ -140,8 +158,8 @@ def test_tail_that_never_ends_is_refused():
 
 
 def test_more_than_a_few_people_are_not_left_out():
-    flags = {f"flag{index}": 1 * (index == INDEX // 4) for index in range(8)}
-    assert "10% of the people" in run(an.Regression(("age", *flags), target="score"), PATIENTS.assign(**flags)).cause
+    copies = {f"copy{index}": PATIENTS.age + 5.0 * (index == INDEX) for index in range(32)}
+    assert "10% of the people" in run(an.Regression(("age", *copies), target="score"), PATIENTS.assign(**copies)).cause
 
 
 def test_nobody_is_left_out_for_their_outcome():

@@ -84,11 +84,11 @@ def test_model_without_any_other_covariate_fails():
 
 
 @pytest.mark.slow
-def test_remark_does_not_name_the_site_of_an_interaction():
+def test_refusal_does_not_name_the_site_of_an_interaction():
     flag = (np.arange(PATIENTS) % 3 != 1) & (np.arange(PATIENTS) < 120) | (np.arange(PATIENTS) == 1)
-    answer = ask(an.Regression(formula="cd4 ~ age + C(site) * flag"), flag=1 * flag)
-    assert ":flag has no estimate" in " ".join(answer.sentences)
-    assert "south" not in str(answer)
+    refused = run(an.Regression(formula="cd4 ~ age + C(site) * flag"), flag=1 * flag)
+    assert "C(site)[...]:flag" in refused.cause
+    assert "south" not in refused.cause
 
 
 def test_open_sums_are_withheld_and_trusted_ones_are_not():
@@ -105,7 +105,7 @@ def test_answer_says_that_older_machines_prevent_the_check(monkeypatch):
 @pytest.mark.slow
 def test_tests_contrasts_and_predictions_follow_the_smaller_model():
     query = an.Regression(
-        formula="cd4 ~ planned + given + transplant + age",
+        formula="cd4 ~ planned + given + age",
         contrasts=("planned - given", "planned - age"),
         likelihood_ratio_tests=("planned", "given", "age"),
     )
@@ -113,7 +113,7 @@ def test_tests_contrasts_and_predictions_follow_the_smaller_model():
     assert answer.tables["contrasts"].rows == ["planned - age"]
     assert np.isnan(answer.tables["likelihood ratio tests"].values).any(axis=0).tolist() == [True, True, False]
 
-    data = hs.data.arrays([[50.0, 30.0, 1.0, 97.0]] * 2, [0, 1], features=query.list_covariates())
+    data = hs.data.arrays([[50.0, 30.0, 97.0]] * 2, [0, 1], features=query.list_covariates())
     table = an.Table(data.partition(hs.data.IID(), parties=1, test=0.0).shard(0))
     intercept, *slopes = answer.fit.coefficients
     np.testing.assert_allclose(query.predict(table, answer.fit), intercept + table.columns(["planned", "age"]) @ slopes)

@@ -103,7 +103,9 @@ def homes(used, tmp_path_factory):
     return homes
 
 
-@pytest.mark.grid(cover=["machine", "damage"])
+@pytest.mark.grid(
+    cover=["machine", "damage"], keep=["hub-swap_file_and_folder", "hub-invert_bytes", "hub-empty", "node-0-empty"]
+)
 @pytest.mark.parametrize("damage", DAMAGES)
 @pytest.mark.parametrize("machine", [HUB, NODE, GATEWAY])
 def test_home_that_passes_the_doctor_starts(homes, tmp_path, machine, damage):

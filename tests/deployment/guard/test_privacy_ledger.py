@@ -18,6 +18,7 @@ from hansa.core.privacy.events import LocalDPEvent, PoissonSampled, PureDPEvent
 from hansa.core.privacy.relation import Relation
 from hansa.deployment.audit_log.reader import records
 from hansa.deployment.guard.policy import Policy, check_privacy
+from hansa.deployment.guard.policy.profiles import describe_promise
 from hansa.deployment.guard.privacy_ledger import DataBudgets, compute_balance
 from hansa.deployment.machine.settings import HubLimits, HubSettings
 from hansa.deployment.machine.supervisor import RunSpec
@@ -55,6 +56,26 @@ def table(tmp_path: Path) -> ExpenseTable:
     ledger = ExpenseTable(database)
     ledger.reserve("a", DATA, COST)
     return ledger
+
+
+def test_spending_per_row_is_never_called_per_person(table: ExpenseTable) -> None:
+    def promise() -> str:
+        policy = Policy(profile="private", max_epsilon={DATA: 8.0})
+        return describe_promise(policy, DATA, has_person=True, row_charges=table.count_row_charges(DATA))
+
+    table.set_unit("b", is_per_person=True)
+    table.reserve("b", DATA, COST)
+    assert "epsilon = 8 per row" in promise()
+
+    table.set_unit("a", is_per_person=True)  # its next attempt, after the binding has named a person
+    assert "epsilon = 8 per row" in promise()
+
+
+def test_spending_per_person_is_called_so(tmp_path: Path) -> None:
+    ledger = ExpenseTable(open_sqlite(tmp_path / "node.db"))
+    ledger.set_unit("a", is_per_person=True)
+    ledger.reserve("a", DATA, COST)
+    assert ledger.count_row_charges(DATA) == 0
 
 
 def test_unused_reservation_is_refunded(table: ExpenseTable) -> None:

@@ -8,6 +8,7 @@ from dataclasses import replace
 import msgspec
 import pytest
 
+from hansa._compat.wire.evaluations import read_scores
 from hansa.aggregation import Contribution
 from hansa.core.message import decode
 from hansa.core.protocol import Withdraw
@@ -17,6 +18,7 @@ from hansa.deployment.worker.inline import InlineWorkers
 from hansa.deployment.worker.review import measuring
 from hansa.errors import DataError, RunError
 from hansa.horizontal.engine.evaluation import Scores
+from hansa.learners.evaluation.site_evaluation import SiteEvaluation
 from tests.deployment.federation import ANYTHING, DATA, drive, federation
 
 pytestmark = [pytest.mark.slow, pytest.mark.essential]
@@ -45,7 +47,7 @@ async def observed_node(folder, monkeypatch, policy=ANYTHING):
         send_control(self, message)
 
     def record(self, spec, sender, receiver, body):
-        message = decode(body.inline, (Contribution, Scores, Withdraw))
+        message = decode(body.inline, (Contribution, SiteEvaluation, Scores, Withdraw))
         is_update = isinstance(message, Contribution)
         sent.append((message.delta.shape, message.weight, dict(message.scalars)) if is_update else message)
         send(self, spec, sender, receiver, body)
@@ -89,7 +91,11 @@ def test_hub_receives_the_same_for_neighbouring_files(tmp_path, monkeypatch, pla
 
     expected, *others = drive(scenario())
     assert expected[0] == "completed", expected
-    assert all(message == Scores(1, {}, 0) for message in expected[2] if isinstance(message, Scores))
+    assert all(
+        read_scores(message) == SiteEvaluation(1, {}, 0, min_rows=ANYTHING.min_rows)
+        for message in expected[2]
+        if isinstance(message, Scores)
+    )
     for other in others:
         assert other == expected
 

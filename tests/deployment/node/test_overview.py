@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 from msgspec.structs import replace as replace_struct
 
+from hansa._compat.statement_sentences import remove_facts
 from hansa.deployment.guard.run_facts import BudgetFacts, DataFacts, RiskFacts, RoleFacts
 from hansa.deployment.node.owner_messages import PendingRun
 from hansa.deployment.node.review.overview import split_review
@@ -45,6 +46,11 @@ def test_ordinary_plan_warns_only_of_open_sums(tmp_path, text):
     assert list_warnings(review(parse(tmp_path, text))[0]) == ["Open sums"]
 
 
+def test_first_screen_explains_epsilon(tmp_path):
+    overview, _ = review(parse(tmp_path, FEDAVG + '[privacy]\nepsilon = 3.0\nunit = "example"\n'))
+    assert "What ε means" in [item.label for section in overview for item in section.items]
+
+
 def read_risk(declared, **roles):
     facts = replace_struct(make_facts(DATA), roles=roles)
     overview, _ = split_review(PendingRun("r", "trial", "ada", "hearts", "", statement=declared, facts=facts))
@@ -83,7 +89,7 @@ def test_risk_follows_the_placement_and_the_roster(tmp_path, others):
 
     assert risk.lead.startswith("The server's operator (north)")
     assert ("only two sites" in flatten(risk)) == (others == 1)
-    assert "assume that" in read_risk(replace_struct(declared, threats=()), **roles).lead
+    assert "assume that" in read_risk(replace_struct(remove_facts(declared), threats=()), **roles).lead
 
 
 def test_no_warning_is_folded_or_repeated(tmp_path):

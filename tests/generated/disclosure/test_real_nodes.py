@@ -37,7 +37,8 @@ PARTS = 8
 """Starting nodes is costly, so each case asks them a whole part of the attempts."""
 
 
-@pytest.mark.grid(cover=["layout"], keep=["visits-site-5"])  # robust errors once differed in that part
+# Robust errors once differed in the first kept part, and the others reach checks of weights that no other test does.
+@pytest.mark.grid(cover=["layout"], keep=["visits-site-5", "weights-pooled-1", "weights-pooled-3"])
 @pytest.mark.parametrize("part", range(PARTS))
 @pytest.mark.parametrize(
     ("layout", "scope"), [("plain", "pooled"), ("visits", "pooled"), ("weights", "pooled"), ("visits", "site")]

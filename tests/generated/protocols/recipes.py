@@ -33,6 +33,7 @@ REQUESTS = [PredictionRequest(1, [["p10"]]), PredictionRequest(2, [["p11"], ["p1
 """What the guest's owner asks a prediction service."""
 CLIP = {"name": "clip", "bound": 2.0}
 EXACT_SUM = ({"name": "clip", "bound": 1.0}, {"name": "secure_sum"})
+EVALUATED = {"evaluation": {"parties_every": 1}}
 
 
 @dataclass(frozen=True)
@@ -175,6 +176,13 @@ OPTIONS = {
             {"name": "kmeans", "columns": ["a", "b"], "clusters": 2, "low": [-3.0, -3.0], "high": [3.0, 3.0]},
         )
     },
+    "fedavg_evaluated_in_sum": _set("fedavg", EVALUATED, aggregation=EXACT_SUM, nodes=3, tolerance=1e-3),
+    "boosting_evaluated_in_sum": dataclasses.replace(
+        SPECIAL["boosting"], protocol={"name": "boosting", **EVALUATED}, aggregation=EXACT_SUM, nodes=3
+    ),
+    "analysis_checked": _set(
+        "analysis", {"query": {"name": "regression", "formula": "a ~ b + c"}}, aggregation=EXACT_SUM, nodes=3
+    ),
     "driver_sums": _set("driver", {"main": small_driver.REFERENCE, "visibility": "sums"}, nodes=3),
     "unbalanced_query": _set("psi", model="unbalanced_psi", input="ids"),
     "woe_selection": _set("feature_selection", {"weights": True, "bins": 4, "align": {"split": {"test": 0.0}}}),

@@ -20,7 +20,7 @@ from hansa.core.disclosure.checker import NEW_NODE_CHECKER
 from hansa.core.message import decode, encode
 from hansa.errors import RunError
 from hansa.horizontal import Scores
-from hansa.learners.evaluation.metric_checks import release_notices
+from hansa.learners.evaluation.site_evaluation import SiteEvaluation
 from hansa.simulation.engine.message_log import MessageLog
 from hansa.simulation.parties import Federation
 from tests.generated.protocols import recipes
@@ -76,6 +76,8 @@ def find_leaks(name, folder, monkeypatch):
     leaks = set()
     for message in sent:
         numbers = {**getattr(message, "metrics", {}), **getattr(message, "scalars", {})}
+        if isinstance(message, SiteEvaluation):
+            numbers |= message.flatten()
         names = [metric for metric, value in numbers.items() if value != 0]  # under DP, the loss is the constant 0
         leaks |= {(type(message).__name__, metric) for metric in names if METRIC.search(metric)}
     return leaks
@@ -91,7 +93,11 @@ def test_no_metric_leaves_unchecked(name, folder, monkeypatch):
 @pytest.mark.parametrize(
     ("check", "skip", "leak"),
     [
-        ("client.check_metrics", lambda checker, metrics, examples, count, **_: (metrics, count), ("Scores", "loss")),
+        (
+            "client.check_metrics",
+            lambda checker, metrics, examples, count, **_: (metrics, count),
+            ("SiteEvaluation", "loss"),
+        ),
         ("client.check_training_metrics", lambda checker, update, *_: update, ("Contribution", "loss")),
     ],
 )
@@ -130,10 +136,6 @@ def test_one_module_builds_and_sends_the_sums_of_queries():
     paths = (Path(hs.__file__).parent / "analytics").rglob("*.py")
 
     assert [path.name for path in paths if builds_or_sends.search(path.read_text(encoding="utf-8"))] == ["party.py"]
-
-
-def test_metric_does_not_pass_as_a_notice():
-    assert release_notices({"notice:min_rows": 5.0, "loss": 0.3}) == {"notice:min_rows": 5.0}
 
 
 def test_scores_still_take_and_give_a_plain_dict():

@@ -11,6 +11,7 @@ import pytest
 import hansa as hs
 from hansa import analytics
 from hansa import plan as plans
+from hansa._compat.statement_sentences import remove_details
 from hansa.cli.local.init import init
 from hansa.cli.local.simulate import TABLES
 from hansa.core.privacy.threat_model import Situation
@@ -63,7 +64,7 @@ def test_exposure_agrees_with_the_roles_and_the_guarantee(name, tmp_path):
     for revealed in list_revealed(type(plan.protocol).__module__):
         assert revealed.when is None or bool(revealed.when(situation)) == situation.meets(revealed.when)
 
-    as_released = msgspec.json.decode(msgspec.json.encode(stated.without_details()), type=Statement)
+    as_released = msgspec.json.decode(msgspec.json.encode(remove_details(stated)), type=Statement)
     assert as_released.exposure == stated.exposure
 
 
@@ -75,6 +76,29 @@ def test_only_exact_queries_are_called_checked(name, tmp_path):
 
     is_exact_query = name.startswith("analysis") and "noise" not in name
     assert promise.partition(":")[0] == ("Checked" if is_exact_query else "")
+
+
+@pytest.mark.essential(cover=[stable_protocol])
+@pytest.mark.parametrize("name", RECIPES)
+def test_no_fact_depends_on_a_sentence(name, tmp_path):
+    stated = statement(load(tmp_path, name))
+    reworded = msgspec.structs.replace(
+        stated,
+        disclosures=tuple(msgspec.structs.replace(each, senders="?", discloses="?") for each in stated.disclosures),
+        protections=tuple((stage, "?") for stage, _ in stated.protections),
+        threats=("?",) * len(stated.threats),
+        guarantee="?",
+        visibility="?",
+        warnings=(),
+    )
+
+    def list_facts(record):
+        flags = [key for key, member in vars(Statement).items() if isinstance(member, property)]
+        facts = {key: value for key in flags if isinstance(value := getattr(record, key), bool)}
+        contents = [(each.sender_roles, each.content_kind) for each in record.list_disclosures()]
+        return facts, contents, record.exposure, len(record.effects), record.rating
+
+    assert list_facts(reworded) == list_facts(stated)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -145,6 +145,12 @@ class Trial:
 
 
 def approve(cluster, run, nodes):
+    wait_until_pending(cluster, run, nodes)
+    for node in nodes:
+        cluster.hansa(node, "approve", run)
+
+
+def wait_until_pending(cluster, run, nodes):
     def is_pending(node):
         return any(request["run"] == run for request in json.loads(cluster.hansa(node, "pending", "--json")[0]))
 
@@ -155,8 +161,6 @@ def approve(cluster, run, nodes):
 
     for node in nodes:
         until(lambda node=node: is_pending(node) or is_decidable(node), f"{node} asks for approval")
-    for node in nodes:
-        cluster.hansa(node, "approve", run)
 
 
 def fetch(cluster, member, run):
@@ -348,6 +352,10 @@ def test_evaluate_finds_the_held_out_rows_and_a_new_site(shared, monkeypatch):
         try:
             run = until(lambda: re.search(r"^run (\w+)\n|^hansa: ", log.read_text(), re.MULTILINE), "it starts")[1]
             assert run, log.read_text()
+            wait_until_pending(cluster, run, sites)
+            for site in sites:
+                review = " ".join(cluster.hansa(site, "pending", run)[1].split())
+                assert (f"model of run {training[:6]}" in review) == (site != "west"), review
             approve(cluster, run, sites)
             until(lambda: process.poll() is not None, "it ends")
         finally:

@@ -11,8 +11,8 @@ import hansa as hs
 from hansa.artifacts.prediction import probabilities
 from hansa.core.disclosure import OutputChecker
 from hansa.core.disclosure.checker import NEW_NODE_CHECKER
-from hansa.horizontal import Scores
-from hansa.learners.evaluation.site_totals import read_offer, read_open_totals
+from hansa.learners.evaluation.site_evaluation import SiteEvaluation
+from hansa.learners.evaluation.site_totals import restore_cells
 from hansa.simulation.engine.message_log import MessageLog
 
 SECURE = hs.clip(100.0) | hs.secure_sum()
@@ -56,8 +56,8 @@ def simulate(monkeypatch):
     note = MessageLog.note
 
     def record(log, time, sender, to, message, nbytes):
-        if isinstance(message, Scores) and (offer := read_offer(message.metrics)):
-            seen.append(read_open_totals(message.metrics, offer.layout))
+        if isinstance(message, SiteEvaluation) and message.offer is not None:
+            seen.append(restore_cells(dict(message.cells), message.offer.layout))
         note(log, time, sender, to, message, nbytes)
 
     def run(plan, data, checker="new", **settings):

@@ -69,6 +69,15 @@ def test_tiny_site_and_sites_with_few_events_contribute(simulate):
     assert "withheld" not in run.history[-1].note
 
 
+def test_average_precision_is_withheld_if_scores_were_merged(simulate):
+    data = make_data()
+    run, _ = simulate(hs.Plan(FEDAVG, RANKING), data)
+
+    assert run.metrics["party_roc_auc"] == pytest.approx(compute_auc(run, data), abs=0.01)
+    assert "party_average_precision" not in run.metrics
+    assert "average_precision" in run.history[-1].note
+
+
 @pytest.mark.slow
 def test_default_metrics_pool_weighted_rows(simulate):
     rng = np.random.default_rng(0)

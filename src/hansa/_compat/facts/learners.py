@@ -11,6 +11,7 @@ from hansa._compat.declarations import WORK_FEATURES, defines
 from hansa.core.capabilities.data_options import OPTIONS
 from hansa.core.capabilities.features import BASIC_FEATURES, PARTIAL_TRAINING, Feature
 from hansa.core.capabilities.learner_facts import LearnerFacts
+from hansa.core.capabilities.lookup import ADAPT_CAPABILITIES, ADAPT_LEARNER_FACTS
 from hansa.core.capabilities.optimizer import OptimizerInfo
 from hansa.core.capabilities.records import Capabilities, TrainingSetting
 from hansa.core.introspection import find_declaration, get_signature
@@ -187,3 +188,7 @@ def _read_settings(learner: Any) -> dict[str, TrainingSetting]:
         settings[name] = TrainingSetting(value, value == default)
 
     return settings
+
+
+ADAPT_CAPABILITIES.provide(adapt_capabilities)
+ADAPT_LEARNER_FACTS.provide(adapt_learner_facts)

@@ -16,6 +16,7 @@ from hansa.core.protocol.facts import (
     ProtocolFacts,
     VerticalFacts,
 )
+from hansa.core.protocol.lookup import ADAPT_PROTOCOL_FACTS
 from hansa.core.wire_features import WireFeature
 
 
@@ -160,3 +161,6 @@ def _derive_vertical(protocol: Any, inherited: VerticalFacts) -> VerticalFacts:
         review_ids=getattr(getattr(protocol, "align", protocol), "review_ids", None),
         share_reasons=getattr(protocol, "share_reasons", ()),
     )
+
+
+ADAPT_PROTOCOL_FACTS.provide(adapt_protocol_facts)

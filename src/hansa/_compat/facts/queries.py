@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from hansa.core.introspection import find_declaration
+from hansa.core.query_facts.lookup import ADAPT_QUERY
 from hansa.core.query_facts.record import QueryFacts
 
 _COLUMN_SETTINGS: Final = (
@@ -84,3 +85,6 @@ def _read_names(query: object, attribute: str) -> tuple[str, ...]:
     """Return the entries of an attribute; none if it is absent, or is no collection."""
     value = getattr(query, attribute, ())
     return tuple(value) if isinstance(value, Iterable) else ()
+
+
+ADAPT_QUERY.provide(adapt_query)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from hansa._compat.declarations import defines
+from hansa.core.capabilities.lookup import ADAPT_STAGE_FACTS
 from hansa.core.capabilities.stage_facts import StageFacts
 from hansa.core.introspection import find_declaration
 
@@ -41,3 +42,6 @@ def adapt_stage_facts(stage: object) -> StageFacts:
         warn_after=getattr(stage, "warn_after", None),
         warn_of_size=getattr(stage, "warn_of_size", None),
     )
+
+
+ADAPT_STAGE_FACTS.provide(adapt_stage_facts)

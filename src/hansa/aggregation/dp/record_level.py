@@ -72,6 +72,7 @@ class RecordLevelDP:
             mechanism="Gaussian, on each party's own sums",
             epsilon=self.epsilon,
             delta=self.delta,
+            noise_source="sender",
         )
 
     def promise(self, what: str) -> str:

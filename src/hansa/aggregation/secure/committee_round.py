@@ -47,6 +47,7 @@ class SealingKey(Numbered, frozen=True):
 
     tag = "hansa.encrypted-sum.key/1"
     discloses = "an ephemeral public key"
+    content_kind = "control"
 
     sealing: bytes
     signature: bytes
@@ -57,6 +58,7 @@ class KeyList(Numbered, frozen=True):
 
     tag = "hansa.encrypted-sum.keys/1"
     discloses = "the round's participants and their public keys"
+    content_kind = "control"
 
     names: list[str]
     sealing: list[bytes]

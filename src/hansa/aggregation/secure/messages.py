@@ -14,6 +14,7 @@ class Keys(Numbered, frozen=True):
 
     tag = "hansa.secure-sum.keys/1"
     discloses = "two ephemeral public keys"
+    content_kind = "control"
 
     masking: bytes
     sealing: bytes
@@ -25,6 +26,7 @@ class KeyRoster(Numbered, frozen=True):
 
     tag = "hansa.secure-sum.roster/1"
     discloses = "the round's participants and their public keys"
+    content_kind = "control"
 
     names: list[str]
     masking: list[bytes]
@@ -37,6 +39,7 @@ class Shares(Numbered, frozen=True):
 
     tag = "hansa.secure-sum.shares/1"
     discloses = "encrypted Shamir shares, which the server relays and cannot decrypt"
+    content_kind = "control"
 
     sealed: dict[str, bytes]
     digests: dict[str, bytes]
@@ -48,6 +51,7 @@ class Delivery(Numbered, frozen=True):
 
     tag = "hansa.secure-sum.delivery/1"
     discloses = "the list of dealers, and the encrypted shares for this client"
+    content_kind = "control"
 
     dealers: list[str]
     sealed: dict[str, bytes]
@@ -71,6 +75,7 @@ class Survivors(Numbered, frozen=True):
 
     tag = "hansa.secure-sum.survivors/1"
     discloses = "the survivor list"
+    content_kind = "control"
 
     names: list[str]
 
@@ -80,6 +85,7 @@ class Witnessed(Numbered, frozen=True):
 
     tag = "hansa.secure-sum.witnessed/1"
     discloses = "a signature on the survivor list"
+    content_kind = "control"
 
     signature: bytes
 
@@ -89,6 +95,7 @@ class Witnesses(Numbered, frozen=True):
 
     tag = "hansa.secure-sum.witnesses/1"
     discloses = "the clients' signatures on the survivor list"
+    content_kind = "control"
 
     signatures: dict[str, bytes]
 
@@ -98,6 +105,7 @@ class Opened(Numbered, frozen=True):
 
     tag = "hansa.secure-sum.opened/1"
     discloses = "shares that together unmask the sum, but no individual vector"
+    content_kind = "control"
 
     shares: dict[str, bytes]
 
@@ -110,6 +118,7 @@ class SessionKey(Numbered, frozen=True):
 
     tag = "hansa.secure-sum.session-key/1"
     discloses = "a public key for this run"
+    content_kind = "control"
 
     key: bytes
     is_repeat: bool
@@ -121,6 +130,7 @@ class SessionRoster(Numbered, frozen=True):
 
     tag = "hansa.secure-sum.session-roster/1"
     discloses = KeyRoster.discloses
+    content_kind = "control"
 
     names: list[str]
     keys: list[bytes]

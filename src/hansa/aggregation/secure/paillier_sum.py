@@ -126,6 +126,7 @@ class SignedSurvivors(Numbered, frozen=True):
 
     tag = "hansa.encrypted-sum.survivors/1"
     discloses = "the survivor list"
+    content_kind = "control"
 
     signatures: dict[str, bytes]
 

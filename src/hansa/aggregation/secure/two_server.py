@@ -98,6 +98,7 @@ class MaskingKey(Numbered, frozen=True):
 
     tag = "hansa.two-server-sum.key/1"
     discloses = "an ephemeral public key"
+    content_kind = "control"
 
     masking: bytes
     signature: bytes

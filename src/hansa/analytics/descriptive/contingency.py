@@ -19,7 +19,7 @@ from hansa.analytics.cluster_robust import SEVERAL_ROWS
 from hansa.analytics.descriptive.fisher import MAX_TOTAL, run_fisher_test
 from hansa.analytics.descriptive.merged_lines import MergedLines, merge_lines
 from hansa.analytics.factors.labels import Label, format_level, normalize_labels
-from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design, FactorQuery, describe_rare_values
+from hansa.analytics.factors.query import PREPARATION_ROUNDS, Design, FactorQuery
 from hansa.analytics.options import Groupable, Weightable
 from hansa.analytics.p_values import run_chi_squared_test
 from hansa.analytics.query import (
@@ -155,9 +155,7 @@ class Contingency(Groupable, Weightable, FactorQuery):
         count = np.where(is_suppressed, np.nan, join_floats(total["weight"]).reshape(is_suppressed.shape))
 
         # Beside the known margins, the counts of a flag's common value would give those of its rare one.
-        has_rare_flag = any(
-            len(levels) == 1 and describe_rare_values(name) in design.remarks for name, levels in design.levels.items()
-        )
+        has_rare_flag = any(map(design.is_rare_flag, design.levels))
         if has_rare_flag and CHECKS_INFERENCE in total:
             count[:] = np.nan
 

@@ -106,6 +106,10 @@ class Design(msgspec.Struct, frozen=True):
         """Return the design with further remarks, none twice."""
         return replace(self, remarks=list(dict.fromkeys([*self.remarks, *remarks])))
 
+    def is_rare_flag(self, name: str) -> bool:
+        """Return whether a categorical column has a single level, apart from rare values whose rows are excluded."""
+        return len(self.levels.get(name, ())) == 1 and describe_rare_values(name) in self.remarks
+
 
 class FactorQuery(Query):
     """A query whose own rounds start once the levels of its categorical columns are settled."""

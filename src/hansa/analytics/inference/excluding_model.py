@@ -1,13 +1,11 @@
 """How a model goes on after a finding of the output checker: without a few people, but never without a term.
 
-Removing a covariate would change what the other coefficients mean. So the server turns a finding into an
-:class:`~hansa.analytics.exclusions.ExclusionRule`, and the model starts again, with all checks, on the remaining rows:
+Removing a covariate would change what the other coefficients mean. So if someone has too much leverage, the server makes
+an :class:`~hansa.analytics.exclusions.ExclusionRule`, and the model starts again, with all checks, on the remaining rows.
+A column that is then constant, or a combination of the others, has no coefficient, as in R.
 
-- Too much leverage excludes the people who have it.
-- A rare flag, or a rare combination of flags, is a linear identity that a few people break, and excludes those.
-
-A column that is then constant, or a combination of the others, has no coefficient, as in R. That cannot change the fit,
-because the sites use only rows that satisfy the identity. Any other finding refuses the model.
+Any other finding refuses the model. In particular, the few people with a rare flag are never left out: a model of flags
+is a function of a few counts, so comparing it with a table that has those people would give their outcomes.
 """
 
 from __future__ import annotations
@@ -33,7 +31,7 @@ from hansa.analytics.row_selection import RowFilter, RowSelection
 from hansa.analytics.table import TARGET, Table
 from hansa.core.disclosure.leverage import find_dependencies
 from hansa.core.disclosure.study_supports import Extremes
-from hansa.core.disclosure.supports import DisclosureError, LinearIdentity, SingledOut, Support
+from hansa.core.disclosure.supports import DisclosureError, LinearIdentity, Support
 from hansa.core.disclosure.tallies import count_people
 from hansa.core.study.definitions import fold_name
 from hansa.core.table import StudyOutline
@@ -46,7 +44,6 @@ _MAX_LEVERAGE_RULES: Final = 3
 """Without one extreme person the next may stand out. If that goes on, the column needs another scale."""
 _MAX_SHARE: Final = 0.1
 """The largest share of its people that a model leaves out, unless they are fewer than ``min_rows``."""
-_TOLERANCE: Final = 1e-6
 _LEFT_OUT: Final = "left out of this model"
 _PEOPLE: Final = "people left out and used"
 SMALL_SITES_REMEDY: Final = (
@@ -60,26 +57,21 @@ class ExcludingModel(RegressionQuery):
 
     # The server's side. Each method returns the state from which the model starts again, or None if it does not.
 
-    def exclude_people(self, state: State, finding: SingledOut) -> State | None:
-        """Leave out the people whom a finding concerns."""
+    def exclude_people(self, state: State, finding: HighLeverage) -> State | None:
+        """Leave out the people who have too much leverage."""
         design = self._read_design(state)
         if design.stage != "query":
             return None
 
         # The outcome is no such column, so that nobody is selected by it.
         columns = self._index_columns(design)
-        if isinstance(finding, HighLeverage):
-            labels = list(map(find_subject, finding.choices[0]))
-            rule = ExclusionRule(design.levels, grams={finding.support: finding.gram.tolist()})
-        else:
-            identities = [identity for identity in finding.identities if set(identity.labels) <= columns.keys()]
-            labels = [label for identity in identities for label in identity.labels]
-            rule = ExclusionRule(design.levels, identities=identities)
+        labels = list(map(find_subject, finding.choices[0]))
         if not labels:
             return None
 
         covariates = [name for label in labels for variable, _ in columns[label].parts for name in variable.columns]
-        return self._add_rule(design, replace(rule, covariates=covariates))
+        grams = {finding.support: finding.gram.tolist()}
+        return self._add_rule(design, ExclusionRule(design.levels, covariates=covariates, grams=grams))
 
     def exclude_small_sites(self, state: State, min_rows: int) -> State | None:
         """Leave out the people of each site that has too few for sums of its own, so that they are counted."""
@@ -210,9 +202,36 @@ class ExcludingModel(RegressionQuery):
         """Return the next round's public state, or the answer, from the aggregated sums."""
         if self._counts_people(state):
             state = _report_people(self._read_design(state), total).to_state()
-        return super().next(state, total)
+
+        following = super().next(state, total)
+        if not isinstance(following, Answer) and self._read_design(state).stage != "query":
+            self._refuse_rare_flags(self._read_design(following), get_min_rows(total))
+        return following
+
+    def _refuse_rare_flags(self, design: Design, min_rows: int) -> None:
+        """Refuse a rare flag that is written in words, as the output checker refuses one that is written as 0 and 1."""
+        for name in filter(design.is_rare_flag, self._list_covariates()):
+            raise DisclosureError(
+                f"'{name}' has the same value in all but a few rows, whose values each occur in fewer than min_rows ="
+                f" {min_rows} rows, so a model without those rows would reveal their outcomes",
+                remedy="remove it from the query, or choose a broader category",
+            )
 
     # A party's side.
+
+    def check_exclusions(self, state: State, *, allows_extreme_values: bool) -> None:
+        """Check that a party may leave out the people whom the server's rules name.
+
+        Raises:
+            MessageRefused: a rule concerns a rare flag, or an extreme value that the party's own rules do not leave out.
+        """
+        for rule in self._read_design(state).exclusions or ():
+            is_allowed = allows_extreme_values and not rule.identities
+            if rule.covariates and not is_allowed:
+                raise MessageRefused(
+                    f"the server would leave a few people out of the model for '{rule.covariates[0]}', which can reveal"
+                    " their outcomes; remove that term from the plan, and upgrade the hub"
+                )
 
     def sum_without_isolated(self, table: Table, state: State, grams: Mapping[str, Array]) -> Sums:
         """Return a round's sums without the people who have too much leverage in these Gram matrices."""
@@ -262,20 +281,11 @@ class ExcludingModel(RegressionQuery):
 
     def _apply_rule(self, table: Table, design: Design, rule: ExclusionRule, weights: Array | None) -> Array:
         """Return the mask of the rows that a rule finds in the design for which it was made."""
-        mask, codes, _ = self._select_rows(table, design)
+        mask, _, _ = self._select_rows(table, design)
         if count_people(table.persons, mask) < rule.min_site_people:
             return mask
 
         is_found = np.zeros(len(table), bool)
-        columns = self._index_columns(design)
-        for identity in rule.identities:
-            if not set(identity.labels) <= columns.keys():
-                raise MessageRefused("the server leaves people out for a column that the model lacks")
-
-            values = self._fill_matrix(table, design, [columns[label] for label in identity.labels], mask, codes)
-            terms = values * identity.coefficients
-            is_found[mask] |= np.abs(terms.sum(axis=1) - identity.constant) > _TOLERANCE * np.abs(terms).sum(axis=1)
-
         for support in select_designs(self._declare_supports(design, design.to_state())):
             if support.name in rule.grams:
                 is_found |= support.find_isolated_rows(table, np.array(rule.grams[support.name]), weights)
@@ -304,10 +314,10 @@ def _describe(rules: Sequence[ExclusionRule]) -> str:
     covariates = dict.fromkeys(name for rule in rules for name in rule.covariates)
     reasons = []
     if covariates:
-        reasons.append(f"an extreme or rare value of {' or '.join(covariates)}")
+        reasons.append(f"an extreme value of {' or '.join(covariates)}")
     if any(rule.min_site_people for rule in rules):
         reasons.append("being at a very small site")
-    return ", or for ".join(reasons) or "a rare value"
+    return ", or for ".join(reasons) or "an extreme value"
 
 
 def _report_people(design: Design, total: Sums) -> Design:

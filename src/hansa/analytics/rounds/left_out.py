@@ -14,6 +14,7 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from hansa.analytics.disclosure.absent_people import AT_ABSENT_SITE, read_absent_people
+from hansa.analytics.disclosure.leverage_checks import HighLeverage
 from hansa.analytics.disclosure.output_checks import PARTIAL, PublicState
 from hansa.analytics.inference.excluding_model import SMALL_SITES_REMEDY, ExcludingModel, require_small_share
 from hansa.analytics.query import Answer, State, Sums
@@ -28,14 +29,19 @@ _EMPTY_LINE: Final = "@empty line/"
 _SITE_LEVEL: Final = re.compile(r"(\bsite\b[^\[\]:]*)\[[^\]]*\]")
 
 
-def leave_out(setup: QuerySetup, state: PublicState, finding: SingledOut) -> PublicState:
+def leave_out(setup: QuerySetup, state: PublicState, finding: SingledOut, *, may_exclude: bool = False) -> PublicState:
     """Return the state from which the query goes on without the variables or people that a finding concerns.
+
+    ``may_exclude`` says that every party's rules let a model leave out a person with an extreme value.
 
     Raises:
         DisclosureError: the query cannot do without them, or a party does not support that.
     """
     if isinstance(setup.query, ExcludingModel):
-        return _restart_model(setup, state, setup.query.exclude_people(state.query, finding), finding)
+        query_state = None
+        if may_exclude and isinstance(finding, HighLeverage):
+            query_state = setup.query.exclude_people(state.query, finding)
+        return _restart_model(setup, state, query_state, finding)
 
     for labels in finding.choices:
         if not state.peers.support(WireFeature.OMITTED_VARIABLES) or not set(labels).isdisjoint(state.left_out):

@@ -227,7 +227,14 @@ def _stays_out(setup: QuerySetup, state: PublicState, checker: OutputChecker, ta
 
 
 def _admit(setup: QuerySetup, state: PublicState, checker: OutputChecker) -> OutputChecker:
-    """Return the checker of a party that does not stay out, and whose size is therefore no reason to refuse."""
+    """Return the checker of a party that does not stay out, and whose size is therefore no reason to refuse.
+
+    Raises:
+        MessageRefused: the state leaves people out of a model against the party's rules.
+    """
+    if isinstance(setup.query, ExcludingModel):
+        setup.query.check_exclusions(state.query, allows_extreme_values=not checker.rules.check_implied_counts)
+
     return _without_site_limit(checker) if setup.admits_small_sites(state) else checker
 
 

@@ -212,7 +212,8 @@ def finish_round(
         try:
             findings = judge_flags(setup.list_supports(state), state.findings, total)
         except SingledOut as finding:
-            return NextRound(leave_out(setup, state, finding), accounting)
+            may_exclude = not _read_criteria(setup, total).check_implied_counts
+            return NextRound(leave_out(setup, state, finding, may_exclude=may_exclude), accounting)
         state = dataclasses.replace(state, findings=findings)
 
     accounting = accounting or _build_accounting(setup, state, total, len(sites))

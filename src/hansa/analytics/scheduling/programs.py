@@ -17,6 +17,7 @@ from hansa.analytics.disclosure.output_checks import POSITION
 from hansa.analytics.rounds.exchange import ask_and_sum, make_sum
 from hansa.analytics.rounds.messages import Question
 from hansa.analytics.rounds.party import PartyRows, send_vector
+from hansa.analytics.rounds.run_checks import require_same_checks
 from hansa.analytics.rounds.setup import QuerySetup
 from hansa.analytics.scheduling import batch
 from hansa.analytics.scheduling.parts import PartName
@@ -118,6 +119,9 @@ async def answer_question(
         raise MessageRefused(f"the server gives this party the position {position} among {question.parties}")
     if any(request.state.requested for request in requests) and not setup.pools_tallies:
         raise MessageRefused("the server asks for tallies, which only a secure sum without noise may carry")
+
+    for request in requests:
+        require_same_checks(request.state.peers, lambda: _make_record(me).peers)
 
     has_footprints = any(request.setup.plan_footprints(request.state) for request in requests)
     key = await derive_key(me) if has_footprints else None

@@ -15,8 +15,8 @@ from hansa.cli.garbage_collection import exempt_existing_objects, pause_collecti
 from hansa.cli.home import home_of
 from hansa.cli.output import Json, Quiet, Verbose
 from hansa.config.extras import CONSOLE, Need, from_site
-from hansa.config.services import Service
 from hansa.core.platforms import require_posix
+from hansa.core.services import Service
 from hansa.errors import ConfigError
 
 VERTICAL_DEMO: Final[Service[Callable[[Path | None, bool], None]]] = Service("hansa.cli.demo.vertical")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import textwrap
 from pathlib import Path
@@ -10,7 +11,6 @@ from typing import TYPE_CHECKING, Final
 from hansa.cli.federation.bundle_review import review_code
 from hansa.cli.home import hint, terminal
 from hansa.cli.output import show
-from hansa.config.checkpoints.names import is_pinned
 
 if TYPE_CHECKING:
     from hansa.deployment.node.owner_messages import PendingRun
@@ -20,23 +20,23 @@ _REVIEW_WIDTH: Final = 120
 
 
 def print_run_review(home_dir: Path, request: PendingRun, details: bool, save_code: Path | None) -> None:
-    """Print everything that an owner needs to decide on a run: its review, its code bundle if it has one, and its plan."""
+    """Print a run's review, and its code bundle if it has one. With ``details``, also print its plan."""
     _print_sections(request, details)
     if save_code or (request.facts and request.facts.bundle):
         review_code(home_dir, request.run, save_code)
-    if details or not sys.stdout.isatty() or _needs_plan(request):
+    if details or _is_plan_redirected():
         _print_plan(request)
 
 
-def _needs_plan(request: PendingRun) -> bool:
-    """Return whether the decision rests on what the overview only names: code, analyses or definitions."""
-    facts = request.facts
-    if facts is None or request.statement is None:
-        return True
+def _is_plan_redirected() -> bool:
+    """Return whether standard output goes elsewhere than the review, as in ``hansa pending RUN > plan.toml``."""
+    if sys.stdout.isatty():
+        return False
 
-    has_definitions = facts.definitions is not None and facts.definitions.definitions.items
-    has_code = not all(map(is_pinned, facts.code))
-    return bool(has_code or facts.programs or facts.bundle or facts.driver or facts.is_query or has_definitions)
+    try:
+        return not os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno())
+    except (OSError, ValueError):  # a program has replaced the streams
+        return True
 
 
 def _print_sections(request: PendingRun, details: bool) -> None:
@@ -55,11 +55,14 @@ def _print_sections(request: PendingRun, details: bool) -> None:
             lines += _format_item(item, width)
         lines.append("")
 
-    if details or request.before:
+    if details:
         comparison, diff = compare_plans(request)
         lines += ["CHANGES", *_wrap(comparison, "  ", width), *(f"  {line}" for line in diff), ""]
     if folded and not details:
-        lines += [f"For the plan, definitions, messages and threat model: hansa pending {request.run[:6]} -v", ""]
+        lines += [
+            f"For the plan and its changes, definitions, messages and threat model: hansa pending {request.run[:6]} -v",
+            "",
+        ]
 
     hint("\n".join(lines))
 

@@ -16,8 +16,9 @@ from hansa.cli.model_choice import Best, TrustCode
 from hansa.cli.needs import model_needs
 from hansa.cli.output import Json, Quiet, emit, show
 from hansa.config.extras import require, source_needs
+from hansa.core.initial_model import digest_weights
 from hansa.errors import ConfigError, HansaError
-from hansa.horizontal.model_evaluation import Rows, digest_weights
+from hansa.horizontal.model_evaluation import Rows
 from hansa.remote.evaluation_plan import FinishedModel, attach_model, make_plan, read_finished_model
 
 

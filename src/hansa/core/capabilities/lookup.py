@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Any, Final
 
@@ -14,6 +14,7 @@ from hansa.core.capabilities.weights import WeightHandling
 from hansa.core.introspection import find_declaration, implements, is_built_in
 from hansa.core.learner import SupportsPredict
 from hansa.core.privacy.events import is_mechanism
+from hansa.core.services import Service
 from hansa.core.site import uses_site
 
 _WEIGHTS_UNDER_DP: Final = WeightHandling(
@@ -22,14 +23,22 @@ _WEIGHTS_UNDER_DP: Final = WeightHandling(
 # A client knows its local or distributed noise, but must not act on it: its later updates would cancel the noise.
 _UPDATES_UNDER_DP: Final = UpdateHandling("unknown", reason="adds noise")
 
+# Each adapter reads the attributes by which a plugin declared the same things in earlier releases.
+ADAPT_CAPABILITIES: Final[Service[Callable[[Any, Capabilities | None], Capabilities]]] = Service(
+    "hansa._compat.facts.learners"
+)
+ADAPT_LEARNER_FACTS: Final[Service[Callable[[object], LearnerFacts]]] = Service("hansa._compat.facts.learners")
+ADAPT_STAGE_FACTS: Final[Service[Callable[[object], StageFacts]]] = Service("hansa._compat.facts.stages")
+ADAPT_REQUIREMENTS: Final[Service[Callable[[Any, list[Requirements]], list[Requirements]]]] = Service(
+    "hansa._compat.declarations"
+)
+
 
 def get_capabilities(learner: Any) -> Capabilities:
     """Return what a learner supports with its current settings."""
     record = find_declaration(learner, "capabilities", Capabilities)
     if record is None or not is_built_in(learner):
-        from hansa._compat.facts.learners import adapt_capabilities  # it builds on this package's records
-
-        record = adapt_capabilities(learner, record)
+        record = ADAPT_CAPABILITIES.load()(learner, record)
 
     return replace(record, name=record.name or type(learner).__name__, predicts=implements(learner, SupportsPredict))
 
@@ -39,18 +48,14 @@ def get_learner_facts(learner: object) -> LearnerFacts:
     if is_built_in(learner):
         return find_declaration(learner, "facts", LearnerFacts) or LearnerFacts()
 
-    from hansa._compat.facts.learners import adapt_learner_facts  # only plugins need it
-
-    return adapt_learner_facts(learner)
+    return ADAPT_LEARNER_FACTS.load()(learner)
 
 
 def list_requirements(protocol: Any, stages: Iterable[Any] = ()) -> list[Requirements]:
     """Return the records of a protocol, its own first, followed by those of the aggregation's stages."""
     records = [_get_requirements(protocol), *protocol.shared_requirements()]
     if not type(protocol).__module__.startswith("hansa."):  # it may still use the attributes of an earlier release
-        from hansa._compat.declarations import adapt_requirements
-
-        records = adapt_requirements(protocol, records)
+        records = ADAPT_REQUIREMENTS.load()(protocol, records)
 
     named = [replace(record, name=record.name or type(protocol).__name__) for record in records]
     return named + [get_stage_requirements(stage) for stage in stages]
@@ -70,9 +75,7 @@ def get_stage_facts(stage: object) -> StageFacts:
     if is_built_in(stage):
         return find_declaration(stage, "facts", StageFacts) or StageFacts()
 
-    from hansa._compat.facts.stages import adapt_stage_facts  # only plugins need it
-
-    return adapt_stage_facts(stage)
+    return ADAPT_STAGE_FACTS.load()(stage)
 
 
 def needs_sites(protocol: Any, learner: Any) -> bool:

@@ -112,7 +112,8 @@ class DisclosureRules:
         columns: if not empty, the only columns that a query or a plan's definitions may read, with or without noise.
         check_implied_counts: whether a result gives up numbers of its own for a small count that it only implies. A rare
             pair of covariates then rounds a whole model, and a few missing values can hide a variable of a Table 1.
-            A site below ``min_site_rows`` also stays out of secure sums.
+            A site below ``min_site_rows`` also stays out of secure sums, and a model is refused instead of leaving out a
+            person with an extreme value.
             It is false from edition 0.6 on, but holds in any run with a machine of an earlier release.
 
     Raises:

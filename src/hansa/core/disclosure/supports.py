@@ -19,8 +19,8 @@ from typing import Generic, NamedTuple, Protocol, TypeAlias, TypeVar, final
 
 import numpy as np
 
-from hansa._compat.queries.support_fields import FormerSupportFields
 from hansa.core.disclosure import tallies
+from hansa.core.disclosure.former_fields import FormerSupportFields
 from hansa.core.disclosure.rules import Criteria
 from hansa.core.disclosure.suppression import (
     Margins,
@@ -91,7 +91,7 @@ class LinearIdentity(NamedTuple):
 class SingledOut(DisclosureError):
     """Some variables single out a few people.
 
-    A table may go on without the variables of any one of ``choices``, and a model without the people who break ``identities``.
+    A table may go on without the variables of any one of ``choices``.
     """
 
     def __init__(
@@ -100,11 +100,9 @@ class SingledOut(DisclosureError):
         *,
         remedy: str = "",
         choices: Sequence[Sequence[str]] = (),
-        identities: Sequence[LinearIdentity] = (),
     ) -> None:
         super().__init__(what, remedy=remedy)
         self.choices = choices
-        self.identities = identities
 
 
 @keep_former_names(SUPPORT)
@@ -459,7 +457,6 @@ class Variation(Support[Source]):
                 " would single those rows out",
                 remedy="remove it from the query, or choose a broader category",
                 choices=[labels],
-                identities=() if self.is_pairwise else self._list_identities(tally, hidden, criteria.min_rows),
             )
         return hidden
 
@@ -468,14 +465,6 @@ class Variation(Support[Source]):
         overall = tallies.read_spread(tally.reshape(len(tally), -1, self.n_groups).sum(axis=2))
         has_hidden_group = hidden.reshape(-1, self.n_groups).any(axis=1)
         return np.repeat((overall.minority >= min_rows) & ~has_hidden_group, self.n_groups)
-
-    def _list_identities(self, tally: Array, hidden: Array, min_rows: int) -> list[LinearIdentity]:
-        """Return the common value of each hidden variable for which that is 0 or 1. The tally tells no other."""
-        is_common = hidden & (tallies.count_unlike_flags(tally) < min_rows)
-        return [
-            LinearIdentity([self.labels[index]], [1.0], float(is_common[:, index].argmax()))
-            for index in np.flatnonzero(is_common.any(axis=0)).tolist()
-        ]
 
     def pass_all(self) -> Array:
         return np.zeros(self.tally_shape[1:], bool)
@@ -517,6 +506,5 @@ class Combinations(Support[Source]):
                 f"together, {labels} single out fewer than min_rows = {criteria.min_rows} rows",
                 remedy="remove one of them from the query",
                 choices=[[label] for label in reversed(identity.labels)],
-                identities=[identity],
             )
         return self.pass_all()

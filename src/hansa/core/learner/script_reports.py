@@ -1,6 +1,6 @@
 """What a party tells the server about its script, among the scalars of an update or the metrics of an evaluation.
 
-The names contain a colon, like those of sufficient statistics, so none can be mistaken for a metric of the script.
+The names begin with ``script:``, so that they are not mistaken for metrics of the script.
 """
 
 from __future__ import annotations
@@ -47,6 +47,11 @@ class RunsScripts(Protocol):
     def finish_script(self, params: Params, data: Examples) -> Mapping[str, float]:
         """Hand the final model to the party's script, wait for its end, and return that as :data:`ENDING`."""
         ...
+
+
+def is_script_report(key: str) -> bool:
+    """Return whether a key is one of this module's, and no metric."""
+    return key.startswith((RECEIVED, UNCOUNTED, ENDING, _PROJECTION))
 
 
 def describe_frozen(projection: float, tolerance: float) -> dict[str, float]:

@@ -5,14 +5,15 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, Literal, Protocol, TypeAlias, TypeVar, final, overload
+from typing import Any, Final, Literal, Protocol, TypeAlias, TypeVar, final, overload
 
-from hansa._compat.wire.parties import adapt_peers
 from hansa.core.examples import Shard
 from hansa.core.message import Message
 from hansa.core.model.scaling import Scaling
+from hansa.core.params import Params
 from hansa.core.party.intake import DeviceIntake
 from hansa.core.rng import Key
+from hansa.core.services import Service
 from hansa.core.tensor import Array
 from hansa.core.wire_features import Peers
 
@@ -157,6 +158,13 @@ class Party(ABC):
         """
         return
 
+    def note_trained_model(self, params: Params) -> None:
+        """Let a node remember a model of this training, so that its owner can recognize it in a later evaluation.
+
+        The program learns nothing from this, and nothing is sent.
+        """
+        return
+
     async def reload_data(self) -> None:
         """Replace :attr:`data` if its source has changed and the run's approval covers that. Only a node ever does.
 
@@ -266,9 +274,13 @@ class Party(ABC):
         """
 
 
+ADAPT_PEERS: Final[Service[Callable[[object], Peers]]] = Service("hansa._compat.wire.parties")
+"""Reads the flags by which a user's party described its peers in earlier releases."""
+
+
 def get_peers(me: Party) -> Peers:
     """Return :attr:`Party.wire_peers`, also for a user's party or stand-in that was written for an earlier release."""
-    return adapt_peers(me)
+    return ADAPT_PEERS.load()(me)
 
 
 def get_secure_sum_emulation(me: Party) -> SecureSumEmulation | None:

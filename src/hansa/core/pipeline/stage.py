@@ -44,6 +44,7 @@ class Stage(ABC):
         ordering_hint: why the stage requires its input type; it ends the error for an ill-typed pipeline.
         effect: the description for ``hansa explain``, with settings as ``{placeholders}``.
         effect_on_sums: replaces ``effect``, if set, for exact sums under secure aggregation.
+        is_idle_on_sums: whether it leaves those sums as they are.
         effect_on_fleet: replaces ``effect``, if set, in a fleet of devices.
         is_injected: whether the simulator inserted the stage into a plan's pipeline. The other stages then draw the same
             random values as without it.
@@ -53,6 +54,7 @@ class Stage(ABC):
     ordering_hint: ClassVar[str]
     effect: ClassVar[str] = ""
     effect_on_sums: ClassVar[str] = ""
+    is_idle_on_sums: ClassVar[bool] = False
     effect_on_fleet: ClassVar[str] = ""
     is_injected: ClassVar[bool] = False
 

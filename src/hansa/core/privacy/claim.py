@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, TypeAlias, final
+from typing import Annotated, Final, Literal, TypeAlias, final
 
 import msgspec
 
 Unit: TypeAlias = Literal["client", "example", "label"]
 Adjacency: TypeAlias = Literal["add/remove", "replace-one"]
+NoiseSource: TypeAlias = Literal["aggregator", "shares", "sender", "learner"]
+"""Who adds a claim's noise: the aggregating party, all parties in shares, each party to its message, or its learner."""
+
+PUBLIC_NOISE: Final = "this rehearsal's noise follows from the plan's seed, so its model is not private"
+"""The caveat of a claim with :attr:`DPClaim.has_public_noise`."""
 
 
 def format_scope(delta: float, unit: Unit, adjacency: Adjacency) -> str:
@@ -62,6 +67,11 @@ class DPClaim(msgspec.Struct, frozen=True, omit_defaults=True):
         assumptions: the conditions that ``epsilon`` needs and Hansa cannot enforce, each as a clause.
         releases: the mechanism behind ``epsilon``; None if it is not Gaussian or differs between the parties.
         exclusions: the outputs of the run that ``epsilon`` does not cover, each as a noun phrase.
+        metric_exclusions: those of the ``exclusions`` that concern only a party which reports its test metrics.
+        noise_source: who adds the noise; None in a claim of 0.6.0 or earlier, and in a plugin's that does not say.
+        is_per_round: whether ``epsilon`` covers one round, because the run has no round limit.
+        has_public_noise: whether the noise follows from a seed, as in a simulation. The claim then describes what the
+            plan would guarantee on nodes, and does not hold for this run.
     """
 
     unit: Unit
@@ -79,6 +89,10 @@ class DPClaim(msgspec.Struct, frozen=True, omit_defaults=True):
     assumptions: tuple[str, ...] = ()
     releases: GaussianReleases | None = None
     exclusions: tuple[str, ...] = ()
+    metric_exclusions: tuple[str, ...] = ()
+    noise_source: NoiseSource | None = None
+    is_per_round: bool = False
+    has_public_noise: bool = False
 
     @property
     def headline(self) -> str:
@@ -111,6 +125,7 @@ class DPClaim(msgspec.Struct, frozen=True, omit_defaults=True):
     def rows(self) -> list[tuple[str, str]]:
         """Return the labelled rows of the table below :attr:`headline`."""
         rows = [
+            ("not private", PUBLIC_NOISE if self.has_public_noise else ""),
             ("unit", f"{self.unit}, {self.adjacency} adjacency"),
             ("mechanism", self._describe_mechanism()),
             ("sampling", self.sampling),

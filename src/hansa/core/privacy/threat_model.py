@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any, Final, Literal, NamedTuple, TypeAlias, final
 
+ADJUSTS_FOR_SITE: Final = "A model that adjusts for site"
+"""Starts the sentence of a threat model that ``hansa explain`` prints even without ``-v``."""
 THE_SERVER: Final = "the server's operator"
 THE_GUEST: Final = "the guest"
 EACH_HOST: Final = "each host"

@@ -2,9 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Final
+
 from hansa.core.introspection import is_built_in
 from hansa.core.protocol.base import Protocol
 from hansa.core.protocol.facts import ProtocolFacts
+from hansa.core.services import Service
+
+ADAPT_PROTOCOL_FACTS: Final[Service[Callable[[Protocol], ProtocolFacts]]] = Service("hansa._compat.facts.protocols")
+"""Reads the attributes by which a plugin declared its facts in earlier releases."""
 
 
 def get_protocol_facts(protocol: Protocol) -> ProtocolFacts:
@@ -17,6 +24,4 @@ def get_protocol_facts(protocol: Protocol) -> ProtocolFacts:
     if is_built_in(protocol):
         return protocol.facts()
 
-    from hansa._compat.facts.protocols import adapt_protocol_facts  # only a plugin needs it
-
-    return adapt_protocol_facts(protocol)
+    return ADAPT_PROTOCOL_FACTS.load()(protocol)

@@ -95,6 +95,7 @@ class Withdraw(Numbered, frozen=True):
 
     tag = "hansa.withdraw/1"
     discloses = "that this party could not take part in this round, and the kind of the error"
+    content_kind = "control"
 
     reason: str
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple, Protocol, TypeAlias
 
-from hansa.config.services import Service
+from hansa.core.services import Service
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 

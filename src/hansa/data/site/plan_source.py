@@ -19,7 +19,7 @@ from hansa.data import codebook
 from hansa.data.raw import Address
 from hansa.errors import DataError
 from hansa.plan.preparation import OUTCOME_OPTIONS, list_names
-from hansa.plan.stated_source import StatedSource, name_code
+from hansa.plan.stated_source import StatedSource, get_loader_name
 
 MAX_IMAGE_SIDE: Final = 1024
 """Every image of a batch is scaled to the plan's size, so only an owner may choose a larger one."""
@@ -39,7 +39,9 @@ _SYNONYMS: Final = {
 def list_differences(stated: StatedSource, options: Mapping[str, Any], own: Address) -> dict[str, Any]:
     """Return those of a plan's ``options`` that neither the owner's source nor the plan's study puts into effect."""
     scheme, _, _ = split_source(own.source)
-    if stated.code and stated.code != name_code(own.source):  # they are arguments of the code that makes the sample
+    if stated.code and stated.code != get_loader_name(
+        own.source
+    ):  # they are arguments of the code that makes the sample
         return {}
 
     own_options = {**_DEFAULTS, **_DEFAULTS_BY_SCHEME.get(scheme, {}), **get_own_options(stated, own)}

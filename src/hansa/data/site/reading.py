@@ -19,7 +19,7 @@ from hansa.data.site.binding import Binding
 from hansa.data.site.request import DataRequest
 from hansa.data.sources import load_source, require_one_party
 from hansa.errors import DataError
-from hansa.plan.stated_source import StatedSource, name_code
+from hansa.plan.stated_source import StatedSource, get_loader_name
 
 
 def make_context(binding: Binding, request: DataRequest) -> ReadContext:
@@ -84,7 +84,7 @@ def read_site(
         data = require_one_party(data, binding.source)
         if request.reads_former_images and isinstance(data, LocalDataset):
             data = data.restore_former()
-        if request.source is not None and name_code(binding.source):
+        if request.source is not None and get_loader_name(binding.source):
             data = _apply_study(data, binding.study, request.source, context)
         return Loaded(data, report)
 

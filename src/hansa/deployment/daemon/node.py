@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import Any, Final, final
 
 from hansa.config.checkpoints.lookup import make_worker_environment
-from hansa.config.services import Service
 from hansa.config.toml import read_toml_text
 from hansa.core.editions import LATEST_EDITION
 from hansa.core.platforms import WINDOWS, require_posix
+from hansa.core.services import Service
 from hansa.core.site import EXCHANGE_FOLDER
 from hansa.core.trusted_folder import open_exchange_folder
 from hansa.deployment.daemon.lifecycle import (

@@ -243,6 +243,12 @@ class NodeEgress:
         if review is not None and added:
             self._runs.keep_review(spec.run, structs.replace(review, warnings=(*known, *added)))
 
+    def model_seen(self, spec: RunSpec, digest: str) -> None:
+        """Remember a run's model, unless the submitter could choose it: by its start, or by code of their own."""
+        described = self._runs.described(spec.run)
+        if described is not None and not (described.files or described.driver or described.bundle):
+            self._runs.keep_evaluated_model(spec.run, digest)
+
     def computing(self, spec: RunSpec, party: str, seconds: float) -> None:
         """Tell the hub that a party is still computing, unless its release does not know that message."""
         if self._runs.hub_supports(WireFeature.STILL_COMPUTING):

@@ -60,7 +60,7 @@ from hansa.deployment.guard.policy import Policy
 from hansa.deployment.guard.policy.profiles import has_open_sums
 from hansa.deployment.guard.privacy_ledger import DataBudgets
 from hansa.deployment.guard.release.checks import needs_hold
-from hansa.deployment.guard.run_facts import RunFacts, collect_facts
+from hansa.deployment.guard.run_facts import RunFacts, collect_facts, covers_persons
 from hansa.deployment.guard.standing.approvals import StandingApprovals
 from hansa.deployment.guard.standing.owner_messages import ApproveStanding
 from hansa.deployment.machine.settings import NodeSettings
@@ -752,7 +752,8 @@ class Offers:
 
         if find_data_owner(offer, described, self._name):
             try:
-                self._budgets.reserve(offer, described.summary)
+                is_per_person = covers_persons(self._settings().data.get(offer.data), described)
+                self._budgets.reserve(offer, described.summary, is_per_person=is_per_person)
             except PolicyRefused as error:  # another run was accepted meanwhile
                 return _to_reason(error)
         return ""

@@ -182,14 +182,15 @@ class DataBudgets:
         if plan.terms.rows_a_day is not None:
             self._daily_row_limits[offer.run] = offer.data, plan.terms.rows_a_day
 
-    def reserve(self, offer: Offer, plan: PlanSummary) -> None:
-        """Reserve the privacy cost of a run that the node is about to accept.
+    def reserve(self, offer: Offer, plan: PlanSummary, *, is_per_person: bool = False) -> None:
+        """Reserve the privacy cost of a run that the node is about to accept, which may cover all rows of a person.
 
         Raises:
             PolicyRefused: the dataset's budget would be exceeded.
         """
         self.require_budget(offer, plan)
         if plan.expense is not None:
+            self._table.set_unit(offer.run, is_per_person=is_per_person)
             self._table.reserve(offer.run, offer.data, plan.expense, started=False)
             self._table.close_last_answer(offer.run)  # a hub could offer an attempt again that the node has forgotten
             self.update_accounts()  # a node without limits keeps no accounts before its first reservation

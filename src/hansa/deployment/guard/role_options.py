@@ -27,7 +27,7 @@ from hansa.plan.role_options import (
     list_option_columns,
     select_definitions,
 )
-from hansa.plan.stated_source import name_code
+from hansa.plan.stated_source import get_loader_name
 
 
 def get_party_options(described: Described, party: str) -> dict[str, Any]:
@@ -60,7 +60,7 @@ def require_matching_binding(described: Described, party: str, binding: Binding)
     differences = []
     for source, options in find_unapplied_options(data, described.cast[party], party):
         # The arguments of the code that makes the submitter's sample mean nothing to another source.
-        is_sample_code = name_code(add_scheme(source)) not in ("", name_code(binding.source))
+        is_sample_code = get_loader_name(add_scheme(source)) not in ("", get_loader_name(binding.source))
         differing = [option for option, value in options.items() if not is_same(option, value, own.get(option))]
         differences.append([] if is_sample_code else differing)
 

@@ -175,6 +175,7 @@ class RunFacts(msgspec.Struct, frozen=True, omit_defaults=True):
         is_query, is_vertical: whether the plan only runs queries, and whether it joins rows by their IDs.
         reports_metrics: whether this node evaluates models on its test rows, which it does not under DP unless asked.
         scored_weights: the digest of the model that the plan only scores; otherwise empty.
+        trained_run: the run in which this node helped to train that model; empty if it knows of none.
         is_canonical: whether the offered text is the plan's canonical form, which has one line per setting.
         bundle: the digest of the code bundle that comes with the plan; empty for none.
         weaker_settings: the settings of the policy for this run that protect less than the safe defaults.
@@ -213,6 +214,7 @@ class RunFacts(msgspec.Struct, frozen=True, omit_defaults=True):
     requires_release: bool = msgspec.field(default_factory=lambda: False)
     risks: RiskFacts | msgspec.UnsetType = msgspec.UNSET
     scored_weights: str = ""
+    trained_run: str = ""
 
     @property
     def has_new_data(self) -> bool:
@@ -248,8 +250,10 @@ def collect_facts(
     related = find_related(offer, plan, runs)
     related_data = runs.data_versions.get(related.run) if related else None
     has_person = data is not None and names_persons(settings.data[offer.data], plan)
+    row_charges = budgets.ledger.expenses.count_row_charges(offer.data)
+    promise = describe_run_promise(policy, offer.data, plan, has_person=has_person, row_charges=row_charges)
     risks = RiskFacts(
-        promise=describe_run_promise(policy, offer.data, plan, has_person=has_person) if owns_data else "",
+        promise=promise if owns_data else "",
         has_open_sums=owns_data and has_open_sums(plan),
         shows_small_counts=policy.disclosure.scope != "site",
         related_version=str(related_data.version) if related_data else "",
@@ -257,6 +261,7 @@ def collect_facts(
         bounds_persons=bounds_persons(summary, plan.statement),
     )
 
+    scored_weights = summary.safeguards.scored_weights if summary.safeguards else ""
     return RunFacts(
         node=node,
         digest=summary.digest,
@@ -270,7 +275,8 @@ def collect_facts(
         code=summary.code,
         programs=summary.safeguards.programs if summary.safeguards else (),
         is_query=summary.only_queries,
-        scored_weights=summary.safeguards.scored_weights if summary.safeguards else "",
+        scored_weights=scored_weights,
+        trained_run=runs.find_trained_run(scored_weights),
         is_vertical="guest" in roles,
         reports_metrics=reports_metrics,
         is_canonical=offer.plan == plan.plan,
@@ -283,6 +289,13 @@ def collect_facts(
         requires_release=policy.release == "manual" and owns_data,
         risks=risks,
     )
+
+
+def covers_persons(binding: Binding | None, plan: Described) -> bool:
+    """Return whether a plan's privacy spend on a dataset holds for all rows of one person."""
+    if plan.dp_unit == "client":
+        return True
+    return binding is not None and names_persons(binding, plan) and bounds_persons(plan.summary, plan.statement)
 
 
 def _add_party_options(data: DataFacts, plan: Described, party: str) -> DataFacts:

@@ -15,8 +15,8 @@ from typing import Final, final
 
 from msgspec.structs import replace
 
-from hansa.config.services import Service
 from hansa.core.party.intake import DeviceScore, FinalModel, ModelOffer, RoundModel
+from hansa.core.services import Service
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.hub.release_check import Objection, check_devices, compare_scores
 from hansa.deployment.machine.signatures import Signatures

@@ -28,10 +28,10 @@ from hansa._compat.wire.truth_words import explain_unknown_truth_words
 from hansa.core.codes import encode_code
 from hansa.core.message import encode
 from hansa.core.table.run_schema import RunSchema
-from hansa.core.wire_features import WireFeature
+from hansa.core.wire_features import OLDEST_PROTOCOL, WireFeature
 from hansa.data.signature.from_schema import explain_undisclosed
 from hansa.deployment.guard.policy import submitter_name
-from hansa.deployment.hub import data_lineage, schema_agreement
+from hansa.deployment.hub import data_lineage, run_features, schema_agreement
 from hansa.deployment.hub.lifecycle.causes import explain_missing
 from hansa.deployment.hub.lifecycle.slots import (
     Pool,
@@ -69,6 +69,7 @@ from hansa.deployment.wire.packets import (
     Standby,
     Start,
     StartOfCurrentRun,
+    StartWithProtocol,
     StartWithSchema,
     TracingAnswer,
     sentence,
@@ -372,6 +373,7 @@ class Joining:
 
         if answer.verdict == "accepted":
             self._table.set_answer(record.run, node, "accepted", "", address, answer.shape)
+            self._record_protocol(record.run, seat)
             traces = isinstance(answer, TracingAnswer)
             report = ReportedData(answer.data_version, answer.schema, answer.holds_result, traces=traces)
             self._run_events.data_versions.keep_report(record.run, node, report)
@@ -709,6 +711,8 @@ class Joining:
         for seat in seats:
             if seat.shape is not None:
                 self._table.set_shape(run, seat.host, seat.shape)
+            if seat.host != HUB:
+                self._record_protocol(run, seat)  # the node may have been upgraded since it accepted
 
         schema = self._run_events.data_versions.get_schema(run)
         for notice in schema_agreement.list_notices(schema, shape_of(plan, seats)):
@@ -728,7 +732,7 @@ class Joining:
         ResultHolds(self._run_events).begin_attempt(run)
 
         starts = self._add_schema(run, self._build_starts(record, seats), schema)
-        starts |= self._mark_current_run(starts)
+        starts |= self._add_protocol(run, starts)
         for machine in dict.fromkeys(seat.host for seat in self._table.seats(run)):
             if machine in starts:
                 self._run_events.send(machine, starts[machine])
@@ -783,20 +787,33 @@ class Joining:
             return {machine: replace(start, addresses={}) for machine, start in starts.items()}
         return starts
 
-    def _mark_current_run(self, starts: dict[str, Start]) -> dict[str, Start]:
+    def _record_protocol(self, run: str, seat: Seat) -> None:
+        """Store the protocol version of a seat's node. If it is offline since the hub restarted, the stored one stays."""
+        peer = self._peers.get(seat.host)
+        if peer is not None:
+            self._table.set_protocol(run, seat.host, run_features.agree_on_protocol(peer))
+        elif seat.protocol is None:  # an earlier release has stored the acceptance
+            self._table.set_protocol(run, seat.host, OLDEST_PROTOCOL)
+
+    def _add_protocol(self, run: str, starts: dict[str, Start]) -> dict[str, Start]:
         """Return the messages that tell the nodes what their peers support; none unless all can read them."""
-        if not versions.combine_peers(starts, self._peers).support(WireFeature.CONFIRMED_PEERS):
-            return {}
-        return {node: StartOfCurrentRun(**asdict(start)) for node, start in starts.items()}
+        peers = run_features.read_peers(seat for seat in self._table.seats(run) if seat.host in starts)
+        if peers.support(WireFeature.RUN_PROTOCOL):
+            return {node: StartWithProtocol(**asdict(start), protocol=peers.protocol) for node, start in starts.items()}
+        if peers.support(WireFeature.CONFIRMED_PEERS):
+            return {node: StartOfCurrentRun(**asdict(start)) for node, start in starts.items()}
+        return {}
 
     def _add_schema(self, run: str, starts: dict[str, Start], schema: RunSchema | None) -> dict[str, Start]:
         """Return the ``Start`` messages with the run's schema, for the nodes that can decode it."""
         if schema is None:
             return starts
 
-        # A node that is offline since the hub restarted has no known version, but only a current one reports a schema.
+        outdated = run_features.list_hosts_without(WireFeature.RUN_SCHEMAS, self._table.seats(run))
+
+        # A node whose acceptance an earlier release stored has no true version, but only a current one reports a schema.
         capable = {node for node, report in self._run_events.data_versions.list_reports(run).items() if report.schema}
-        capable |= {node for node, peer in self._peers.items() if peer.supports(WireFeature.RUN_SCHEMAS)}
+        capable |= starts.keys() - set(outdated)
         return {
             node: StartWithSchema(**asdict(start), schema=schema) if node in capable else start
             for node, start in starts.items()

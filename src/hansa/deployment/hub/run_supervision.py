@@ -33,7 +33,7 @@ from hansa.core.patterns.progress import MAX_SUMS, decode_progress, read_coaliti
 from hansa.core.patterns.skipped_rounds import explain_untrained
 from hansa.core.protocol import OWNER, Progress, Release, Withdraw
 from hansa.core.wire_features import WireFeature
-from hansa.deployment.hub import data_lineage
+from hansa.deployment.hub import data_lineage, run_features
 from hansa.deployment.hub.checkpoints import HubCheckpoints
 from hansa.deployment.hub.lifecycle import causes
 from hansa.deployment.hub.lifecycle.absences import Absentees
@@ -55,7 +55,7 @@ from hansa.deployment.wire import events, translation
 from hansa.deployment.wire.packets import MAX_PROGRESS, Finished, PauseClocks, Report, StillComputing, Trouble
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.deployment.wire.reasons import DataChanged
-from hansa.deployment.wire.versions import Peer, combine_peers, list_lacking
+from hansa.deployment.wire.versions import Peer
 from hansa.deployment.wire.worker_messages import Body, Failed, Ready
 from hansa.deployment.worker.data.binding import ARCHIVES, make_schema_entries, make_shape_entries
 from hansa.errors import ConfigError, MessageError, MessageRefused, limit_round, nearest
@@ -192,6 +192,9 @@ class Running:
         )
         self.absentees.on_offline = self._complete_without_offline
         self._failures = Failures(run_events, end)
+        self._unrecorded = run_features.UnrecordedAttempts(
+            self._table, peers, settings.limits.offline_timeout, self._continue_with_recorded_versions
+        )
         self._cleanups: set[asyncio.Future[list[None]]] = set()
         self.supervisor: Supervisor | None = None
         self.on_model: Callable[[Record, str, Body], None] = lambda *_: None
@@ -220,7 +223,10 @@ class Running:
             self._quota_used[run, party] = used  # a hub restart must not reset the quota
 
         spec = self._build_spec(record, seats)
-        self.supervisor.begin(spec)
+        unrecorded_hosts = run_features.list_unrecorded_hosts(seats.values())
+        self.supervisor.begin(spec, awaits_peers=bool(unrecorded_hosts))
+        if unrecorded_hosts:
+            self._unrecorded.wait_for(run, unrecorded_hosts)
 
         self.absentees.begin(run)
         for machine in set(spec.hosts.values()):
@@ -231,6 +237,14 @@ class Running:
         running_time = max(0.0, elapsed - self.pauses.measure_paused_time(run))
         self._schedule_time_limit(run, self.settings.limits.max_run_time - running_time)
         self._failures.recover(record, [party for party in state.failed if self._is_indispensable(run, party)])
+
+    def _continue_with_recorded_versions(self, run: str) -> None:
+        """Start the hub's programs in an attempt that an earlier release began, now that its versions are known."""
+        seats = {seat.party: seat for seat in self._list_accepted(run)}
+        self._states[run].seats = seats
+
+        assert self.supervisor is not None
+        self.supervisor.confirm_peers(self._build_spec(self._run_events.get(run), seats))
 
     def _build_spec(self, record: Record, seats: Mapping[str, Seat]) -> RunSpec:
         """Build the supervisor's specification of a run with these participants."""
@@ -253,7 +267,6 @@ class Running:
         for name in plan.files:
             inputs[name] = (record.run, "")
 
-        nodes = {seat.host for seat in seats.values()} - {HUB}
         return RunSpec(
             run=record.run,
             attempt=record.attempt,
@@ -268,8 +281,8 @@ class Running:
             code=self.settings.policy.allowlist,
             withdraws=Withdraw.tag in plan.classes,
             secret=plan.summary.secret,
-            outdated=tuple(list_lacking(WireFeature.LAYER_GROUPS, hosts.values(), self._peers)),
-            peers=combine_peers(nodes, self._peers),
+            outdated=run_features.list_hosts_without(WireFeature.LAYER_GROUPS, seats.values()),
+            peers=run_features.read_peers(seats.values()),
         )
 
     def _make_data_checks(self, record: Record, seats: Mapping[str, Seat]) -> dict[str, Any]:
@@ -315,6 +328,7 @@ class Running:
 
         self._states.pop(run, None)
         self._failures.forget(run)
+        self._unrecorded.forget(run)
         self.absentees.forget(run)
         for key in _list_keys(self._reconnect_timers, run):
             self._reconnect_timers.pop(key).cancel()
@@ -326,6 +340,7 @@ class Running:
     def close(self) -> None:
         """Cancel all reconnection timeouts."""
         self.absentees.close()
+        self._unrecorded.close()
         for timer in self._reconnect_timers.values():
             timer.cancel()
 
@@ -352,6 +367,7 @@ class Running:
             hosts = (seat.host for seat in self._states[run].seats.values())
             if awaited == node or (awaited == ANY_MACHINE and node in hosts):
                 self._reconnect_timers.pop((run, awaited)).cancel()
+        self._unrecorded.node_connected(node)
         self.absentees.connect(node)
 
     def node_disconnected(self, node: str, *, shut_down: bool = False) -> None:
@@ -531,7 +547,7 @@ class Running:
         """Stop the clocks of a run with a default deadline, because a party is still computing."""
         state = self._states[run]
         nodes = {seat.host for seat in state.seats.values()} - {HUB}
-        if list_lacking(WireFeature.STILL_COMPUTING, nodes, self._peers):
+        if run_features.list_hosts_without(WireFeature.STILL_COMPUTING, state.seats.values()):
             return  # its clock would keep running, and it would give up on a secure sum
 
         record = self._run_events.get(run)
@@ -666,6 +682,9 @@ class Running:
 
     def warn_owner(self, spec: RunSpec, warnings: Sequence[str]) -> None:
         """Do nothing, since the hub has no training data to compare."""
+
+    def model_seen(self, spec: RunSpec, digest: str) -> None:
+        """Do nothing, since the hub's owner approves no evaluation."""
 
     def computing(self, spec: RunSpec, party: str, seconds: float) -> None:
         """Let the other parties wait for one of the hub's own programs."""

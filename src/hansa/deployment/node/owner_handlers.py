@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
+from hansa._compat.statement_sentences import remove_details, remove_facts
 from hansa.core.message import Message
 from hansa.deployment.bundles.review import (
     CheckHardware,
@@ -232,7 +233,13 @@ def _list_offers(node: Node, request: ListAsked) -> PendingList | AskedList:
             facts = offer.facts
             if facts is not None and not request.risks:
                 facts = replace(facts, risks=UNSET)
-            runs.append(PendingRun(**asdict(_to_waiting(offer, offer.statement)), facts=facts))
+            if facts is not None and not request.typed:
+                facts = replace(facts, trained_run="")
+
+            statement = offer.statement
+            if statement is not None and not request.typed:
+                statement = remove_facts(statement)
+            runs.append(PendingRun(**asdict(_to_waiting(offer, statement)), facts=facts))
         return PendingList(
             tuple(runs), tuple(Spent(spend.data, spend.epsilon, spend.limit, spend.scope) for spend in spends)
         )
@@ -240,7 +247,7 @@ def _list_offers(node: Node, request: ListAsked) -> PendingList | AskedList:
     # The commands of 0.2.0 can decode neither the statement's details nor the budget's scope.
     waiting = []
     for offer in offers:
-        statement = None if offer.statement is None else offer.statement.without_details()
+        statement = None if offer.statement is None else remove_details(offer.statement)
         waiting.append(_to_waiting(offer, statement))
     return AskedList(tuple(waiting), tuple(Spent(spend.data, spend.epsilon, spend.limit) for spend in spends))
 

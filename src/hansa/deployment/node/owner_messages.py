@@ -30,7 +30,8 @@ class ListAsked(Message, frozen=True, omit_defaults=True):
     """Request for the runs that await the owner's decision.
 
     ``details`` asks for the whole privacy statement and the run's facts, which the commands of 0.2.0 cannot decode.
-    ``risks`` asks for the facts of that name, which those of 0.4.0 cannot.
+    ``risks`` asks for the facts of that name, which those of 0.4.0 cannot. ``typed`` asks for the statement's facts and
+    ``trained_run``, which those of 0.6.0 cannot.
     """
 
     tag = "hansa.control.list-asked/1"
@@ -38,6 +39,7 @@ class ListAsked(Message, frozen=True, omit_defaults=True):
 
     details: bool = False
     risks: bool = False
+    typed: bool = False
 
 
 class Waiting(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -194,6 +194,8 @@ def list_pending(home: Path) -> PendingList:
     """Return the pending runs and the privacy budgets of the node running in ``home``. Raises as :func:`ask` does."""
     # A node that has not been restarted since an upgrade answers in the form of its own release.
     with contextlib.suppress(VersionMismatch):
+        return ask(home, ListAsked(details=True, risks=True, typed=True), PendingList)
+    with contextlib.suppress(VersionMismatch):
         return ask(home, ListAsked(details=True, risks=True), PendingList)
     with contextlib.suppress(VersionMismatch):
         return ask(home, ListAsked(details=True), PendingList)

@@ -464,6 +464,22 @@ class StartOfCurrentRun(StartWithSchema, frozen=True):
     )
 
 
+class StartWithProtocol(StartOfCurrentRun, frozen=True):
+    """A :class:`StartOfCurrentRun` that states the run's protocol version; from protocol 6 on.
+
+    Args:
+        run, attempt, roles, addresses, shape, epochs, others, schema: as in :class:`StartWithSchema`.
+        protocol: the version that all machines of the run speak. Its protections hold until the attempt ends.
+    """
+
+    tag = "hansa.control.start-with-schema/3"
+    discloses = (
+        "a run's parties, their addresses, the shape of their data, their shared names, and their common version"
+    )
+
+    protocol: Annotated[int, msgspec.Meta(ge=6)] = 6
+
+
 class End(Message, frozen=True):
     """Notification that the run has ended, with any outcome.
 
@@ -802,7 +818,7 @@ TO_HUB: Final[tuple[type[Message], ...]] = (
 )
 """The control messages that a hub accepts from a node."""
 OFFERS: Final[tuple[type[Message], ...]] = (Offer, OfferWithLineage, OfferWithBundle)
-STARTS: Final[tuple[type[Message], ...]] = (Start, StartWithSchema, StartOfCurrentRun)
+STARTS: Final[tuple[type[Message], ...]] = (Start, StartWithSchema, StartOfCurrentRun, StartWithProtocol)
 TO_NODE: Final[tuple[type[Message], ...]] = (
     *OFFERS,
     *STARTS,

@@ -16,7 +16,15 @@ from hansa._compat.wire.first_release import FIRST_RELEASE
 from hansa._compat.wire.message_tags import find_tagged_features
 from hansa._compat.wire.refusals import is_unreadable_plan
 from hansa.core.wire_features import FIRST_RELEASES, UNKNOWN_PEERS, Peers, WireFeature, find_min_protocol
-from hansa.deployment.wire.packets import OLDEST, PROTOCOL, SOFTWARE, Start, StartOfCurrentRun, sentence
+from hansa.deployment.wire.packets import (
+    OLDEST,
+    PROTOCOL,
+    SOFTWARE,
+    Start,
+    StartOfCurrentRun,
+    StartWithProtocol,
+    sentence,
+)
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import VersionMismatch
 
@@ -121,6 +129,8 @@ def find_admitted_peers(plan: Described) -> Peers:
 
 def find_confirmed_peers(plan: Described, start: Start) -> Peers:
     """Return what a node can rely on in a run that the hub has started with this message."""
+    if isinstance(start, StartWithProtocol):
+        return Peers(min(start.protocol, PROTOCOL))
     if not isinstance(start, StartOfCurrentRun):
         return UNKNOWN_PEERS
 

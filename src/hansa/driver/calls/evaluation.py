@@ -21,8 +21,10 @@ from hansa.driver.messages import EvaluateCall, PartyMetrics
 from hansa.driver.metric_sums import bind_to_call, collect_metrics, collect_names
 from hansa.driver.replies import describe_failures, list_failures, require_quorum
 from hansa.errors import ConfigError, QuorumNotReached
+from hansa.learners.evaluation.metric_checks import accept_received
 from hansa.learners.evaluation.metric_distribution import distribution
 from hansa.learners.evaluation.partial_metrics import drop_metrics, find_partial_metrics
+from hansa.learners.evaluation.site_evaluation import make_evaluation
 from hansa.learners.metrics import WITHHELD, own_metrics, values
 
 
@@ -42,7 +44,9 @@ async def evaluate(
         require_replies(coordinator, "evaluates at some of the parties")
 
     scores, failures = await _collect_scores(coordinator, model, parties, settings, per_party)
-    summary = distribution(drop_metrics(scores, find_partial_metrics(scores)), own_metrics(limits.learner))
+    partial = _find_partial(scores)
+    complete = {party: drop_metrics(own, partial) for party, own in scores.items()}
+    summary = distribution(complete, own_metrics(limits.learner))
     measured = {name: values(own) for name, own in scores.items() if own["examples"]}
     names = dict.fromkeys(name for own in measured.values() for name in own)
     metrics = {name: summary[f"party_{name}"] for name in names if f"party_{name}" in summary}
@@ -109,8 +113,8 @@ async def _collect_scores(
         else:
             names, failures = await collect_names(limits, me, asked, call.round)
             pooled, contributors = await collect_metrics(limits, me, names, call.round, bind_to_call(call))
-            partial = find_partial_metrics({party: _outline_report(names[party]) for party in contributors})
-            scores = {"": {key: value for key, value in pooled.items() if key.partition(":")[0] not in partial}}
+            partial = _find_partial({party: _outline_report(names[party]) for party in contributors})
+            scores = {"": drop_metrics(pooled, partial)}
             failures = list_failures(asked, contributors, failures)
     except QuorumNotReached as missed:
         skip_or_raise(coordinator, missed)
@@ -118,6 +122,14 @@ async def _collect_scores(
 
     reported = {name: own for name, own in scores.items() if own["examples"] or WITHHELD in own}
     return reported, failures | list_departed(parties, asked)
+
+
+def _find_partial(scores: Mapping[str, Mapping[str, float]]) -> set[str]:
+    """Return the metrics that some party has withheld, given each party's results with its number of examples."""
+    evaluations = {
+        party: make_evaluation(0, accept_received(own), int(own["examples"])) for party, own in scores.items()
+    }
+    return find_partial_metrics(evaluations)
 
 
 def _outline_report(names: Sequence[str]) -> dict[str, float]:

@@ -50,14 +50,14 @@ from hansa.core.protocol import (
 from hansa.core.rng import Key
 from hansa.core.tensor import HALF_DTYPES, Tensor
 from hansa.core.update import Update, reclip_half, sanitize_update
-from hansa.errors import PlanError
+from hansa.errors import MessageError, PlanError
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, count_update_elements
 from hansa.horizontal.engine.commit import prepare_contribution
 from hansa.horizontal.engine.deflated_tasks import inflate
 from hansa.horizontal.engine.emulation import needs_emulation
 from hansa.horizontal.engine.encoded_buffers import extract_carried, insert_carried
 from hansa.horizontal.engine.equal_steps import can_set_steps, needs_equal_steps, with_local_steps
-from hansa.horizontal.engine.evaluation import EvaluateTask, Scores
+from hansa.horizontal.engine.evaluation import EvaluateTask
 from hansa.horizontal.engine.finishing import is_finish_task
 from hansa.horizontal.engine.local_baselines import PersonalizationBaselines, evaluate_baselines, list_baselines
 from hansa.horizontal.engine.local_tensors import omit_local_tensors, omit_model, reduce_update
@@ -82,12 +82,13 @@ from hansa.horizontal.engine.party_state import (
     roll_back,
 )
 from hansa.horizontal.engine.roster_change import discard_coupled_state, has_coupled_state
-from hansa.horizontal.engine.scoring import NO_SCORES
-from hansa.horizontal.engine.secure_scores import decline_sum, is_sum_request, send_scores
+from hansa.horizontal.engine.scoring import NO_SCORES, TYPED_MARK, send_evaluation
+from hansa.horizontal.engine.secure_scores import decline_sum, is_sum_request, require_offer, send_scores
 from hansa.horizontal.engine.single_client import can_send_model, is_model_requested, send_model
-from hansa.learners.evaluation.metric_checks import NO_METRICS, check_metrics, check_training_metrics, release_notices
+from hansa.learners.evaluation.metric_checks import check_metrics, check_training_metrics
 from hansa.learners.evaluation.metric_distribution import add_total_weight
-from hansa.learners.evaluation.site_metrics import add_notices
+from hansa.learners.evaluation.site_evaluation import SiteEvaluation, make_empty_evaluation, make_evaluation
+from hansa.learners.evaluation.site_metrics import add_site_facts
 from hansa.learners.evaluation.site_totals import measure_totals
 from hansa.learners.metrics import own_metrics, split_count
 
@@ -145,6 +146,7 @@ def make_client_role(
     agreement: ScalingAgreement | None = None,
     evaluator: NoisedEvaluator | None = None,
     pools_scores: bool = False,
+    expects_sum: bool = False,
 ) -> Role:
     """Return the client role, which trains and evaluates on request.
 
@@ -158,6 +160,7 @@ def make_client_role(
         agreement: the agreement on scales in which the client takes part, if any.
         evaluator: the noised evaluation that the budget covers, if any.
         pools_scores: whether the client offers its score totals, whichever metrics the learner has.
+        expects_sum: whether the server adds up the metrics securely, so that the client refuses to send its own.
 
     Raises:
         PlanError: the client would release something about its training data that DP-SGD does not cover.
@@ -198,6 +201,7 @@ def make_client_role(
             agreement,
             evaluator,
             pools_scores,
+            expects_sum,
         ),
         sent_by("server", kinds=(*invitations, *aggregation.answers)),
         invitations=invitations,
@@ -326,6 +330,7 @@ class _Client(CohortProgram):
     agreement: ScalingAgreement | None = None
     evaluator: NoisedEvaluator | None = None
     pools_scores: bool = False
+    expects_sum: bool = False
 
     def __call__(self, me: Party) -> Coroutine[Any, Any, None]:
         return _run_client(self, me)
@@ -525,6 +530,7 @@ async def _run_client(client: _Client, me: Party) -> None:
                 invitation,
                 client.aggregation,
                 pools_scores=client.pools_scores,
+                expects_sum=client.expects_sum,
             )
         return
 
@@ -713,19 +719,23 @@ async def finish_script(
         slots = _to_arrays(me.saved.slots if isinstance(me.saved, PartyState) else {})
         model = assemble_model(algorithm, learner, make_client_round(me, task.round, model, {}, slots))
 
-    async def answer(ending: Mapping[str, float]) -> None:
-        scores = Scores(task.round, release_notices(ending), 0)
-        await me.send(server, scores if reports else Withdraw(task.round, NO_SCORES))
+    async def answer(ending: Ending | None) -> None:
+        if reports:
+            await send_evaluation(me, server, task, replaced(make_empty_evaluation(task.round), ending=ending))
+        else:
+            await me.send(server, Withdraw(task.round, NO_SCORES))
 
-    ending: Mapping[str, float] = {}
+    if not isinstance(learner, RunsScripts):
+        await answer(None)
+        return
+
     try:
-        if isinstance(learner, RunsScripts):
-            ending = await me.compute(learner.finish_script, model, me.data.train.after_round(task.round))
+        report = await me.compute(learner.finish_script, model, me.data.train.after_round(task.round))
     except Exception:
-        await answer({ENDING: float(Ending.FAILED)})
+        await answer(Ending.FAILED)
         raise
 
-    await answer(ending)
+    await answer(Ending(int(report[ENDING])) if ENDING in report else None)
 
 
 async def evaluate(
@@ -739,10 +749,12 @@ async def evaluate(
     *,
     is_private: bool = False,
     pools_scores: bool = False,
+    expects_sum: bool = False,
 ) -> None:
     """Answer a request to evaluate a model on this client's test examples.
 
     ``is_private`` says that the protocol adds DP noise of its own. No exact score totals leave a run with any noise.
+    ``expects_sum`` says that the protocol's server adds up the metrics securely wherever the run allows that.
     """
     if is_sum_request(task):  # the program that held the scores has ended
         await decline_sum(me, server, task)
@@ -750,23 +762,33 @@ async def evaluate(
 
     try:
         task = inflate(task)
+    except MessageError:
+        await me.send(server, Withdraw(task.round, NO_SCORES))  # so that the server does not wait
+        raise
+
+    if expects_sum:
+        await require_offer(me, server, task, aggregation)
+
+    try:
+        if isinstance(me, Party):  # a user's stand-in for a party need not be one
+            me.note_trained_model(task.params)
+
         model, metrics, examples = await _measure_model(algorithm, learner, comparison, me, task)
-        scores = _release_scores(learner, me, task, metrics, examples)
+        evaluation = _release_scores(learner, me, task, metrics, examples)
         totals = None
         if not (is_private or is_noisy(aggregation)):
             totals = await measure_totals(me, learner, model, metrics, pools_scores=pools_scores)
     except Exception:
         # An empty answer stops the server from waiting.
-        await send_scores(aggregation, me, server, task, Scores(task.round, NO_METRICS, 0))
+        await send_scores(aggregation, me, server, task, make_empty_evaluation(task.round))
         raise
 
-    scores = replaced(scores, metrics=add_notices(scores.metrics, me.data))
-    await send_scores(aggregation, me, server, task, scores, totals)
+    await send_scores(aggregation, me, server, task, add_site_facts(evaluation, me.data), totals)
 
 
 async def compute_scores(
     algorithm: Algorithm, learner: Learner, comparison: PersonalizationBaselines | None, me: Party, task: EvaluateTask
-) -> Scores:
+) -> SiteEvaluation:
     """Return this client's metrics of a model, as far as its output checker releases them."""
     _, metrics, examples = await _measure_model(algorithm, learner, comparison, me, task)
     return _release_scores(learner, me, task, metrics, examples)
@@ -777,7 +799,8 @@ async def _measure_model(
 ) -> tuple[Params, dict[str, float], int]:
     """Return the model that this client uses, its unchecked metrics, and their number of examples."""
     slots = _to_arrays(me.saved.slots if isinstance(me.saved, PartyState) else {})
-    local = make_client_round(me, task.round, task.params, _to_arrays(task.shared), slots)
+    shared = {name: tensor for name, tensor in task.shared.items() if name != TYPED_MARK}
+    local = make_client_round(me, task.round, task.params, _to_arrays(shared), slots)
 
     metrics: dict[str, float] = {}
     examples = 0
@@ -794,11 +817,11 @@ async def _measure_model(
 
 def _release_scores(
     learner: Learner, me: Party, task: EvaluateTask, metrics: Mapping[str, float], examples: int
-) -> Scores:
+) -> SiteEvaluation:
     released, examples = check_metrics(
         me.data.output_checker, metrics, me.data.test, examples, declared=own_metrics(learner)
     )
-    return Scores(task.round, released, examples)
+    return make_evaluation(task.round, released, examples)
 
 
 def _to_arrays(tensors: Mapping[str, Tensor]) -> Slots:

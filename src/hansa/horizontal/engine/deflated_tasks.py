@@ -10,6 +10,7 @@ import zlib
 from typing import Final
 
 import numpy as np
+from msgspec.structs import replace
 
 from hansa.core.message import decode, encode, wire_size
 from hansa.core.params import Params
@@ -43,4 +44,7 @@ def inflate(task: EvaluateTask) -> EvaluateTask:
         frame = zlib.decompressobj().decompress(task.shared[_FRAME].array.tobytes(), _MAX_BYTES)
     except zlib.error as error:
         raise MalformedMessage(f"cannot decompress the model to evaluate: {error}") from None
-    return decode(frame, EvaluateTask)
+
+    inner = decode(frame, EvaluateTask)
+    added_later = {name: tensor for name, tensor in task.shared.items() if name != _FRAME}
+    return replace(inner, shared={**inner.shared, **added_later})

@@ -44,10 +44,10 @@ from hansa.horizontal.engine.local_baselines import PersonalizationBaselines, sh
 from hansa.horizontal.engine.sampling import Uniform
 from hansa.horizontal.engine.scoring import UNWEIGHTED_NOTE
 from hansa.horizontal.engine.scoring import EvaluateTask as EvaluateTask  # noqa: PLC0414 - also imported from here
-from hansa.horizontal.engine.scoring import Scores as Scores  # noqa: PLC0414 - also imported from here
 from hansa.learners.evaluation.metric_checks import check_metrics, note_withheld
 from hansa.learners.evaluation.metric_distribution import pool_sums
 from hansa.learners.evaluation.pooled_roc import attach_counts, pool_counts
+from hansa.learners.evaluation.site_evaluation import Scores as Scores  # noqa: PLC0414 - also imported from here
 from hansa.learners.metric_direction import DIRECTION_TOPIC
 from hansa.learners.metrics import Metric, own_metrics, split_count, values
 
@@ -397,6 +397,9 @@ async def report(
             pooled_name = next(rule.metric.removesuffix(end) for end in SPREAD_SUFFIXES if rule.metric.endswith(end))
             monitored[rule.metric] = metrics.get(pooled_name, metrics[rule.metric])
             run_notes["early stopping"] = f"it followed {pooled_name}, because {rule.metric} needs per_site_output"
+        if rule.metric in evaluated.spoiled:
+            monitored[rule.metric] = evaluated.spoiled[rule.metric]
+            run_notes["early stopping"] = f"it followed the mean of the sites' own {rule.metric}"
 
         new_best = _update_best(settings, metric_defs, best, round, monitored, received, last)
         if last or rule.reached(new_best):
@@ -425,7 +428,7 @@ async def report(
         model=hash_model(params),
         credits=dict(credits or {}),
     )
-    progress = note_withheld(progress, evaluated.made_up)
+    progress = note_withheld(progress, evaluated.covered_by_scores)
     if not evaluated.scores:
         progress = attach_counts(progress, pool_counts(evaluated.trained))
     elif last or rule.reached(new_best):

@@ -11,15 +11,15 @@ from typing import Final
 import numpy as np
 
 from hansa.core.learner import Learner
-from hansa.core.learner.script_reports import ENDING, Ending, RunsScripts
+from hansa.core.learner.script_reports import Ending, RunsScripts
 from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.tensor import Tensor
-from hansa.horizontal.engine.scoring import EvaluateTask, request_scores
+from hansa.horizontal.engine.scoring import EvaluateTask, request_evaluations
 
 _MARK: Final = "hansa finish"
 _MAX_LISTED: Final = 5
-_PHRASES: Final[dict[float | None, str]] = {
+_PHRASES: Final[dict[Ending | None, str]] = {
     Ending.FINISHED: "finished at {}",
     Ending.FAILED: "failed after the loop at {} (see the site's log)",
     Ending.TIMED_OUT: "stopped after the loop at {} (raise the program's finish_timeout)",
@@ -43,8 +43,8 @@ async def finish_scripts(learner: Learner, me: Party, round: int, params: Params
 
     clients = me.roster["client"]
     task = EvaluateTask(round, params, {_MARK: Tensor(np.ones(1, np.uint8))})
-    answers = await request_scores(me, clients, task, deadline)
-    endings = {name: answer.metrics.get(ENDING) for name, answer in answers.items()}
+    answers = await request_evaluations(me, clients, task, deadline)
+    endings = {name: answer.ending for name, answer in answers.items()}
 
     parts = []
     for ending, phrase in _PHRASES.items():

@@ -110,6 +110,7 @@ class NoisedEvaluator:
             return
 
         try:
+            me.note_trained_model(task.params)
             vector = await me.compute(self.sum_scores, task.params, me.data)
             await me.save(answered_state)  # before the release, so that a restart cannot forget it
             await self.summation.contribute(me, server, vector, {"model": task.params.tensor})

@@ -1,27 +1,37 @@
-"""The exchange in which the server sends clients a model, and they answer with its scores."""
+"""The exchange in which the server sends clients a model, and they answer with their evaluations.
+
+The server marks its task if it reads a ``SiteEvaluation``. Without the mark, a client answers with ``Scores``, which a
+server of an earlier release or a user's own expects. Likewise, the server accepts both.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Final
 
-from hansa.core.disclosure import Released
-from hansa.core.learner.script_reports import UNCOUNTED
-from hansa.core.message import Message, check_scalar_count
+import numpy as np
+from msgspec.structs import replace
+
+from hansa._compat.wire.evaluations import read_scores, to_base_class_if_plain, write_scores
+from hansa.core.message import Message
 from hansa.core.params import Params
-from hansa.core.party import Party, broadcast
+from hansa.core.party import Party, broadcast, get_peers
 from hansa.core.patterns.phase import OFFLINE
 from hansa.core.protocol import GONE, Withdraw
 from hansa.core.tensor import Tensor
-from hansa.errors import DeadlineExpired, MessageError
-from hansa.learners.evaluation.metric_distribution import TOTAL_WEIGHT
-from hansa.learners.metrics import WITHHELD, values
+from hansa.core.wire_features import WireFeature
+from hansa.errors import DeadlineExpired
+from hansa.learners.evaluation.site_evaluation import Scores, SiteEvaluation
 
+EVALUATIONS: Final = (SiteEvaluation, Scores)
+"""The classes of a client's answer, for the server's ``Role.receives``."""
 NO_SCORES: Final = "the plan allows no scores"
 """The reason of the withdrawal with which a client answers if it may send no scores."""
 UNWEIGHTED_NOTE: Final = {
     "metrics": "their means over the parties are unweighted, because a script gave no number of examples"
 }
+TYPED_MARK: Final = "@typed"
+"""The entry of a task's ``shared`` with which the server asks for a ``SiteEvaluation``."""
 
 
 class EvaluateTask(Message, frozen=True):
@@ -35,27 +45,20 @@ class EvaluateTask(Message, frozen=True):
     shared: dict[str, Tensor] = {}
 
 
-class Scores(Message, frozen=True):
-    """A client's metrics on its test set, with the sufficient statistics of those that have any (``f1:0``, ...)."""
-
-    tag = "hansa.scores/1"
-    discloses = "one party's metrics and counts on its own test examples"
-
-    round: int
-    metrics: Released
-    examples: int
-
-
-async def request_scores(me: Party, clients: Sequence[str], task: EvaluateTask, seconds: float) -> dict[str, Scores]:
+async def request_evaluations(
+    me: Party, clients: Sequence[str], task: EvaluateTask, seconds: float
+) -> dict[str, SiteEvaluation]:
     """Send a task to the clients, and return the answers that come within ``seconds``, in the clients' order."""
+    if get_peers(me).support(WireFeature.TYPED_EVALUATIONS):
+        task = replace(task, shared={**task.shared, TYPED_MARK: Tensor(np.zeros(0, np.uint8))})
     await broadcast(me, clients, task)
 
     deadline = me.now() + seconds
     pending = set(clients)
-    answers: dict[str, Scores] = {}
+    answers: dict[str, SiteEvaluation] = {}
     while pending:
         try:
-            sender, answer = await me.recv((Scores, Withdraw), within=deadline - me.now())
+            sender, answer = await me.recv((*EVALUATIONS, Withdraw), within=deadline - me.now())
         except DeadlineExpired:
             break
 
@@ -64,30 +67,18 @@ async def request_scores(me: Party, clients: Sequence[str], task: EvaluateTask, 
 
         if isinstance(answer, Scores):
             pending.discard(sender)
-            answers[sender] = answer
+            answers[sender] = read_scores(answer)
         elif answer.reason in (GONE, OFFLINE, NO_SCORES):  # any other withdrawal refers to the client's training
             pending.discard(sender)
 
     return {name: answers[name] for name in clients if name in answers}
 
 
-def collect_scores(answers: Mapping[str, Scores]) -> dict[str, dict[str, float]]:
-    """Return the metrics of each client that has measured any, with its number of ``examples``."""
-    scores = {}
-    for name, answer in answers.items():
-        try:
-            check_scalar_count(values(answer.metrics))
-        except MessageError:
-            continue  # too many metrics for the run's tables
-
-        if answer.examples > 0 or WITHHELD in answer.metrics:
-            scores[name] = {**answer.metrics, "examples": float(answer.examples)}
-
-    if is_unweighted(scores):  # a client without a count would otherwise weigh as much as one example of the others
-        return {name: {**metrics, TOTAL_WEIGHT: 1.0} for name, metrics in scores.items()}
-    return scores
-
-
-def is_unweighted(scores: Mapping[str, Mapping[str, float]]) -> bool:
-    """Return whether the clients count equally in a mean, because one of them did not count its examples."""
-    return any(UNCOUNTED in metrics for metrics in scores.values())
+async def send_evaluation(
+    me: Party, server: str, task: EvaluateTask, evaluation: SiteEvaluation, *, is_outline: bool = False
+) -> None:
+    """Answer a task in the form that it asks for. ``is_outline`` says that a secure sum follows."""
+    if TYPED_MARK in task.shared:
+        await me.send(server, to_base_class_if_plain(evaluation))
+    else:
+        await me.send(server, write_scores(evaluation, is_outline=is_outline))

@@ -3,16 +3,16 @@
 A secure sum needs a vector of one shape at every site, but only the sites know which metrics there are:
 
 1. The server marks its ``EvaluateTask`` as an offer to sum.
-2. Each site answers with only the names of its metrics, and says whether it consents. A consenting site holds its values
-   back too, because the server could subtract them from the sum.
+2. Each site answers with the outline of its evaluation, which names its metrics and says whether it consents. A
+   consenting site holds its values back too, because the server could subtract them from the sum.
 3. A second ``EvaluateTask`` lists the names to sum. If all sites consent, it asks for their values instead. With neither,
    it dismisses a site.
 
-If the sites have score totals, those follow the metrics in the same vector, and replace the sites' own AUCs. Consenting
-sites sum their totals too, before they are asked for their values.
+The metrics are followed in the same vector by the counts of people who stand out, and by the sites' score totals, which
+replace their own AUCs. Consenting sites sum their totals too, before they are asked for their values.
 
-The sites trust the server to make the offer, because one that serves machines of 0.4.0 cannot. They also trust it to sum
-totals only over enough sites, and to apply their ``min_rows`` to the result.
+A server makes no offer in a run with a machine of 0.4.0. In any other run, a site with an output checker refuses a task
+without one. The sites trust the server to sum totals only over enough sites, and to apply their ``min_rows`` to the result.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ from hansa.core.protocol import NOTHING, Aggregation, Withdraw
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
 from hansa.core.wire_features import WireFeature
-from hansa.errors import DeadlineExpired, QuorumNotReached
-from hansa.horizontal.engine.scoring import NO_SCORES, EvaluateTask, Scores, is_unweighted, request_scores
-from hansa.learners.evaluation.metric_checks import release_names
-from hansa.learners.evaluation.metric_distribution import TOTAL_WEIGHT
+from hansa.errors import DeadlineExpired, MessageRefused, QuorumNotReached
+from hansa.horizontal.engine.scoring import NO_SCORES, EvaluateTask, request_evaluations, send_evaluation
+from hansa.learners.evaluation.metric_checks import hide_values
+from hansa.learners.evaluation.outlier_counts import OutlierCounts, count_own_outliers
 from hansa.learners.evaluation.pooled_totals import (
     PooledScores,
     assess_sum,
@@ -48,8 +48,10 @@ from hansa.learners.evaluation.pooled_totals import (
     list_replaced,
     select_offers,
 )
-from hansa.learners.evaluation.site_metrics import POOLED_ONLY, Reports, compute_means, list_poolable, tabulate
-from hansa.learners.evaluation.site_totals import Offer, SiteTotals, add_offer, add_open_totals, match_weights
+from hansa.learners.evaluation.site_evaluation import Offer, Reports, SiteEvaluation, make_evaluation
+from hansa.learners.evaluation.site_metrics import compute_means, is_unweighted, list_poolable, tabulate
+from hansa.learners.evaluation.site_totals import SiteTotals, add_open_totals, match_weights
+from hansa.learners.metrics import TOTAL_WEIGHT, find_metric_name
 
 if TYPE_CHECKING:
     from hansa.horizontal.engine.packed_totals import Packing
@@ -75,9 +77,30 @@ def can_sum_scores(aggregation: Aggregation[Any, Any]) -> bool:
     return any(isinstance(stage, SecureSum) for stage in stages(aggregation))
 
 
+def run_sums_scores(me: Party, aggregation: Aggregation[Any, Any]) -> bool:
+    """Return whether this run can add up its metrics securely. The server and each site find that out by themselves."""
+    return get_peers(me).support(WireFeature.SUMMED_METRICS) and can_sum_scores(aggregation)
+
+
 def offer_sum(task: EvaluateTask, seconds: float) -> EvaluateTask:
     """Return the task with an offer to sum. ``seconds`` is the timeout of the evaluation, and again of a sum."""
     return replace(task, shared={**task.shared, _OFFER: Tensor(np.array([seconds], np.float64))})
+
+
+async def require_offer(me: Party, server: str, task: EvaluateTask, aggregation: Aggregation[Any, Any]) -> None:
+    """Refuse a task that asks a checked site for its own metrics, in a run that began with their secure sum.
+
+    Raises:
+        MessageRefused: the task has no offer to sum.
+    """
+    if _OFFER in task.shared or me.data.output_checker is None or not run_sums_scores(me, aggregation):
+        return
+
+    await me.send(server, Withdraw(task.round, NO_SCORES))
+    raise MessageRefused(
+        "the server asks for this site's metrics outside the secure sum, although every machine of the run has that"
+        " sum; upgrade the hub"
+    )
 
 
 def is_sum_request(task: EvaluateTask) -> bool:
@@ -88,15 +111,33 @@ def is_sum_request(task: EvaluateTask) -> bool:
 @final
 @dataclass(frozen=True)
 class _Request:
-    """The entries to sum, the number of sites that are asked, whether these count equally, and whether all consent."""
+    """What the second task asks of a site.
+
+    Args:
+        names: the entries to sum.
+        parties: the number of sites in the sum; 0 if there is none.
+        is_unweighted: whether these count equally.
+        is_open: whether all consent, and are asked for their values.
+        counts_outliers: whether the sum has the :class:`OutlierCounts`.
+    """
 
     names: Sequence[str] = ()
     parties: int = 0
     is_unweighted: bool = False
     is_open: bool = False
+    counts_outliers: bool = False
+
+    @property
+    def n_terms(self) -> int:
+        """The number of terms that precede the totals."""
+        return 3 * len(self.names) + (len(OutlierCounts._fields) if self.counts_outliers else 0)
 
     def to_task(self, number: int, packing: Packing | None = None) -> EvaluateTask:
-        shared = {_REQUEST: Tensor(np.frombuffer(json.dumps(vars(self)).encode(), np.uint8))}
+        fields = dict(vars(self))
+        if not self.counts_outliers:  # releases up to 0.6.0 reject the field
+            del fields["counts_outliers"]
+
+        shared = {_REQUEST: Tensor(np.frombuffer(json.dumps(fields).encode(), np.uint8))}
         if packing is not None:
             shared[_PACKING] = Tensor(np.frombuffer(msgspec.json.encode(packing), np.uint8))
         return EvaluateTask(number, Params.of({"none": np.zeros(1)}), shared)
@@ -107,7 +148,7 @@ class _Request:
         """Return the sum. It has wide limbs, because a squared error in the target's own units can have any magnitude."""
         from hansa.aggregation.statistics.wide_sums import LIMBS  # most runs never sum their metrics
 
-        size = 3 * len(self.names) * LIMBS
+        size = self.n_terms * LIMBS
         largest = _MAX_LIMB
         if packing is not None:
             size += packing.size
@@ -133,19 +174,19 @@ async def send_scores(
     me: Party,
     server: str,
     task: EvaluateTask,
-    scores: Scores,
+    evaluation: SiteEvaluation,
     totals: SiteTotals | None = None,
 ) -> None:
-    """Run a site's side: send its scores and totals, or hold them for the sum that the task offers."""
+    """Run a site's side: send its evaluation and totals, or hold them for the sum that the task offers."""
     if _OFFER not in task.shared:
-        await me.send(server, replace(scores, metrics=add_open_totals(scores.metrics, totals)))
+        await send_evaluation(me, server, task, add_open_totals(evaluation, totals))
         return
 
-    names = release_names(scores.metrics)
+    outline = evaluation.outline()
     if totals is not None:
         offer, _ = totals.release(is_summed=True)
-        names = add_offer(names, offer)
-    await me.send(server, Scores(scores.round, names, min(scores.examples, 1)))
+        outline = replace(outline, offer=offer)
+    await send_evaluation(me, server, task, outline, is_outline=True)
 
     seconds = task.shared[_OFFER].array.item()
     has_contributed = False
@@ -164,13 +205,13 @@ async def send_scores(
 
         if not has_contributed:
             has_contributed = True
-            await _contribute(aggregation, me, server, next_task, request, seconds, scores, totals)
+            await _contribute(aggregation, me, server, next_task, request, seconds, evaluation, totals)
         if request.names:
             return
 
-    if request.is_open and POOLED_ONLY not in scores.metrics:
-        metrics = scores.metrics if has_contributed else add_open_totals(scores.metrics, totals)
-        await me.send(server, replace(scores, round=next_task.round, metrics=metrics))
+    if request.is_open and not evaluation.is_pooled_only:
+        answer = evaluation if has_contributed else add_open_totals(evaluation, totals)
+        await send_evaluation(me, server, task, replace(answer, round=next_task.round))
 
 
 async def _contribute(
@@ -180,7 +221,7 @@ async def _contribute(
     task: EvaluateTask,
     request: _Request,
     seconds: float,
-    scores: Scores,
+    evaluation: SiteEvaluation,
     site: SiteTotals | None,
 ) -> None:
     """Add a site's metrics to the requested sum, followed by its totals if the task asks for them."""
@@ -188,7 +229,7 @@ async def _contribute(
     from hansa.horizontal.engine.packed_totals import Packing
 
     try:
-        report = {**scores.metrics, "examples": float(scores.examples)}
+        report = dict(evaluation.flatten())
         packing = None
         packed = np.zeros(0)
         if _PACKING in task.shared:
@@ -201,10 +242,13 @@ async def _contribute(
                 packed = packing.pack(match_weights(totals, packing.layout))
                 report |= site.means  # the loss then describes the same rows as the totals
 
-        if request.is_unweighted and scores.examples:
+        if request.is_unweighted and evaluation.examples:
             report[TOTAL_WEIGHT] = 1.0
 
         terms = tabulate(report, request.names, _MAX_VALUE).ravel()
+        if request.counts_outliers:
+            terms = np.append(terms, count_own_outliers(me.data))
+
         limbs = sum_to_limbs(terms, np.arange(len(terms)), len(terms))
         await request.make_sum(aggregation, task, seconds, packing).contribute(me, server, np.append(limbs, packed))
     except Exception as error:
@@ -228,17 +272,25 @@ async def dismiss(me: Party, sites: Sequence[str], round: int) -> None:
     await broadcast(me, sites, _Request().to_task(round))
 
 
-async def request_values(me: Party, sites: Sequence[str], round: int, seconds: float) -> dict[str, Scores]:
-    """Return the scores of sites that have answered an offer, and that all consent."""
-    return await request_scores(me, sites, _Request(is_open=True).to_task(_FIRST_NUMBER + round), seconds)
+async def request_values(me: Party, sites: Sequence[str], round: int, seconds: float) -> dict[str, SiteEvaluation]:
+    """Return the evaluations of sites that have answered an offer, and that all consent."""
+    return await request_evaluations(me, sites, _Request(is_open=True).to_task(_FIRST_NUMBER + round), seconds)
 
 
 class SummedScores(NamedTuple):
-    """The joint report of some sites, those of their reports that it covers, and their pooled scores if they have any."""
+    """The result of a secure sum.
+
+    Args:
+        joint: the sites' results together, in a learner's form.
+        covered: the outlines of the sites that it covers.
+        scores: their pooled scores, if they have totals.
+        outliers: their counts of people who stand out, if the sum has those.
+    """
 
     joint: dict[str, float]
     covered: Reports
     scores: PooledScores | None = None
+    outliers: OutlierCounts | None = None
 
 
 async def sum_scores(
@@ -258,11 +310,11 @@ async def sum_scores(
     offers = _select_summable(me, sites, reports, sums_metrics=True)
     reports = dict(reports)
     for site, offer in offers.items():
-        reports[site] = {**reports[site], **dict.fromkeys(offer.means, 0.0), "examples": 1.0}
+        reports[site] = _add_offered_means(reports[site], offer)
 
     replaced = list_replaced(offers)
     poolable = list_poolable(reports, len(me.roster["client"]))
-    names = [name for name in poolable if name.partition(":")[0] not in replaced]
+    names = [name for name in poolable if find_metric_name(name, poolable) not in replaced]
     if not names:
         await dismiss(me, sites, round)
         return SummedScores({}, reports)
@@ -272,19 +324,34 @@ async def sum_scores(
         await dismiss(me, sites, round)
         raise QuorumNotReached(f"their secure sum needs {min_sites} parties, and {len(sites)} evaluated")
 
-    request = _Request(names, len(sites), is_unweighted(reports))
-    total, covered, scores = await _collect(aggregation, me, sites, reports, offers, request, round, seconds, source)
-    joint = compute_means(total, names, digits=None)
-    joint[TOTAL_WEIGHT] = float(total[1, names.index("examples")])
+    counts_outliers = source == "parties" and get_peers(me).support(WireFeature.TYPED_EVALUATIONS)
+    request = _Request(names, len(sites), is_unweighted(reports), counts_outliers=counts_outliers)
+    terms, covered, scores = await _collect(aggregation, me, sites, reports, offers, request, round, seconds, source)
+
+    metric_terms, outlier_terms = np.split(terms, [3 * len(names)])
+    outliers = OutlierCounts(*map(int, np.nan_to_num(outlier_terms))) if counts_outliers else None
+
+    table = metric_terms.reshape(3, -1)
+    joint = compute_means(table, names, digits=None)
+    joint[TOTAL_WEIGHT] = float(table[1, names.index("examples")])
 
     if scores is not None:
         if not scores.assessment.rows and any(offer.is_small for offer in offers.values()):
-            return SummedScores({}, covered)
+            return SummedScores({}, covered, outliers=outliers)
         joint |= scores.metrics
 
     # After a dropout, an entry may be that of a single site.
     kept = [*list_poolable(covered, len(me.roster["client"])), "examples", TOTAL_WEIGHT]
-    return SummedScores({name: joint[name] for name in kept if name in joint}, covered, scores)
+    return SummedScores({name: joint[name] for name in kept if name in joint}, covered, scores, outliers)
+
+
+def _add_offered_means(outline: SiteEvaluation, offer: Offer) -> SiteEvaluation:
+    """Return a site's outline with the means that it adds to a sum of totals, even if it withholds them otherwise."""
+    names = [name for name in offer.means if name != "examples"]
+    means = make_evaluation(outline.round, hide_values(dict.fromkeys(names, 0.0)), examples=1)
+
+    metrics = hide_values({**outline.metrics, **means.metrics})
+    return replace(outline, metrics=metrics, sums=outline.sums | means.sums, examples=1)
 
 
 async def sum_totals(
@@ -332,7 +399,7 @@ async def _collect(
     seconds: float,
     source: Source,
 ) -> tuple[Array, Reports, PooledScores | None]:
-    """Run a sum, and return the metrics' terms, the contributors' reports and the pooled scores."""
+    """Run a sum, and return the terms before the totals, the contributors' reports and the pooled scores."""
     from hansa.aggregation.statistics.wide_sums import LIMBS, from_limbs
     from hansa.horizontal.engine.packed_totals import choose_packing
 
@@ -345,8 +412,8 @@ async def _collect(
     await broadcast(me, sites, task)
     vector, contributors, _ = await request.make_sum(aggregation, task, seconds, packing).collect(me, sites, NOTHING)
 
-    limbs, packed = np.split(vector, [3 * len(request.names) * LIMBS])
-    terms = from_limbs(limbs).reshape(3, -1)
+    limbs, packed = np.split(vector, [request.n_terms * LIMBS])
+    terms = from_limbs(limbs)
     covered = {site: reports[site] for site in contributors if site in reports}
     if packing is None:
         return terms, covered, None

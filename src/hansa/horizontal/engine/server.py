@@ -68,7 +68,7 @@ from hansa.horizontal.engine.client import (
 from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
 from hansa.horizontal.engine.emulation import guard_emulated_model
 from hansa.horizontal.engine.equal_steps import note_unequal_steps
-from hansa.horizontal.engine.evaluation import Evaluation, Scores, check_stop, make_best_model_getter, report
+from hansa.horizontal.engine.evaluation import Evaluation, check_stop, make_best_model_getter, report
 from hansa.horizontal.engine.extra_tensors import check_extras, list_contribution_kinds, size_extras
 from hansa.horizontal.engine.hook_guards import guard_hooks, guard_work
 from hansa.horizontal.engine.layer_names import declare_groups, list_stage_groups, require_group_support, select_head
@@ -79,6 +79,7 @@ from hansa.horizontal.engine.noised_evaluation import SKIPPED_LAST_ROUND, Noised
 from hansa.horizontal.engine.output_model import switch_to_iterate, switch_to_output
 from hansa.horizontal.engine.round import RoundState, apply_step, gather
 from hansa.horizontal.engine.sampling import Fixed, Sampling, Uniform, Weighted
+from hansa.horizontal.engine.scoring import EVALUATIONS
 from hansa.horizontal.engine.valuation import ValuesClients, add_trainings, add_valuation, choose_coalitions
 from hansa.privacy import spent
 from hansa.privacy.noise_to_signal import describe_excess_noise
@@ -403,7 +404,7 @@ class Synchronous(ValuesClients):
             algorithm = guard_work(guard_hooks(algorithm), learner)
         algorithm = guard_emulated_model(algorithm, self, learner)
 
-        scores = (Scores,) if self.allowance is None else ()  # under a privacy budget, clients send no metrics
+        scores = EVALUATIONS if self.allowance is None else ()  # under a privacy budget, clients send no metrics
         noise_warning = describe_excess_noise(stages(aggregation), self.cohort)
 
         async def server(me: Party) -> Params:
@@ -440,6 +441,7 @@ class Synchronous(ValuesClients):
                 self.broadcast,
                 comparison=self.evaluation.compare,
                 pools_scores=self.evaluation.pool_scores,
+                expects_sum=True,
                 origin=make_origin(
                     self.init_seed, self.rounds, algorithm, aggregation, free=self.broadcast is not None or self.retrain
                 ),

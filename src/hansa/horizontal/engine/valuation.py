@@ -10,13 +10,13 @@ from typing import Any, Final, TypeVar
 from msgspec import structs
 
 from hansa.aggregation.attribution import Attribution
-from hansa.config.services import Service
 from hansa.core.capabilities import get_stage_facts
 from hansa.core.learner import Learner
 from hansa.core.pipeline import Pipeline, stages
 from hansa.core.privacy.events import Correlated, Mechanism
 from hansa.core.protocol import Aggregation, Protocol, Role, get_protocol_facts
 from hansa.core.protocol.coalitions import Coalitions
+from hansa.core.services import Service
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError
 from hansa.horizontal.engine.evaluation import Evaluation

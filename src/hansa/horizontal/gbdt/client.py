@@ -37,7 +37,7 @@ from hansa.horizontal.gbdt import compact
 from hansa.horizontal.gbdt.bagging_cyclic import OwnTrees, TreeTask, grow_local_trees
 from hansa.horizontal.gbdt.dp_histograms import HistogramNoise, compute_shares, require_unanswered, require_unweighted
 from hansa.horizontal.gbdt.local_rows import SORTED_COLUMNS, BoostingState, ClientState, LocalRows, RowScores
-from hansa.horizontal.gbdt.pooled_checks import make_notice
+from hansa.horizontal.gbdt.pooled_checks import send_notice
 from hansa.horizontal.gbdt.random_trees import RandomTrees
 from hansa.horizontal.gbdt.setup import SortedColumn, count_for_binning
 from hansa.horizontal.gbdt.site_checks import SiteChecks
@@ -86,7 +86,7 @@ async def run_tree_client(
         checks = SiteChecks.of(me, aggregation)
         pruned = None if checks is None else await me.compute(_prune_trees, checks, learner, rows.data, codes, trees)
         if checks is not None and pruned is not None:
-            await me.send(server, make_notice(checks.min_rows, is_altered=True))
+            await send_notice(me, server, checks.min_rows, is_altered=True)
             trees = pruned
     except Exception as error:
         await me.send(server, Withdraw(task.round, type(error).__name__))
@@ -136,6 +136,7 @@ async def run_histogram_client(
             task=task,
             aggregation=aggregation,
             is_private=noise is not None,
+            expects_sum=True,
         )
         return
 
@@ -148,7 +149,7 @@ async def run_histogram_client(
     checks = SiteChecks.of(me, aggregation) if noise is None else None
     try:
         if checks is not None and isinstance(task, BinTask):
-            await me.send(server, make_notice(checks.min_rows, checks.alters_sums(LocalRows.of(me).data)))
+            await send_notice(me, server, checks.min_rows, checks.alters_sums(LocalRows.of(me).data))
 
         local_sums = await _compute_local_sums(learner.form, noise, checks, me, task)
         await make_exact_sum(aggregation, task, local_sums.size).contribute(me, server, local_sums.ravel())

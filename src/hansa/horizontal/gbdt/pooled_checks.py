@@ -1,12 +1,9 @@
 """The output checker's rules for boosting, as the server applies them to the pooled counts.
 
-The server knows no node's policy. A client whose node checks training therefore sends a *notice* before each answer in the
+The server knows no node's policy. A client whose node checks training therefore sends a :class:`TreeRules` before each answer in the
 setup, with its ``min_rows`` and whether it alters its sums (:mod:`hansa.horizontal.gbdt.site_checks`). The server applies the
 largest ``min_rows``: it merges smaller bins, whose edges the model would publish, and discards a tree whose sample of rows
 is smaller. It tells the run's owner whenever this, or a client, changes the model.
-
-A notice is a :class:`~hansa.horizontal.engine.evaluation.Scores` message for round 0, in which no client evaluates. A server of
-release 0.3.0 thus accepts it and ignores it, where a new kind of message would end the run.
 """
 
 from __future__ import annotations
@@ -17,18 +14,33 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from hansa._compat.wire.evaluations import read_tree_rules, write_tree_rules
 from hansa.core.disclosure.microaggregation import group_cells
-from hansa.core.party import Party
+from hansa.core.party import Party, get_peers
+from hansa.core.protocol import Numbered
 from hansa.core.tensor import Array, Tensor
+from hansa.core.wire_features import WireFeature
 from hansa.errors import DeadlineExpired
 from hansa.horizontal.engine.evaluation import Scores
 from hansa.learners.boosting.grower import Tree
-from hansa.learners.evaluation.metric_checks import NOTICE_PREFIX, release_notices
 
 CHECKS_KEY: Final = "setup/checks"
 """The entry of the server's checkpoint that stores its :class:`PooledChecks`."""
-_MIN_ROWS: Final = f"{NOTICE_PREFIX}min_rows"
-_IS_ALTERED: Final = f"{NOTICE_PREFIX}is_altered"
+
+
+class TreeRules(Numbered, frozen=True):
+    """A client's notice of its rules, always for round 0; from protocol 6 on.
+
+    Args:
+        min_rows: the minimum number of rows in a bin or a tree.
+        is_altered: whether the client's sums or trees differ from those of a simulation.
+    """
+
+    tag = "hansa.tree-rules/1"
+    discloses = "one party's min_rows, and whether its rules have changed its sums or trees"
+
+    min_rows: int
+    is_altered: bool
 
 
 class PooledChecks(NamedTuple):
@@ -68,9 +80,12 @@ class PooledChecks(NamedTuple):
         return changes
 
 
-def make_notice(min_rows: int, is_altered: bool) -> Scores:
-    """Return a client's notice to the server."""
-    return Scores(0, release_notices({_MIN_ROWS: float(min_rows), _IS_ALTERED: float(is_altered)}), 0)
+async def send_notice(me: Party, server: str, min_rows: int, is_altered: bool) -> None:
+    """Tell the server a client's rules."""
+    if get_peers(me).support(WireFeature.TYPED_EVALUATIONS):
+        await me.send(server, TreeRules(0, min_rows, is_altered))
+    else:
+        await me.send(server, write_tree_rules(min_rows, is_altered))
 
 
 async def receive_notices(me: Party) -> PooledChecks:
@@ -79,14 +94,16 @@ async def receive_notices(me: Party) -> PooledChecks:
     altering: set[str] = set()
     while True:
         try:
-            sender, notice = await me.recv(Scores, within=0.0, until=0)
+            sender, notice = await me.recv((TreeRules, Scores), within=0.0, until=0)
         except DeadlineExpired:
             return PooledChecks(min_rows, len(altering))
 
-        requested = notice.metrics.get(_MIN_ROWS, 0.0)
-        if 0 < requested < 2**53:  # this excludes NaN and infinity
-            min_rows = max(min_rows, int(requested))
-        if notice.metrics.get(_IS_ALTERED):
+        if isinstance(notice, Scores):
+            notice = TreeRules(0, *read_tree_rules(notice))
+
+        if notice.min_rows < 2**53:  # the checkpoint stores it as a float
+            min_rows = max(min_rows, notice.min_rows)
+        if notice.is_altered:
             altering.add(sender)
 
 

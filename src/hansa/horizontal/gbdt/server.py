@@ -50,13 +50,13 @@ from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
 from hansa.horizontal.engine.evaluation import (
     EvaluateTask,
     Evaluation,
-    Scores,
     check_stop,
     make_best_model_getter,
     report,
 )
 from hansa.horizontal.engine.local_baselines import restrict_to_trees
 from hansa.horizontal.engine.noised_evaluation import SKIPPED_LAST_ROUND, NoisedEvaluator
+from hansa.horizontal.engine.scoring import EVALUATIONS
 from hansa.horizontal.engine.valuation import ValuesClients, add_trainings, add_valuation, choose_coalitions
 from hansa.horizontal.gbdt import compact, single_answers
 from hansa.horizontal.gbdt.bagging_cyclic import OwnTrees, TreeTask, gather_trees
@@ -69,7 +69,7 @@ from hansa.horizontal.gbdt.dp_histograms import (
 )
 from hansa.horizontal.gbdt.histogram_round import HistogramRound
 from hansa.horizontal.gbdt.local_rows import BoostingState, RowScores
-from hansa.horizontal.gbdt.pooled_checks import receive_notices
+from hansa.horizontal.gbdt.pooled_checks import TreeRules, receive_notices
 from hansa.horizontal.gbdt.public_ranges import REMEDY, PublicRanges
 from hansa.horizontal.gbdt.random_trees import MAX_SPARE_ROUNDS, RandomTrees
 from hansa.horizontal.gbdt.setup import TIME_BINS, BinSearch
@@ -79,7 +79,6 @@ from hansa.learners.boosting.boosted_trees import BoostedTrees
 from hansa.learners.boosting.covers import estimate_cover
 from hansa.learners.boosting.encoding import append_trees, encode_trees, encode_without_covers
 from hansa.learners.boosting.external_trees import GrowsTrees
-from hansa.privacy import phrases
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties, plus the assumptions of the plan's aggregation."
@@ -364,7 +363,7 @@ class FederatedGBDT(ValuesClients):
 
     @property
     def dp_claims(self) -> tuple[DPClaim, ...]:
-        note = phrases.COVERS_PERSON
+        note = "it also holds for all rows of one person at a site, if the site names its column of persons"
         return () if self.record_level_dp is None else (replaced(self.record_level_dp.claim, note=note),)
 
     @property
@@ -457,7 +456,9 @@ class FederatedGBDT(ValuesClients):
                 )
 
         requests = self._list_requests(native_learner)
-        answers: tuple[type[Message], ...] = (*aggregation.messages, Withdraw, Scores)
+        answers: tuple[type[Message], ...] = (*aggregation.messages, Withdraw, *EVALUATIONS)
+        if noise is None:
+            answers += (TreeRules,)
         if self.apart:
             answers += (OwnTrees,)
 

@@ -43,6 +43,7 @@ class Probe(Message, frozen=True):
 
     tag = "hansa.probe/1"
     discloses = "nothing but its round-trip time"
+    content_kind = "control"
 
     filling: Tensor
 

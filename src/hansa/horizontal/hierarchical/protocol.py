@@ -41,8 +41,9 @@ from hansa.errors import ConfigError, PlanError, QuorumNotReached
 from hansa.horizontal.engine.algorithm import Algorithm, unwrap_mean
 from hansa.horizontal.engine.client import TrainTask, answers_once, make_client_role, make_round_context
 from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
-from hansa.horizontal.engine.evaluation import EvaluateTask, Evaluation, Scores, check_stop, make_best_model_getter
+from hansa.horizontal.engine.evaluation import EvaluateTask, Evaluation, check_stop, make_best_model_getter
 from hansa.horizontal.engine.round import RoundState, apply_step, gather
+from hansa.horizontal.engine.scoring import EVALUATIONS
 from hansa.horizontal.engine.secure_scores import can_sum_scores
 from hansa.horizontal.engine.server import serve
 from hansa.horizontal.hierarchical.edge_tree import SERVER, EdgeTree, build_balanced_tree, build_named_tree
@@ -383,7 +384,7 @@ class Hierarchical(Protocol):
 
         # The runtime withdraws an absent client from the server's evaluation.
         server_receives = dict(from_children(SERVER))
-        server_receives[Scores] = ("client",)
+        server_receives |= sent_by("client", kinds=EVALUATIONS)
         server_receives[Withdraw] = (*server_receives[Withdraw], "client")
         if can_sum_scores(aggregation):
             server_receives = {**sent_by("client", kinds=aggregation.messages), **server_receives}
@@ -423,6 +424,7 @@ class Hierarchical(Protocol):
                 comparison=self.evaluation.compare,
                 pools_scores=self.evaluation.pool_scores,
                 agreement=agreement,
+                expects_sum=True,
             )
 
         role = make_role(aggregation)

@@ -184,9 +184,13 @@ def _add_ranking_metrics(totals: ScoreTotals, result: Assessment, tasks: Array, 
         tied_score = "the same score" if ranks else "the same or nearly the same score"
         caveats.append(f"many rows have {tied_score}, and count as ties in the AUC")
 
+    metrics = {"roc_auc": auc, **result.metrics}
+    if not totals.has_merged_scores:  # the AUC's bias is known and corrected, but these can be too high by 0.2
+        metrics |= {"average_precision": average_precision, "ks": ks}
+
     return replace(
         result,
-        metrics={"roc_auc": auc, **result.metrics, "average_precision": average_precision, "ks": ks},
+        metrics=metrics,
         interval=compute_auc_interval(auc, histograms, rows, np.maximum(people, 1), totals.sums[-AUC_SUMS:]),
         caveats=caveats,
     )

@@ -29,18 +29,23 @@ from hansa.core.disclosure.microaggregation import merge_small_cells
 from hansa.core.disclosure.suppression import find_small_cells
 from hansa.core.disclosure.tallies import count_people
 from hansa.core.examples import Examples, LocalData
-from hansa.core.learner.script_reports import ENDING
 from hansa.core.protocol import Progress
 from hansa.core.tensor import Array
 from hansa.core.update import Update
 from hansa.learners.evaluation import calibration
-from hansa.learners.evaluation.metric_distribution import TOTAL_WEIGHT, list_sums
+from hansa.learners.evaluation.metric_distribution import list_sums
 from hansa.learners.evaluation.pooled_roc import split_counts
-from hansa.learners.metrics import MODEL_PREFIXES, WITHHELD, Declarations, get_traits, values
+from hansa.learners.metrics import (
+    MODEL_PREFIXES,
+    TOTAL_WEIGHT,
+    WITHHELD,
+    Declarations,
+    find_metric_name,
+    get_traits,
+    values,
+)
 
 NO_METRICS: Final = Released({})
-NOTICE_PREFIX: Final = "notice:"
-"""Starts the name of a setting or flag that is sent in a message for metrics."""
 
 _POOLED_ROC: Final = "pooled_roc_auc"
 _NOTE: Final = (
@@ -98,7 +103,7 @@ def check_metrics(
 def select_means(metrics: Mapping[str, float], declared: Declarations | None) -> dict[str, float]:
     """Return the metrics that are means over all rows, with their sufficient statistics."""
     names = {name for name in values(metrics) if _is_mean(name, declared)}
-    return {key: value for key, value in metrics.items() if key.partition(":")[0] in names}
+    return {key: value for key, value in metrics.items() if find_metric_name(key, metrics) in names}
 
 
 def _is_mean(name: str, declared: Declarations | None) -> bool:
@@ -128,39 +133,42 @@ def release_training_metrics(checker: OutputChecker | None, update: Update, exam
     return Released(check_training_metrics(checker, update, examples, update.weight).scalars)
 
 
-def release_notices(notices: Mapping[str, float]) -> Released:
-    """Return the entries that are no metrics, and so need no check: settings, flags, and how a script has ended."""
-    return Released(
-        {name: value for name, value in notices.items() if name == ENDING or name.startswith(NOTICE_PREFIX)}
-    )
+def add_count(metrics: Released, count: float) -> Released:
+    """Return the metrics with their number of ``examples``, as a driver gets them."""
+    return add_statistics(metrics, {"examples": float(count)})
 
 
-def add_flags(metrics: Released, notices: Collection[str]) -> Released:
-    """Return the metrics with these notices."""
-    return add_notice_values(metrics, dict.fromkeys(notices, 1.0))
+def add_statistics(metrics: Released, statistics: Mapping[str, float]) -> Released:
+    """Return the metrics in one mapping with the sums, counts and flags that their party sends beside them."""
+    return Released({**metrics, **statistics})
 
 
-def add_notice_values(metrics: Released, notices: Mapping[str, float]) -> Released:
-    """Return the metrics with notices that carry numbers. Any that come from rows must have passed ``SiteTotals.release``."""
-    return Released({**metrics, **release_notices(notices)})
+def select_values(metrics: Released) -> Released:
+    """Return only the value of each metric, without its sufficient statistics and without any flag."""
+    return Released({name: float(value) for name, value in values(metrics).items() if name != WITHHELD})
 
 
-def release_names(metrics: Released) -> Released:
-    """Return entries that say only which metrics a party has, and which of them are undefined there."""
-    return Released({name: math.nan if math.isnan(value) else 0.0 for name, value in metrics.items()})
+def hide_values(metrics: Mapping[str, float]) -> Released:
+    """Return the metrics' names with nothing of a party's rows; see :func:`hide_value`."""
+    return Released({name: hide_value(value) for name, value in metrics.items()})
 
 
-def add_count(metrics: Released, count: float, name: str = "examples") -> Released:
-    """Return the metrics with their number of examples, for a message that has no field for it."""
-    return Released({**metrics, name: float(count)})
+def hide_value(value: float) -> float:
+    """Return 0, or NaN for a metric that is undefined at the party."""
+    return math.nan if math.isnan(value) else 0.0
 
 
-def note_withheld(progress: Progress, made_up: Collection[str] = ()) -> Progress:
+def accept_received(metrics: Mapping[str, float]) -> Released:
+    """Return metrics that have arrived in a message, and so have passed their sender's checker."""
+    return Released(metrics)
+
+
+def note_withheld(progress: Progress, covered_by_scores: Collection[str] = ()) -> Progress:
     """Return a report with a note for the run's owner if some of its metrics were withheld.
 
-    ``made_up`` names the counts of sites that withheld only their own values of metrics which the pooled scores give.
+    ``covered_by_scores`` names the counts of sites that withheld only their own values of metrics which the pooled scores give.
     """
-    if not any(name.endswith(WITHHELD) and name not in made_up for name in progress.metrics):
+    if not any(name.endswith(WITHHELD) and name not in covered_by_scores for name in progress.metrics):
         return progress
     return replace(progress, note=f"{progress.note}; {_NOTE}" if progress.note else _NOTE)
 

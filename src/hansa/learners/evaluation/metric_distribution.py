@@ -4,17 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import Final
 
 import numpy as np
 
 from hansa.config import registry
 from hansa.core.examples import Examples
 from hansa.core.tensor import Array
-from hansa.learners.metrics import WITHHELD, Better, Declarations, Metric, direction, values
-
-TOTAL_WEIGHT: Final = "examples:weight"
-"""The key of a party's total sample weight. Like every sufficient statistic, it is not reported as a metric."""
+from hansa.learners.metrics import TOTAL_WEIGHT, WITHHELD, Better, Declarations, Metric, direction, values
 
 
 def add_total_weight(metrics: Mapping[str, float], test: Examples) -> dict[str, float]:
@@ -64,8 +60,8 @@ def distribution(
     """
     result = count_parties(parties)
     parties = select_measured(parties)
-    names = dict.fromkeys(name for scores in parties.values() for name in values(scores))
-    for name in names:
+    all_entries = {key: value for scores in parties.values() for key, value in scores.items()}
+    for name in values(all_entries):
         if name in ("examples", WITHHELD):
             continue
 

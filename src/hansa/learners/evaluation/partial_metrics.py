@@ -13,38 +13,29 @@ from typing import Final
 import numpy as np
 
 from hansa.learners import metrics
-from hansa.learners.evaluation.metric_distribution import select_measured
-from hansa.learners.evaluation.pooled_totals import PooledScores, Reports
-from hansa.learners.evaluation.site_totals import read_offer
+from hansa.learners.evaluation.pooled_totals import PooledScores
+from hansa.learners.evaluation.site_evaluation import Reports, SiteEvaluation
 
 _FROM_CONFUSION: Final = (metrics.balanced_accuracy, metrics.precision, metrics.recall, metrics.f1)
 
 
 def find_partial_metrics(reports: Reports) -> set[str]:
     """Return the metrics that some site reports, and that another has withheld although it has enough people."""
-    withholding = [
-        report for report in select_measured(reports).values() if metrics.WITHHELD in report and not _is_small(report)
-    ]
+    withholding = [report for report in reports.values() if report.has_withheld and not _is_small(report)]
     if not withholding:
         return set()
 
-    names = {name for report in reports.values() for name in metrics.values(report)}
-    return {name for name in names if any(name not in report for report in withholding)}
+    names = {name for report in reports.values() for name in report.metrics}
+    return {name for name in names if any(name not in report.metrics for report in withholding)}
 
 
-def _is_small(report: Mapping[str, float]) -> bool:
-    offer = read_offer(report)
-    return offer is not None and offer.is_small
+def _is_small(report: SiteEvaluation) -> bool:
+    return report.withholds_everything or (report.offer is not None and report.offer.is_small)
 
 
-def drop_metrics(reports: Reports, names: Collection[str]) -> Reports:
-    """Return the reports without these metrics and their sufficient statistics."""
-    if not names:
-        return reports
-    return {
-        site: {key: value for key, value in report.items() if key.partition(":")[0] not in names}
-        for site, report in reports.items()
-    }
+def drop_metrics(results: Mapping[str, float], names: Collection[str]) -> dict[str, float]:
+    """Return a learner's results without these metrics and their sufficient statistics."""
+    return {key: value for key, value in results.items() if metrics.find_metric_name(key, results) not in names}
 
 
 def recover_metrics(

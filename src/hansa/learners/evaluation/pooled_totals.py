@@ -17,21 +17,17 @@ from hansa.learners.evaluation.calibration import sum_table
 from hansa.learners.evaluation.coarse_totals import coarsen, merge_scores
 from hansa.learners.evaluation.metric_distribution import distribution
 from hansa.learners.evaluation.score_totals import ScoreLayout, ScoreTotals
+from hansa.learners.evaluation.site_evaluation import Offer, Reports, flatten_reports
 from hansa.learners.evaluation.site_totals import (
-    Offer,
     list_cells,
     match_weights,
-    read_offer,
-    read_open_totals,
     restore_cells,
 )
-from hansa.learners.metrics import WITHHELD
-
-Reports = Mapping[str, Mapping[str, float]]
 
 FOLD_TOTALS: Final = "score_totals"
 """The name, among a report's sums, of the totals from which a cross-validation pools its runs."""
 _MAX_FOLD_BINS: Final = 1500
+_NEED_EXACT_ORDER: Final = ("average_precision", "ks")
 
 
 @final
@@ -49,13 +45,21 @@ class PooledScores:
         known = self.assessment.metrics
         return {name: known[FROM_SCORES[name]] for name in list_replaced(self.offers) if FROM_SCORES[name] in known}
 
+    def list_spoiled(self) -> list[str]:
+        """Return the sites' metrics that have no pooled value, because merged scores would spoil it."""
+        if not self.totals.has_merged_scores:
+            return []
+
+        missing = [name for name in list_replaced(self.offers) if name not in self.metrics]
+        return [name for name in missing if FROM_SCORES[name] in _NEED_EXACT_ORDER]
+
     def makes_up_for(self, reports: Reports) -> bool:
         """Return whether the totals give the pooled value of every metric that one of these sites withheld."""
         if len(self.metrics) < len(list_replaced(self.offers)):
             return False
 
         covered = {site for site, offer in self.offers.items() if not offer.withholds_others}
-        return all(site in covered and report["examples"] for site, report in reports.items() if WITHHELD in report)
+        return all(site in covered and report.examples for site, report in reports.items() if report.has_withheld)
 
     def replace_sums(self, sums: Mapping[str, list[float]], *, is_fold: bool) -> dict[str, list[float]]:
         """Return the metrics' pooled sufficient statistics, with those that follow from the totals."""
@@ -79,18 +83,17 @@ def select_offers(reports: Reports) -> dict[str, Offer]:
     """Return the offers of the sites that contribute totals; none unless all sites have offers that fit together."""
     offers = {}
     for site, report in reports.items():
-        offer = read_offer(report)
-        if offer is None:
+        if report.offer is None or not report.offer.is_valid:
             return {}
-        offers[site] = offer
+        offers[site] = report.offer
 
     if len({replace(offer.layout, is_weighted=False) for offer in offers.values()}) > 1:
         return {}
 
     # A node without check_training withholds no metric, so a mean then covers more sites than the totals would.
     for site, offer in offers.items():
-        has_own_value = any(name in reports[site] for name in offer.replaced)
-        if offer.form == "withheld" and WITHHELD not in reports[site] and has_own_value:
+        has_own_value = any(name in reports[site].metrics for name in offer.replaced)
+        if offer.form == "withheld" and not reports[site].has_withheld and has_own_value:
             return {}
     return {site: offer for site, offer in offers.items() if offer.form != "withheld"}
 
@@ -139,7 +142,7 @@ def pool_open_totals(reports: Reports, source: Source, min_sites: int) -> Pooled
 
     total = ScoreTotals.zeros(get_common_layout(offers))
     for site, offer in offers.items():
-        totals = read_open_totals(reports[site], offer.layout)
+        totals = restore_cells(dict(reports[site].cells), offer.layout)
         if totals is None:
             return None
         total += match_weights(totals, total.layout)
@@ -150,7 +153,10 @@ def pool_open_totals(reports: Reports, source: Source, min_sites: int) -> Pooled
 
     # The only site has measured its metrics on the exact scores.
     (site,) = offers
-    exact = {FROM_SCORES[name]: reports[site][name] for name in pooled.metrics if name in reports[site]}
+    measured = reports[site].metrics
+    exact = {
+        FROM_SCORES[name]: measured[name] for name in (*pooled.metrics, *pooled.list_spoiled()) if name in measured
+    }
     finite = {name: value for name, value in exact.items() if np.isfinite(value)}
     return PooledScores(total, offers, replace(pooled.assessment, metrics=pooled.assessment.metrics | finite))
 
@@ -159,12 +165,10 @@ def _restore_accuracy(pooled: PooledScores, reports: Reports) -> PooledScores:
     """Take the accuracy from the sites' own metrics, if a withheld confusion matrix has left the assessment without."""
     metrics = pooled.assessment.metrics
     contributed = {site: reports[site] for site in pooled.offers}
-    if "roc_auc" not in metrics or not all(
-        report.keys() >= {"accuracy", "examples"} for report in contributed.values()
-    ):
+    if "roc_auc" not in metrics or not all("accuracy" in report.metrics for report in contributed.values()):
         return pooled
 
-    accuracy = distribution(contributed).get("party_accuracy", np.nan)
+    accuracy = distribution(flatten_reports(contributed)).get("party_accuracy", np.nan)
     if "accuracy" in metrics or not np.isfinite(accuracy):
         return pooled
 

@@ -163,6 +163,12 @@ class ScoreTotals:
         """What merging scores has taken from each site's AUC, times its rows outside its largest class; and those rows."""
         return self.sums[:_CORRECTION_SUMS]
 
+    @property
+    def has_merged_scores(self) -> bool:
+        """Whether merging neighbouring scores has changed their order."""
+        lost, _ = self.correction
+        return bool(lost != 0)
+
     def find_min_count(self, min_people: int) -> int:
         """Return a number of rows that belong to at least ``min_people`` people, whichever rows they are."""
         remaining = max(min_people - 1, 0)

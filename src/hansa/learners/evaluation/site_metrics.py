@@ -6,42 +6,42 @@ One site's refusal applies to all, because its metric would follow from the pool
 from __future__ import annotations
 
 import math
-import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
-from typing import Final, final
+from dataclasses import dataclass, field
+from typing import Final, TypeAlias, final
 
 import numpy as np
 from msgspec.structs import replace
 
-from hansa.core.disclosure import Released
 from hansa.core.examples import Shard
+from hansa.core.message import check_scalar_count
 from hansa.core.patterns.progress import SPREAD_SUFFIXES, attach_assessments, pack_sums
-from hansa.core.plurals import format_count
 from hansa.core.protocol import Progress
 from hansa.core.tensor import Array
-from hansa.errors import join_names
-from hansa.learners.evaluation.metric_checks import NOTICE_PREFIX, add_flags
+from hansa.errors import MessageError, join_names
 from hansa.learners.evaluation.metric_distribution import (
-    TOTAL_WEIGHT,
     count_parties,
     distribution,
     pool_sums,
     select_measured,
 )
+from hansa.learners.evaluation.outlier_counts import (
+    OutlierCounts,
+    count_reported_outliers,
+    describe_outliers,
+    get_handling,
+)
 from hansa.learners.evaluation.partial_metrics import drop_metrics, find_partial_metrics, recover_metrics
 from hansa.learners.evaluation.pooled_roc import attach_counts, pool_counts
 from hansa.learners.evaluation.pooled_totals import PooledScores, pool_open_totals
-from hansa.learners.evaluation.site_totals import drop_totals
-from hansa.learners.metrics import WITHHELD, Metric, values
+from hansa.learners.evaluation.site_evaluation import Reports, SiteEvaluation, flatten_reports
+from hansa.learners.metrics import TOTAL_WEIGHT, WITHHELD, Metric, values
 
-Reports = Mapping[str, Mapping[str, float]]
+Summands: TypeAlias = Mapping[str, Mapping[str, float]]
+"""Results in a learner's form, each with its number of ``examples``, whose sufficient statistics may be added up."""
 
-POOLED_ONLY: Final = f"{NOTICE_PREFIX}pooled_only"
-_NEUTRALIZED: Final = f"{NOTICE_PREFIX}neutralized:"
-_LEFT_OUT: Final = f"{NOTICE_PREFIX}left_out:"
-_MAX_NAMED_COLUMNS: Final = 50
+SPOILED_TOPIC: Final = "merged scores"
 POOLED_NOTE: Final = "the metrics of single sites are omitted unless every node's policy has per_site_output = true"
 
 
@@ -50,59 +50,68 @@ def hides_own_metrics(shard: Shard) -> bool:
     return shard.output_checker is not None and not shard.output_checker.allows_per_site_output
 
 
-def add_notices(metrics: Released, shard: Shard) -> Released:
-    """Return a site's metrics with the entries that tell the server to pool them, and which columns were neutralized."""
-    notices = [f"{_NEUTRALIZED}{column}" for column in shard.neutralized[:_MAX_NAMED_COLUMNS]]
-    if shard.people_left_out:  # the count is in the name, because a site may send only names before a secure sum
-        notices.append(f"{_LEFT_OUT}{shard.people_left_out}")
-    if metrics and hides_own_metrics(shard):
-        notices.append(POOLED_ONLY)
-    return add_flags(metrics, notices)
+def add_site_facts(evaluation: SiteEvaluation, shard: Shard) -> SiteEvaluation:
+    """Return a site's evaluation with its rules for the metrics, and with what it did about people who stand out."""
+    has_results = bool(evaluation.metrics) or evaluation.has_withheld
+    return replace(
+        evaluation,
+        is_pooled_only=has_results and hides_own_metrics(shard),
+        min_rows=1 if shard.output_checker is None else shard.output_checker.min_rows,
+        outliers=get_handling(shard),
+    )
 
 
-def must_pool(reports: Iterable[Mapping[str, float]]) -> bool:
+def select_reports(answers: Reports) -> dict[str, SiteEvaluation]:
+    """Return the evaluations of the sites that have measured anything, and whose metrics fit into the run's tables."""
+    reports = {site: answer for site, answer in answers.items() if answer.is_measured and _has_few_metrics(answer)}
+    if is_unweighted(reports):  # a site without a count would otherwise weigh as much as one example of the others
+        return {site: replace(report, total_weight=1.0) for site, report in reports.items()}
+    return reports
+
+
+def _has_few_metrics(evaluation: SiteEvaluation) -> bool:
+    try:
+        check_scalar_count(evaluation.metrics)
+    except MessageError:
+        return False
+    return True
+
+
+def is_unweighted(reports: Reports) -> bool:
+    """Return whether the sites count equally in a mean, because one of them did not count its examples."""
+    return any(report.is_uncounted for report in reports.values())
+
+
+def must_pool(reports: Iterable[SiteEvaluation]) -> bool:
     """Return whether some site does not consent to output per site."""
-    return any(POOLED_ONLY in report for report in reports)
+    return any(report.is_pooled_only for report in reports)
 
 
-def describe_notices(reports: Collection[Mapping[str, float]]) -> dict[str, str]:
-    """Return the notes for the submitter that the sites' notices call for, by topic, given one report of each."""
+def describe_site_facts(reports: Collection[SiteEvaluation], summed: OutlierCounts | None = None) -> dict[str, str]:
+    """Return the notes for the submitter, by topic, given one report of each site and any ``summed`` counts."""
     notes = {"per_site_output": POOLED_NOTE} if must_pool(reports) else {}
 
-    keys = set[str]().union(*reports)
-    columns = sorted(repr(key.removeprefix(_NEUTRALIZED)) for key in keys if key.startswith(_NEUTRALIZED))
-    if columns:
-        notes["leverage"] = (
-            f"single people stand out in {join_names(columns)}, so training {_describe_changes(reports)}"
-        )
+    counts = count_reported_outliers(reports) if summed is None else summed
+    min_rows = max((report.min_rows for report in reports), default=1)
+    outlier_note = describe_outliers(counts, min_rows)
+    if outlier_note:
+        notes["leverage"] = outlier_note
     return notes
 
 
-def _describe_changes(reports: Collection[Mapping[str, float]]) -> str:
-    """Return what the sites did about the people who stand out in their training tables."""
-    affected = [report for report in reports if any(key.startswith(_NEUTRALIZED) for key in report)]
-    counts = [
-        int(match[1])
-        for report in affected
-        for key in report
-        if (match := re.fullmatch(rf"{_LEFT_OUT}(\d{{1,9}})", key))
-    ]
-
-    changes = []
-    if counts:
-        people = "1 person" if sum(counts) == 1 else f"{sum(counts)} people"
-        changes.append(f"left out {people} at {format_count(len(counts), 'site')}")
-    if len(affected) > len(counts):
-        sites = format_count(len(affected) - len(counts), "site")
-        changes.append(f"used typical values in place of theirs at {sites}, which can bias the model in those columns")
-    return ", and ".join(changes)
+def describe_spoiled(names: Collection[str]) -> str:
+    """Return the note on the metrics that are withheld because the sites have merged neighbouring scores."""
+    return (
+        f"they would overstate {join_names(list(names))}, so no pooled value is reported. For one, add secure_sum to the"
+        " aggregation"
+    )
 
 
 def list_poolable(reports: Reports, n_sites: int) -> list[str]:
     """Return the entries that at least two sites report. In a run of one site, every result is that site's anyway."""
-    counts = Counter(name for report in select_measured(reports).values() for name in _list_defined(report))
-    poolable = [name for name, count in counts.items() if count >= min(2, n_sites)]
-    return [name for name in poolable if name not in (WITHHELD, TOTAL_WEIGHT) and not name.startswith(NOTICE_PREFIX)]
+    measured = [report.flatten() for report in reports.values() if not report.withholds_everything]
+    counts = Counter(name for results in measured for name in _list_defined(results))
+    return [name for name, count in counts.items() if count >= min(2, n_sites) and name not in (WITHHELD, TOTAL_WEIGHT)]
 
 
 def _list_defined(report: Mapping[str, float]) -> list[str]:
@@ -110,20 +119,23 @@ def _list_defined(report: Mapping[str, float]) -> list[str]:
     return [name for name, value in report.items() if name == "loss" or f"{name}:0" in report or not math.isnan(value)]
 
 
-def tabulate(report: Mapping[str, float], names: Collection[str], largest: float) -> Array:
+def tabulate(
+    report: Mapping[str, float], names: Collection[str], largest: float, *, totals: Collection[str] = ()
+) -> Array:
     """Return a site's terms of the pooled metrics, shape (3, names).
 
     The rows hold each value times the site's weight, that weight, and a count of the values whose term is not below
-    ``largest``. Sufficient statistics and the number of examples are not weighted.
+    ``largest``. Sufficient statistics, the number of examples and the entries named in ``totals`` are not weighted.
     """
     weight = report.get(TOTAL_WEIGHT, report["examples"])
+    means = _select_means(names).difference(totals)
     table = np.zeros((3, len(names)))
     for column, name in enumerate(names):
         value = report.get(name)
         if value is None or (math.isnan(value) and name != "loss"):  # the metric is undefined at this site
             continue
 
-        summand = value if _is_count(name) else value * weight
+        summand = value * weight if name in means else value
         if abs(summand) < largest:
             table[:, column] = (summand, weight, 0)
         else:
@@ -131,28 +143,34 @@ def tabulate(report: Mapping[str, float], names: Collection[str], largest: float
     return table
 
 
-def compute_means(total: Array, names: Collection[str], digits: int | None) -> dict[str, float]:
+def compute_means(
+    total: Array, names: Collection[str], digits: int | None, *, totals: Collection[str] = ()
+) -> dict[str, float]:
     """Return the report of all sites together, from the sum of their :func:`tabulate`, which has ``digits`` exact decimals."""
+    means = _select_means(names).difference(totals)
     metrics = {"examples": 0.0}
     for name, (summed, weight, overflows) in zip(names, total.reshape(3, -1).T.tolist(), strict=True):
         if round(overflows):  # as when training has diverged, which must show
             metrics[name] = math.nan
-        elif _is_count(name):
+        elif name not in means:
             metrics[name] = summed if digits is None else round(summed, digits)
         elif round(weight, 9) > 0:
             metrics[name] = summed / weight
     return metrics
 
 
-def _is_count(name: str) -> bool:
-    """Return whether a value is the number of examples or a sufficient statistic, whose name has a colon."""
-    return name == "examples" or ":" in name
+def _select_means(names: Collection[str]) -> set[str]:
+    """Return the entries that are averaged. The number of examples and sufficient statistics are added up instead."""
+    return values(dict.fromkeys(names, 0.0)).keys() - {"examples"}
 
 
-def keep_poolable(reports: Reports, n_sites: int) -> Reports:
-    """Return the reports without the entries whose pooled value would be a single site's."""
+def keep_poolable(reports: Reports, n_sites: int) -> Summands:
+    """Return the sites' results without the entries whose pooled value would be a single site's."""
     kept = {"examples", WITHHELD, TOTAL_WEIGHT, *list_poolable(reports, n_sites)}
-    return {site: {name: report[name] for name in report if name in kept} for site, report in reports.items()}
+    return {
+        site: {name: value for name, value in results.items() if name in kept}
+        for site, results in flatten_reports(reports).items()
+    }
 
 
 def hide_spread(summary: Mapping[str, float]) -> dict[str, float]:
@@ -172,17 +190,23 @@ class SiteSummary:
         by_site: each site's own metrics, if it may be named.
         summands: the reports whose sufficient statistics may be added up.
         scores: the pooled scores, if the sites sent totals.
-        made_up: the argument of :func:`~hansa.learners.evaluation.metric_checks.note_withheld`.
+        covered_by_scores: the argument of :func:`~hansa.learners.evaluation.metric_checks.note_withheld`.
+        spoiled: the ``party_*`` metrics that merged scores would spoil, each with its mean over the sites, or NaN.
     """
 
     metrics: dict[str, float]
     by_site: dict[str, dict[str, float]]
-    summands: Reports
+    summands: Summands
     scores: PooledScores | None
-    made_up: tuple[str, ...] = ()
+    covered_by_scores: tuple[str, ...] = ()
+    spoiled: Mapping[str, float] = field(default_factory=dict)
 
     def attach(self, progress: Progress, *, is_last: bool = True) -> Progress:
         """Return a report with the assessment if it is the run's last, or with the counts that stand in for one."""
+        if self.spoiled and is_last:
+            notes = [progress.note, f"{SPOILED_TOPIC}: {describe_spoiled(self.spoiled)}"]
+            progress = replace(progress, note="; ".join(filter(None, notes)))
+
         if self.scores is None:
             return attach_counts(progress, pool_counts(self.summands.values()))
         if not is_last:
@@ -207,32 +231,35 @@ def summarize_group(
         custom_metrics: the learner's own.
         scores: their pooled scores, whose metrics replace the means over the sites.
         is_pooled: whether some site of the run does not consent to output per site.
-        joint: the secure sum of the reports, which then hold only names.
+        joint: the secure sum of the reports, which then are only outlines.
     """
     partial = find_partial_metrics(reports) - set(() if scores is None else scores.metrics)
-    reports = {site: drop_totals(report) for site, report in reports.items()}
-    by_site = {} if is_pooled else {site: values(report) for site, report in select_measured(reports).items()}
+    results = flatten_reports(reports)
+    by_site = {} if is_pooled else {site: values(own) for site, own in select_measured(results).items()}
     is_made_up = scores is not None and scores.makes_up_for(reports)
 
-    summands: Reports = reports
+    summands: Summands = results
     if joint is not None:
         summands = {"": joint} if joint else {}
     elif is_pooled:
         summands = keep_poolable(reports, n_sites)
 
-    summands = drop_metrics(summands, partial)
+    summands = {site: drop_metrics(own, partial) for site, own in summands.items()}
     metrics = distribution(summands, custom_metrics)
     if is_pooled:
-        metrics = hide_spread(metrics) | count_parties(reports)
+        metrics = hide_spread(metrics) | count_parties(results)
 
+    spoiled = {}
     if scores is not None:
+        spoiled = {f"party_{name}": metrics.pop(f"party_{name}", math.nan) for name in scores.list_spoiled()}
         recovered = recover_metrics(partial, scores, custom_metrics, n_sites=len(reports))
         for name, value in (scores.metrics | recovered).items():
             metrics[f"party_{name}"] = value
             for suffix in SPREAD_SUFFIXES:
                 metrics.setdefault(f"party_{name}{suffix}", math.nan)
 
-    return SiteSummary(metrics, by_site, summands, scores, (f"party_{WITHHELD}",) if is_made_up else ())
+    covered_by_scores = (f"party_{WITHHELD}",) if is_made_up else ()
+    return SiteSummary(metrics, by_site, summands, scores, covered_by_scores, spoiled)
 
 
 def summarize_sites(reports: Reports, n_sites: int, custom_metrics: Mapping[str, Metric]) -> SiteSummary:

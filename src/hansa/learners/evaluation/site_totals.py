@@ -1,6 +1,6 @@
 """A site's side of a pooled evaluation: its score totals, and the form in which its rules let them leave.
 
-A site that pools its scores describes its totals in an :class:`Offer`, which is a notice among its metrics. The totals
+A site that pools its scores describes its totals in an :class:`Offer`, which is part of its evaluation. The totals
 go into a secure sum as they are, unless the node has ``scope = "site"``. There, and wherever the server reads them, they
 are first coarsened or withheld. A server of 0.5.0 ignores both, and averages the sites' own AUCs.
 """
@@ -11,60 +11,29 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, Literal, final
 
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from hansa.config import registry
 from hansa.core.assessment import FROM_SCORES, asks_for_totals
 from hansa.core.capabilities import get_learner_facts
-from hansa.core.disclosure import OutputChecker, Released
+from hansa.core.disclosure import OutputChecker
 from hansa.core.learner import Learner, uses_dp_sgd
 from hansa.core.params import Params
 from hansa.core.party import Party, get_peers
 from hansa.core.wire_features import WireFeature
 from hansa.learners.evaluation.coarse_totals import coarsen
 from hansa.learners.evaluation.metric_checks import (
-    NOTICE_PREFIX,
-    add_flags,
-    add_notice_values,
     check_metrics,
     select_means,
 )
 from hansa.learners.evaluation.metric_distribution import add_total_weight
 from hansa.learners.evaluation.score_totals import ScoreLayout, ScoreTotals
-from hansa.learners.metrics import AUTO_METRICS, WITHHELD, own_metrics, values
+from hansa.learners.evaluation.site_evaluation import ROW_BOUNDS, Offer, SiteEvaluation
+from hansa.learners.metrics import AUTO_METRICS, WITHHELD, find_metric_name, own_metrics, values
 
-_OFFER: Final = f"{NOTICE_PREFIX}totals:"
-_CELL: Final = f"{NOTICE_PREFIX}cell:"
-_ROW_BOUNDS: Final = (2**14, 2**22, 2**40)
-"""The bounds that a site may state for its rows. They are far apart, so that they tell little about its size."""
 _MAX_SUM: Final = 1e70
 _MAX_WEIGHT: Final = 2.0**59
-
-
-class Offer(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
-    """What the server must know of a site's totals.
-
-    Args:
-        layout: their shape.
-        form: what the site's rules leave of them.
-        max_rows: a strict bound on each count.
-        min_rows, min_parties: the rules that the server is to apply to the sum.
-        is_small: whether the site has fewer than ``min_rows`` people.
-        replaced: the site's metrics whose pooled values follow from the totals.
-        means: the entries that are means over all rows, which even a small site adds to a secure sum with its totals.
-        withholds_others: whether the site withheld a metric that is in neither list.
-    """
-
-    layout: ScoreLayout
-    form: Literal["exact", "coarse", "withheld"]
-    max_rows: int
-    min_rows: int
-    min_parties: int
-    is_small: bool
-    replaced: list[str]
-    means: list[str]
-    withholds_others: bool
 
 
 @final
@@ -98,7 +67,7 @@ class SiteTotals:
         offer = Offer(
             layout=self.exact.layout,
             form=form,
-            max_rows=next(bound for bound in _ROW_BOUNDS if self.exact.rows < bound),
+            max_rows=next(bound for bound in ROW_BOUNDS if self.exact.rows < bound),
             min_rows=min_rows,
             min_parties=checker.min_parties,
             is_small=self.exact.people < min_rows,
@@ -147,54 +116,25 @@ async def measure_totals(
 
     checker = me.data.output_checker
     means = add_total_weight(select_means(metrics, declared), test)
-    others = {key: value for key, value in metrics.items() if key not in means and key.split(":")[0] not in replaced}
+    others = {
+        key: value
+        for key, value in metrics.items()
+        if key not in means and find_metric_name(key, metrics) not in replaced
+    }
     withholds_others = bool(values(others)) and (
         WITHHELD in check_metrics(checker, others, test, len(test), declared=declared)[0]
     )
     return SiteTotals(totals, {**means, "examples": float(len(test))}, checker, replaced, withholds_others)
 
 
-def add_offer(metrics: Released, offer: Offer) -> Released:
-    """Return a site's metrics with the notice of its offer."""
-    return add_flags(metrics, [_OFFER + msgspec.json.encode(offer).decode()])
-
-
-def read_offer(report: Mapping[str, float]) -> Offer | None:
-    """Return the offer in a site's report; None if it has no valid one."""
-    notice = next((name for name in report if name.startswith(_OFFER)), None)
-    if notice is None:
-        return None
-
-    try:
-        offer = msgspec.json.decode(notice.removeprefix(_OFFER), type=Offer)
-    except msgspec.DecodeError:
-        return None
-    is_valid = offer.max_rows in _ROW_BOUNDS and set(offer.replaced) <= FROM_SCORES.keys()
-    return offer if is_valid and 0 <= offer.min_rows < 2**31 else None
-
-
-def add_open_totals(metrics: Released, site: SiteTotals | None) -> Released:
-    """Return a site's metrics with what the server may read of its totals."""
+def add_open_totals(evaluation: SiteEvaluation, site: SiteTotals | None) -> SiteEvaluation:
+    """Return a site's evaluation with what the server may read of its totals."""
     if site is None:
-        return metrics
+        return evaluation
 
     offer, totals = site.release(is_summed=False)
     cells = {} if totals is None else list_cells(totals)
-    return add_notice_values(add_offer(metrics, offer), {f"{_CELL}{index}": value for index, value in cells.items()})
-
-
-def read_open_totals(report: Mapping[str, float], layout: ScoreLayout) -> ScoreTotals | None:
-    """Return the totals that :func:`add_open_totals` has added; None if there are no valid ones."""
-    try:
-        cells = {int(name[len(_CELL) :]): value for name, value in report.items() if name.startswith(_CELL)}
-    except ValueError:
-        return None
-    return restore_cells(cells, layout)
-
-
-def drop_totals(report: Mapping[str, float]) -> dict[str, float]:
-    """Return a site's report without its offer and its totals."""
-    return {name: value for name, value in report.items() if not name.startswith((_CELL, _OFFER))}
+    return replace(evaluation, offer=offer, cells=list(cells.items()))
 
 
 def list_cells(totals: ScoreTotals) -> dict[int, float]:
@@ -214,7 +154,7 @@ def restore_cells(cells: Mapping[int, float], layout: ScoreLayout) -> ScoreTotal
     vector = np.zeros(ends[-1])
     vector[list(cells)] = list(cells.values())
     counts, weighted, sums = np.split(vector, ends[:-1])
-    if not ((counts >= 0) & (counts < _ROW_BOUNDS[-1])).all():
+    if not ((counts >= 0) & (counts < ROW_BOUNDS[-1])).all():
         return None
     return ScoreTotals(layout, counts.astype(np.int64), weighted, sums)
 

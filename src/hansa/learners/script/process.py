@@ -424,6 +424,7 @@ class ScriptProcess:
         if self._model_cache is not None:
             # Online, a library would replace a pinned model by its latest revision. Some prefer a variable of their own.
             variables["HF_HUB_OFFLINE"] = "1"
+            variables["USE_HUB_KERNELS"] = os.environ.get("USE_HUB_KERNELS", "NO")
             overriding = [name for name in ("TRANSFORMERS_CACHE", "SENTENCE_TRANSFORMERS_HOME") if name in os.environ]
             variables |= dict.fromkeys(["HF_HUB_CACHE", *overriding], str(self._model_cache))
 

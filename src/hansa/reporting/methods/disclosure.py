@@ -15,7 +15,6 @@ from hansa.artifacts.saved_run import SavedRun
 from hansa.config.built_in_entries import ENTRIES, QUERIES
 from hansa.presentation.answer_view import AnswerView
 from hansa.presentation.effects import MODEL_KINDS
-from hansa.privacy import phrases
 from hansa.privacy.statement import Statement
 from hansa.reporting import facts
 from hansa.reporting.methods.estimators import SITE_COLUMNS, Settings, get_name, list_inner_queries, list_names
@@ -37,7 +36,7 @@ def name_analyses(analyses: Sequence[Analysis]) -> str:
 
 def describe_disclosure(run: SavedRun, statement: Statement, analyses: Sequence[Analysis]) -> list[str]:
     """Return the sentences on what the server, the sites and the readers of the answer have learnt."""
-    is_secure = statement.visibility.startswith(phrases.HIDES_UPDATES)
+    is_secure = statement.hides_updates
     answered = [analysis for analysis in analyses if analysis.answer.kind != "withheld"]
 
     sentences = [_describe_aggregation(statement, is_secure)]
@@ -66,7 +65,7 @@ def _describe_aggregation(statement: Statement, is_secure: bool) -> str:
         return (
             "The sites sent only sums over their records, and secure aggregation let the server see only their totals."
         )
-    if phrases.SENDER_ADDS_NOISE in statement.visibility:
+    if statement.senders_add_noise:
         return (
             "The sites sent only sums over their records, and the server saw each site's sums with that site's noise."
         )
@@ -76,7 +75,8 @@ def _describe_aggregation(statement: Statement, is_secure: bool) -> str:
 def _describe_protection(run: SavedRun, statement: Statement, is_secure: bool) -> list[str]:
     """Return the sentences on DP noise, or else on the suppression of small cells, which noise replaces."""
     if not statement.denies_dp:
-        return [f"The privacy guarantee was: {statement.guarantee}.", *statement.rating.warnings]
+        sentences = [statement.caveat, f"The privacy guarantee was: {statement.guarantee}.", *statement.rating.warnings]
+        return [sentence for sentence in sentences if sentence]
 
     min_rows = facts.get_min_rows(run)
     if min_rows <= 1:

@@ -20,6 +20,7 @@ from typing import Any, Final, TypeAlias, final
 
 import msgspec
 
+from hansa._compat.wire.message_names import describe_former_wait
 from hansa.core.message import Frame, Message, decode, encode, parts, tag_in
 from hansa.core.params import Params
 from hansa.core.protocol import Role
@@ -523,8 +524,9 @@ def _replay_program(scheduler: Scheduler, program_state: Standing, messages: _Ta
         raise divergence_error(party.name, f"it waited for {program_state.waits}, but now has saved or ended")
 
     current_wait = party.describe_wait()
-    former_wait = current_wait.replace(" or Withdraw", "")  # the peers of 0.2.0 did not wait for a Withdraw
-    if program_state.waits not in ("", current_wait, former_wait):
+    wait_of_0_6 = describe_former_wait(current_wait)
+    wait_of_0_2 = wait_of_0_6.replace(" or Withdraw", "")  # its peers did not wait for a Withdraw
+    if program_state.waits not in ("", current_wait, wait_of_0_6, wait_of_0_2):
         raise divergence_error(party.name, f"it waited for {program_state.waits}, but now waits for {current_wait}")
 
     journal.resent.clear()

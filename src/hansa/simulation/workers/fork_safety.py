@@ -12,8 +12,8 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Final
 
-from hansa.config.services import Service
 from hansa.core.capabilities import get_learner_facts
+from hansa.core.services import Service
 from hansa.errors import MissingPart
 
 CHECK_TORCH_FORK: Final[Service[Callable[[ModuleType], bool]]] = Service("hansa.simulation.workers.torch_fork_check")

@@ -89,6 +89,7 @@ class SavedStates(Numbered, frozen=True):
 
     tag = "hansa.saved-states/2"
     discloses = "the step and attempt of the sender's checkpoints; blinded digests that reveal nothing else"
+    content_kind = "control"
 
     names: list[bytes]
     digests: list[bytes] = []

@@ -31,5 +31,6 @@ def list_label_claims(epsilon: float | None) -> tuple[DPClaim, ...]:
             epsilon=epsilon,
             delta=0.0,
             note=note,
+            noise_source="sender",
         ),
     )

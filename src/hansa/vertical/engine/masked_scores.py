@@ -31,6 +31,7 @@ class MaskKey(Numbered, frozen=True):
 
     tag = "hansa.mask-key/1"
     discloses = "nothing: an ephemeral public key"
+    content_kind = "control"
 
     key: bytes
 

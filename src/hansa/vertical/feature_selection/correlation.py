@@ -84,6 +84,7 @@ class EncryptedColumns(Message, frozen=True):
 
     tag = "hansa.joint-correlation.columns/1"
     discloses = "the sender's number of features; only the sender can decrypt their values"
+    content_kind = "sizes"
 
     key: list[bytes]
     columns: int
@@ -95,6 +96,7 @@ class MaskedProducts(Message, frozen=True):
 
     tag = "hansa.joint-correlation.products/1"
     discloses = "the sender's number of features; the inner products are masked"
+    content_kind = "sizes"
 
     values: Tensor
 

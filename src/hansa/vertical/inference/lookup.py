@@ -38,6 +38,7 @@ class IdLookup(Numbered, frozen=True):
 
     tag = "hansa.id-lookup/1"
     discloses = "how many ids the guest looks up; the blinded ids are pseudorandom"
+    content_kind = "sizes"
 
     points: Tensor
     version: bytes

@@ -83,6 +83,7 @@ class GateValues(SharedNumbers, frozen=True):
 
     tag = "hansa.gate-values/1"
     discloses = "masked shares"
+    content_kind = "control"
 
 
 class Gates(ABC):

@@ -12,6 +12,7 @@ class Begin(Message, frozen=True, omit_defaults=True):
 
     tag = "hansa.regression-begin/1"
     discloses = "that the training begins"
+    content_kind = "control"
 
     count_features: bool = False  # False in a journal of 0.2.0, whose replay must not send a FeatureCount
 
@@ -21,6 +22,7 @@ class FeatureCount(Message, frozen=True):
 
     tag = "hansa.regression-feature-count/1"
     discloses = "a host's number of features"
+    content_kind = "sizes"
 
     count: int
 
@@ -30,6 +32,7 @@ class CoordinatorKey(Message, frozen=True, omit_defaults=True):
 
     tag = "hansa.coordinator-key/1"
     discloses = "nothing: a public key"
+    content_kind = "control"
 
     numbers: list[bytes]
     count_features: bool = False  # relays that of Begin to the hosts
@@ -62,6 +65,7 @@ class MaskedGradient(Numbered, frozen=True):
 
     tag = "hansa.masked-gradient/1"
     discloses = "a party's number of features; the gradient is masked"
+    content_kind = "sizes"
 
     values: Tensor
 

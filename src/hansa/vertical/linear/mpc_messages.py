@@ -75,6 +75,7 @@ class EncryptedNumbers(Numbered, frozen=True):
 
     tag = "hansa.shared-regression.encrypted/1"
     discloses = "nothing: encrypted random masks"
+    content_kind = "control"
 
     key: list[bytes]
     weights: Tensor
@@ -110,6 +111,7 @@ class HiddenColumns(SharedNumbers, frozen=True):
 
     tag = "hansa.shared-regression.matrix/1"
     discloses = "the number of rows and features; the values are masked"
+    content_kind = "sizes"
 
 
 class HiddenWeights(SharedNumbers, frozen=True):
@@ -117,6 +119,7 @@ class HiddenWeights(SharedNumbers, frozen=True):
 
     tag = "hansa.shared-regression.weights/1"
     discloses = "masked shares"
+    content_kind = "control"
 
 
 class HiddenScores(SharedNumbers, frozen=True):
@@ -124,6 +127,7 @@ class HiddenScores(SharedNumbers, frozen=True):
 
     tag = "hansa.shared-regression.scores/1"
     discloses = "masked shares"
+    content_kind = "control"
 
 
 class HiddenResiduals(SharedNumbers, frozen=True):
@@ -138,6 +142,7 @@ class WeightedResiduals(SharedNumbers, frozen=True):
 
     tag = "hansa.shared-regression.row-weights/1"
     discloses = "masked shares"
+    content_kind = "control"
 
 
 class HiddenStep(SharedNumbers, frozen=True):
@@ -145,6 +150,7 @@ class HiddenStep(SharedNumbers, frozen=True):
 
     tag = "hansa.shared-regression.step/1"
     discloses = "masked shares"
+    content_kind = "control"
 
 
 class ComparedWeights(SharedNumbers, frozen=True):
@@ -152,6 +158,7 @@ class ComparedWeights(SharedNumbers, frozen=True):
 
     tag = "hansa.shared-regression.compared/1"
     discloses = "masked shares"
+    content_kind = "control"
 
 
 class ComparisonSums(SharedNumbers, frozen=True):
@@ -159,6 +166,7 @@ class ComparisonSums(SharedNumbers, frozen=True):
 
     tag = "hansa.shared-regression.sums/1"
     discloses = "masked shares"
+    content_kind = "control"
 
 
 class FinalWeights(SharedNumbers, frozen=True):

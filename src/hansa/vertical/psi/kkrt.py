@@ -51,6 +51,7 @@ class Offer(Message, frozen=True):
 
     tag = "hansa.transfer-offer/1"
     discloses = "how many ids the guest has"
+    content_kind = "sizes"
 
     ids: int
     point: bytes
@@ -61,6 +62,7 @@ class Choices(Message, frozen=True):
 
     tag = "hansa.transfer-choices/1"
     discloses = "nothing: random group elements"
+    content_kind = "control"
 
     points: Tensor
 
@@ -75,6 +77,7 @@ class Asked(Message, frozen=True):
 
     tag = "hansa.transfer-asked/1"
     discloses = "only its size: the content is pseudorandom"
+    content_kind = "sizes"
 
     part: int
     bits: Tensor
@@ -90,6 +93,7 @@ class Values(Message, frozen=True):
 
     tag = "hansa.transfer-values/1"
     discloses = "which of the guest's ids the host has, and how many ids it has; the rest is pseudorandom"
+    content_kind = "overlap"
 
     part: int
     parts: int

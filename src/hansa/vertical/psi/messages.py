@@ -17,6 +17,7 @@ class Blinded(Message, frozen=True):
 
     tag = "hansa.blinded/1"
     discloses = "how many ids a party has; the blinded ids are pseudorandom"
+    content_kind = "sizes"
 
     owner: str
     part: int
@@ -29,6 +30,7 @@ class BlindedX25519(Blinded, frozen=True):
 
     tag = "hansa.blinded-x25519/1"
     discloses = "how many ids a party has; the blinded ids are pseudorandom"
+    content_kind = "sizes"
 
 
 class Common(Message, frozen=True):
@@ -36,6 +38,7 @@ class Common(Message, frozen=True):
 
     tag = "hansa.common/1"
     discloses = "the size of the intersection"
+    content_kind = "sizes"
 
     count: int
 
@@ -50,6 +53,7 @@ class Places(Message, frozen=True):
 
     tag = "hansa.places/1"
     discloses = "the positions of the intersection in a shuffled list; to the list's owner, the intersection itself"
+    content_kind = "overlap"
 
     owner: str
     places: Tensor
@@ -60,5 +64,6 @@ class ListSize(Message, frozen=True):
 
     tag = "hansa.list-size/1"
     discloses = "how many ids a party has"
+    content_kind = "sizes"
 
     ids: int

@@ -38,6 +38,7 @@ class SameRows(Message, frozen=True):
 
     tag = "hansa.same-rows/1"
     discloses = "a digest of the intersection, which the receiver already knows"
+    content_kind = "control"
 
     order: bytes
 

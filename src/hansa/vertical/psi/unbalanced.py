@@ -77,6 +77,7 @@ class ListedIds(Message, frozen=True):
 
     tag = "hansa.listed-ids/1"
     discloses = "how many ids a host has; the blinded ids are pseudorandom"
+    content_kind = "sizes"
 
     part: int
     parts: int
@@ -93,6 +94,7 @@ class AskedIds(Message, frozen=True):
 
     tag = "hansa.asked-ids/1"
     discloses = "to a host, how many ids the guest has; to the guest, which of its ids the host has"
+    content_kind = "overlap"
 
     part: int
     parts: int

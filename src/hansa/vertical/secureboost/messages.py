@@ -58,6 +58,7 @@ class Trained(Next, frozen=True):
 
     tag = "hansa.trained/2"
     discloses = "how many trees the model has"
+    content_kind = "sizes"
 
     kept: int
 
@@ -106,6 +107,7 @@ class TreeDone(Order, frozen=True):
 
     tag = "hansa.tree-done/2"
     discloses = "that the tree is complete, and how many trees a round has"
+    content_kind = "control"
 
     last: bool
 

@@ -53,6 +53,7 @@ class TransferOffer(Numbered, frozen=True):
 
     tag = "hansa.tree-transfer-offer/1"
     discloses = "nothing: a random group element"
+    content_kind = "control"
 
     point: bytes
 
@@ -62,6 +63,7 @@ class TransferChoices(Numbered, frozen=True, omit_defaults=True):
 
     tag = "hansa.tree-transfer-choices/1"
     discloses = "nothing: random group elements"
+    content_kind = "control"
 
     points: Tensor
     salt: bytes = b""
@@ -72,6 +74,7 @@ class AskedNumbers(Numbered, frozen=True):
 
     tag = "hansa.asked-numbers/1"
     discloses = "nothing: pseudorandom bits"
+    content_kind = "control"
 
     values: Tensor
 
@@ -81,6 +84,7 @@ class SentNumbers(Numbered, frozen=True):
 
     tag = "hansa.sent-numbers/1"
     discloses = "punctured PRF keys, which are pseudorandom"
+    content_kind = "control"
 
     values: Tensor
 

@@ -62,6 +62,7 @@ class EncryptedRepresentations(Numbered, frozen=True):
 
     tag = "hansa.transfer.representations/1"
     discloses = "nothing: a public key, and ciphertexts that only the sender can decrypt"
+    content_kind = "control"
 
     key: list[bytes]
     values: Tensor
@@ -72,6 +73,7 @@ class HiddenSums(Numbered, frozen=True):
 
     tag = "hansa.transfer.hidden-sums/1"
     discloses = "nothing: the sums are masked"
+    content_kind = "control"
 
     values: Tensor
 

@@ -14,7 +14,7 @@ from hansa.core.privacy.relation import Relation, count_steps
 from hansa.deployment.guard.policy.refusal import refuse
 from hansa.deployment.guard.policy.table import Policy
 from hansa.deployment.wire.plan_summary import PlanSummary
-from hansa.privacy import phrases
+from hansa.privacy.claims import find_noise_source
 from hansa.privacy.renyi_filter import RELATIONS, Expense, compose_deltas, find_relation, lifetime, list_charges
 from hansa.privacy.statement import Statement
 
@@ -26,7 +26,7 @@ def bounds_persons(plan: PlanSummary, statement: Statement | None) -> bool:
     by_protocol = plan.safeguards is not None and plan.safeguards.noise_bounds_persons
 
     row_claims = [claim for claim in statement.dp if claim.unit != "client"] if statement else []
-    return all(by_learner if claim.mechanism == phrases.DP_SGD else by_protocol for claim in row_claims)
+    return all(by_learner if find_noise_source(claim) == "learner" else by_protocol for claim in row_claims)
 
 
 def require_bounded_persons(policy: Policy, plan: PlanSummary, statement: Statement | None, data: str) -> None:

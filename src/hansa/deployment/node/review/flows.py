@@ -10,14 +10,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from msgspec.structs import replace
+
 from hansa.config.checkpoints.names import is_pinned
 from hansa.core.initial_model import SCHEME
 from hansa.core.protocol import OBSERVER
 from hansa.deployment.guard.run_facts import RunFacts
 from hansa.deployment.identity.names import HUB
-from hansa.deployment.node.review.disclosure_texts import is_prominent, is_test_metrics, summarize_disclosures
+from hansa.deployment.node.review.disclosure_texts import is_prominent, summarize_disclosures
 from hansa.deployment.node.review.model import Item, Section, as_sentence, escape, join_words, name_machines
-from hansa.privacy import phrases
 from hansa.privacy.query_text import format_driver_queries
 from hansa.privacy.statement import Disclosure, Statement
 
@@ -35,13 +36,8 @@ _TO_DEVICES: Final = (
 
 
 def list_senders(disclosure: Disclosure) -> set[str]:
-    """Return the roles that send a message.
-
-    >>> sorted(list_senders(Disclosure("host", "guest or other hosts", "Blinded", "", 0)))
-    ['guest', 'host']
-    """
-    peers = f"other {disclosure.receiver}s"
-    return {disclosure.receiver if sender == peers else sender for sender in disclosure.senders.split(" or ")}
+    """Return the roles that send one of :meth:`Statement.list_disclosures`."""
+    return set(disclosure.sender_roles or ())
 
 
 def list_outgoing(statement: Statement, facts: RunFacts) -> list[Disclosure]:
@@ -64,14 +60,14 @@ def describe_outflow(statement: Statement, facts: RunFacts) -> Section:
     elif facts.programs or facts.bundle or imports_code:
         items.append(Item("Other code", _OTHER_CODE, tone="open"))
 
-    texts_by_receiver: dict[str, list[str]] = {}
+    by_receiver: dict[str, list[Disclosure]] = {}
     for disclosure in list_outgoing(statement, facts):
-        texts_by_receiver.setdefault(disclosure.receiver, []).append(disclosure.discloses)
-    for role, texts in texts_by_receiver.items():
+        by_receiver.setdefault(disclosure.receiver, []).append(disclosure)
+    for role, disclosures in by_receiver.items():
         if role == OBSERVER:
             items.append(Item("To the hub, for the submitter", points=(_REPORT,)))
         else:
-            items += summarize_disclosures(f"To {name_machines(facts.roles[role])} ({role})", texts)
+            items += summarize_disclosures(f"To {name_machines(facts.roles[role])} ({role})", disclosures)
 
     if _serves_devices(facts):
         items.append(Item("To devices, over HTTP", _TO_DEVICES))
@@ -95,9 +91,12 @@ def summarize_outflow(statement: Statement, facts: RunFacts, submitter: str) -> 
     contribution = _summarize_contribution(statement, facts)
     receivers = _summarize_receivers({disclosure.receiver for disclosure in outgoing}, facts)
 
-    texts = [_REPORT if each.receiver == OBSERVER else each.discloses for each in outgoing]
-    messages, *_ = summarize_disclosures("Messages", texts)
-    items = [Item(messages.label, as_sentence("; ".join(messages.points)))] if texts else []
+    # One sentence sums up a contribution to an aggregate. Without it, only the messages themselves tell what leaves.
+    items = []
+    if outgoing and not contribution:
+        listed = [replace(each, discloses=_REPORT) if each.receiver == OBSERVER else each for each in outgoing]
+        messages, *_ = summarize_disclosures("Messages", listed)
+        items.append(Item(messages.label, as_sentence("; ".join(messages.points))))
 
     if facts.data is not None and facts.data.shared and not facts.data.problem:
         items.append(Item("Names shared", "; ".join(map(escape, facts.data.shared))))
@@ -117,12 +116,7 @@ def _serves_devices(facts: RunFacts) -> bool:
 
 def _list_effects(statement: Statement) -> tuple[str, ...]:
     """Return the first sentence on each effective protection. Later ones concern rounding and weighting, not privacy."""
-    sentences = []
-    for _, effect in statement.protections:
-        if not effect.startswith(phrases.NO_EFFECT):
-            first_sentence, _, _ = effect.partition(". ")
-            sentences.append(first_sentence)
-    return tuple(sentences)
+    return tuple(effect.partition(". ")[0] for effect in statement.effects)
 
 
 def _summarize_contribution(statement: Statement, facts: RunFacts) -> str:
@@ -144,14 +138,18 @@ def _summarize_contribution(statement: Statement, facts: RunFacts) -> str:
 
     if statement.model and format_driver_queries(statement.settings):
         contribution += ", and statistics of its rows for each query"
+    if any(each.content_kind == "test metrics" for each in list_outgoing(statement, facts)):
+        evaluation = " The model's metrics on this site's held-out rows leave too."
+    else:
+        evaluation = ""
 
-    if statement.visibility.startswith(phrases.HIDES_UPDATES):
-        return f"{contribution}, masked by secure aggregation. The server can still read their total."
+    if statement.hides_updates:
+        return f"{contribution}, masked by secure aggregation. The server can still read their total.{evaluation}"
     if not statement.shows_updates:
         return ""
-    if phrases.SENDER_ADDS_NOISE in statement.visibility:
-        return f"{contribution}, with noise added here."
-    return f"{contribution}, readable by their receiver."
+    if statement.senders_add_noise:
+        return f"{contribution}, with noise added here.{evaluation}"
+    return f"{contribution}, readable by their receiver.{evaluation}"
 
 
 def describe_audience(statement: Statement, facts: RunFacts, submitter: str) -> Section:
@@ -208,7 +206,7 @@ def _describe_receiver(role: str, statement: Statement, facts: RunFacts, outgoin
     # These are the messages that the role gets from this node's receivers, and that may thus derive from its data.
     relayed = []
     for disclosure in _list_run_disclosures(statement, facts):
-        if disclosure.receiver != role or disclosure in outgoing or not is_prominent(disclosure.discloses):
+        if disclosure.receiver != role or disclosure in outgoing or not is_prominent(disclosure):
             continue
         senders = list_senders(disclosure)
         from_other_role = bool(senders - {role})
@@ -254,7 +252,9 @@ def _list_local_roles(facts: RunFacts) -> set[str]:
 
 def _list_run_disclosures(statement: Statement, facts: RunFacts) -> list[Disclosure]:
     """Return the disclosures of all roles, without the test metrics if this node reports none."""
-    return [each for each in statement.disclosures if facts.reports_metrics or not is_test_metrics(each.discloses)]
+    return [
+        each for each in statement.list_disclosures() if facts.reports_metrics or each.content_kind != "test metrics"
+    ]
 
 
 def _is_elsewhere(role: str, facts: RunFacts) -> bool:

@@ -17,7 +17,7 @@ from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.strength import MAX_STRONG_EPSILON
 from hansa.deployment.guard.run_facts import BudgetFacts, RunFacts
 from hansa.deployment.node.review.model import Item, Section, Tone, as_sentence, name_machines
-from hansa.privacy import phrases
+from hansa.privacy.claims import list_exclusions
 from hansa.privacy.statement import Statement
 
 # How two neighbouring datasets differ, by a DP claim's unit and adjacency.
@@ -87,10 +87,22 @@ def describe_guarantee(statement: Statement, facts: RunFacts | None) -> Section:
     return Section(key="guarantee", title="The guarantee", lead=lead, items=tuple(items), tone=tone)
 
 
+def explain_epsilons(statement: Statement, facts: RunFacts) -> Iterator[Item]:
+    """Yield what each known epsilon means, for the first screen."""
+    contributor = "device" if facts.population else "site"
+    for claim in statement.dp:
+        if claim.epsilon is None:
+            continue
+
+        meaning = _explain_epsilon(claim, claim.epsilon, contributor)
+        if claim.unit == "example":
+            meaning += " A person who has records at two sites is counted at each."
+        yield Item("What ε means", meaning)
+
+
 def _describe_threats(statement: Statement) -> Iterator[Item]:
     """Yield the main threat model, sentence by sentence, and the others as a detail."""
-    on_first_screen = (phrases.EXPOSURE, phrases.REMEDY)
-    threats = [text for text in statement.threats if not text.startswith(on_first_screen)]
+    threats = statement.threat_models
     if not threats:
         return
 
@@ -105,7 +117,7 @@ def _describe_threats(statement: Statement) -> Iterator[Item]:
 
 def _summarize(statement: Statement, contributor: str) -> tuple[str, Tone]:
     """Return the guarantee in a sentence or two, and its tone. A ``contributor`` is a site or a device."""
-    if statement.guarantee.startswith(phrases.TOY_KEYS):
+    if statement.has_toy_keys:
         return "None. The plan uses toy keys, so its encryption protects nothing.", "bad"
 
     if statement.dp:
@@ -142,10 +154,7 @@ def _explain_claim(claim: DPClaim, reports_metrics: bool, contributor: str) -> I
     if claim.assumptions:
         yield Item("It assumes that", points=claim.assumptions)
 
-    # Test metrics are no gap for a node that reports none.
-    exclusions = tuple(
-        text for text in claim.exclusions if reports_metrics or not text.startswith(phrases.TEST_METRICS)
-    )
+    exclusions = list_exclusions(claim, reports_metrics=reports_metrics)
     if exclusions:
         yield Item("It does not cover", points=exclusions)
 

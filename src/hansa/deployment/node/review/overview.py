@@ -19,11 +19,11 @@ from hansa.deployment.identity.names import HUB
 from hansa.deployment.node.owner_messages import PendingRun
 from hansa.deployment.node.review import flows
 from hansa.deployment.node.review.definitions import describe_optional_columns
+from hansa.deployment.node.review.guarantee import explain_epsilons
 from hansa.deployment.node.review.model import Item, Section, as_sentence, escape, name_machines
 from hansa.deployment.node.review.sections import SITE_COLUMN, review_run
-from hansa.privacy import phrases
 from hansa.privacy.query_text import format_study
-from hansa.privacy.statement import HUB_OPERATOR, Statement
+from hansa.privacy.statement_record import HUB_OPERATOR, Statement
 
 _SUMMARIZED: Final = ("who", "data", "definitions", "leaves", "audience", "guarantee", "cost", "policy")
 """The sections that the overview sums up. Any other one is a warning as a whole."""
@@ -73,8 +73,18 @@ def quote_purpose(purpose: str) -> str:
 
 def _summarize_request(section: Section, statement: Statement) -> Section:
     """Keep what the run computes and whose approval it has. A study's analyses are only counted."""
-    labels = ("Query", "Method", "Model", "Weights", "Pretrained models", "Builds on", "Approved by", "Waits for")
-    items = [item for item in section.items if item.label in labels]
+    labels = (
+        "Query",
+        "Method",
+        "Model",
+        "Weights",
+        "Origin",
+        "Pretrained models",
+        "Builds on",
+        "Approved by",
+        "Waits for",
+    )
+    items = [item for item in section.items if item.label in labels and not item.tone]
 
     # The submitter names the analyses, so only their kinds say what they do.
     query = statement.settings.get("protocol", {}).get("query") or {}
@@ -144,7 +154,7 @@ def _list_exposure(statement: Statement, facts: RunFacts) -> list[str]:
     clients = facts.roles.get("client")
     has_cohort = statement.settings.get("protocol", {}).get("cohort") is not None
     if clients and not has_cohort and len(clients.machines) + clients.unnamed + int(clients.here) > 2:
-        clauses = [clause for clause in clauses if not clause.startswith(phrases.TWO_SITES)]
+        clauses = statement.exposure_among_many or [_NOT_RECORDED]
 
     # An owner can judge the risk of a collusion only by knowing who deals.
     if "dealer" in facts.roles:
@@ -194,12 +204,13 @@ def _describe_protection(statement: Statement, facts: RunFacts, sections: Mappin
         text = "A related run used another version. The two results can reveal who was added, changed or removed."
         yield Item("Changed data", text)
 
-    has_secure_sum = statement.protects and statement.visibility.startswith(phrases.HIDES_UPDATES)
+    has_secure_sum = statement.protects and statement.hides_updates
     if statement.denies_dp and not statement.dp and (has_secure_sum or has_open_sums):
         yield Item("No differential privacy", _explain_exact_result(facts))
     else:
         guarantee = sections["guarantee"]
         yield Item("Guarantee", guarantee.lead, tone=guarantee.tone)
+        yield from explain_epsilons(statement, facts)
 
     if statement.remedy and facts.data is not None:
         text = (

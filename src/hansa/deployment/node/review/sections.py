@@ -100,6 +100,7 @@ def _describe_submission(request: PendingRun, statement: Statement | None, facts
     if facts is not None and facts.scored_weights:
         items = [item for item in items if item.label != "Builds on"]
         items.append(Item("Weights", f"{escape(facts.scored_weights)} (SHA-256). This site scores no other model."))
+        items.append(_describe_scored_model(facts))
     if facts is not None:
         items += _describe_participation(facts)
         if facts.driver:
@@ -115,6 +116,18 @@ def _describe_submission(request: PendingRun, statement: Statement | None, facts
 
     lead = f"{unmistakable(request.submitter)} asks this site to take part in the run '{unmistakable(request.name)}'."
     return Section("who", "Who asks", lead, tuple(items))
+
+
+def _describe_scored_model(facts: RunFacts) -> Item:
+    """Say whether this site knows the model that it is asked to score."""
+    if facts.trained_run:
+        return Item("Origin", f"It is the model of run {facts.trained_run[:6]}, which this site helped to train.")
+
+    text = (
+        "This site has no record of training this model, so the submitter may have made it. A model that was made for"
+        " that purpose can reveal a person's values."
+    )
+    return Item("Origin", text, tone="open")
 
 
 def _describe_evaluations(statement: Statement | None) -> Iterator[Item]:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from hansa.config.services import Service
+from hansa.core.services import Service
 from hansa.deployment.audit_log.reader import LOG_FILE
 from hansa.deployment.client import credentials_at
 from hansa.deployment.identity.credentials import Credentials, has_identity

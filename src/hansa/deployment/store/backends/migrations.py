@@ -220,6 +220,11 @@ MIGRATIONS: Final[Sequence[str]] = (
         SELECT run, round, name, population, interface, sequence, blobs, '', 'null', model FROM former_fleet_models;
     DROP TABLE former_fleet_models;
     """,
+    """
+    ALTER TABLE seats ADD COLUMN protocol INTEGER;
+    CREATE TABLE person_charges (run TEXT PRIMARY KEY);
+    CREATE TABLE evaluated_models (run TEXT PRIMARY KEY, digest TEXT NOT NULL);
+    """,
 )
 """``MIGRATIONS[i]`` upgrades the schema from version i to version i + 1."""
 

@@ -332,6 +332,19 @@ class NodeRunTable:
             self._db.write(f"DELETE FROM {table} WHERE run = ?", run)  # noqa: S608 - our own names
         self._db.write("INSERT INTO forgotten VALUES (?) ON CONFLICT (run) DO NOTHING", run)
 
+    def keep_evaluated_model(self, run: str, digest: str) -> None:
+        """Record the last model that this node has evaluated in a training run. It outlasts :meth:`forget`."""
+        self._db.write(
+            "INSERT INTO evaluated_models VALUES (?, ?) ON CONFLICT (run) DO UPDATE SET digest = excluded.digest",
+            run,
+            digest,
+        )
+
+    def find_trained_run(self, digest: str) -> str:
+        """Return the training run whose last model on this node had a digest; empty if there is none."""
+        rows = self._db.read("SELECT run FROM evaluated_models WHERE digest = ? ORDER BY run", digest)
+        return str(rows[0][0]) if rows else ""
+
     def is_forgotten(self, run: str) -> bool:
         """Return whether a run was forgotten here."""
         return bool(self._db.read("SELECT 1 FROM forgotten WHERE run = ?", run))

@@ -64,6 +64,18 @@ class ExpenseTable:
         rows = [row for name in self._keys.list_names(data) for row in self._db.read(_SPEND_QUERY, name, but)]
         return _decode_expenses(rows, self._db.engine.name)
 
+    def set_unit(self, run: str, *, is_per_person: bool) -> None:
+        """Record whether a run's spend covers all rows of a person. Once it has been charged per row, it stays so."""
+        if not is_per_person:
+            self._db.write("DELETE FROM person_charges WHERE run = ?", run)
+        elif self.get_started(run) is None:
+            self._db.write("INSERT INTO person_charges VALUES (?) ON CONFLICT (run) DO NOTHING", run)
+
+    def count_row_charges(self, data: str) -> int:
+        """Return the number of charged runs on ``data`` that are not recorded to cover all rows of a person."""
+        query = f"SELECT count(*) FROM expenses WHERE data = ? AND {_IS_CHARGED} AND run NOT IN (SELECT run FROM person_charges)"  # noqa: S608
+        return sum(int(self._db.read(query, name)[0][0]) for name in self._keys.list_names(data))
+
     def is_empty(self) -> bool:
         """Return whether no run has ever reserved a privacy spend."""
         return not self._db.read("SELECT 1 FROM expenses LIMIT 1")

@@ -101,6 +101,8 @@ class Seat:
         shape: the machine's self-reported data shape.
         finished: :data:`SUCCEEDED`, :data:`FAILED` or :data:`LEFT`; 0 while none of these applies.
         code: the code of ``reason``, if it has one.
+        protocol: the protocol version that the hub and this node use in the attempt. It is None for the hub's own
+            seats, until the node has answered, and in an attempt that 0.6.0 or earlier began.
     """
 
     party: str
@@ -111,6 +113,7 @@ class Seat:
     shape: DataShape | None
     finished: int
     code: Code | None = field(default=None, kw_only=True)
+    protocol: int | None = field(default=None, kw_only=True)
 
 
 @final
@@ -270,7 +273,7 @@ class RunTable:
 
     def _read_seats(self, condition: str, *values: str) -> dict[str, Seat]:
         """Return the seats that match an SQL condition, by party, in invitation order."""
-        columns = "party, host, answer, reason, address, shape, finished, detail"
+        columns = "party, host, answer, reason, address, shape, finished, detail, protocol"
         rows = self._db.read(f"SELECT {columns} FROM seats WHERE {condition} ORDER BY rowid", *values)  # noqa: S608 - constant SQL
         return {row[0]: _decode_seat(*row) for row in rows}
 
@@ -306,6 +309,10 @@ class RunTable:
     def set_reason(self, run: str, host: str, reason: str, *, code: Code | None = None) -> None:
         """Replace the reason of a machine's answer, keeping its address and data shape."""
         self._update_seats(run, "host", host, reason=reason, detail=encode_code(code))
+
+    def set_protocol(self, run: str, host: str, protocol: int) -> None:
+        """Store the protocol version that the hub and a node use in the run's current attempt."""
+        self._update_seats(run, "host", host, protocol=protocol)
 
     def set_finished(self, run: str, party: str, how: int) -> None:
         """Record how a party finished: :data:`SUCCEEDED`, :data:`FAILED` or :data:`LEFT`."""
@@ -448,12 +455,14 @@ def _decode_seat(
     shape: bytes | None,
     finished: int,
     detail: bytes | None,
+    protocol: int | None,
 ) -> Seat:
     if detail is None:  # an older release stored the answer
         detail = translation.upgrade_reason(answer, reason)
 
     decoded = None if shape is None else msgspec.json.decode(shape, type=DataShape)
-    return Seat(party, host, answer, reason, address, decoded, finished, code=decode_code(detail, ANSWER_CODES))
+    code = decode_code(detail, ANSWER_CODES)
+    return Seat(party, host, answer, reason, address, decoded, finished, code=code, protocol=protocol)
 
 
 def _decode_event(row: Sequence[Any]) -> Event:

@@ -23,6 +23,7 @@ from hansa.config.checkpoints.manifest import hash_file
 from hansa.config.checkpoints.names import is_pinned, split_digest
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError, MissingExtra
+from hansa.learners.torch.model.hub_kernels import disable_hub_kernels
 
 DIGEST_BYTES: Final = 32
 UNKNOWN_DIGEST: Final = bytes(DIGEST_BYTES)
@@ -81,6 +82,7 @@ class Checkpoint:
             ConfigError: the checkpoint has no weights of its own, or they cannot be read.
         """
         self._require_own_weights()
+        disable_hub_kernels()
         with self._translate_errors():
             model, loading_info = getattr(self.library(), kind).from_pretrained(
                 **self._source(),
@@ -96,8 +98,10 @@ class Checkpoint:
 
     def build_on_meta(self, kind: str, config: Any) -> Any:
         """Return the model that :meth:`load` would, on the meta device, where it takes no memory."""
+        transformers = self.library()
+        disable_hub_kernels()
         with self._translate_errors(), torch.device("meta"):
-            return getattr(self.library(), kind).from_config(
+            return getattr(transformers, kind).from_config(
                 copy.deepcopy(config), trust_remote_code=False, attn_implementation=None
             )
 

@@ -1,4 +1,6 @@
-"""The registry's counterpart for what no plan names: the functions that the core calls in an optional part.
+"""The registry's counterpart for what no plan names: the functions that a package calls, but may not import.
+
+Those are the functions of an optional part, and the adapters in ``hansa._compat`` that ``hansa.core`` needs.
 
 The core declares a service with its type, and the part registers the implementation. Only the part imports the other, and
 mypy checks both sides::
@@ -21,7 +23,7 @@ T = TypeVar("T")
 
 @final
 class Service(Generic[T]):
-    """A function, or a dataclass of functions, that an optional part provides.
+    """A function, or a dataclass of functions, that an optional part or ``hansa._compat`` provides.
 
     Args:
         provider: the module that calls :meth:`provide` when it is imported.
@@ -41,9 +43,10 @@ class Service(Generic[T]):
         Raises:
             MissingPart: this installation lacks the provider's part.
         """
-        # A node's allowlist does not cover this import, so it must not reach another package.
-        submodule = self.provider.removeprefix("hansa.")
-        import_module(f"hansa.{submodule}")
+        if self._implementation is None:
+            # A node's allowlist does not cover this import, so it must not reach another package.
+            submodule = self.provider.removeprefix("hansa.")
+            import_module(f"hansa.{submodule}")
 
         assert self._implementation is not None, f"{self.provider} does not provide its service"
         return self._implementation

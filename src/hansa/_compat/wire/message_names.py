@@ -1,0 +1,46 @@
+"""The names of the message classes that 0.7.0 has replaced by typed ones.
+
+Programs know messages by those names: as the keys of a run's traffic, in a fault plan, and in a conformance test. A
+simulation's checkpoint stores them too.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping
+from typing import Final, TypeVar
+
+_Counts = TypeVar("_Counts")
+
+_PREDECESSORS: Final = {
+    "SiteEvaluation": ("Scores", "PeerScores", "Measured", "Examined"),
+    "TreeRules": ("Scores",),
+    "ModelEvaluated": ("ModelScored", "OpenScores"),
+}
+"""By the name of a typed message's class, those of the classes in which its content was sent before."""
+
+
+def name_as_declared(name: str, declared: Collection[str]) -> str:
+    """Return the name under which a class is ``declared``: its own, or else a former one."""
+    return name if name in declared else _find_former_name(name, declared)
+
+
+def _find_former_name(name: str, declared: Collection[str]) -> str:
+    return next((former for former in _PREDECESSORS.get(name, ()) if former in declared), name)
+
+
+def group_by_former_name(traffic: Mapping[str, _Counts], declared: Collection[str]) -> dict[str, list[_Counts]]:
+    """Group the counts of each class under the name that earlier releases gave them, among a plan's ``declared`` classes."""
+    groups: dict[str, list[_Counts]] = {}
+    for name, counts in traffic.items():
+        groups.setdefault(_find_former_name(name, declared), []).append(counts)
+    return groups
+
+
+def describe_former_wait(wait: str) -> str:
+    """Return what a program waits for without the typed classes, as 0.6.0 described it in a checkpoint.
+
+    >>> describe_former_wait("PeerModel or SiteEvaluation or PeerScores or Withdraw")
+    'PeerModel or PeerScores or Withdraw'
+    """
+    return re.sub(rf"\b({'|'.join(_PREDECESSORS)}) or ", "", wait)
