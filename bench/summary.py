@@ -62,13 +62,13 @@ ROWS: Final = {
     "deployment/query": Row("A query over four nodes", "importing NumPy", "deployment"),
     "data/tables": Row("Loading a CSV file of 100,000 rows", "pandas", "loading-tables"),
     "learners/boosting": Row("Gradient boosting at one site", "scikit-learn", "local-training"),
-    "horizontal/pooled_boosting": Row(
+    "horizontal/proposed_trees": Row(
         "Secure boosted trees at three simulated sites", "XGBoost on the pooled rows", "local-training"
     ),
     "peers/xgboost_federated": Row(
         "Secure boosted trees with a round trip of 50 ms",
         "XGBoost's federated mode, which sums in the open",
-        "a-hundred-secure-trees",
+        "secure-trees-on-nodes",
     ),
     "vertical/schemes": Row("SecureBoost under a new node's policy", "Hansa on the joined table", "vertical-fl"),
     "peers/xgboost/transfer": Row(

@@ -1,4 +1,4 @@
-"""jobs/rows and jobs/sites: how the default job grows. It is the plan of ``hansa init`` with three trees, on new nodes.
+"""jobs/rows and jobs/sites: how a job grows. It is the plan of ``hansa init`` with three exact trees, on new nodes.
 
 Time is the CPU time of the hub, the nodes and their workers from submission to model, so it includes reading and reviewing
 the files. Memory is the peak anonymous memory of one node with all its workers, including their interpreters and libraries.
@@ -85,7 +85,8 @@ def _write_plan(services: Services) -> Path:
     services.run("init", *HANSA, "init", "--data", "site-*.csv", "--target", "ill")
     file = services.folder / "plan.toml"
     plan = file.read_text(encoding="utf-8")
-    file.write_text(plan.replace("[protocol]\n", f"[protocol]\nrounds = {_TREES}\n"), encoding="utf-8")
+    settings = f"[protocol]\nrounds = {_TREES}\npropose_trees = false\n"
+    file.write_text(plan.replace("[protocol]\n", settings), encoding="utf-8")
     return file
 
 

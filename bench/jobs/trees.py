@@ -1,4 +1,6 @@
-"""jobs/trees and peers/xgboost_federated: 100 secure trees of depth 6 on 4,000 rows of ``mlc-churn`` at three sites.
+"""jobs/trees and peers/xgboost_federated: secure trees on 4,000 rows of ``mlc-churn`` at three sites.
+
+The first grows 100 trees of depth 6 from exact histograms. The second runs the default job, against XGBoost's 100 such trees.
 
 The figures are wall times. A job of one tree precedes each and is not timed, so that no side pays for compiling its
 bytecode or for starting its services.
@@ -25,6 +27,7 @@ from bench.jobs.namespace import measure_in_namespace
 from bench.jobs.nodes import HANSA, add_latency, start_nodes, train_on_nodes
 from bench.peers.deployed.services import open_services
 from bench.public_data import find_data
+from hansa.core.editions import LATEST_EDITION
 from tests.releases.live import CURRENT
 
 # The wheel xgboost-cpu lacks the federated plugin. The full one also requires NCCL, which only GPUs use.
@@ -40,12 +43,13 @@ _SITE_ROWS: Final = {"north": slice(0, 2000), "south": slice(2000, 3250), "west"
 _MAX_LOSS_GAP: Final = 0.08
 """The two systems hold out different rows, about 800 each, so their losses differ by chance."""
 _PLAN: Final = """\
+{edition}
 name = "churn"
 target = "churn"
 
 [protocol]
 name = "boosting"
-rounds = {trees}
+{rounds}
 
 [learner]
 name = "boosted_trees"
@@ -88,7 +92,7 @@ def _compare_with_simulation(trees: int) -> Figures:
 def _compare_with_xgboost(python: Path, trees: int) -> Figures:
     with _write_sites() as files:
         theirs = _time_xgboost(python, files, trees)
-        ours = _time_nodes(files, trees, _ROUND_TRIP)
+        ours = _time_nodes(files, None, _ROUND_TRIP)
 
     if not abs(ours.loss - theirs.loss) <= _MAX_LOSS_GAP:
         raise Disagreement(f"the test loss is {ours.loss:.3f}, and that of XGBoost {theirs.loss:.3f}")
@@ -108,9 +112,14 @@ def _write_sites() -> Iterator[list[Path]]:
         yield sorted(Path(folder).iterdir())
 
 
-def _write_plan(files: Sequence[Path], trees: int) -> Path:
+def _write_plan(files: Sequence[Path], trees: int | None) -> Path:
+    """Write a plan for so many exact trees, or for the default job."""
+    settings = {"edition": "", "rounds": f"rounds = {trees}"}
+    if trees is None:
+        settings = {"edition": f'defaults = "{LATEST_EDITION}"', "rounds": ""}
+
     plan_file = files[0].with_name("plan.toml")
-    plan_file.write_text(_PLAN.format(trees=trees, folder=plan_file.parent), encoding="utf-8")
+    plan_file.write_text(_PLAN.format(**settings, folder=plan_file.parent), encoding="utf-8")
     return plan_file
 
 
@@ -123,7 +132,7 @@ def _time_simulation(files: Sequence[Path], trees: int) -> _Timing:
         return _Timing(time.perf_counter() - start)
 
 
-def _time_nodes(files: Sequence[Path], trees: int, round_trip: float = 0.0) -> _Timing:
+def _time_nodes(files: Sequence[Path], trees: int | None, round_trip: float = 0.0) -> _Timing:
     with open_services(_ENVIRONMENT) as services:
         start_nodes(services, files, round_trip)
         train_on_nodes(services, _write_plan(files, 1))

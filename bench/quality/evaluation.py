@@ -38,11 +38,7 @@ def run_study(seed: int, is_regression: bool) -> tuple[float, bool]:
     sites = hs.data.arrays(x[FRESH_ROWS:], y[FRESH_ROWS:]).partition(hs.data.IID(), parties=3, seed=seed)
 
     # Secure aggregation gives the same trees and totals, and takes longer.
-    protocol = hs.FederatedGBDT(
-        reveal_histograms=True,
-        evaluation=hs.Evaluation(every=0, parties_every=10),
-        stop=hs.EarlyStopping("party_loss", patience=1),
-    )
+    protocol = hs.FederatedGBDT(propose_trees=True, reveal_histograms=True, evaluation=hs.Evaluation(every=0))
     learner = BoostedTrees(loss="squared_error" if is_regression else "log_loss")
     run = hs.simulate(hs.Plan(protocol, learner, defaults="0.7"), sites, seed=seed, workers=1).raise_if_failed()
 

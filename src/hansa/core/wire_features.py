@@ -73,6 +73,8 @@ class WireFeature(Enum):
     QUERY_CRITERIA = 5, "a query with where"
     TIGHT_NOISE = 5, "record-level DP without tight_noise = false"
 
+    PROPOSED_TREES = 6, "boosting without propose_trees = false"
+
     # What a run uses if all of its machines have it, and otherwise does without.
     PLAN_IN_ENVELOPES = 2, "the plan's digest in encrypted envelopes"
     LAYER_GROUPS = 2, "layer groups"

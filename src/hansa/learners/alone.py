@@ -56,6 +56,7 @@ def train_alone(
     protocol: Protocol | None = None,
     origin: Origin | None = None,
     max_epochs: int | None = None,
+    starts_additive: bool = False,
 ) -> LocalModel:
     """Return one party's local model, to compare with a plan of ``rounds`` rounds.
 
@@ -67,12 +68,14 @@ def train_alone(
         rounds, protocol: as in :class:`SoloTrainer`.
         origin: how the test rows were split off, which the validation split imitates.
         max_epochs: a limit for a client that must answer within the run's deadline. It still trains for one round.
+        starts_additive: whether trees begin with an additive model, as those of the run did.
     """
     split = split_validation(train, key.child("validation"), origin)
     if isinstance(learner, GrowsTrees):
         if split is not None:
-            rounds = _choose_boosting_rounds(learner, initial, split, key, rounds)
-        return LocalModel(grow_alone(learner, initial, train, key, rounds), rounds, is_validated=split is not None)
+            rounds = _choose_boosting_rounds(learner, initial, split, key, rounds, starts_additive)
+        trees = grow_alone(learner, initial, train, key, rounds, starts_additive)
+        return LocalModel(trees, rounds, is_validated=split is not None)
 
     limit = MAX_ROUNDS_FACTOR * rounds
     if max_epochs is not None:
@@ -116,20 +119,24 @@ def init_like(learner: Learner, params: Params, train: Examples, key: Key) -> Pa
     return fresh if fresh.layout == params.layout else None
 
 
-def grow_alone(learner: GrowsTrees, like: Params, train: Examples, key: Key, rounds: int) -> Params:
+def grow_alone(
+    learner: GrowsTrees, like: Params, train: Examples, key: Key, rounds: int, starts_additive: bool = False
+) -> Params:
     """Return a party's own trees after exactly ``rounds`` rounds."""
-    return encode_trees(next(islice(boost_locally(learner, like, train, key), rounds, None)))
+    ensembles = boost_locally(learner, like, train, key, starts_additive=starts_additive)
+    return encode_trees(next(islice(ensembles, rounds, None)))
 
 
 def _choose_boosting_rounds(
-    learner: GrowsTrees, like: Params, split: tuple[Examples, Examples], key: Key, limit: int
+    learner: GrowsTrees, like: Params, split: tuple[Examples, Examples], key: Key, limit: int, starts_additive: bool
 ) -> int:
     """Return the best number of rounds up to ``limit``, for a pair of training and validation rows."""
     train, validation = split
     candidates = list_candidate_rounds(limit, limit)
+    ensembles = boost_locally(learner, like, train, key, starts_additive=starts_additive)
 
     curve = {}
-    for round, trees in enumerate(islice(boost_locally(learner, like, train, key), limit + 1)):
+    for round, trees in enumerate(islice(ensembles, limit + 1)):
         if round in candidates:
             curve[round] = values(learner.form.evaluate(encode_trees(trees), validation))
             if round >= _MIN_BOOSTING_ROUNDS and not is_improving(curve):

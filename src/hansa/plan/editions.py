@@ -25,7 +25,7 @@ from hansa.core.protocol import Protocol, get_protocol_facts
 from hansa.core.terms import PartyShare
 from hansa.errors import PlanError
 from hansa.plan.checkpoints import add_implied
-from hansa.plan.preparation import AUTO, may_read_table, prepares_examples
+from hansa.plan.preparation import AUTO, may_read_table, prepares_examples, read_source_options
 from hansa.plan.private_setup import explain_no_setup, lacks_entries
 from hansa.plan.role_options import list_source_options
 
@@ -227,6 +227,23 @@ def _counts_rows_for_bins(fields: Mapping[str, Any]) -> bool:
     return schema.display_name(type(protocol)) == "boosting" and protocol.record_level_dp is None
 
 
+def _can_propose_trees(fields: Mapping[str, Any]) -> bool:
+    """Return whether a plan's trees would otherwise be grown from exact histograms, and can do without them."""
+    protocol = fields["protocol"]
+    if protocol.record_level_dp is not None or protocol.apart or protocol.reveal_histograms:
+        return False
+
+    # The plan gives its learner the Cox loss only later.
+    has_survival_times = "event" in fields["preparation"] or "event" in read_source_options(fields.get("data"))
+    can_propose = get_protocol_facts(protocol).can_propose_trees
+    return not has_survival_times and can_propose is not None and can_propose(fields["learner"])
+
+
+def _proposes_trees(fields: Mapping[str, Any]) -> bool:
+    protocol = fields["protocol"]
+    return schema.display_name(type(protocol)) == "boosting" and protocol.propose_trees
+
+
 def _splits_mlps(fields: Mapping[str, Any]) -> bool:
     """Return whether a split network has only built-in MLPs, and no weight decay. Other models may be pretrained."""
     protocol = fields["protocol"]
@@ -391,7 +408,21 @@ _EDITION_0_6: Final = Edition(
     ),
 )
 """It is released, so its values never change."""
-_EDITION_0_7: Final = _EDITION_0_6
+_EDITION_0_7: Final = _EDITION_0_6._replace(
+    components=(
+        *_EDITION_0_6.components,
+        # The histograms of a tree's nodes show single people to the server.
+        Default("protocol", ("boosting",), {"propose_trees": True}, is_private=False, when=_can_propose_trees),
+        # A round adds several trees. One site's rows support smaller trees than those of all sites would.
+        Default("protocol", ("boosting",), {"rounds": 64}, when=_proposes_trees),
+        Default(
+            "learner",
+            ("boosted_trees",),
+            {"min_samples_leaf": 10, "learning_rate": 0.3},
+            when=_proposes_trees,
+        ),
+    )
+)
 
 FIRST_EDITION: Final = "0.5"
 """The edition that every release with editions knows."""

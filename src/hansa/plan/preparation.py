@@ -95,14 +95,18 @@ def may_read_table(data: DataSpec | None) -> bool:
     return data is None or split_source(add_scheme(data.source))[0] in TABLE_SCHEMES
 
 
+def read_source_options(data: DataSpec | None) -> dict[str, Any]:
+    """Return the options of a plan's source of tables, from its query and from its ``[data]`` table."""
+    if data is None:
+        return {}
+
+    scheme, _, query = split_source(add_scheme(data.source))
+    return {**dict(parse_qsl(query)), **data.options} if scheme in TABLE_SCHEMES else {}
+
+
 def get_stated_options(plan: PlanParts) -> dict[str, Any]:
     """Return the modelling options that a plan states, in ``[preparation]`` or in its source."""
-    options: dict[str, Any] = {}
-    if plan.data is not None:
-        scheme, _, query = split_source(add_scheme(plan.data.source))
-        if scheme in TABLE_SCHEMES:
-            options = {**dict(parse_qsl(query)), **plan.data.options}
-
+    options = read_source_options(plan.data)
     stated = {key: value for key, value in options.items() if key == "target" or key in OPTIONS}
     former_target = str(stated.get("target", ""))
     is_replaced = bool(former_target) and plan.study.replaces_target(former_target)

@@ -42,18 +42,13 @@ if TYPE_CHECKING:
 _METHOD: Final = """\
 [protocol]
 name = "boosting"         # for a linear model or an MLP: "fedavg"
-{stopping}
+
 [learner]
 name = "boosted_trees"    # with "fedavg": "{linear}" or "mlp"
 
 [[aggregation]]
 name = "secure_sum"       # hides each site's part of a sum, but not the total
 """
-_STOPPING: Final = """\
-evaluation = { parties_every = 10 }               # with [privacy], remove this line and the next
-stop = { metric = "party_loss", patience = 1 }    # end once ten more rounds do not lower the held-out loss
-"""
-"""The rule looks rarely, and the run returns its last model and not its best, so that the held-out score is not a maximum."""
 _PRIVACY: Final = """\
 [privacy]
 epsilon = 3.0             # the budget of the whole run
@@ -153,7 +148,6 @@ class Draft:
         if not self.is_linear:
             return _METHOD.format(
                 linear="linear" if task == "regression" else "softmax",
-                stopping="" if self.private else _STOPPING,  # under DP, the sites evaluate only the final model
             )
 
         classes = max(len(self.target.counts), 2) if self.has_classes else 2

@@ -6,7 +6,7 @@ from scipy.stats import ttest_rel
 from sklearn.ensemble import GradientBoostingClassifier
 
 import hansa as hs
-from hansa.cli.demo.hospital_data import shorten, simulate_baselines, write_tables
+from hansa.cli.demo.hospital_data import simulate_baselines, write_tables
 from hansa.data.readers import sklearn_datasets
 
 pytestmark = pytest.mark.slow
@@ -25,7 +25,7 @@ def test_federating_gains_over_ten_seeds(tmp_path):
         folder = tmp_path / str(seed)
         folder.mkdir()
         write_tables(folder, seed)
-        plan = shorten(hs.starter_plan(f"{folder}/sites/*.csv", "diagnosis"))
+        plan = hs.starter_plan(f"{folder}/sites/*.csv", "diagnosis")
 
         predictions = hs.simulate(plan).raise_if_failed().predict(folder / "new.csv")
         federated = (pd.read_csv(folder / "test.csv")["diagnosis"] == predictions).mean()
@@ -41,5 +41,5 @@ def test_tables_need_no_scikit_learn(tmp_path, monkeypatch):
     monkeypatch.setattr(sklearn_datasets, "find_spec", lambda _: None)
     assert write_tables(tmp_path).target == "digit"
 
-    plan = shorten(hs.starter_plan(f"{tmp_path}/sites/*.csv", "digit"))
+    plan = hs.starter_plan(f"{tmp_path}/sites/*.csv", "digit")
     assert simulate_baselines(plan, tmp_path).metrics["test_accuracy"] > 0.9

@@ -180,6 +180,13 @@ OPTIONS = {
     "boosting_evaluated_in_sum": dataclasses.replace(
         SPECIAL["boosting"], protocol={"name": "boosting", **EVALUATED}, aggregation=EXACT_SUM, nodes=3
     ),
+    "boosting_proposed": dataclasses.replace(
+        SPECIAL["boosting"],
+        protocol={"name": "boosting", "propose_trees": True, "rounds": 6},
+        learner={"name": "boosted_trees", "max_depth": 2, "max_bins": 8, "min_samples_leaf": 10},
+        aggregation=EXACT_SUM,
+        nodes=3,
+    ),
     "analysis_checked": _set(
         "analysis", {"query": {"name": "regression", "formula": "a ~ b + c"}}, aggregation=EXACT_SUM, nodes=3
     ),

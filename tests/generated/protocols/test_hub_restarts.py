@@ -36,7 +36,7 @@ from tests.generated.stable import stable_protocol
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
 
-PROTECTED = ["fedavg_evaluated_in_sum", "boosting_evaluated_in_sum", "analysis_checked"]
+PROTECTED = ["fedavg_evaluated_in_sum", "boosting_evaluated_in_sum", "boosting_proposed", "analysis_checked"]
 """The recipes with the protections that depend on what the run's machines support."""
 NEED_A_CALLER = ("driver", "prediction_service")
 """These wait for a coordinator or for requests, so their own tests kill the hub."""

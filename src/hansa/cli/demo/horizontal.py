@@ -15,7 +15,7 @@ import numpy as np
 
 from hansa._installation import join_command
 from hansa.artifacts.strict_json import dumps
-from hansa.cli.demo.hospital_data import HOSPITALS, ROUNDS, ROWS_PER_HOSPITAL, shorten, simulate_baselines, write_tables
+from hansa.cli.demo.hospital_data import HOSPITALS, ROWS_PER_HOSPITAL, simulate_baselines, write_tables
 from hansa.cli.demo.processes import LocalFederation, wait_for_request
 from hansa.cli.federation.watch import watch_until_end
 from hansa.cli.output import show, show_detail, show_step
@@ -59,7 +59,7 @@ def horizontal_demo(federation: LocalFederation, work_dir: Path, out: Path, json
     with contextlib.chdir(work_dir):
         draft = draft_from_tables("sites/*.csv", tables.target, Path())
     (work_dir / "plan.toml").write_text(draft.to_toml(), encoding="utf-8")
-    plan = shorten(Plan.load(work_dir / "plan.toml"))
+    plan = Plan.load(work_dir / "plan.toml")
     narrate(
         "Wrote a plan: boosted trees behind a secure sum, without differential privacy",
         f"$ hansa init --data 'sites/*.csv' --target {tables.target}",
@@ -84,7 +84,7 @@ def horizontal_demo(federation: LocalFederation, work_dir: Path, out: Path, json
             owner_socket.ask(work_dir / name, owner_messages.Approve(job.view.run), owner_messages.Approved)
     narrate(
         "Training with each site's approval; the hub sees only sums over the sites",
-        f"$ hansa submit plan.toml --data rows --fetch --set protocol.rounds={ROUNDS}",
+        "$ hansa submit plan.toml --data rows --fetch",
     )
 
     if json:
@@ -126,7 +126,7 @@ def _show_round(event: Event) -> None:
 
     progress = decode_progress(event.progress)
     if progress.round > 0 and progress.round % _ROUNDS_PER_LINE == 0:
-        show_step(f"  Round {progress.round} of {ROUNDS}: accuracy {progress.metrics['test_accuracy']:.1%}")
+        show_step(f"  Round {progress.round}: accuracy {progress.metrics['test_accuracy']:.1%}")
 
 
 def _list_outbound(log: Path) -> list[dict[str, Any]]:

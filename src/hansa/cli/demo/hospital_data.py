@@ -20,8 +20,6 @@ from hansa.simulation.simulate import simulate
 
 HOSPITALS: Final = ("hospital-a", "hospital-b", "hospital-c", "hospital-d")
 ROWS_PER_HOSPITAL: Final = 60
-ROUNDS: Final = 30
-"""So few rows need fewer trees than the default, and the demo should be short."""
 
 
 class Tables(NamedTuple):
@@ -60,12 +58,6 @@ def write_tables(folder: Path, seed: int = 0) -> Tables:
     for name, text in files.items():
         (folder / name).write_text(text, encoding="utf-8", newline="")
     return Tables(f"{len(order)} {description}", target, [row[-1] for row in rows])
-
-
-def shorten(plan: Plan) -> Plan:
-    """Return the starter plan with the demo's number of rounds."""
-    assert isinstance(plan.protocol, FederatedGBDT)
-    return replace(plan, protocol=replace(plan.protocol, rounds=ROUNDS))
 
 
 def simulate_baselines(plan: Plan, folder: Path) -> Run:

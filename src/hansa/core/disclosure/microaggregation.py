@@ -78,3 +78,23 @@ def select_first_rows(persons: Array | None, size: int, limit: int = 1) -> Array
         earlier_rows = np.arange(size) - np.searchsorted(ordered, ordered)
         is_selected[order] = earlier_rows < limit
     return is_selected
+
+
+def select_varied_rows(persons: Array | None, size: int) -> Array:
+    """Return a mask of one row of each person: the first of the first person, the second of the next, and so on in turn.
+
+    Everyone's first row would hide what changes from visit to visit.
+
+    >>> select_varied_rows(np.array([7, 7, 3, 3, 5, 5]), size=6).tolist()
+    [True, False, False, True, True, False]
+    """
+    if persons is None:
+        return np.ones(size, bool)
+
+    order = np.argsort(persons, kind="stable")
+    _, starts, n_rows = np.unique(persons[order], return_index=True, return_counts=True)
+    turns = order[starts].argsort().argsort()  # the persons in the order of their first rows
+
+    is_selected = np.zeros(size, bool)
+    is_selected[order[starts + turns % n_rows]] = True
+    return is_selected

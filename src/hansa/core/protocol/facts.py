@@ -222,6 +222,8 @@ class ProtocolFacts:
         handles_gaps: whether it can use missing values, so that they need not be imputed.
         batches: how it forms batches; None if it leaves that to the learner.
         trains_once: whether one local training is all that a party's model gets, so that it needs more epochs.
+        can_propose_trees: returns whether the sites could propose the trees of the plan's learner.
+        starts_additive: whether its trees begin with an additive model, so that those of a fair baseline must too.
         party_learners: by party, the learners that replace the plan's.
         model_inputs: what its model takes in place of examples, as a noun phrase; empty if it takes examples.
         evaluation: how it evaluates; None if it has no settings for that.
@@ -258,6 +260,8 @@ class ProtocolFacts:
     # Training
     batches: BatchFacts | None = None
     trains_once: bool = False
+    can_propose_trees: Callable[[Learner], bool] | None = None
+    starts_additive: bool = False
     party_learners: Mapping[str, Learner] = field(default_factory=dict)
     model_inputs: str = ""
     evaluation: EvaluationFacts | None = None

@@ -80,7 +80,17 @@ def _compare(request: CompareAlone) -> OwnComparison:
         return _decline("the learner cannot build a model of the run's shape from this site's rows")
 
     rounds = plan.protocol.final_training.terms().rounds or 1
-    local = train_alone(learner, initial, shard.train, key, rounds, protocol=plan.protocol, origin=origin)
+    starts_additive = get_protocol_facts(plan.protocol).starts_additive
+    local = train_alone(
+        learner,
+        initial,
+        shard.train,
+        key,
+        rounds,
+        protocol=plan.protocol,
+        origin=origin,
+        starts_additive=starts_additive,
+    )
     scores = score_pair(learner, federated, local.params, shard.test)
     if scores is None:
         return _decline("training alone has diverged with the plan's settings")
@@ -127,7 +137,7 @@ def _describe_training(plan: Plan, local: LocalModel, rows: int) -> list[str]:
         training += ", and without differential privacy"
 
     notes = [training]
-    if get_protocol_facts(plan.protocol).stopping_metric.startswith("party_"):
+    if get_protocol_facts(plan.protocol).stopping_metric.startswith(("party_", "received_")):
         notes.append("the held-out rows helped to decide when the run stopped")
     if plan.inputs:
         notes.append(

@@ -750,11 +750,13 @@ async def evaluate(
     is_private: bool = False,
     pools_scores: bool = False,
     expects_sum: bool = False,
+    min_people: int = 0,
 ) -> None:
     """Answer a request to evaluate a model on this client's test examples.
 
     ``is_private`` says that the protocol adds DP noise of its own. No exact score totals leave a run with any noise.
     ``expects_sum`` says that the protocol's server adds up the metrics securely wherever the run allows that.
+    ``min_people`` is as for :class:`~hansa.learners.evaluation.site_totals.SiteTotals`.
     """
     if is_sum_request(task):  # the program that held the scores has ended
         await decline_sum(me, server, task)
@@ -777,7 +779,7 @@ async def evaluate(
         evaluation = _release_scores(learner, me, task, metrics, examples)
         totals = None
         if not (is_private or is_noisy(aggregation)):
-            totals = await measure_totals(me, learner, model, metrics, pools_scores=pools_scores)
+            totals = await measure_totals(me, learner, model, metrics, pools_scores=pools_scores, min_people=min_people)
     except Exception:
         # An empty answer stops the server from waiting.
         await send_scores(aggregation, me, server, task, make_empty_evaluation(task.round))

@@ -286,6 +286,8 @@ async def report(
     received: Params | None = None,
     aggregation: Aggregation[Any, Any] | None = None,
     deflates: bool = False,
+    min_people: int = 0,
+    follows_held_out_loss: bool = False,
     assess_privately: Callable[[], Awaitable[Assessment]] | None = None,
 ) -> Best:
     """Run the evaluations that are due, report the round to the observer, and return the best result so far.
@@ -310,6 +312,8 @@ async def report(
         received: the model from which all of the round's clients started, if the best model may follow their scores of it.
         aggregation: the clients' aggregation, whose secure sum also adds up their metrics.
         deflates: whether the model is worth compressing for the clients.
+        min_people: the fewest people behind a total of the clients' scores that involves an outcome; 0 for no such rule.
+        follows_held_out_loss: whether the protocol itself ends by the loss on the clients' held-out rows.
         assess_privately: runs the evaluation that a privacy budget allows after the last round.
 
     Raises:
@@ -382,7 +386,15 @@ async def report(
             busy = ()
         chosen = _sample_parties(evaluation, me, round, trained, busy)
         evaluated, run_notes = await evaluate_parties(
-            me, task, chosen, unseen, settings.deadline, aggregation, metric_defs, deflates=deflates
+            me,
+            task,
+            chosen,
+            unseen,
+            settings.deadline,
+            aggregation,
+            metric_defs,
+            deflates=deflates,
+            min_people=min_people,
         )
         n_expected = len(unseen or trained)
         if evaluation.held_out is not None and evaluated.n_reporting < n_expected:
@@ -432,7 +444,7 @@ async def report(
     if not evaluated.scores:
         progress = attach_counts(progress, pool_counts(evaluated.trained))
     elif last or rule.reached(new_best):
-        progress = attach_assessments(progress, _list_assessments(settings, evaluated, round))
+        progress = attach_assessments(progress, _list_assessments(settings, evaluated, round, follows_held_out_loss))
     if last and assess_privately is not None:
         progress = attach_assessments(progress, [replace(await assess_privately(), round=round)])
     progress = attach_codes(progress, verdict_codes or {})
@@ -562,7 +574,9 @@ def hash_model(params: Params) -> str:
     return sha256(params.tensor.stored.data.cast("B")).hexdigest()
 
 
-def _list_assessments(settings: MonitorSettings, evaluated: PartyMetrics, round: int) -> list[Assessment]:
+def _list_assessments(
+    settings: MonitorSettings, evaluated: PartyMetrics, round: int, follows_held_out_loss: bool
+) -> list[Assessment]:
     """Return the assessments of the final evaluation, with what only the protocol knows of their rows."""
     rule = settings.stop
     watched = ""
@@ -574,7 +588,7 @@ def _list_assessments(settings: MonitorSettings, evaluated: PartyMetrics, round:
             scores.assessment,
             round=round,
             is_held_out=not settings.evaluation.held_out_site,
-            chose_stopping_round=source == watched,
+            chose_stopping_round=follows_held_out_loss or source == watched,
         )
         for source, scores in evaluated.scores.items()
     ]

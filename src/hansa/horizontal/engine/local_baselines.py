@@ -40,6 +40,8 @@ Baseline = Literal["common", "tuned", "prior", "local", "neighbours"]
 DEFAULT_BASELINES: Final[tuple[Baseline, ...]] = ("common", "tuned", "prior", "local")
 _WARM_START: Final = "hansa warm start"
 """The entry of an evaluation task's ``shared`` that holds the run's initial model."""
+_ADDITIVE_START: Final = "hansa additive start"
+"""An empty entry of the same, which says that the run's trees have begun with an additive model."""
 _PRIOR_STRENGTHS: Final = (1.0, 10.0, 100.0)
 """Candidate strengths of the uniform prior that smooths a client's label counts, in pseudo-examples."""
 
@@ -187,6 +189,11 @@ def share_warm_start(comparison: PersonalizationBaselines | None, learner: Learn
     return {_WARM_START: get_initial_model(me, learner, me.rng("init"), fill_gaps(me.data.test)).tensor}
 
 
+def share_additive_start(comparison: PersonalizationBaselines | None) -> dict[str, Tensor]:
+    """Return what the server adds to an evaluation task, so that local trees begin with an additive model too."""
+    return {_ADDITIVE_START: Tensor(np.zeros(0))} if "local" in list_baselines(comparison) else {}
+
+
 async def evaluate_baselines(
     comparison: PersonalizationBaselines, learner: Learner, me: Party, task: EvaluateTask
 ) -> dict[str, float]:
@@ -237,19 +244,27 @@ async def _build_baseline(
         warm_start = task.shared.get(_WARM_START)
         start = _init_local_model(learner, me, params) if warm_start is None else params.replaced(warm_start.array)
 
+        key = me.rng(get_label(name), round)
+        starts_additive = _ADDITIVE_START in task.shared
+
         # Validation reads training rows without noise, and the user's own code may keep state between its rounds.
         if comparison.early_stopping and not uses_dp_sgd(learner) and not uses_site(learner):
-            key = me.rng(get_label(name), round)
-            return await me.compute(_train_local, learner, start, me.data.train, key, round, comparison.local_epochs)
+            return await me.compute(
+                _train_local, learner, start, me.data.train, key, round, comparison.local_epochs, starts_additive
+            )
         if isinstance(learner, GrowsTrees):
-            return await me.compute(grow_alone, learner, start, me.data.train, me.rng(get_label(name), round), round)
+            return await me.compute(grow_alone, learner, start, me.data.train, key, round, starts_additive)
 
     update: Update = await me.compute(learner.fit, start, me.data.train, work, me.rng(get_label(name), round))
     return start + update.delta.array
 
 
-def _train_local(learner: Learner, start: Params, train: Examples, key: Key, rounds: int, max_epochs: int) -> Params:
-    return train_alone(learner, start, train, key, rounds, max_epochs=max_epochs).params
+def _train_local(
+    learner: Learner, start: Params, train: Examples, key: Key, rounds: int, max_epochs: int, starts_additive: bool
+) -> Params:
+    return train_alone(
+        learner, start, train, key, rounds, max_epochs=max_epochs, starts_additive=starts_additive
+    ).params
 
 
 def compute_win_rates(

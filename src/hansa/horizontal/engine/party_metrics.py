@@ -36,8 +36,8 @@ from hansa.horizontal.engine.secure_scores import (
     sum_totals,
 )
 from hansa.learners.evaluation.outlier_counts import OutlierCounts, count_reported_outliers
-from hansa.learners.evaluation.pooled_totals import PooledScores, pool_open_totals
-from hansa.learners.evaluation.site_evaluation import Reports
+from hansa.learners.evaluation.pooled_totals import PooledScores, pool_open_totals, restore_accuracy
+from hansa.learners.evaluation.site_evaluation import Reports, flatten_reports
 from hansa.learners.evaluation.site_metrics import (
     SPOILED_TOPIC,
     describe_site_facts,
@@ -128,10 +128,12 @@ async def evaluate_parties(
     metric_defs: Mapping[str, Metric],
     *,
     deflates: bool = False,
+    min_people: int = 0,
 ) -> tuple[PartyMetrics, dict[str, str]]:
     """Evaluate a model at training and held-out clients. Also return the notes that are the same in every round.
 
-    With ``deflates``, the model is sent compressed.
+    With ``deflates``, the model is sent compressed. Unless ``min_people`` is 0, a secure sum counts the classes only in bands
+    of scores with that many people.
     """
     secure_sum = _choose_secure_sum(me, aggregation)
     request = task if secure_sum is None else offer_sum(task, seconds)
@@ -145,9 +147,9 @@ async def evaluate_parties(
     if secure_sum is None:
         collected = _read_open_reports(me, groups, answers, summed_scores={})
     elif is_pooled:
-        collected = await _sum_reports(secure_sum, me, groups, answers, task.round, seconds)
+        collected = await _sum_reports(secure_sum, me, groups, answers, task.round, seconds, min_people)
     else:
-        collected = await _sum_totals_then_ask(secure_sum, me, groups, answers, task.round, seconds)
+        collected = await _sum_totals_then_ask(secure_sum, me, groups, answers, task.round, seconds, min_people)
 
     result = _summarize(collected, len(me.roster["client"]), metric_defs, is_pooled=is_pooled)
 
@@ -189,7 +191,11 @@ def _read_open_reports(
     collected = _Collected(answers)
     for source, group in groups.items():
         reports = _select_group(all_reports, group)
-        scores = summed_scores.get(source) or pool_open_totals(reports, source, min_sites)
+        scores = summed_scores.get(source)
+        if scores is None:
+            scores = pool_open_totals(reports, source, min_sites)
+        elif scores.offers.keys() == reports.keys():
+            scores = restore_accuracy(scores, flatten_reports(reports))
         collected.groups[source] = _GroupResults(reports, scores)
     return collected
 
@@ -201,6 +207,7 @@ async def _sum_reports(
     outlines: Reports,
     round: int,
     seconds: float,
+    min_people: int,
 ) -> _Collected:
     """Add up each group's metrics and totals securely."""
     await dismiss(me, [site for group in groups.values() for site in group if site not in outlines], round)
@@ -211,7 +218,7 @@ async def _sum_reports(
         sites = list(_select_group(outlines, group))
         reports = _select_group(all_reports, group)
         try:
-            summed = await sum_scores(secure_sum, me, sites, reports, round, seconds, source)
+            summed = await sum_scores(secure_sum, me, sites, reports, round, seconds, source, min_people=min_people)
         except QuorumNotReached as missed:
             collected.notes[f"no {_PREFIXES[source]}* metrics"] = missed.what
             continue
@@ -229,6 +236,7 @@ async def _sum_totals_then_ask(
     outlines: Reports,
     round: int,
     seconds: float,
+    min_people: int,
 ) -> _Collected:
     """Add up each group's totals securely, and then ask for the metrics.
 
@@ -239,7 +247,9 @@ async def _sum_totals_then_ask(
     for source, group in groups.items():
         offered = _select_group(outlines, group)
         try:
-            scores = await sum_totals(secure_sum, me, list(offered), select_reports(offered), round, seconds, source)
+            scores = await sum_totals(
+                secure_sum, me, list(offered), select_reports(offered), round, seconds, source, min_people=min_people
+            )
         except QuorumNotReached as missed:
             notes["no pooled scores" if source == "parties" else "no pooled scores of held-out clients"] = missed.what
             continue

@@ -11,12 +11,16 @@ A secure sum needs a vector of one shape at every site, but only the sites know 
 The metrics are followed in the same vector by the counts of people who stand out, and by the sites' score totals, which
 replace their own AUCs. Consenting sites sum their totals too, before they are asked for their values.
 
+If the protocol demands a minimum of people behind each total, a further sum comes first. It has the totals without the
+classes, from which the server chooses the bands of the real ones; see :mod:`hansa.learners.evaluation.score_bands`.
+
 A server makes no offer in a run with a machine of 0.4.0. In any other run, a site with an output checker refuses a task
 without one. The sites trust the server to sum totals only over enough sites, and to apply their ``min_rows`` to the result.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -46,8 +50,11 @@ from hansa.learners.evaluation.pooled_totals import (
     get_common_layout,
     hides_each_site,
     list_replaced,
+    restore_accuracy,
     select_offers,
 )
+from hansa.learners.evaluation.score_bands import ScoreBands, add_rank_correction, choose_bands, hide_classes
+from hansa.learners.evaluation.score_totals import ScoreTotals
 from hansa.learners.evaluation.site_evaluation import Offer, Reports, SiteEvaluation, make_evaluation
 from hansa.learners.evaluation.site_metrics import compute_means, is_unweighted, list_poolable, tabulate
 from hansa.learners.evaluation.site_totals import SiteTotals, add_open_totals, match_weights
@@ -59,6 +66,8 @@ if TYPE_CHECKING:
 _OFFER: Final = "@sum-offer"
 _REQUEST: Final = "@sum-request"
 _PACKING: Final = "@sum-totals"
+_DESTINATIONS: Final = "@sum-bands"
+_RANK_OFFSETS: Final = "@sum-ranks"
 _FIRST_NUMBER: Final = 2**30
 """The sums of metrics are numbered from here, so that a late message of a training round cannot pass for one of theirs."""
 _MAX_VALUE: Final = 1e70
@@ -119,6 +128,9 @@ class _Request:
         is_unweighted: whether these count equally.
         is_open: whether all consent, and are asked for their values.
         counts_outliers: whether the sum has the :class:`OutlierCounts`.
+        hides_classes: whether this is the earlier sum, which has only the totals without their classes.
+        rank_sums: the number of the sums of rank offsets, which follow the outliers.
+        has_matrix: whether totals in bands keep their confusion matrix.
     """
 
     names: Sequence[str] = ()
@@ -126,20 +138,31 @@ class _Request:
     is_unweighted: bool = False
     is_open: bool = False
     counts_outliers: bool = False
+    hides_classes: bool = False
+    rank_sums: int = 0
+    has_matrix: bool = False
 
     @property
     def n_terms(self) -> int:
         """The number of terms that precede the totals."""
-        return 3 * len(self.names) + (len(OutlierCounts._fields) if self.counts_outliers else 0)
+        if self.hides_classes:
+            return 0
 
-    def to_task(self, number: int, packing: Packing | None = None) -> EvaluateTask:
+        outlier_terms = len(OutlierCounts._fields) if self.counts_outliers else 0
+        return 3 * len(self.names) + outlier_terms + self.rank_sums
+
+    def to_task(self, number: int, packing: Packing | None = None, bands: ScoreBands | None = None) -> EvaluateTask:
         fields = dict(vars(self))
-        if not self.counts_outliers:  # releases up to 0.6.0 reject the field
-            del fields["counts_outliers"]
+        for name in ("counts_outliers", "hides_classes", "rank_sums", "has_matrix"):
+            if not fields[name]:  # releases up to 0.6.0 reject these fields
+                del fields[name]
 
         shared = {_REQUEST: Tensor(np.frombuffer(json.dumps(fields).encode(), np.uint8))}
         if packing is not None:
             shared[_PACKING] = Tensor(np.frombuffer(msgspec.json.encode(packing), np.uint8))
+        if bands is not None:
+            shared[_DESTINATIONS] = Tensor(bands.destinations)
+            shared[_RANK_OFFSETS] = Tensor(bands.rank_offsets)
         return EvaluateTask(number, Params.of({"none": np.zeros(1)}), shared)
 
     def make_sum(
@@ -154,7 +177,9 @@ class _Request:
             size += packing.size
             largest = packing.largest
 
-        quorum = 1.0 if self.parties <= _MAX_WITHOUT_DROPOUT else 0.5
+        # Bands have enough people only with all the sites from whose scores they were chosen.
+        needs_all = self.parties <= _MAX_WITHOUT_DROPOUT or self.hides_classes or _DESTINATIONS in task.shared
+        quorum = 1.0 if needs_all else 0.5
         return ExactSum(
             make_summation(aggregation, Terms(1, seconds, self.parties, quorum)),
             round=task.round,
@@ -202,6 +227,9 @@ async def send_scores(
         request = _Request(**json.loads(next_task.shared[_REQUEST].array.tobytes()))
         if not request.parties:
             break
+        if request.hides_classes:
+            await _contribute(aggregation, me, server, next_task, request, seconds, evaluation, totals)
+            continue
 
         if not has_contributed:
             has_contributed = True
@@ -236,24 +264,43 @@ async def _contribute(
             packing = msgspec.json.decode(task.shared[_PACKING].array.tobytes(), type=Packing)
             packed = np.zeros(packing.size)
 
+        rank_sums = np.zeros(request.rank_sums)
         if packing is not None and site is not None:
             offer, totals = site.release(is_summed=True)
             if totals is not None and _may_join(offer, sums_metrics=bool(request.names)):
+                if site.min_people:
+                    totals, rank_sums = _protect_totals(totals, task, request)
                 packed = packing.pack(match_weights(totals, packing.layout))
                 report |= site.means  # the loss then describes the same rows as the totals
 
         if request.is_unweighted and evaluation.examples:
             report[TOTAL_WEIGHT] = 1.0
 
-        terms = tabulate(report, request.names, _MAX_VALUE).ravel()
-        if request.counts_outliers:
-            terms = np.append(terms, count_own_outliers(me.data))
+        terms = np.zeros(0)
+        if not request.hides_classes:
+            outliers = count_own_outliers(me.data) if request.counts_outliers else ()
+            terms = np.concatenate([tabulate(report, request.names, _MAX_VALUE).ravel(), outliers, rank_sums])
 
         limbs = sum_to_limbs(terms, np.arange(len(terms)), len(terms))
         await request.make_sum(aggregation, task, seconds, packing).contribute(me, server, np.append(limbs, packed))
     except Exception as error:
         await me.send(server, Withdraw(task.round, type(error).__name__))
         raise
+
+
+def _protect_totals(totals: ScoreTotals, task: EvaluateTask, request: _Request) -> tuple[ScoreTotals, Array]:
+    """Return a site's totals without their classes, or else in the server's bands, with their sums of rank offsets.
+
+    Raises:
+        MessageRefused: the server asks for neither.
+    """
+    if request.hides_classes:
+        return hide_classes(totals), np.zeros(0)
+    if _DESTINATIONS not in task.shared:
+        raise MessageRefused("the server asks for the classes of single scores, although the plan sums them in bands")
+
+    bands = ScoreBands(task.shared[_DESTINATIONS].array, task.shared[_RANK_OFFSETS].array, request.has_matrix)
+    return bands.apply(totals)
 
 
 def _may_join(offer: Offer, *, sums_metrics: bool) -> bool:
@@ -301,8 +348,12 @@ async def sum_scores(
     round: int,
     seconds: float,
     source: Source,
+    *,
+    min_people: int = 0,
 ) -> SummedScores:
     """Sum the metrics and the totals of the ``sites`` that have answered an offer with these ``reports``.
+
+    Unless ``min_people`` is 0, the classes are counted only in bands of scores with that many people.
 
     Raises:
         QuorumNotReached: too few of them took part.
@@ -326,7 +377,9 @@ async def sum_scores(
 
     counts_outliers = source == "parties" and get_peers(me).support(WireFeature.TYPED_EVALUATIONS)
     request = _Request(names, len(sites), is_unweighted(reports), counts_outliers=counts_outliers)
-    terms, covered, scores = await _collect(aggregation, me, sites, reports, offers, request, round, seconds, source)
+    terms, covered, scores = await _collect(
+        aggregation, me, sites, reports, offers, request, round, seconds, source, min_people
+    )
 
     metric_terms, outlier_terms = np.split(terms, [3 * len(names)])
     outliers = OutlierCounts(*map(int, np.nan_to_num(outlier_terms))) if counts_outliers else None
@@ -339,6 +392,8 @@ async def sum_scores(
         if not scores.assessment.rows and any(offer.is_small for offer in offers.values()):
             return SummedScores({}, covered, outliers=outliers)
         joint |= scores.metrics
+        if scores.offers.keys() == covered.keys():
+            scores = restore_accuracy(scores, {"": joint})
 
     # After a dropout, an entry may be that of a single site.
     kept = [*list_poolable(covered, len(me.roster["client"])), "examples", TOTAL_WEIGHT]
@@ -362,6 +417,8 @@ async def sum_totals(
     round: int,
     seconds: float,
     source: Source,
+    *,
+    min_people: int = 0,
 ) -> PooledScores | None:
     """Sum only the totals of consenting sites, which then wait on. Arguments and errors are as for :func:`sum_scores`."""
     offers = _select_summable(me, sites, reports, sums_metrics=False)
@@ -369,7 +426,7 @@ async def sum_totals(
         return None
 
     request = _Request(parties=len(sites))
-    _, _, scores = await _collect(aggregation, me, sites, reports, offers, request, round, seconds, source)
+    _, _, scores = await _collect(aggregation, me, sites, reports, offers, request, round, seconds, source, min_people)
     return scores
 
 
@@ -398,9 +455,9 @@ async def _collect(
     round: int,
     seconds: float,
     source: Source,
+    min_people: int,
 ) -> tuple[Array, Reports, PooledScores | None]:
-    """Run a sum, and return the terms before the totals, the contributors' reports and the pooled scores."""
-    from hansa.aggregation.statistics.wide_sums import LIMBS, from_limbs
+    """Run a sum, and return the terms of the metrics and the outliers, the contributors' reports and the pooled scores."""
     from hansa.horizontal.engine.packed_totals import choose_packing
 
     packing = None
@@ -408,12 +465,24 @@ async def _collect(
         max_rows = sum(offer.max_rows for offer in offers.values())
         packing = choose_packing(get_common_layout(offers), max_rows, len(sites))
 
-    task = request.to_task(_FIRST_NUMBER + round, packing)
-    await broadcast(me, sites, task)
-    vector, contributors, _ = await request.make_sum(aggregation, task, seconds, packing).collect(me, sites, NOTHING)
+    bands = None
+    if packing is not None and min_people:
+        first_request = dataclasses.replace(request, hides_classes=True)
+        first_task = first_request.to_task(2 * _FIRST_NUMBER + round, packing)
+        _, packed, _ = await _run_sum(aggregation, me, sites, first_request, first_task, seconds, packing)
 
-    limbs, packed = np.split(vector, [request.n_terms * LIMBS])
-    terms = from_limbs(limbs)
+        hidden = packing.unpack(packed)
+        if hidden.people < min_people:
+            await dismiss(me, sites, round)
+            raise QuorumNotReached(f"the sites together hold out fewer than {min_people} people")
+
+        bands = choose_bands(hidden, min_people)
+        request = dataclasses.replace(request, rank_sums=len(bands.destinations), has_matrix=bands.has_matrix)
+
+    task = request.to_task(_FIRST_NUMBER + round, packing, bands)
+    all_terms, packed, contributors = await _run_sum(aggregation, me, sites, request, task, seconds, packing)
+    terms, rank_sums = np.split(all_terms, [len(all_terms) - request.rank_sums])
+
     covered = {site: reports[site] for site in contributors if site in reports}
     if packing is None:
         return terms, covered, None
@@ -421,4 +490,27 @@ async def _collect(
     remaining = {site: offers[site] for site in contributors if site in offers}
     if not hides_each_site(remaining.values()):
         raise QuorumNotReached(f"only {len(remaining)} of the sites with test rows stayed for their secure sum")
-    return terms, covered, assess_sum(packing.unpack(packed), remaining, len(covered), source)
+
+    totals = packing.unpack(packed)
+    if bands is not None:
+        add_rank_correction(totals, rank_sums)
+    return terms, covered, assess_sum(totals, remaining, len(covered), source)
+
+
+async def _run_sum(
+    aggregation: Aggregation[Any, Any],
+    me: Party,
+    sites: Sequence[str],
+    request: _Request,
+    task: EvaluateTask,
+    seconds: float,
+    packing: Packing | None,
+) -> tuple[Array, Array, list[str]]:
+    """Send a request's task, and return the sum's terms, its packed totals and its contributors."""
+    from hansa.aggregation.statistics.wide_sums import LIMBS, from_limbs
+
+    await broadcast(me, sites, task)
+    vector, contributors, _ = await request.make_sum(aggregation, task, seconds, packing).collect(me, sites, NOTHING)
+
+    limbs, packed = np.split(vector, [request.n_terms * LIMBS])
+    return from_limbs(limbs), packed, contributors

@@ -1,1 +1,1 @@
-"""Horizontal gradient-boosted decision trees from aggregated histograms."""
+"""Horizontal gradient-boosted decision trees from summed gradients."""

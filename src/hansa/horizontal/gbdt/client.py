@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from functools import lru_cache, partial
+from functools import partial
 from itertools import groupby
 from typing import Any, Final, cast
 
@@ -22,7 +22,7 @@ from hansa.aggregation.statistics.quantile_search import QuantileSearch
 from hansa.aggregation.statistics.wide_sums import sum_to_limbs
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner
-from hansa.core.params import Layout, Params
+from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.protocol import Aggregation, Withdraw
 from hansa.core.rng import Key
@@ -36,8 +36,17 @@ from hansa.horizontal.engine.noised_evaluation import NoisedEvaluator, NoisedSco
 from hansa.horizontal.gbdt import compact
 from hansa.horizontal.gbdt.bagging_cyclic import OwnTrees, TreeTask, grow_local_trees
 from hansa.horizontal.gbdt.dp_histograms import HistogramNoise, compute_shares, require_unanswered, require_unweighted
-from hansa.horizontal.gbdt.local_rows import SORTED_COLUMNS, BoostingState, ClientState, LocalRows, RowScores
+from hansa.horizontal.gbdt.local_rows import (
+    SORTED_COLUMNS,
+    BoostingState,
+    ClientState,
+    LocalRows,
+    RowScores,
+    decode_request,
+)
 from hansa.horizontal.gbdt.pooled_checks import send_notice
+from hansa.horizontal.gbdt.proposals.messages import ProposalTask
+from hansa.horizontal.gbdt.proposals.site import answer_proposal_task, choose_checks
 from hansa.horizontal.gbdt.random_trees import RandomTrees
 from hansa.horizontal.gbdt.setup import SortedColumn, count_for_binning
 from hansa.horizontal.gbdt.site_checks import SiteChecks
@@ -45,15 +54,13 @@ from hansa.horizontal.gbdt.tasks import BinTask, LeafTask, MedianTask, RangeTask
 from hansa.learners.boosting import grower, kernels
 from hansa.learners.boosting.boosted_trees import BoostedTrees, get_weights
 from hansa.learners.boosting.bundles import BundledCodes
-from hansa.learners.boosting.encoding import INFERRED_LOSS, decode_trees, encode_without_covers
+from hansa.learners.boosting.encoding import INFERRED_LOSS, encode_without_covers
 from hansa.learners.boosting.external_trees import GrowsTrees
 from hansa.learners.boosting.gradient_boosting import Trees
-from hansa.learners.boosting.losses import LOSSES, LossName, compute_cox_grad_hess, compute_risk_terms
+from hansa.learners.boosting.losses import LOSSES, compute_cox_grad_hess, compute_risk_terms
 
 _PLAIN: Final = Algorithm(lambda params, slots, *_: (params.flat, slots))
 """An algorithm without personalization, so that a client evaluates the model that it receives."""
-_MAX_SHARED_SIZE: Final = 1 << 17
-"""The number of parameters up to which decoded trees are kept for the next client."""
 
 
 async def run_tree_client(
@@ -113,8 +120,10 @@ async def run_histogram_client(
     comparison: PersonalizationBaselines | None = None,
     pools_scores: bool = False,
     noised_evaluator: NoisedEvaluator | None = None,
+    proposes_trees: bool = False,
+    evaluates_in_bands: bool = False,
 ) -> None:
-    """Run the client program for histogram-based training: answer one request."""
+    """Run the client program for training on sums: answer one request."""
     server, task = await me.recv((SumTask, EvaluateTask, NoisedScoresTask), within=None)
     if isinstance(task, NoisedScoresTask) and noised_evaluator is not None:
         answered = None
@@ -122,6 +131,10 @@ async def run_histogram_client(
             answered = replaced(me.saved, answered=noised_evaluator.round)
         await noised_evaluator.answer(me, server, task, answered)
         return
+
+    # A node accepts a plan with noise only if the noise may replace its checks.
+    node_checks = SiteChecks.of(me, aggregation) if noise is None else None
+    checks = choose_checks(node_checks) if proposes_trees else node_checks
 
     if isinstance(task, EvaluateTask):
         # A local model must be grown by the plan's own library.
@@ -137,19 +150,22 @@ async def run_histogram_client(
             aggregation=aggregation,
             is_private=noise is not None,
             expects_sum=True,
+            min_people=choose_checks(node_checks).min_rows if evaluates_in_bands else 0,
         )
         return
 
-    assert isinstance(task, BinTask | RangeTask | LeafTask | RiskTask | MedianTask)
+    assert isinstance(task, BinTask | RangeTask | LeafTask | RiskTask | MedianTask | ProposalTask)
     if not isinstance(task, BinTask | RangeTask) and _is_past_round(me, task.number):
         await me.send(server, Withdraw(task.round, "MessageError"))  # The task is a delayed duplicate.
         return
 
-    # A node accepts a plan with noise only if the noise may replace its checks.
-    checks = SiteChecks.of(me, aggregation) if noise is None else None
     try:
-        if checks is not None and isinstance(task, BinTask):
-            await send_notice(me, server, checks.min_rows, checks.alters_sums(LocalRows.of(me).data))
+        if isinstance(task, ProposalTask):
+            await answer_proposal_task(learner.form, aggregation, choose_checks(node_checks), me, server, task)
+            return
+
+        if node_checks is not None and isinstance(task, BinTask):
+            await send_notice(me, server, node_checks.min_rows, node_checks.alters_sums(LocalRows.of(me).data))
 
         local_sums = await _compute_local_sums(learner.form, noise, checks, me, task)
         await make_exact_sum(aggregation, task, local_sums.size).contribute(me, server, local_sums.ravel())
@@ -197,7 +213,7 @@ async def _compute_local_sums(
         require_unanswered(task.round, state.answered, noise.answers)
         await me.save(replaced(state, answered=task.round))  # before the release, so that no request is answered twice
 
-        growing = _decode(learner, task.growing)
+        growing = decode_request(learner, task.growing)
         sums = await me.compute(noise.sum_leaves, growing, rows.data, rows.bin(state), state.scores.array)
         return np.rint(noise.rows.hidden(me, sums.ravel(), noise.compute_std(growing), task.round) / task.step)
 
@@ -209,20 +225,6 @@ def _count_for_binning(learner: BoostedTrees, rows: LocalRows, task: BinTask, ch
     """Answer a round of the search for bins, with the columns that earlier rounds have sorted."""
     sorted_columns = rows.recall(SORTED_COLUMNS, (learner.loss, checks, task.weight_step), dict[int, SortedColumn])
     return count_for_binning(learner, rows.data, task, checks, sorted_columns)
-
-
-def _decode(learner: BoostedTrees, trees: Params) -> Trees:
-    """Decode the trees of a request, which has no edges in the compact form."""
-    if trees.size > _MAX_SHARED_SIZE:
-        return decode_trees(trees, learner.loss, bins=learner.max_bins)
-    return _decode_shared(trees.flat.tobytes(), trees.flat.dtype, trees.layout, learner.loss, learner.max_bins)
-
-
-@lru_cache(maxsize=2)
-def _decode_shared(values: bytes, dtype: np.dtype[Any], layout: Layout, loss: LossName, bins: int) -> Trees:
-    """Decode a request's new and growing trees once for all simulated clients; on small tables that is much of their work."""
-    model = decode_trees(Params(np.frombuffer(values, dtype), layout), loss, bins=bins)
-    return replace(model, trees=tuple(model.trees))
 
 
 async def _update_scores(
@@ -242,7 +244,7 @@ async def _update_scores(
         raise MessageError(f"trees of round {task.number}, and this party has no scores of the round before")
 
     if state is None and has_pooled_bins:
-        me.compare_with_pooled(_decode(learner, grown).bins.edges)
+        me.compare_with_pooled(decode_request(learner, grown).bins.edges)
 
     if from_scratch and state is not None:
         base_score = learner.trees(grown).start
@@ -258,7 +260,7 @@ def _add_trees(
     learner: BoostedTrees, rows: LocalRows, state: ClientState | None, number: int, grown: Params
 ) -> ClientState:
     """Return the state with the scores of the trees ``grown`` added. The first call also fixes the bins."""
-    model = _decode(learner, grown)
+    model = decode_request(learner, grown)
     scores = np.tile(model.start, (len(rows.data), 1))
     if state is None:
         state = BoostingState(number=0, base_model=encode_without_covers(model, ()), scores=Tensor(scores.copy()))
@@ -304,7 +306,7 @@ def build_histograms(
     checks: SiteChecks | None = None,
 ) -> Array:
     """Return a client's (gradient, Hessian, count) histograms in fixed point, shape (leaves, columns, bins, 3)."""
-    growing = _decode(learner, task.growing)
+    growing = decode_request(learner, task.growing)
     codes = rows.bin(state)
     bundled = rows.recall("bundles", (codes, growing.bins.count), lambda: BundledCodes.of(codes, growing.bins.count))
 
@@ -385,10 +387,10 @@ def _build_bounded_histograms(
     """
     data = rows.data
     require_unweighted(data)
-    if _decode(learner, task.growing).is_loss_inferred:
+    if decode_request(learner, task.growing).is_loss_inferred:
         raise MessageError("the server asks for the gradients of another loss than the noise is calibrated for")
 
-    outputs = len(_decode(learner, task.growing).start)
+    outputs = len(decode_request(learner, task.growing).start)
     classes = np.arange(max(outputs, 2))  # a binary classifier has one output
     shares = compute_shares(data)
     if data.y.ndim == 1:
@@ -398,7 +400,7 @@ def _build_bounded_histograms(
 
     # Sample weights would not scale the counts, so the rows of each share get histograms of their own.
     codes = rows.bin(state)
-    histograms = np.zeros((len(task.leaves.array), len(codes), _decode(learner, task.growing).bins.count, 3))
+    histograms = np.zeros((len(task.leaves.array), len(codes), decode_request(learner, task.growing).bins.count, 3))
     for share in np.unique(shares[shares > 0]):
         chosen = np.flatnonzero(shares == share)
         part = RowScores(state.number, Tensor(codes.take(chosen, axis=1)), Tensor(state.scores.array[chosen]))
@@ -432,7 +434,7 @@ def _count_residuals(
     learner: BoostedTrees, local: LocalRows, state: ClientState, task: MedianTask, rng: Key, checks: SiteChecks | None
 ) -> Array:
     """Return the fixed-point weight of each leaf's residuals up to each threshold and in total, shape (leaves, 16)."""
-    growing = _decode(learner, task.growing)
+    growing = decode_request(learner, task.growing)
     data = local.data
     leaves = task.leaves.array
     residuals = (learner.targets(1, data) - state.scores.array[:, 0]) / task.scale

@@ -4,26 +4,35 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from dataclasses import replace
+from functools import lru_cache
 from typing import Any, Final, TypeAlias, TypeVar, final
 
 import numpy as np
+from msgspec import UNSET, UnsetType
 
 from hansa.core.examples import Examples
 from hansa.core.message import Message
-from hansa.core.params import Params
+from hansa.core.params import Layout, Params
 from hansa.core.party import Party
 from hansa.core.party.interface import Brief
 from hansa.core.tensor import Array, Tensor
 from hansa.learners.boosting import kernels
+from hansa.learners.boosting.boosted_trees import BoostedTrees
 from hansa.learners.boosting.encoding import decode_trees
+from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.learners.boosting.grower import Tree, route_rows
+from hansa.learners.boosting.losses import LossName
 
 _Value = TypeVar("_Value")
 _CACHE_KEY: Final = "boosting/rows"
+_TEST_CACHE_KEY: Final = "boosting/test rows"
 SORTED_COLUMNS: Final = "sorted columns"
 """The name in the memo of what only the search for bins needs."""
 _MAX_BRIEF_VALUES: Final = 1 << 18
 """The size of a table up to which a pass over it takes only milliseconds."""
+_MAX_SHARED_SIZE: Final = 1 << 17
+"""The number of parameters up to which decoded trees are kept for the next client."""
 _MAX_ROUTE_BYTES: Final = 64 << 20
 """The memory for the rows' leaves in a round's trees after the first, of which a forest has hundreds."""
 
@@ -36,6 +45,7 @@ class BoostingState(Message, frozen=True):
         base_model: the model without trees, whose edges bin the rows again after a restart.
         scores: its rows' raw scores under the trees of earlier rounds, shape (rows, outputs).
         answered: the sequence number of the last request that it answered with DP noise.
+        test_scores: with proposed trees, the raw scores of its held-out rows.
     """
 
     tag = "hansa.row-scores/2"
@@ -45,6 +55,7 @@ class BoostingState(Message, frozen=True):
     base_model: Params
     scores: Tensor
     answered: int = 0
+    test_scores: Tensor | UnsetType = UNSET
 
 
 class RowScores(Message, frozen=True):
@@ -81,10 +92,19 @@ class LocalRows:
 
     @staticmethod
     def of(me: Party) -> LocalRows:
-        """Return the party's rows, with the memo of its earlier requests if the runtime has kept it."""
-        rows: LocalRows | None = me.cache.get(_CACHE_KEY)
-        if rows is None or rows._train is not me.data.train:
-            rows = me.cache[_CACHE_KEY] = LocalRows(me.data.train)
+        """Return the party's training rows, with the memo of its earlier requests if the runtime has kept it."""
+        return LocalRows._load(me, _CACHE_KEY, me.data.train)
+
+    @staticmethod
+    def of_test(me: Party) -> LocalRows:
+        """Return the party's held-out rows likewise."""
+        return LocalRows._load(me, _TEST_CACHE_KEY, me.data.test)
+
+    @staticmethod
+    def _load(me: Party, key: str, examples: Examples) -> LocalRows:
+        rows: LocalRows | None = me.cache.get(key)
+        if rows is None or rows._train is not examples:
+            rows = me.cache[key] = LocalRows(examples)
         return rows
 
     async def compute(self, me: Party, function: Callable[..., _Value], *arguments: object) -> _Value:
@@ -135,3 +155,17 @@ class LocalRows:
 
 def _are_equal(first: Any, second: Any) -> bool:
     return first is second or np.array_equal(first, second)
+
+
+def decode_request(learner: BoostedTrees, trees: Params) -> Trees:
+    """Decode the trees of a request, which has no edges in the compact form."""
+    if trees.size > _MAX_SHARED_SIZE:
+        return decode_trees(trees, learner.loss, bins=learner.max_bins)
+    return _decode_shared(trees.flat.tobytes(), trees.flat.dtype, trees.layout, learner.loss, learner.max_bins)
+
+
+@lru_cache(maxsize=2)
+def _decode_shared(values: bytes, dtype: np.dtype[Any], layout: Layout, loss: LossName, bins: int) -> Trees:
+    """Decode a request's new and growing trees once for all simulated clients; on small tables that is much of their work."""
+    model = decode_trees(Params(np.frombuffer(values, dtype), layout), loss, bins=bins)
+    return replace(model, trees=tuple(model.trees))

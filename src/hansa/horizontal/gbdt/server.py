@@ -54,7 +54,7 @@ from hansa.horizontal.engine.evaluation import (
     make_best_model_getter,
     report,
 )
-from hansa.horizontal.engine.local_baselines import restrict_to_trees
+from hansa.horizontal.engine.local_baselines import restrict_to_trees, share_additive_start
 from hansa.horizontal.engine.noised_evaluation import SKIPPED_LAST_ROUND, NoisedEvaluator
 from hansa.horizontal.engine.scoring import EVALUATIONS
 from hansa.horizontal.engine.valuation import ValuesClients, add_trainings, add_valuation, choose_coalitions
@@ -70,6 +70,9 @@ from hansa.horizontal.gbdt.dp_histograms import (
 from hansa.horizontal.gbdt.histogram_round import HistogramRound
 from hansa.horizontal.gbdt.local_rows import BoostingState, RowScores
 from hansa.horizontal.gbdt.pooled_checks import TreeRules, receive_notices
+from hansa.horizontal.gbdt.proposals import MIN_PEOPLE
+from hansa.horizontal.gbdt.proposals.messages import ProposalTask, ProposedSplits
+from hansa.horizontal.gbdt.proposals.rounds import ProposalRounds
 from hansa.horizontal.gbdt.public_ranges import REMEDY, PublicRanges
 from hansa.horizontal.gbdt.random_trees import MAX_SPARE_ROUNDS, RandomTrees
 from hansa.horizontal.gbdt.setup import TIME_BINS, BinSearch
@@ -79,6 +82,7 @@ from hansa.learners.boosting.boosted_trees import BoostedTrees
 from hansa.learners.boosting.covers import estimate_cover
 from hansa.learners.boosting.encoding import append_trees, encode_trees, encode_without_covers
 from hansa.learners.boosting.external_trees import GrowsTrees
+from hansa.learners.evaluation.pooled_totals import NEED_EXACT_ORDER
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties, plus the assumptions of the plan's aggregation."
@@ -86,6 +90,11 @@ THREAT_MODEL: Final = ThreatModel(
     if_exact=(
         "The server sees the row count and the gradient and Hessian sums per leaf, feature and bin."
         " If a bin holds a single row, these reveal its target."
+        " With ``propose_trees``, the server sees these sums only per leaf and per band of a feature, and the test scores"
+        " by class only in bands, each of at least ten people, and it sees which splits each client proposes."
+        " Even so, two of these totals can differ by one person, and whoever knows the features of nearly everyone can solve"
+        " them for the outcomes."
+        " Every client then also gets the proposed splits, and the histogram of the test scores without their classes."
         " The search for bin edges shows the server each feature's histogram, in cells of about a quarter of a bin:"
         " frequent values exactly, and single rows approximately where values are sparse."
         " For an AUC, it also sees histograms of the test scores by class."
@@ -103,7 +112,9 @@ THREAT_MODEL: Final = ThreatModel(
     ),
     only_if={
         "Under differential": lambda run: run.component.record_level_dp,
-        ("The server sees the row count", "If a bin"): lambda run: not run.component.apart,
+        ("The server sees the row count", "If a bin"): lambda run: run.component.sums_histograms,
+        ("With ``propose_trees``", "Even so", "Every client then"): lambda run: run.component.propose_trees,
+        "For an AUC": lambda run: not _evaluates_in_bands(run.component, run.learner.form),
         "Under secure": lambda run: run.is_secure,
         "Without secure": lambda run: not run.is_secure,
         "With the Cox": lambda run: run.learner.form.loss == "cox",
@@ -116,7 +127,25 @@ THREAT_MODEL: Final = ThreatModel(
             "histograms",
             "can read single people's outcomes and approximate values",
             Harm.RECORDS,
-            when=lambda run: not run.component.apart,
+            when=lambda run: run.component.sums_histograms,
+        ),
+        Leak(
+            f"{THE_SERVER} can read the classes of single held-out people from the histogram of their scores, which the"
+            " plan needs for average_precision or ks",
+            Harm.RECORDS,
+            when=lambda run: run.component.propose_trees and not _evaluates_in_bands(run.component, run.learner.form),
+        ),
+        SiteOutput(
+            "totals in leaves and bands",
+            "may be able to read the outcomes of small groups or single people",
+            when=lambda run: run.component.propose_trees and not run.is_secure,
+        ),
+        Leak(
+            f"{THE_SERVER} learns the model, each column's distribution, each column's outcomes in bands of at least ten"
+            " people, and which splits each site proposed; a model without differential privacy can still reveal"
+            " something about a person, as one trained on pooled rows can",
+            Harm.INFERENCE,
+            when=lambda run: run.component.propose_trees and run.is_secure,
         ),
         SiteOutput(
             "trees",
@@ -135,6 +164,8 @@ THREAT_MODEL: Final = ThreatModel(
 
 _ROUNDS_PER_SPARE: Final = 20
 """Spare rounds raise the noise even if they stay unused. One for this many rounds raises it by at most 2.5%."""
+HELD_OUT_LOSS: Final = "received_loss"
+"""The metric of a round with proposed trees: the loss on the sites' held-out rows of the model that they have received."""
 _MAX_INFERRED_CLASSES: Final = 20
 _LOSS_TASKS: Final[Mapping[str, tuple[type[Message], ...]]] = {"cox": (RiskTask,), "absolute_error": (MedianTask,)}
 """The further requests that some losses need."""
@@ -146,9 +177,10 @@ _LOSS_TASKS: Final[Mapping[str, tuple[type[Message], ...]]] = {"cox": (RiskTask,
 class FederatedGBDT(ValuesClients):
     """Gradient-boosted decision trees (GBDT), grown from gradient histograms aggregated over the clients.
 
-    The clients get the kind of model that XGBoost, LightGBM and CatBoost train on the pooled data.
+    The clients get the kind of model that XGBoost, LightGBM and CatBoost train on the pooled data. With ``propose_trees``,
+    the clients choose the splits, so the trees depend on which client holds which rows.
 
-    *Guarantees*:
+    *Guarantees* of the exact histograms:
 
     - The trees are bit-identical however the rows are partitioned, with or without secure aggregation. They depend on
       the partition only with row subsampling (the learner's ``subsample`` below 1).
@@ -198,6 +230,11 @@ class FederatedGBDT(ValuesClients):
             then covers fewer repeated rounds, and each further repetition costs the model one round's trees.
         guided_splits: whether the random splits of private trees prefer the features that earlier trees found useful, and
             nearly empty leaves are damped, as with ``defaults = "0.7"``. That costs no privacy.
+        propose_trees: whether the sites propose the trees, and the sums give only their leaf values and each column's
+            totals in wide bands, as with ``defaults = "0.7"``. Each total then covers at least ten people, and a round is
+            one sum. The first rounds fit an additive model. The run stops by itself once the loss on the sites' held-out
+            rows no longer falls, and removes the trees that did not lower it. Otherwise, the server gets the exact
+            histograms of all nodes, and the trees equal those of the pooled rows.
         public_ranges: the codebook's ranges under a privacy budget. The plan sets this, and it never appears in a plan file.
         noised_evaluation: the evaluation that shares that budget, which the plan sets likewise.
         setup_share: the share of that budget which learns the codebook. The plan sets this too.
@@ -219,6 +256,7 @@ class FederatedGBDT(ValuesClients):
     attribution: Attribution | None = None
     tight_noise: bool = field(default=False, kw_only=True, repr=False)
     guided_splits: bool = field(default=False, kw_only=True, repr=False)
+    propose_trees: bool = field(default=False, kw_only=True, repr=False)
     public_ranges: PublicRanges | None = field(default=None, compare=False, repr=False, metadata={ASIDE: True})
     noised_evaluation: NoisedEvaluation | None = field(default=None, compare=False, repr=False, metadata={ASIDE: True})
     setup_share: float = field(default=0.0, kw_only=True, compare=False, repr=False, metadata={ASIDE: True})
@@ -240,6 +278,12 @@ class FederatedGBDT(ValuesClients):
 
         if self.bagging and self.cyclic:
             raise ConfigError("FederatedGBDT: bagging and cyclic are mutually exclusive; set bagging or cyclic")
+
+        if self.propose_trees and (self.apart or self.record_level_dp is not None):
+            raise ConfigError(
+                "FederatedGBDT: bagging, cyclic training and differential privacy each grow their trees in another way;"
+                " remove propose_trees"
+            )
 
         if self.record_level_dp is not None:
             require_histograms_only(self.apart, self.evaluation)
@@ -335,7 +379,9 @@ class FederatedGBDT(ValuesClients):
             waits_for="all_if_secure",
             reads_float64=self.reads_float64,
             evaluation=self.evaluation.facts(),
-            stopping_metric=self.stop.metric if self.stop.ends else "",
+            can_propose_trees=_can_propose_trees,
+            starts_additive=self.propose_trees,
+            stopping_metric=self._name_stopping_metric(),
             needs_secure_sum=self.needs_secure_sum,
             count_leaf_rows=self.count_leaf_rows,
             noise=NoiseFacts(
@@ -346,15 +392,37 @@ class FederatedGBDT(ValuesClients):
                 with_evaluation=self._with_evaluation,
                 with_setup_share=None if self.ranges else self._with_setup_share,
             ),
-            wire_features=frozenset([WireFeature.TIGHT_NOISE] if self.tight_noise or self.guided_splits else []),
+            wire_features=self._list_wire_features(),
             can_evaluate_privately=self._can_evaluate_privately,
             noised_evaluation=None if self.record_level_dp is None else self.noised_evaluation,
         )
+
+    def _name_stopping_metric(self) -> str:
+        if self.stop.ends:
+            return self.stop.metric
+        return HELD_OUT_LOSS if self.stops_by_itself else ""
+
+    def _list_wire_features(self) -> frozenset[WireFeature]:
+        is_needed = {
+            WireFeature.TIGHT_NOISE: self.tight_noise or self.guided_splits,
+            WireFeature.PROPOSED_TREES: self.propose_trees,
+        }
+        return frozenset(feature for feature in is_needed if is_needed[feature])
+
+    @property
+    def stops_by_itself(self) -> bool:
+        """Whether the loss on the sites' held-out rows ends the training. A plan that evaluates at no site leaves them unread."""
+        return self.propose_trees and self.evaluation.parties != 0
 
     @property
     def apart(self) -> bool:
         """Whether each tree is grown on a single client's data (bagging or cyclic training)."""
         return self.bagging or self.cyclic
+
+    @property
+    def sums_histograms(self) -> bool:
+        """Whether the clients sum a histogram for every node of every tree."""
+        return not (self.apart or self.propose_trees)
 
     @property
     def exposes(self) -> str:
@@ -381,7 +449,7 @@ class FederatedGBDT(ValuesClients):
 
         It is None if the plan need guarantee none: noise protects the rows, or each client checks the trees that it grows.
         """
-        if self.record_level_dp is not None or self.apart or not isinstance(learner, BoostedTrees):
+        if self.record_level_dp is not None or not self.sums_histograms or not isinstance(learner, BoostedTrees):
             return None
         return learner.min_samples_leaf
 
@@ -394,6 +462,7 @@ class FederatedGBDT(ValuesClients):
             record_level_dp=None,
             tight_noise=False,
             guided_splits=False,
+            propose_trees=False,
             ranges=(),
             evaluation=Evaluation(parties=0, keep_best=False),
             stop=EarlyStopping(),
@@ -419,6 +488,12 @@ class FederatedGBDT(ValuesClients):
             )
 
         _require_exact_sums(aggregation)
+        if self.propose_trees and not _can_propose_trees(native_learner):
+            raise ConfigError(
+                "FederatedGBDT: the losses 'cox' and 'absolute_error', and forests with num_parallel_tree, need exact"
+                " histograms; remove propose_trees"
+            )
+
         noise = self._make_noise(native_learner)
         if noise is None and self.ranges:
             raise ConfigError(
@@ -453,6 +528,8 @@ class FederatedGBDT(ValuesClients):
                     comparison=self.evaluation.compare,
                     pools_scores=self.evaluation.pool_scores,
                     noised_evaluator=evaluator,
+                    proposes_trees=self.propose_trees,
+                    evaluates_in_bands=_evaluates_in_bands(self, native_learner),
                 )
 
         requests = self._list_requests(native_learner)
@@ -461,6 +538,8 @@ class FederatedGBDT(ValuesClients):
             answers += (TreeRules,)
         if self.apart:
             answers += (OwnTrees,)
+        if self.propose_trees:
+            answers += (ProposedSplits,)
 
         roles: Mapping[str, Role] = {
             "server": Role(
@@ -508,7 +587,19 @@ class FederatedGBDT(ValuesClients):
             return (LeafTask,) if self.public_ranges is None else (RangeTask, LeafTask)
         if self.apart:
             return (BinTask, TreeTask, EvaluateTask)
+        if self.propose_trees:
+            return (BinTask, ProposalTask, EvaluateTask)
         return (BinTask, LeafTask, *_LOSS_TASKS.get(learner.loss, ()), EvaluateTask)
+
+
+def _can_propose_trees(learner: object) -> bool:
+    """Return whether a learner's trees can be fitted from the sums of gradients in their leaves alone."""
+    return isinstance(learner, BoostedTrees) and learner.loss not in _LOSS_TASKS and learner.num_parallel_tree == 1
+
+
+def _evaluates_in_bands(protocol: FederatedGBDT, learner: BoostedTrees) -> bool:
+    """Return whether the evaluation keeps the rule of proposed trees. A plan waives it by naming a metric that cannot."""
+    return protocol.propose_trees and not any(metric in NEED_EXACT_ORDER for metric in learner.metrics or ())
 
 
 def _require_exact_sums(aggregation: Aggregation[Any, Any]) -> None:
@@ -568,11 +659,23 @@ class _Server:
             state = replaced(await self._compute_bins(state), binned=True)
             await self.me.save(state)
 
-        while state.round < self.protocol.rounds and not self.protocol.stop.reached(state.best):
-            state = await self._run_round(state)
+        run_round = self._run_round
+        if self.protocol.propose_trees:
+            rounds = ProposalRounds(
+                self.learner, self.summation, state, rounds=self.protocol.rounds, may_stop=self.protocol.stops_by_itself
+            )
+            run_round = partial(self._run_proposal_round, rounds)
+
+        while not (self._is_last(state) or self.protocol.stop.reached(state.best)):
+            state = await run_round(state)
             await self.me.save(state)
 
         return state.params
+
+    def _is_last(self, state: GroveState) -> bool:
+        """Return whether the state's round is the last, unless the plan's stopping rule ends the run earlier."""
+        has_stopped = state.proposals is not UNSET and state.proposals.is_finished
+        return has_stopped or state.round >= self.protocol.rounds
 
     async def _start_or_resume(self) -> GroveState:
         """Return the state from which this attempt at the run continues, and save it if it is new."""
@@ -650,6 +753,39 @@ class _Server:
         n_contributors = 1 if protocol.cyclic else len(state.parties)
         return await self._report_round(state, {"contributors": float(n_contributors)}, notes)
 
+    async def _run_proposal_round(self, rounds: ProposalRounds, state: GroveState) -> GroveState:
+        """Do as :meth:`_run_round` does, with proposed trees."""
+        parties_before = state.parties
+        received = state.params if self.protocol.stop.metric == HELD_OUT_LOSS else None
+        state = replaced(state, best=self.protocol.evaluation.holding(state.best, state.params))
+
+        result = None
+        while result is None:
+            result, state = await rounds.run(state)
+        state = replaced(state, round=state.round + 1, params=result.params)
+
+        dropped = sorted(set(parties_before) - set(state.parties))
+        notes = dict.fromkeys(dropped, "sent nothing usable, and is in no later tree")
+        if state.round == 1 and state.checks.altering_parties:
+            notes["min_rows"] = ", and ".join(state.checks.describe_setup())
+
+        if (
+            self._is_last(state)
+            and state.proposals is not UNSET
+            and set(state.parties) <= set(state.proposals.too_small)
+        ):
+            notes["proposed trees"] = (
+                "no site has the rows for two leaves, so the model has no interactions; min_samples_leaf applies to each"
+                " site's own rows"
+            )
+
+        metrics = {"contributors": float(len(state.parties))}
+        if result.held_out_loss is not None:
+            metrics[HELD_OUT_LOSS] = result.held_out_loss
+        if result.kept_round is not None:
+            metrics["kept_round"] = float(result.kept_round)
+        return await self._report_round(state, metrics, notes, received)
+
     def _omits_trees(self, state: GroveState) -> bool:
         """Return whether the budget covers no further round, and the run ends with the trees that it has."""
         if self.noise is None or not self.protocol.may_omit_trees or state.round == 0:
@@ -657,9 +793,12 @@ class _Server:
         return state.sums + self.noise.releases_per_round > self.noise.answers
 
     async def _report_round(
-        self, state: GroveState, metrics: Mapping[str, float], notes: Mapping[str, str]
+        self, state: GroveState, metrics: Mapping[str, float], notes: Mapping[str, str], received: Params | None = None
     ) -> GroveState:
-        """Evaluate and report the model after a round, and return the state with the best result so far."""
+        """Evaluate and report the model after a round, and return the state with the best result so far.
+
+        The model ``received`` is that of the round before, if the plan's stopping rule watches its held-out loss.
+        """
         protocol = self.protocol
         assess_privately = None
         if self.evaluator is not None:
@@ -674,9 +813,13 @@ class _Server:
             best=state.best,
             metrics=metrics,
             notes=notes,
-            last=state.round == protocol.rounds,
+            last=self._is_last(state),
+            shared=share_additive_start(protocol.evaluation.compare) if protocol.propose_trees else None,
+            received=received,
+            follows_held_out_loss=HELD_OUT_LOSS in metrics,
             assess_privately=assess_privately,
-            deflates=protocol.evaluation.parties_every > 0,
+            deflates=protocol.evaluation.parties_every > 0 or protocol.propose_trees,
+            min_people=max(MIN_PEOPLE, state.checks.min_rows) if _evaluates_in_bands(protocol, self.learner) else 0,
             aggregation=self.aggregation,
         )
         return replaced(state, best=best)
@@ -725,18 +868,20 @@ class _Server:
             bins = replace(self.noise, learner=self.learner).bins(len(model.bins.edges))
             return replaced(state, params=encode_trees(replace(model, bins=bins)))
 
-        search = BinSearch(self.learner, model)
+        tail_rows = MIN_PEOPLE if self.protocol.propose_trees else 0
+        search = BinSearch(self.learner, model, tail_rows=tail_rows)
         while not search.done:
             task = BinTask(*self.summation.make_task_header(state), *search.make_task_fields())
             total, state = await self.summation.aggregate(state, task, search.size)
             if total is None:  # the counts so far include a client that has dropped out
-                search = BinSearch(self.learner, model)
+                search = BinSearch(self.learner, model, tail_rows=tail_rows)
             else:
                 search.update(total)
 
         checks = await receive_notices(self.me)
-        model, step, setup = search.finish(checks.min_rows)
-        checks = checks._replace(merged_columns=search.merged_columns)
+        model, step, setup = search.finish(max(checks.min_rows, tail_rows))
+        if not self.protocol.propose_trees:  # there, merging belongs to the method, and no node's rule has caused it
+            checks = checks._replace(merged_columns=search.merged_columns)
 
         memory = state.memory | setup.to_tensors() | checks.to_tensors()
         params = encode_trees(model)

@@ -219,10 +219,12 @@ class BinSearch:
     """The server's side of the setup.
 
     Until the search is :attr:`done`, the server sends a task with :meth:`make_task_fields`, and passes the sum of the
-    answers to :meth:`update`. It then calls :meth:`finish`.
+    answers to :meth:`update`. It then calls :meth:`finish`. Unless ``tail_rows`` is 0, each feature's outer bins narrow
+    down to that number of rows.
     """
 
-    def __init__(self, learner: BoostedTrees, model: Trees) -> None:
+    def __init__(self, learner: BoostedTrees, model: Trees, *, tail_rows: int = 0) -> None:
+        self._tail_rows = tail_rows
         self._learner = learner
         self._model = model
         self._columns = len(model.bins.edges)
@@ -346,7 +348,9 @@ class BinSearch:
         """Choose the thresholds of the next round."""
         value_bins = self._value_bins
         self._thresholds = [
-            self._grids[column].propose_thresholds(value_bins) if column in self._grids else make_first_thresholds()
+            self._grids[column].propose_thresholds(value_bins, tail_rows=self._tail_rows)
+            if column in self._grids
+            else make_first_thresholds()
             for column in range(self._columns)
         ]
         if self._learner.loss == "cox":
@@ -388,7 +392,7 @@ class BinSearch:
 
     def _choose_edges(self, grid: ValueGrid, bins: int, min_rows: int) -> Array:
         """Return the edges of at most ``bins`` bins of a column, with at least ``min_rows`` rows in each."""
-        edges = grid.choose_edges(bins)
+        edges = grid.choose_edges(bins, tail_rows=self._tail_rows)
         if not min_rows:
             return edges
 

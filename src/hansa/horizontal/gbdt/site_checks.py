@@ -22,7 +22,12 @@ from typing import Any, Final, final
 import numpy as np
 
 from hansa.core.capabilities import get_learner_facts
-from hansa.core.disclosure.microaggregation import merge_small_cells, microaggregate, select_first_rows
+from hansa.core.disclosure.microaggregation import (
+    merge_small_cells,
+    microaggregate,
+    select_first_rows,
+    select_varied_rows,
+)
 from hansa.core.disclosure.tallies import count_people
 from hansa.core.examples import Examples
 from hansa.core.party import Party
@@ -45,10 +50,12 @@ class SiteChecks:
     Args:
         min_rows: the minimum number of people behind a bin or a leaf.
         is_local: whether the client's own sums must meet it, and not only the pooled ones.
+        varies_rows: whether the bins come from another row of each person in turn, and not from everyone's first.
     """
 
     min_rows: int
     is_local: bool
+    varies_rows: bool = False
 
     @staticmethod
     def of(me: Party, aggregation: Aggregation[Any, Any]) -> SiteChecks | None:
@@ -64,7 +71,8 @@ class SiteChecks:
 
     def select_for_binning(self, data: Examples, has_classes: bool) -> Examples:
         """Return the rows from which the bins and the base score are computed: one of each person."""
-        data = data.subset(select_first_rows(data.persons, len(data)))
+        select = select_varied_rows if self.varies_rows else select_first_rows
+        data = data.subset(select(data.persons, len(data)))
         if not self.is_local:
             return data
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, final
 
 import numpy as np
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace as replaced
 
 from hansa.aggregation.contributions import rule_out_lower_quorum
@@ -29,6 +30,7 @@ from hansa.horizontal.engine.early_stopping import Best
 from hansa.horizontal.gbdt import single_answers
 from hansa.horizontal.gbdt.compact import MASK_KEY, OFFER_KEY
 from hansa.horizontal.gbdt.pooled_checks import CHECKS_KEY, PooledChecks
+from hansa.horizontal.gbdt.proposal_state import ProposalState
 from hansa.horizontal.gbdt.setup import SETUP_KEYS, Setup
 from hansa.horizontal.gbdt.tasks import SumTask, make_exact_sum
 from hansa.learners.boosting.grower import PRECISION
@@ -54,6 +56,7 @@ class GroveState(Message, frozen=True):
         memory: the state of the aggregation's stages, :attr:`setup`, :attr:`checks` and the agreed forms of the answers.
         agreement: identifies the run and the attempt.
         binned: whether the bin edges have been computed.
+        proposals: the further state of a training with proposed trees, from its first round on.
     """
 
     tag = "hansa.grove-state/1"
@@ -68,6 +71,7 @@ class GroveState(Message, frozen=True):
     memory: dict[str, Tensor] = {}
     agreement: bytes = b""
     binned: bool = False
+    proposals: ProposalState | UnsetType = UNSET
 
     @property
     def setup(self) -> Setup | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+import msgspec
 import numpy as np
 
 from hansa.aggregation.statistics.exact_sum import ExactSum
@@ -141,13 +142,7 @@ def make_exact_sum(aggregation: Aggregation[Any, Any], task: SumTask, size: int)
     public_values = dict(task.told)
     own_fields = task.__struct_fields__[len(SumTask.__struct_fields__) :]
     for name in own_fields:
-        value = getattr(task, name)
-        if isinstance(value, Params):
-            public_values[f"task/{name}"] = value.tensor
-        elif isinstance(value, Tensor):
-            public_values[f"task/{name}"] = value
-        elif isinstance(value, float | int):
-            public_values[f"task/{name}"] = Tensor(np.array(float(value)))
+        public_values |= _name_values(f"task/{name}", getattr(task, name))
 
     return ExactSum(
         aggregation=aggregation,
@@ -161,3 +156,19 @@ def make_exact_sum(aggregation: Aggregation[Any, Any], task: SumTask, size: int)
         integers=True,
         may_omit_recovery=MASK_KEY in task.told,  # every client that knows the compact form can do so
     )
+
+
+def _name_values(name: str, value: object) -> dict[str, Tensor]:
+    """Return the numbers in a field of a task, as named tensors."""
+    if isinstance(value, Params):
+        return {name: value.tensor}
+    if isinstance(value, Tensor):
+        return {name: value}
+    if isinstance(value, float | int):
+        return {name: Tensor(np.array(float(value)))}
+
+    named: dict[str, Tensor] = {}
+    if isinstance(value, msgspec.Struct):
+        for part, part_value in msgspec.structs.asdict(value).items():
+            named |= _name_values(f"{name}/{part}", part_value)
+    return named

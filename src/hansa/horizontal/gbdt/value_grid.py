@@ -22,6 +22,7 @@ from hansa.learners.boosting.binning import (
     choose_cuts,
     compute_bin_mass,
     place_edges,
+    stress_tails,
     to_float32,
     to_rounding_boundary,
 )
@@ -83,9 +84,14 @@ class ValueGrid:
         ends, first_indices = np.unique(all_thresholds, return_index=True)
         return ValueGrid.begin(ends, all_cumulative[first_indices])
 
-    def propose_thresholds(self, bins: int) -> Array:
-        """Return the next round's thresholds for this many bins; none if the grid is fine enough."""
-        masses = self.masses
+    def _weigh_cells(self, bins: int, tail_rows: int) -> Array:
+        if not tail_rows or not len(self.totals):
+            return self.masses
+        return stress_tails(self.masses, self.totals[:, 0], bins, tail_rows)
+
+    def propose_thresholds(self, bins: int, *, tail_rows: int = 0) -> Array:
+        """Return the next round's thresholds for :meth:`choose_edges`; none if the grid is fine enough."""
+        masses = self._weigh_cells(bins, tail_rows)
         bin_mass = compute_bin_mass(masses, bins)
 
         with np.errstate(over="ignore", invalid="ignore"):
@@ -107,9 +113,9 @@ class ValueGrid:
         """The upper end of the cell that holds the weighted median."""
         return float(self.high[self._is_median][0])
 
-    def choose_edges(self, bins: int) -> Array:
-        """Return the edges of at most ``bins`` bins."""
-        cuts = choose_cuts(self.masses, bins)
+    def choose_edges(self, bins: int, *, tail_rows: int = 0) -> Array:
+        """Return the edges of at most ``bins`` bins. Unless ``tail_rows`` is 0, the outer ones narrow down to that size."""
+        cuts = choose_cuts(self._weigh_cells(bins, tail_rows), bins)
         return place_edges(self.high[cuts], np.nextafter(self.low[cuts + 1], np.inf))
 
     def count_rows(self, edges: Array) -> Array:

@@ -167,6 +167,28 @@ def compute_bin_mass(masses: Array, bins: int) -> float:
     return float((remaining_mass / remaining_bins).min())
 
 
+def stress_tails(masses: Array, rows: Array, bins: int, min_rows: int) -> Array:
+    """Return masses with which bins of equal mass become narrower towards both ends, down to about ``min_rows`` rows.
+
+    Equal bins would put the largest 2% of a skewed amount into one, although they can hold most of its variance. Each value
+    therefore also gets mass in proportion to the growth of log(1 + r / min_rows), where r is the number of rows up to the
+    nearer end. The outer bins then double in size from one to the next, unless that would take over half of all bins.
+
+    Args:
+        masses, rows: the weight and the number of rows of each distinct value, in ascending order.
+        bins: the number of bins.
+        min_rows: the intended size of the outermost bins.
+    """
+    rows_below = np.append(0.0, rows.cumsum())
+    rows_above = rows_below[-1] - rows_below
+    tail_masses = np.diff(np.log1p(rows_below / min_rows) - np.log1p(rows_above / min_rows))
+
+    doublings = tail_masses.sum() / np.log(2)
+    tail_share = min(doublings / bins, 0.5)
+    stressed: Array = (1 - tail_share) * masses / masses.sum() + tail_share * tail_masses / tail_masses.sum()
+    return stressed
+
+
 def choose_cuts(masses: Array, bins: int) -> Array:
     """Group ordered values into at most ``bins`` bins; return the index of the last value in each bin but the last.
 

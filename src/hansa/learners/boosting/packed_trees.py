@@ -15,7 +15,7 @@ from hansa.core.examples import Examples
 from hansa.core.params import Params
 from hansa.core.tensor import Array
 from hansa.learners.boosting.binning import Bins, iterate_blocks
-from hansa.learners.boosting.grower import Tree
+from hansa.learners.boosting.grower import Tree, route_rows
 
 _CACHE_BYTES: Final = 256 << 20
 _CACHE_ENTRIES: Final = 1024
@@ -184,7 +184,7 @@ class ScoreCache:
             scores = np.tile(start, (codes.shape[1], 1))
 
         for index, tree in enumerate(trees[count:], count):
-            scores[:, index % len(start)] += tree.value[tree.leaves(codes)]
+            scores[:, index % len(start)] += tree.value.take(route_rows(tree, codes))
 
         with self._lock:
             self._entries[key] = _CachedScores(len(trees), trees.digest(len(trees)), scores.copy(), codes)

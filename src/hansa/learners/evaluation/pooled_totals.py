@@ -27,7 +27,8 @@ from hansa.learners.evaluation.site_totals import (
 FOLD_TOTALS: Final = "score_totals"
 """The name, among a report's sums, of the totals from which a cross-validation pools its runs."""
 _MAX_FOLD_BINS: Final = 1500
-_NEED_EXACT_ORDER: Final = ("average_precision", "ks")
+NEED_EXACT_ORDER: Final = ("average_precision", "ks")
+"""The metrics that merging neighbouring scores would spoil."""
 
 
 @final
@@ -51,7 +52,7 @@ class PooledScores:
             return []
 
         missing = [name for name in list_replaced(self.offers) if name not in self.metrics]
-        return [name for name in missing if FROM_SCORES[name] in _NEED_EXACT_ORDER]
+        return [name for name in missing if FROM_SCORES[name] in NEED_EXACT_ORDER]
 
     def makes_up_for(self, reports: Reports) -> bool:
         """Return whether the totals give the pooled value of every metric that one of these sites withheld."""
@@ -147,7 +148,8 @@ def pool_open_totals(reports: Reports, source: Source, min_sites: int) -> Pooled
             return None
         total += match_weights(totals, total.layout)
 
-    pooled = _restore_accuracy(assess_sum(total, offers, len(reports), source), reports)
+    results = flatten_reports({site: reports[site] for site in offers})
+    pooled = restore_accuracy(assess_sum(total, offers, len(reports), source), results)
     if len(offers) > 1:
         return pooled
 
@@ -161,14 +163,13 @@ def pool_open_totals(reports: Reports, source: Source, min_sites: int) -> Pooled
     return PooledScores(total, offers, replace(pooled.assessment, metrics=pooled.assessment.metrics | finite))
 
 
-def _restore_accuracy(pooled: PooledScores, reports: Reports) -> PooledScores:
-    """Take the accuracy from the sites' own metrics, if a withheld confusion matrix has left the assessment without."""
+def restore_accuracy(pooled: PooledScores, results: Mapping[str, Mapping[str, float]]) -> PooledScores:
+    """Take the accuracy from the same sites' metrics, if a withheld confusion matrix has left the assessment without."""
     metrics = pooled.assessment.metrics
-    contributed = {site: reports[site] for site in pooled.offers}
-    if "roc_auc" not in metrics or not all("accuracy" in report.metrics for report in contributed.values()):
+    if "roc_auc" not in metrics or not all("accuracy" in result for result in results.values()):
         return pooled
 
-    accuracy = distribution(flatten_reports(contributed)).get("party_accuracy", np.nan)
+    accuracy = distribution(results).get("party_accuracy", np.nan)
     if "accuracy" in metrics or not np.isfinite(accuracy):
         return pooled
 

@@ -39,13 +39,18 @@ _MAX_WEIGHT: Final = 2.0**59
 @final
 @dataclass(frozen=True)
 class SiteTotals:
-    """A site's exact totals and unchecked means, with its rules. The other arguments are as for :class:`Offer`."""
+    """A site's exact totals and unchecked means, with its rules.
+
+    ``min_people`` is the protocol's own minimum of people behind a total that involves an outcome; 0 if it has none. The
+    other arguments are as for :class:`Offer`.
+    """
 
     exact: ScoreTotals
     means: Mapping[str, float]
     checker: OutputChecker | None
     replaced: list[str]
     withholds_others: bool
+    min_people: int = 0
 
     def release(self, *, is_summed: bool) -> tuple[Offer, ScoreTotals | None]:
         """Return the offer and the totals that may leave the site, in a secure sum or else in the clear."""
@@ -58,7 +63,7 @@ class SiteTotals:
         totals: ScoreTotals | None = self.exact
         form: Literal["exact", "coarse", "withheld"] = "exact"
         if min_rows > 1 and (checker.rules.scope == "site" or not is_summed):
-            totals = coarsen(self.exact, min_rows)
+            totals = coarsen(self.exact, max(min_rows, self.min_people))
             if totals is None:
                 form = "withheld"
             elif totals.layout.classes:
@@ -79,12 +84,19 @@ class SiteTotals:
 
 
 async def measure_totals(
-    me: Party, learner: Learner, model: Params, metrics: Mapping[str, float], *, pools_scores: bool = False
+    me: Party,
+    learner: Learner,
+    model: Params,
+    metrics: Mapping[str, float],
+    *,
+    pools_scores: bool = False,
+    min_people: int = 0,
 ) -> SiteTotals | None:
     """Return the totals of a model on the party's test rows, where it has these unchecked ``metrics``, if the plan asks.
 
     A plan asks by listing an AUC or R² among the learner's metrics, or with the protocol's ``pools_scores``.
     Exact counts would break a guarantee of DP, so the caller must not ask for them if its own protocol adds noise.
+    ``min_people`` is as for :class:`SiteTotals`.
     """
     is_listed = asks_for_totals(get_learner_facts(learner).metrics)
     if not ((is_listed or pools_scores) and values(metrics)):
@@ -124,7 +136,7 @@ async def measure_totals(
     withholds_others = bool(values(others)) and (
         WITHHELD in check_metrics(checker, others, test, len(test), declared=declared)[0]
     )
-    return SiteTotals(totals, {**means, "examples": float(len(test))}, checker, replaced, withholds_others)
+    return SiteTotals(totals, {**means, "examples": float(len(test))}, checker, replaced, withholds_others, min_people)
 
 
 def add_open_totals(evaluation: SiteEvaluation, site: SiteTotals | None) -> SiteEvaluation:

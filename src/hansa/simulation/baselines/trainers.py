@@ -16,6 +16,7 @@ from hansa.core.capabilities import Feature, get_capabilities, list_requirements
 from hansa.core.examples import Examples, Shard, attach_site, make_empty_like
 from hansa.core.learner import BatchLearner, Learner
 from hansa.core.params import Params
+from hansa.core.protocol import get_protocol_facts
 from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key
 from hansa.core.site import SupportsSite, uses_site
@@ -23,7 +24,7 @@ from hansa.data import FederatedData
 from hansa.data.federated import Origin
 from hansa.data.lazy.parties import LocalParties
 from hansa.errors import HansaError
-from hansa.learners.alone import derive_local_key, train_alone
+from hansa.learners.alone import LocalModel, derive_local_key, train_alone
 from hansa.learners.metrics import split_count, values
 from hansa.learners.training.local_models import (
     MAX_ROUNDS_FACTOR,
@@ -359,26 +360,45 @@ class ProtocolBaselines:
             yield index, trained
 
     def train_pooled(self, train: Examples, parties: Sequence[int]) -> Trained:
-        """Return the pooled model with as many rounds as the run, whose model it equals if the protocol is lossless."""
+        """Return the pooled model with as many rounds as the run, whose model it equals if the protocol is lossless.
+
+        Proposed trees need other sites' rows to confirm them. Their pooled model is therefore trained as a local one is.
+        """
+        rounds = self.last_round
         try:
-            model = self._train(train, self.last_round)
+            if get_protocol_facts(self.plan.protocol).starts_additive:
+                model, rounds, _ = self._train_validated(
+                    train, Key.root(self.plan.seed).child("baselines").child("pooled")
+                )
+            else:
+                model = self._train(train, rounds)
         except HansaError as error:
             return Trained(failure=str(error))
 
         learner = self.plan.learner
         by_party = {index: evaluate(learner, model, self.data.shard(index).test) for index in parties}
-        return Trained(by_party, evaluate(learner, model, self.central_test), self.last_round)
+        return Trained(by_party, evaluate(learner, model, self.central_test), rounds)
 
     def _train_party(self, index: int, is_tested_centrally: bool) -> Trained:
         shard = self.data.shard(index)
-        rounds = self.plan.protocol.final_training.terms().rounds or 1
-        key = derive_local_key(self.plan.seed, index)
         learner = self.plan.learner
-        local = train_alone(learner, self.model, shard.train, key, rounds, origin=_get_origin(self.data))
+        local = self._train_validated(shard.train, derive_local_key(self.plan.seed, index))
 
         scores = evaluate(learner, local.params, shard.test)
         central = evaluate(learner, local.params, self.central_test) if is_tested_centrally else {}
         return Trained({index: scores}, central, local.rounds, is_validated=local.is_validated, params=local.params)
+
+    def _train_validated(self, train: Examples, key: Key) -> LocalModel:
+        protocol = self.plan.protocol
+        return train_alone(
+            self.plan.learner,
+            self.model,
+            train,
+            key,
+            rounds=protocol.final_training.terms().rounds or 1,
+            origin=_get_origin(self.data),
+            starts_additive=get_protocol_facts(protocol).starts_additive,
+        )
 
     def _train(self, train: Examples, rounds: int) -> Params:
         assert isinstance(self.plan.protocol, TrainsAlone)

@@ -1,0 +1,294 @@
+"""The server's side of the rounds with proposed trees. :mod:`hansa.horizontal.gbdt.proposals` describes the method."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final, NamedTuple, final
+
+import numpy as np
+from msgspec import UNSET, structs
+
+from hansa.aggregation.statistics.wide_sums import from_limbs
+from hansa.core.params import Params
+from hansa.core.tensor import Array, Tensor
+from hansa.errors import ConfigError, DeadlineExpired
+from hansa.horizontal.gbdt.proposal_state import ProposalState, Validation
+from hansa.horizontal.gbdt.proposals import MIN_PEOPLE
+from hansa.horizontal.gbdt.proposals.messages import AdditiveScores, ProposalTask, ProposedSplits, Totals
+from hansa.horizontal.gbdt.summation import GroveState, Summation
+from hansa.learners.boosting.additive import MAX_STEPS, AdditiveModel
+from hansa.learners.boosting.bands import Bands, StepTrees
+from hansa.learners.boosting.boosted_trees import BoostedTrees
+from hansa.learners.boosting.encoding import append_trees, decode_trees, encode_trees, encode_without_covers
+from hansa.learners.boosting.gradient_boosting import Trees
+from hansa.learners.boosting.grower import Tree
+from hansa.learners.boosting.leaf_shrinkage import compute_confirmed_shares, fit_leaves
+
+_MIN_TREES_PER_ROUND: Final = 3
+_MAX_TREES_PER_ROUND: Final = 10
+"""A round has one tree for each site that can propose one, within these limits."""
+_CORRECTIONS_PER_ROUND: Final = 3
+_MAX_TOTAL_RATE: Final = 2.0
+"""A bound on the sum of a round's learning rates. Trees that all took the same step would diverge beyond it."""
+_PATIENCE: Final = 6
+"""The training ends after this many rounds in which the loss on the held-out rows has not fallen by ``_MIN_IMPROVEMENT``."""
+_MIN_IMPROVEMENT: Final = 2e-3
+"""A fraction of the best loss so far."""
+
+
+class RoundResult(NamedTuple):
+    """The outcome of a round.
+
+    Args:
+        params: the model after it.
+        held_out_loss: the mean loss of the model before it on the held-out rows; None if that was not summed.
+        kept_round: if the training has stopped and removed its last trees, the round whose model it has kept.
+    """
+
+    params: Params
+    held_out_loss: float | None
+    kept_round: int | None = None
+
+
+@final
+class ProposalRounds:
+    """Runs the rounds of one training.
+
+    Args:
+        learner: the settings of the trees.
+        summation: sums the sites' answers.
+        state: the server's state after the setup, or any later one.
+        rounds: the maximum number of rounds.
+        may_stop: whether the sites' held-out rows may decide when to stop.
+    """
+
+    def __init__(
+        self, learner: BoostedTrees, summation: Summation, state: GroveState, *, rounds: int, may_stop: bool
+    ) -> None:
+        setup = state.setup
+        assert setup is not None
+        bin_people = setup.bin_rows.array
+
+        self._learner = learner
+        self._summation = summation
+        self._rounds = rounds
+        self._may_stop = may_stop
+        self._units = np.array([state.step, setup.hessian_step])
+        self.min_people = max(MIN_PEOPLE, state.checks.min_rows)
+
+        self._empty_model = replace(learner.trees(state.params), trees=())
+        self._outputs = len(self._empty_model.start)
+        self._bands = Bands.choose(bin_people, self.min_people)
+        self._has_missing_values = bin_people[:, -1] > 0
+
+        self._pooled_people = int(bin_people[0].sum())
+        mean_weight = setup.weight / self._pooled_people
+        self._additive = AdditiveModel(
+            self._bands, self._empty_model.bins.edges, bin_people, mean_weight, learner.limits.max_step
+        )
+        self._correction_trees = StepTrees(self._bands, bin_people)
+
+    async def run(self, state: GroveState) -> tuple[RoundResult | None, GroveState]:
+        """Run a round; return its result and the new state. The result is None if a dropout forces a repetition."""
+        own = state.proposals
+        if own is UNSET:
+            own = ProposalState(self._additive.start(self._outputs))
+
+        # Only its proposer is known to have enough people in each leaf of a tree.
+        proposals = [trees for site, trees in own.proposed.items() if site in state.parties]
+        proposed = [
+            self._bands.route_missing_values(tree, self._has_missing_values)
+            for trees in proposals
+            for tree in self._decode(trees).trees
+        ]
+
+        model = self._learner.trees(state.params)
+        task = self._make_task(state, own, model, proposed)
+        n_leaves = sum(int((tree.column < 0).sum()) for tree in proposed)
+        size = Totals.count_values(self._outputs, self._bands.size, n_leaves)
+
+        vector, state = await self._summation.aggregate(state, task, size)
+        answers = await self._receive_proposals(task)
+        if vector is None:  # the held-out loss of fewer sites cannot be compared with the earlier ones
+            return None, structs.replace(state, proposals=structs.replace(own, best=None))
+
+        totals = Totals.from_vector(vector, self._outputs, self._bands.size)
+        loss = _read_mean_loss(totals)
+        own = structs.replace(
+            own,
+            proposed={site: trees for site, trees in answers.items() if trees is not None},
+            too_small=[*own.too_small, *(site for site, trees in answers.items() if trees is None)],
+            held_out_people=int(totals.held_out[0]),
+        )
+
+        if own.is_fitted:
+            result, own = self._add_trees(state, own, model, proposed, totals, loss)
+        else:
+            params, own = self._fit_additive_model(own, totals, task.number)
+            result = RoundResult(params, loss)
+        return result, structs.replace(state, proposals=own)
+
+    def _make_task(self, state: GroveState, own: ProposalState, model: Trees, proposed: Sequence[Tree]) -> ProposalTask:
+        additive = None
+        if own.fit is not None:
+            leaves = self._additive.fine_bands
+            scores = self._additive.compute_scores(own.fit.trial.array)
+            additive = AdditiveScores(Tensor(leaves.of_bin), Tensor(scores[:, leaves.exists]))
+
+        number = state.round + 1
+        new_trees = model.trees[len(model.trees) - own.n_new_trees :]
+        asks_for_trees = own.is_fitted and number < self._rounds
+
+        return ProposalTask(
+            *self._summation.make_task_header(state),
+            number=number,
+            bands=Tensor(self._bands.of_bin),
+            additive=additive,
+            grown=encode_without_covers(model, new_trees, has_edges=number == 1),
+            proposed=encode_without_covers(model, proposed, has_edges=False),
+            rate=self._choose_rate(proposed),
+            proposers=_choose_proposers(state.parties, own.too_small, number) if asks_for_trees else {},
+            min_people=self.min_people,
+            pooled_people=self._pooled_people,
+            asks_for_loss=self._may_stop and own.held_out_people >= self.min_people,
+            step=float(self._units[0]),
+            hessian_step=float(self._units[1]),
+        )
+
+    async def _receive_proposals(self, task: ProposalTask) -> dict[str, Params | None]:
+        """Return the valid answers of the task's proposers, in their order. They have arrived before the sum."""
+        answers: dict[str, Params | None] = {}
+        while True:
+            try:
+                site, message = await self._summation.me.recv(ProposedSplits, within=0.0)
+            except DeadlineExpired:
+                return {site: answers[site] for site in task.proposers if site in answers}
+
+            is_expected = site in task.proposers and message.round >= task.round
+            if is_expected and (message.trees is None or self._is_valid(message.trees, task.proposers[site])):
+                answers[site] = message.trees
+
+    def _is_valid(self, trees: Params, n_trees: int) -> bool:
+        """Return whether a proposal fits the model and the plan. A faulty site must not end the run."""
+        try:
+            proposal = self._decode(trees)
+        except ConfigError:
+            return False
+
+        max_nodes = 2 ** (self._learner.max_depth + 1)
+        bins = self._empty_model.bins
+        has_same_bins = (len(proposal.bins.edges), proposal.bins.count) == (len(bins.edges), bins.count)
+        has_all_trees = len(proposal.trees) == n_trees * self._outputs
+        return has_same_bins and has_all_trees and all(len(tree.column) < max_nodes for tree in proposal.trees)
+
+    def _decode(self, trees: Params) -> Trees:
+        return decode_trees(trees, self._learner.loss, bins=self._empty_model.bins.count)
+
+    def _read_bands(self, totals: Totals) -> tuple[Array, Array]:
+        """Return the gradients and the Hessians, each in the shape (outputs, columns, bands)."""
+        sums = self._bands.split_by_column(totals.bands * self._units[:, None])
+        return sums[:, 0], sums[:, 1]
+
+    def _fit_additive_model(self, own: ProposalState, totals: Totals, number: int) -> tuple[Params, ProposalState]:
+        """Take a step of the additive model, whose trees replace those of the round before."""
+        assert own.fit is not None
+        gradients, hessians = self._read_bands(totals)
+        is_last = number >= min(MAX_STEPS, math.ceil(self._rounds / 2))
+        fit = self._additive.advance(own.fit, gradients, hessians, is_last=is_last)
+        trees = self._additive.make_trees(fit.trial.array, hessians)
+
+        own = structs.replace(own, fit=fit, is_fitted=fit.has_converged or is_last)
+        return encode_trees(replace(self._empty_model, trees=trees)), own
+
+    def _add_trees(
+        self,
+        state: GroveState,
+        own: ProposalState,
+        model: Trees,
+        proposed: Sequence[Tree],
+        totals: Totals,
+        loss: float | None,
+    ) -> tuple[RoundResult, ProposalState]:
+        """Add the proposed trees and the corrections, or stop with the best model."""
+        best = own.best
+        if best is None or _is_better(best, loss, len(model.trees)):
+            best = Validation(math.inf if loss is None else loss, state.round, len(model.trees))
+
+        rounds_since_best = state.round - best.round
+        has_stalled_at_end = state.round + 1 == self._rounds and rounds_since_best > 0
+        if rounds_since_best >= _PATIENCE or has_stalled_at_end:
+            params = encode_trees(replace(model, trees=model.trees[: best.n_trees]))
+            return RoundResult(params, loss, best.round), structs.replace(own, best=best, is_finished=True)
+
+        trees = self._fit_trees(proposed, totals)
+        own = structs.replace(own, fit=None, n_new_trees=len(trees), best=best)
+        return RoundResult(append_trees(state.params, model, trees), loss), own
+
+    def _choose_rate(self, proposed: Sequence[Tree]) -> float:
+        """Return the learning rate of a round with these trees."""
+        trees_per_output = len(proposed) // self._outputs + _CORRECTIONS_PER_ROUND
+        return min(self._learner.learning_rate, _MAX_TOTAL_RATE / trees_per_output)
+
+    def _fit_trees(self, proposed: Sequence[Tree], totals: Totals) -> list[Tree]:
+        """Return the proposed trees with their values and the corrections, without those that only fit noise."""
+        outputs = self._outputs
+        rate = self._choose_rate(proposed)
+
+        gradients, hessians = self._read_bands(totals)
+        total_hessians = hessians[:, 0].sum(axis=1)
+        dispersions = from_limbs(totals.squares) / np.maximum(total_hessians, np.finfo(float).tiny)
+
+        trees = []
+        remaining_sums = totals.leaves * np.append(self._units, 1.0)
+        for index, tree in enumerate(proposed):
+            leaf_sums, remaining_sums = np.split(remaining_sums, [(tree.column < 0).sum()])
+            trees.append(fit_leaves(tree, leaf_sums, dispersions[index % outputs], self._learner.limits, rate))
+        trees += self._correct_columns(gradients, hessians, dispersions, rate)
+
+        # The trees take the outputs in turn, so one can be left out only together with those of the other outputs.
+        groups = [trees[first : first + outputs] for first in range(0, len(trees), outputs)]
+        return [tree for group in groups if any(tree.gain.any() for tree in group) for tree in group]
+
+    def _correct_columns(self, gradients: Array, hessians: Array, dispersions: Array, rate: float) -> list[Tree]:
+        """Return trees that correct each output in the columns whose bands it fits worst."""
+        steps, promised = self._additive.fit_columns_apart(gradients, hessians)
+        scores = rate * compute_confirmed_shares(2 * promised, dispersions[:, None])[..., None] * steps
+        worst_columns = np.argsort(-promised, axis=1, kind="stable")[:, :_CORRECTIONS_PER_ROUND]
+
+        trees = []
+        for columns in worst_columns.T.tolist():
+            for output, column in enumerate(columns):
+                trees.append(self._correction_trees.make(column, scores[output, column], hessians[output, column]))
+        return trees
+
+
+def _is_better(best: Validation, loss: float | None, n_trees: int) -> bool:
+    """Return whether a model is better than the best so far. Without a held-out loss, each confirmed tree counts as such."""
+    if loss is None:
+        return n_trees > best.n_trees
+    return loss < (1 - _MIN_IMPROVEMENT) * best.loss
+
+
+def _choose_proposers(sites: Sequence[str], too_small: Sequence[str], number: int) -> dict[str, int]:
+    """Return how many trees each site proposes in a round. The sites take turns.
+
+    >>> _choose_proposers(["north", "south", "west"], too_small=["west"], number=1)
+    {'south': 2, 'north': 1}
+    """
+    able = [site for site in sites if site not in too_small]
+    if not able:
+        return {}
+
+    n_trees = min(max(len(able), _MIN_TREES_PER_ROUND), _MAX_TREES_PER_ROUND)
+    proposers: dict[str, int] = {}
+    for turn in range(number * n_trees, (number + 1) * n_trees):
+        site = able[turn % len(able)]
+        proposers[site] = proposers.get(site, 0) + 1
+    return proposers
+
+
+def _read_mean_loss(totals: Totals) -> float | None:
+    total_loss, total_weight = from_limbs(totals.held_out[1:])
+    return float(total_loss / total_weight) if total_weight > 0 else None

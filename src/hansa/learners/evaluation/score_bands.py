@@ -1,0 +1,123 @@
+"""Bands of scores that are chosen without the classes, so that no count by class covers only a few people.
+
+In a histogram of scores by class, a bin with one row shows that row's class. The sites therefore first sum their histograms
+without the classes (:func:`hide_classes`). From these, the server groups the bins into bands of enough people
+(:func:`choose_bands`), and the sites then count the classes only by band (:meth:`ScoreBands.apply`).
+
+The rows of one band tie, which would move the AUC of a small test set. But the first sum gives every score's rank, and the
+AUC follows from the sum of the positives' ranks (Mann and Whitney, Annals of Mathematical Statistics 18(1), 1947). Each site
+therefore adds one number for each task: how far its positives' ranks lie from the middle ranks of their bands.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+
+from hansa.core.disclosure.microaggregation import group_cells
+from hansa.core.disclosure.suppression import find_small_cells
+from hansa.core.tensor import Array
+from hansa.learners.evaluation.score_grid import find_bins, list_tasks, make_edges
+from hansa.learners.evaluation.score_totals import ScoreTotals
+
+
+def hide_classes(totals: ScoreTotals) -> ScoreTotals:
+    """Return totals in which nothing depends on an outcome: every row counts as a negative of the first class."""
+    hidden = ScoreTotals(totals.layout, totals.counts.copy(), totals.weighted.copy(), np.zeros(len(totals.sums)))
+    hidden.people_by_class[:] = 0
+
+    if totals.layout.classes:
+        for is_weighted in {False, totals.layout.is_weighted}:
+            histograms, matrix = hidden.get_tables(weighted=is_weighted)
+            histograms[:, 0] += histograms[:, 1]
+            histograms[:, 1] = 0
+            matrix[:1] = matrix.sum(axis=0)
+            matrix[1:] = 0
+
+    return hidden
+
+
+class ScoreBands(NamedTuple):
+    """The server's choice of bands.
+
+    Args:
+        destinations: for each histogram, the bin that stands for each bin's band, shape (histograms, bins).
+        rank_offsets: the middle rank of each bin minus that of its band, in units of weight; the same shape.
+        has_matrix: whether the sites may add their confusion matrix, because enough people get each prediction.
+    """
+
+    destinations: Array
+    rank_offsets: Array
+    has_matrix: bool
+
+    def apply(self, totals: ScoreTotals) -> tuple[ScoreTotals, Array]:
+        """Return a site's totals by band, and for each histogram the sum of its positives' rank offsets."""
+        banded = ScoreTotals(totals.layout, totals.counts.copy(), totals.weighted.copy(), totals.sums)
+        if not totals.layout.classes:
+            return banded, np.zeros(0)
+
+        for is_weighted in {False, totals.layout.is_weighted}:
+            histograms, matrix = banded.get_tables(weighted=is_weighted)
+            for histogram, destinations in zip(histograms, self.destinations, strict=True):
+                histogram[:] = [np.bincount(destinations, side, len(side)) for side in histogram]
+            if not self.has_matrix:
+                matrix[:] = 0
+
+        exact_histograms, _ = totals.get_tables(weighted=True)
+        return banded, (exact_histograms[:, 1] * self.rank_offsets).sum(axis=1)
+
+
+def choose_bands(hidden: ScoreTotals, min_people: int) -> ScoreBands:
+    """Return bands of at least ``min_people``, given the sum of all sites' :func:`hide_classes`, which has that many."""
+    layout = hidden.layout
+    if not layout.classes:
+        return ScoreBands(np.zeros((0, 0), np.int32), np.zeros((0, 0)), has_matrix=False)
+
+    min_count = hidden.find_min_count(min_people)
+    counts, matrix = hidden.get_tables(weighted=False)
+    weights, _ = hidden.get_tables(weighted=True)
+    has_matrix = not find_small_cells(matrix.sum(axis=0), min_count).any()
+
+    # A binary matrix cuts the scores at one half. Within a band, that would set a few people apart.
+    half = int(find_bins(np.array(0.5), layout.bins))
+    cut = half if layout.classes == 2 and has_matrix and matrix[0].all() else 0
+
+    edges = make_edges(layout.bins)
+    bin_scores = (edges[:-1] + edges[1:]) / 2
+
+    destinations = []
+    rank_offsets = []
+    for bin_counts, bin_weights in zip(counts[:, 0], weights[:, 0], strict=True):
+        lower_bands = group_cells(bin_counts[:cut], min_count)
+        upper_bands = group_cells(bin_counts[cut:], min_count) + lower_bands.max(initial=-1) + 1
+        bands = np.concatenate([lower_bands, upper_bands])
+
+        # A band stands at its mean score, which keeps the calibration right.
+        band_weights = np.bincount(bands, bin_weights)
+        mean_scores = np.bincount(bands, bin_weights * bin_scores) / np.maximum(band_weights, 1e-300)
+        destinations.append(find_bins(mean_scores, layout.bins)[bands])
+        rank_offsets.append(_find_middle_ranks(bin_weights) - _find_middle_ranks(band_weights)[bands])
+
+    return ScoreBands(np.array(destinations, np.int32), np.array(rank_offsets), has_matrix)
+
+
+def _find_middle_ranks(weights: Array) -> Array:
+    middle_ranks: Array = weights.cumsum() - weights / 2
+    return middle_ranks
+
+
+def add_rank_correction(totals: ScoreTotals, rank_sums: Array) -> None:
+    """Record in the sum of banded totals what the bands have taken from its AUC, given the sum of the rank offsets."""
+    if not totals.layout.classes:
+        return
+
+    histograms, _ = totals.get_tables(weighted=True)
+    n_tasks = len(list_tasks(totals.layout.classes))
+    pairs = histograms[:n_tasks].sum(axis=2, dtype=np.float64).prod(axis=1)
+    has_both_classes = pairs > 0
+
+    if has_both_classes.any():
+        lost = np.mean(rank_sums[:n_tasks][has_both_classes] / pairs[has_both_classes])
+        lost_at_sites, weight = totals.correction  # a site may have coarsened its own totals before
+        totals.correction[:] = lost + lost_at_sites / max(weight, 1.0), 1.0

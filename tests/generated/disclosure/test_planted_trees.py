@@ -1,0 +1,132 @@
+"""No total that the hub receives in the default job, and that involves an outcome, covers only a few people.
+
+One planted patient has values that nobody else has, so exact histograms give her a cell of her own in tree after tree. The
+test reads each sum where the hub's program gets it, and counts the people behind it from the nodes' own rows.
+"""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+import hansa as hs
+from hansa.deployment.guard.policy.defaults import SAFE_POLICY
+from hansa.horizontal.engine.packed_totals import Packing
+from hansa.horizontal.gbdt import compact
+from hansa.horizontal.gbdt.proposals.messages import ProposalTask, Totals
+from hansa.horizontal.gbdt.summation import Summation
+from hansa.horizontal.gbdt.tasks import BinTask
+from hansa.learners.boosting.bands import Bands
+from hansa.learners.boosting.encoding import decode_trees
+from tests.deployment.federation import ANYTHING, drive, federation
+
+pytestmark = [pytest.mark.slow, pytest.mark.essential]
+
+PLAN = """
+defaults = "0.7"
+[protocol]
+name = "boosting"
+{settings}
+[learner]
+name = "boosted_trees"
+[[aggregation]]
+name = "secure_sum"
+"""
+
+
+def make_hospitals():
+    rng = np.random.default_rng(3)
+    hospitals = {}
+    for name, rows in {"north": 500, "south": 400, "west": 300}.items():
+        x = np.column_stack(
+            [rng.normal(size=(rows, 3)), rng.lognormal(size=rows), rng.random(rows) < 0.3, np.zeros(rows)]
+        )
+        y = 1 * (x[:, 2] + 4 * (x[:, 0] > 0) * (x[:, 1] > 0) + rng.logistic(size=rows) > 2)
+        if name == "north":
+            x[0] = [6.0, -6.0, np.nan, 900.0, 1.0, 1.0]
+
+        first_held_out = rows * 4 // 5
+        hospitals[name] = (x[:first_held_out], y[:first_held_out], x[first_held_out:], y[first_held_out:])
+    return hs.data.from_parties(hospitals, missing="keep")
+
+
+def run_on_nodes(folder, monkeypatch, data, settings="", min_rows=SAFE_POLICY.min_rows):
+    """Return the model, each task of the training with its sum, and the sums of the evaluation."""
+    sums = []
+    score_totals = []
+    aggregate = Summation.aggregate
+    unpack = Packing.unpack
+
+    async def record_sum(summation, state, task, size):
+        total, state = await aggregate(summation, state, task, size)
+        sums.append((task, total))
+        return total, state
+
+    def record_scores(packing, packed):
+        score_totals.append(unpack(packing, packed))
+        return score_totals[-1]
+
+    async def run():
+        policy = replace(ANYTHING, min_rows=min_rows, disclosure=SAFE_POLICY.disclosure)
+        async with federation(folder, data, policy=policy) as fed:
+            return await fed.run(PLAN.format(settings=settings))
+
+    monkeypatch.setattr(Summation, "aggregate", record_sum)
+    monkeypatch.setattr(Packing, "unpack", record_scores)
+    return decode_trees(drive(run()), "log_loss"), sums, score_totals
+
+
+def list_cells(task, total, model, x):
+    """Return whether each patient is in each band and leaf of a sum, after checking that against the sum's own counts."""
+    codes = model.bins.codes(x)
+    bands = Bands(task.bands.array)
+    patient_bands = np.take_along_axis(bands.numbers, codes.astype(int), axis=1)
+    in_bands = [(patient_bands == band).any(axis=0) for band in range(bands.size)]
+
+    trees = decode_trees(task.proposed, "log_loss", bins=model.bins.count).trees
+    in_leaves = [tree.leaves(codes) == leaf for tree in trees for leaf in np.flatnonzero(tree.column < 0)]
+
+    totals = Totals.from_vector(total, outputs=1, n_bands=bands.size)
+    assert totals.leaves[:, 2].tolist() == [members.sum() for members in in_leaves]
+    return np.array([*in_bands, *in_leaves])
+
+
+def find_smallest_band_of_scores(score_totals):
+    """Return the fewest rows in any band of scores that is counted by class."""
+    histograms = [totals.get_tables(weighted=False)[0] for totals in score_totals]
+    sizes = np.concatenate([by_class.sum(axis=1).ravel() for by_class in histograms if by_class[:, 1].any()])
+    return sizes[sizes > 0].min()
+
+
+@pytest.mark.parametrize("min_rows", [SAFE_POLICY.min_rows, 25])
+def test_every_total_covers_enough_people(tmp_path, monkeypatch, min_rows):
+    data = make_hospitals()
+    model, sums, score_totals = run_on_nodes(tmp_path, monkeypatch, data, min_rows=min_rows)
+    assert {type(task) for task, _ in sums} == {BinTask, ProposalTask}
+
+    x = np.concatenate([data.shard(site).train.x for site in range(3)])
+    rounds = [(task, total) for task, total in sums if isinstance(task, ProposalTask)]
+    cells = np.concatenate([list_cells(task, total, model, x) for task, total in rounds])
+    assert len(np.unique(cells, axis=0)) > Bands(rounds[0][0].bands.array).size + 20, "too few leaves were proposed"
+
+    assert cells.sum(axis=1).min() >= max(10, min_rows)
+    assert find_smallest_band_of_scores(score_totals) >= max(10, min_rows)
+
+    # Nor does a subtraction single her out: no cell is another one without her.
+    without_her = {members[1:].tobytes() for members in cells if not members[0]}
+    assert not any(members[1:].tobytes() in without_her for members in cells if members[0])
+
+
+def test_exact_histograms_break_the_rule(tmp_path, monkeypatch):
+    histograms = []
+    expand = compact.expand
+
+    def record_histograms(*arguments):
+        histograms.append(expand(*arguments))
+        return histograms[-1]
+
+    monkeypatch.setattr(compact, "expand", record_histograms)
+    *_, score_totals = run_on_nodes(tmp_path, monkeypatch, make_hospitals(), "propose_trees = false\nrounds = 2")
+
+    assert any((sums[..., 2] == 1).any() for sums in histograms)
+    assert find_smallest_band_of_scores(score_totals) == 1
