@@ -33,7 +33,7 @@ _WITH_ANCESTORS: Final = ". That is for this run alone. With its ancestors: "
 
 
 @final
-class Disclosure(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Disclosure(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """What one role learns from one message class.
 
     Args:
@@ -55,9 +55,10 @@ class Disclosure(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     message: str
     discloses: str
     models: int
-    several: bool = False
-    tag: str = ""
-    small: bool = True
+    # Programs read these three from stored statements, and a field with a factory is written even at its default.
+    several: bool = msgspec.field(default_factory=bool)
+    tag: str = msgspec.field(default_factory=str)
+    small: bool = msgspec.field(default_factory=lambda: True)
     sender_roles: tuple[str, ...] | UnsetType = UNSET
     content_kind: ContentKind | UnsetType = UNSET
 

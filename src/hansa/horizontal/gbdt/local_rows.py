@@ -37,7 +37,7 @@ _MAX_ROUTE_BYTES: Final = 64 << 20
 """The memory for the rows' leaves in a round's trees after the first, of which a forest has hundreds."""
 
 
-class BoostingState(Message, frozen=True):
+class BoostingState(Message, frozen=True, omit_defaults=True):
     """A client's persistent state.
 
     Args:

@@ -43,7 +43,7 @@ _OWN_KEYS: Final = (*SETUP_KEYS, CHECKS_KEY, MASK_KEY, CHANCES_KEY, EVIDENCE_KEY
 """The entries of the checkpoint's ``memory`` that do not belong to the aggregation's stages."""
 
 
-class GroveState(Message, frozen=True):
+class GroveState(Message, frozen=True, omit_defaults=True):
     """The server's checkpoint after a boosting round.
 
     Args:
