@@ -9,8 +9,9 @@ from hansa.core.examples import Examples
 from hansa.core.params import Params
 from hansa.errors import ConfigError
 from hansa.learners import BoostedTrees, GradientBoosting
+from hansa.learners.boosting import packed_trees
 from hansa.learners.boosting.encoding import append_trees, decode_trees, encode_trees
-from hansa.learners.boosting.grower import Tree
+from hansa.learners.boosting.grower import route_rows
 from hansa.learners.boosting.packed_trees import ScoreCache
 
 X = np.random.default_rng(0).normal(size=(200, 4))
@@ -48,8 +49,9 @@ def test_cached_scores_equal_fresh_ones_as_models_grow_shrink_and_change(classes
 
 
 def test_evaluating_after_each_round_routes_rows_through_each_tree_once(monkeypatch):
-    (model, y), routed, leaves = train(2, 0.21), [], Tree.leaves
-    monkeypatch.setattr(Tree, "leaves", lambda tree, codes: routed.append(tree) or leaves(tree, codes))
+    model, y = train(2, 0.21)
+    routed = []
+    monkeypatch.setattr(packed_trees, "route_rows", lambda tree, codes: routed.append(tree) or route_rows(tree, codes))
     for count in range(5):
         BoostedTrees().evaluate(keep_first(model, count), Examples(X, y))
     assert len(routed) == 4
