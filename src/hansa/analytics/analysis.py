@@ -61,7 +61,7 @@ from hansa.analytics.rounds.messages import LastAnswer as LastAnswer  # noqa: PL
 from hansa.analytics.rounds.messages import Question as Question  # noqa: PLC0414
 from hansa.analytics.rounds.party import PartyRows, ReleasedVector
 from hansa.analytics.rounds.questions import PreparedQuestion, QuestionReader
-from hansa.analytics.rounds.run_checks import require_same_checks
+from hansa.analytics.rounds.run_checks import omits_checks, require_same_checks
 from hansa.analytics.rounds.setup import DEFAULT_MAX_ABS_SUM, QuerySetup
 from hansa.analytics.rounds.size import count_derived_terms
 from hansa.analytics.scheduling import programs
@@ -505,7 +505,8 @@ class Analysis(Protocol):
         """Run a plain query, with a checkpoint after each round, and return its answer and the parties that it covers."""
         initial_state = self._make_initial_state(setup, me)
         checkpoint = await self._start_or_resume(aggregation, me, initial_state.to_tensors())
-        if not setup.can_continue(PublicState.from_tensors(checkpoint.state)):
+        saved_state = PublicState.from_tensors(checkpoint.state)
+        if not setup.can_continue(saved_state) or omits_checks(saved_state.peers, initial_state.peers):
             checkpoint = replace(checkpoint, state=initial_state.to_tensors(), accounting=UNSET)
 
         while True:

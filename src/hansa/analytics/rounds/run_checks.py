@@ -40,6 +40,14 @@ def require_same_checks(stated: Peers, find_agreed: Callable[[], Peers]) -> None
             )
 
 
+def omits_checks(stated: Peers, agreed: Peers) -> bool:
+    """Return whether the parties would refuse a question that states these features.
+
+    That is so for the checkpoint of a release that lacked a check, so the server then begins the query again.
+    """
+    return any(agreed.support(check) for check in _list_omitted_checks(stated))
+
+
 @lru_cache(maxsize=16)
 def _list_omitted_checks(stated: Peers) -> tuple[WireFeature, ...]:
     return tuple(check for check in _OUTPUT_CHECKS if not stated.support(check))

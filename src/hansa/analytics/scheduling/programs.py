@@ -17,7 +17,7 @@ from hansa.analytics.disclosure.output_checks import POSITION
 from hansa.analytics.rounds.exchange import ask_and_sum, make_sum
 from hansa.analytics.rounds.messages import Question
 from hansa.analytics.rounds.party import PartyRows, send_vector
-from hansa.analytics.rounds.run_checks import require_same_checks
+from hansa.analytics.rounds.run_checks import omits_checks, require_same_checks
 from hansa.analytics.rounds.setup import QuerySetup
 from hansa.analytics.scheduling import batch
 from hansa.analytics.scheduling.parts import PartName
@@ -59,6 +59,9 @@ async def run_server(
         RunError: the query has no answer, or a party drops out. In the second case the run can be resumed.
     """
     checkpoint = await _start_or_resume(me)
+    new_record = _make_record(me)
+    if omits_checks(checkpoint.run.peers, new_record.peers):
+        checkpoint = replace(checkpoint, run=new_record)
 
     while True:
         checkpoint = replace(checkpoint, run=checkpoint.run.copy())

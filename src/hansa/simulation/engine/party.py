@@ -34,7 +34,7 @@ from hansa.core.party import (
 from hansa.core.protocol import OBSERVER, OWNER
 from hansa.core.replay import Kind
 from hansa.core.rng import Key
-from hansa.core.wire_features import WireFeature
+from hansa.core.wire_features import Peers, WireFeature
 from hansa.errors import DeadlineExpired, RunError
 from hansa.simulation.engine import signing
 from hansa.simulation.engine.batching import Job
@@ -239,6 +239,13 @@ class SimulatedParty(Party):
         self.journal: Journal | None = None
         if runtime.journals and (role in runtime.journals or name in runtime.journals):
             self.journal = Journal(number, runtime.clock, saved, cache=runtime.copy_cache(name))
+
+    @property
+    def wire_peers(self) -> Peers:
+        # A run keeps the features with which it began, and only one that began before 0.5.0 has no session keys.
+        if self.runtime.keeps_session_keys:
+            return super().wire_peers
+        return Peers(WireFeature.SESSION_KEYS.protocol - 1)
 
     @property
     def keeps_session_keys(self) -> bool:
