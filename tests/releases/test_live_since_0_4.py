@@ -3,6 +3,8 @@
 Bundles, busy nodes and quarantine have had the same messages since 0.3.0, so the tests of that release cover them.
 """
 
+import json
+
 import numpy as np
 import pytest
 
@@ -78,11 +80,15 @@ def check_secure_boosting(federation, commands, parties):
 
 
 def check_starter_plan(federation):
-    """Today's starter names an edition that the former release does not know, and yet it runs there."""
+    """Today's starter names an edition that the former release does not know. It runs there with exact histograms."""
     federation.output(CURRENT, "ada", "init", "starter.toml", "--data", "rows.csv", "--target", "ill")
     starter = (federation.folder / "starter.toml").read_text(encoding="utf-8")
 
-    run = federation.submit(CURRENT, starter, "--set", "protocol.rounds=10")
+    attempt = federation.run(CURRENT, "ada", "submit", "starter.toml", "--data", "patients", "--json")
+    refusal = attempt.stderr if attempt.returncode else federation.wait_for_run(json.loads(attempt.stdout)["run"]).cause
+    assert "upgrade" in refusal and "propose_trees" in refusal, refusal
+
+    run = federation.submit(CURRENT, starter, "--set", "protocol.rounds=10", "--set", "protocol.propose_trees=false")
     job = hs.connect(federation.folder / "ada").job(run)
 
     # A node asks its owner about a plan that names its own target, even under automatic approval.

@@ -28,6 +28,7 @@ from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.errors import ConfigError, MissingExtra, PlanError
 from hansa.plan import Plan
 from hansa.plan.checkpoints import add_implied, check_checkpoints
+from hansa.plan.deadlines import find_deadline
 from hansa.plan.editions import EDITIONS, FIRST_EDITION
 from hansa.plan.fleet_services import WRITE_EXPORT
 from hansa.plan.plan import pin_checkpoints
@@ -288,10 +289,12 @@ def _replace_later_edition(table: dict[str, Any], plan: Plan | None) -> dict[str
     portable = {key: value for key, value in table.items() if key != "defaults"}
     portable |= {key: resolved[key] for key in _EDITION_TABLES if key in resolved}
 
-    # A resolved table omits a value that equals its class's default, but the hub adapts only an unstated deadline or quorum.
+    # A resolved table omits a value that equals its class's default, so an earlier hub need not know that setting. A
+    # stated deadline or quorum must remain, however, because the hub adapts an unstated one.
     stated = to_canonical(table)["protocol"]
     if isinstance(stated, Mapping):
-        portable["protocol"] = {**stated, **resolved["protocol"]}
+        kept = {key: value for key, value in stated.items() if key == "quorum" or find_deadline({key: value})}
+        portable["protocol"] = {**kept, **resolved["protocol"]}
     return portable
 
 

@@ -8,13 +8,14 @@ from tempfile import TemporaryDirectory
 
 from hansa.artifacts import model_file
 from hansa.config.plan_files import content_of
-from hansa.core.wire_features import WireFeature
+from hansa.core.wire_features import NEWEST_PROTOCOL, WireFeature
 from hansa.data.forms import check_options
 from hansa.deployment import client
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.wire import api
 from hansa.deployment.wire.catalogue import NodeEntry
 from hansa.deployment.wire.fleet_releases import FindServed, FleetModels
+from hansa.deployment.wire.plan_features import find_wire_needs
 from hansa.errors import ConfigError, NotAuthorized, PlanError, VersionMismatch, join_names
 from hansa.plan.fleet_services import LIST_SUBMISSION_NOTES
 from hansa.remote.coordinator import runs as coordinated_runs
@@ -60,6 +61,7 @@ def submit_source(credentials: Credentials, source: PlanSource, build_model: boo
         HansaError: the plan's files are invalid, or the hub rejects it.
     """
     source = fix_roster(credentials, source, notify)
+    _require_newest_features(credentials, source)
     with TemporaryDirectory(prefix="hansa-") as scratch:
         if source.population:
             client.require_hub_support(credentials, WireFeature.FLEETS)
@@ -81,6 +83,17 @@ def submit_source(credentials: Credentials, source: PlanSource, build_model: boo
         if source.is_coordinated_here:
             return coordinated_runs.submit(credentials, request, files, notify)
         return client.submit(credentials, request, files)
+
+
+def _require_newest_features(credentials: Credentials, source: PlanSource) -> None:
+    """Check that the hub has the plan's features of this release. An older hub would only report an unknown setting."""
+    if source.plan is None:
+        return
+
+    _, names = find_wire_needs(source.plan)
+    for name in names:
+        if WireFeature[name].protocol == NEWEST_PROTOCOL:
+            client.require_hub_support(credentials, WireFeature[name])
 
 
 def _warn_of_fresh_start(credentials: Credentials, source: PlanSource, notify: Notify) -> None:

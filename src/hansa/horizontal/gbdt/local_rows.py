@@ -9,7 +9,7 @@ from functools import lru_cache
 from typing import Any, Final, TypeAlias, TypeVar, final
 
 import numpy as np
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, UnsetType, field
 
 from hansa.core.examples import Examples
 from hansa.core.message import Message
@@ -54,7 +54,7 @@ class BoostingState(Message, frozen=True, omit_defaults=True):
     number: int
     base_model: Params
     scores: Tensor
-    answered: int = 0
+    answered: int = field(default_factory=int)  # stored states have this field, so it must be written even if it is 0
     test_scores: Tensor | UnsetType = UNSET
 
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, final
 
 import numpy as np
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, UnsetType, field
 from msgspec.structs import replace as replaced
 
 from hansa.aggregation.contributions import rule_out_lower_quorum
@@ -67,10 +67,11 @@ class GroveState(Message, frozen=True, omit_defaults=True):
     best: Best
     sums: int
     parties: list[str]
-    step: float = 2.0**-PRECISION
-    memory: dict[str, Tensor] = {}
-    agreement: bytes = b""
-    binned: bool = False
+    # Stored checkpoints have these four fields, and a lambda keeps a field in the encoding despite omit_defaults.
+    step: float = field(default_factory=lambda: 2.0**-PRECISION)
+    memory: dict[str, Tensor] = field(default_factory=lambda: {})  # noqa: PIE807
+    agreement: bytes = field(default_factory=lambda: b"")
+    binned: bool = field(default_factory=lambda: False)
     proposals: ProposalState | UnsetType = UNSET
 
     @property
