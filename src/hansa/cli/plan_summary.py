@@ -18,6 +18,7 @@ from hansa.core.initial_model import SupportsGivenLayout
 from hansa.core.pipeline import stages
 from hansa.core.plurals import format_count
 from hansa.core.privacy.threat_model import ADJUSTS_FOR_SITE
+from hansa.core.protocol import get_protocol_facts
 from hansa.core.site import list_programs
 from hansa.core.study import Study
 from hansa.core.terms import Terms, share_of
@@ -302,7 +303,7 @@ def explanation(plan: Plan, *, daily_users: int | None = None) -> Explanation:
         name=plan.name,
         digest=str(plan.digest),
         protocol=spellings.get_former_class_name(protocol_class),
-        settings=settings,
+        settings=_add_own_stopping_rule(settings, plan),
         waits=_describe_round(plan, plan.protocol.terms(), measured.population, measured.model_bytes, daily_users),
         disclosures=list(privacy.disclosures),
         protections=list(privacy.protections),
@@ -319,6 +320,16 @@ def explanation(plan: Plan, *, daily_users: int | None = None) -> Explanation:
         has_devices=plan.protocol.terms().has_devices,
         study=plan.study,
     )
+
+
+def _add_own_stopping_rule(settings: dict[str, Any], plan: Plan) -> dict[str, Any]:
+    """Return the settings with the rule by which the protocol stops unasked, where scripts look for a starter's rule."""
+    facts = get_protocol_facts(plan.protocol)
+    if not facts.own_patience:
+        return settings
+
+    stop = {"metric": facts.stopping_metric, "patience": facts.own_patience}
+    return {**settings, "evaluation": {"parties_every": 0, **settings["evaluation"]}, "stop": stop}
 
 
 def _check_device_export(plan: Plan, data: FederatedData | None) -> list[str]:

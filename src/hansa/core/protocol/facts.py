@@ -229,6 +229,7 @@ class ProtocolFacts:
         evaluation: how it evaluates; None if it has no settings for that.
         scored_model: the model that it scores, if it trains none.
         stopping_metric: the metric on which a run can stop early; empty if it cannot.
+        own_patience: the patience with which it watches that metric although the plan states no rule; otherwise 0.
         is_obsolete: returns whether a simulation that saved this state must start over.
         needs_secure_sum: whether a plan that names no aggregation gets a secure sum.
         count_leaf_rows: returns, for the plan's learner, the number of rows that a tree's leaf is sure to have. A node
@@ -267,6 +268,7 @@ class ProtocolFacts:
     evaluation: EvaluationFacts | None = None
     scored_model: ScoredModel | None = None
     stopping_metric: str = ""
+    own_patience: int = 0
     is_obsolete: Callable[[Message], bool] | None = None
 
     # Protection

@@ -72,7 +72,7 @@ from hansa.horizontal.gbdt.local_rows import BoostingState, RowScores
 from hansa.horizontal.gbdt.pooled_checks import TreeRules, receive_notices
 from hansa.horizontal.gbdt.proposals import MIN_PEOPLE
 from hansa.horizontal.gbdt.proposals.messages import ProposalTask, ProposedSplits
-from hansa.horizontal.gbdt.proposals.rounds import ProposalRounds
+from hansa.horizontal.gbdt.proposals.rounds import PATIENCE, ProposalRounds
 from hansa.horizontal.gbdt.public_ranges import REMEDY, PublicRanges
 from hansa.horizontal.gbdt.random_trees import MAX_SPARE_ROUNDS, RandomTrees
 from hansa.horizontal.gbdt.setup import TIME_BINS, BinSearch
@@ -382,6 +382,7 @@ class FederatedGBDT(ValuesClients):
             can_propose_trees=_can_propose_trees,
             starts_additive=self.propose_trees,
             stopping_metric=self._name_stopping_metric(),
+            own_patience=PATIENCE if self.stops_by_itself and not self.stop.ends else 0,
             needs_secure_sum=self.needs_secure_sum,
             count_leaf_rows=self.count_leaf_rows,
             noise=NoiseFacts(

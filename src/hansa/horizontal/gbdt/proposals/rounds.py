@@ -32,7 +32,7 @@ _MAX_TREES_PER_ROUND: Final = 10
 _CORRECTIONS_PER_ROUND: Final = 3
 _MAX_TOTAL_RATE: Final = 2.0
 """A bound on the sum of a round's learning rates. Trees that all took the same step would diverge beyond it."""
-_PATIENCE: Final = 6
+PATIENCE: Final = 6
 """The training ends after this many rounds in which the loss on the held-out rows has not fallen by ``_MIN_IMPROVEMENT``."""
 _MIN_IMPROVEMENT: Final = 2e-3
 """A fraction of the best loss so far."""
@@ -218,7 +218,7 @@ class ProposalRounds:
 
         rounds_since_best = state.round - best.round
         has_stalled_at_end = state.round + 1 == self._rounds and rounds_since_best > 0
-        if rounds_since_best >= _PATIENCE or has_stalled_at_end:
+        if rounds_since_best >= PATIENCE or has_stalled_at_end:
             params = encode_trees(replace(model, trees=model.trees[: best.n_trees]))
             return RoundResult(params, loss, best.round), structs.replace(own, best=best, is_finished=True)
 
