@@ -232,13 +232,18 @@ def test_plan_from_one_file_simulates(name):
 
 
 @pytest.mark.slow
-def test_training_ends_when_the_held_out_loss_rises_and_reports_the_last_model():
+def test_training_ends_when_the_held_out_loss_stops_falling_and_reports_the_kept_model():
     rng = np.random.default_rng(1)
     frames = {
         site: pd.DataFrame({"dose": rng.normal(size=ROWS), "ill": rng.choice(["no", "yes"], ROWS)}) for site in SITES
     }
     run = hs.simulate(hs.starter_plan(frames, target="ill"), hs.data.load(frames))
 
-    losses = [record.metrics["party_loss"] for record in run.history if "party_loss" in record.metrics]
+    # Each round reports the loss of the model that the sites have received, which is that of the round before.
+    loss_by_round = {record.round - 1: record.metrics.get("received_loss") for record in run.history}
+    kept_loss = loss_by_round[int(run.metrics["kept_round"])]
+
     assert 0 < len(run.params["ends"]) <= 30
-    assert run.metrics["party_loss"] == losses[-1] > min(losses)
+    assert run.metrics["party_loss"] == pytest.approx(kept_loss, rel=1e-4)
+    assert kept_loss <= run.metrics["received_loss"]
+    assert run.metrics["kept_round"] < run.history[-1].round < run.plan.protocol.rounds
