@@ -293,8 +293,8 @@ def _replace_later_edition(table: dict[str, Any], plan: Plan | None) -> dict[str
     # stated deadline or quorum must remain, however, because the hub adapts an unstated one.
     stated = to_canonical(table)["protocol"]
     if isinstance(stated, Mapping):
-        kept = {key: value for key, value in stated.items() if key == "quorum" or find_deadline({key: value})}
-        portable["protocol"] = {**kept, **resolved["protocol"]}
+        adaptable = {key: value for key, value in stated.items() if key == "quorum" or find_deadline({key: value})}
+        portable["protocol"] = {**adaptable, **resolved["protocol"]}
     return portable
 
 
