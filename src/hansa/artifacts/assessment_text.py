@@ -132,10 +132,10 @@ def format_share(share: float) -> str:
 
 
 def list_remarks(assessment: Assessment, classes: Sequence[object] = ()) -> list[str]:
-    """Return the lines below the headline: a rare outcome's base rate, the caveats, and a warning about a useless model."""
+    """Return the lines below the headline: the score within sites, a rare outcome's base rate, the caveats and warnings."""
     names = name_classes(classes, len(assessment.class_shares))
 
-    lines = [_state_base_rate(assessment, names)]
+    lines = [_state_within_sites(assessment), *_state_difference(assessment), _state_base_rate(assessment, names)]
     lines += [printable(caveat[:1].upper() + caveat[1:], 400) for caveat in assessment.caveats]
     if assessment.is_noised and assessment.metrics:
         included = "" if assessment.interval is None else ", which the interval includes"
@@ -147,16 +147,50 @@ def list_remarks(assessment: Assessment, classes: Sequence[object] = ()) -> list
 
 def compare_with_constant(assessment: Assessment) -> str:
     """Return a warning if the model's scores, or the classes that it predicts, do not beat a constant; otherwise nothing."""
+    no_better = NO_BETTER if assessment.within_sites is None else f"{NO_BETTER} within a site"
     if not _matches_majority(assessment):
-        return NO_BETTER if assessment.beats_constant is False else ""
+        return no_better if assessment.beats_constant is False else ""
 
     accuracy = assessment.metrics["accuracy"]
     majority = assessment.constant["accuracy"]
     if assessment.beats_constant is False:
-        return f"{NO_BETTER} (accuracy {accuracy:.1%} against {majority:.1%})"
+        return f"{no_better} (accuracy {accuracy:.1%} against {majority:.1%})"
 
     remedy = "hansa predict --threshold" if len(assessment.class_shares) == 2 else "the model's probabilities"
     return f"Warning: accuracy {accuracy:.1%}, but always predicting one class gives {majority:.1%}; use {remedy}"
+
+
+def _state_within_sites(assessment: Assessment) -> str:
+    within = assessment.within_sites
+    if within is None:
+        return ""
+
+    line = (
+        f"Within sites: {get_label(assessment.headline)} {within.value:.4f} (95% CI {format_interval(within.interval)})"
+    )
+    if within.sites < assessment.sites:
+        line += f", at the {within.sites} sites that have the rows for it"
+    return line
+
+
+def _state_difference(assessment: Assessment) -> list[str]:
+    """Return the paired difference from a second model, and the verdict."""
+    difference = assessment.difference
+    if difference is None:
+        return []
+
+    other = printable(difference.other, 100)
+    low, high = difference.interval
+    scope = " within sites" if assessment.sites > 1 else ""
+    figure = f"{get_label(assessment.headline)}{scope} {difference.gain:+.4f} (95% CI {low:+.3f} to {high:+.3f})"
+
+    if low > 0:
+        verdict = f"This model is better than {other}"
+    elif high < 0:
+        verdict = f"This model is worse than {other}"
+    else:
+        verdict = f"These rows cannot tell whether this model is better than {other}"
+    return [f"Difference from {other}: {figure}", verdict]
 
 
 def _state_base_rate(assessment: Assessment, names: Sequence[str]) -> str:

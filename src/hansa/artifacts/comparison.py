@@ -63,6 +63,9 @@ def describe_own_comparison(own: OwnComparison) -> list[str]:
 def describe_comparison(comparison: Comparison) -> list[str]:
     """Return the lines of a comparison in the terminal."""
     scope = " (shown only here)" if comparison.federated.source == "site" else ""
+    if comparison.federated.within_sites is not None:
+        scope = ", within sites"
+
     lines = [f"On {describe_rows(comparison.federated)}{scope}:"]
     for label, value, interval in tabulate_comparison(comparison):
         lines.append(f"  {label:16} {value:>10}  {interval}".rstrip())
@@ -72,6 +75,11 @@ def describe_comparison(comparison: Comparison) -> list[str]:
 
 def _format_score(assessment: Assessment) -> tuple[str, str]:
     """Return the headline and its interval, or for rows with one class or value a metric that they do define."""
+    within = assessment.within_sites
+    if within is not None:
+        figure = f"{get_label(assessment.headline)} {format_metric(assessment.headline, within.value)}"
+        return figure, f"95% CI {format_interval(within.interval)}"
+
     interval = "" if assessment.interval is None else f"95% CI {format_interval(assessment.interval)}"
     for metric in (assessment.headline, "accuracy", "mae"):
         if metric in assessment.metrics:

@@ -41,7 +41,7 @@ def _declare(**names_by_use: str) -> dict[str, Use]:
 _TABLE: Final = _declare(
     owner="test columns tables decimal thousands na_values keep_default_na parse_dates date_format codebook_mismatch header"
     " delimiter encoding skiprows sheet n_features zero_based value_labels catalog query query_file table",
-    encodes="encode categories drop_first missing standardize task",
+    encodes="encode categories drop_first missing standardize task positive_class",
     selects="target threshold event event_value exposure split_by weight",
     excludes="drop ids party",
     matched="person codebook study",

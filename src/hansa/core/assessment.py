@@ -80,6 +80,32 @@ class CalibrationBin(msgspec.Struct, frozen=True):
     observed: float
 
 
+class WithinSites(msgspec.Struct, frozen=True):
+    """A model's headline among the people of one site, averaged over the sites.
+
+    Args:
+        value, interval: the AUC or R², and its 95% confidence interval.
+        sites: the number of sites whose rows define it.
+    """
+
+    value: float
+    interval: tuple[float, float]
+    sites: int
+
+
+class Difference(msgspec.Struct, frozen=True):
+    """How much a model's headline exceeds another model's on the same rows. With several sites, both are within sites.
+
+    Args:
+        other: the other model's name.
+        gain, interval: the paired difference, and its 95% confidence interval.
+    """
+
+    other: str
+    gain: float
+    interval: tuple[float, float]
+
+
 class Assessment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A model's results on one set of rows.
 
@@ -102,6 +128,9 @@ class Assessment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         is_noised: whether the figures have the noise of differential privacy, which the interval includes.
         chose_stopping_round: whether these rows decided when the training ended.
         caveats: what a reader must know about the headline, including why there is none, each as a clause.
+        within_sites: the headline without comparisons between the people of different sites; None unless at least two
+            sites have the rows for it. See :mod:`hansa.learners.evaluation.within_sites`.
+        difference: the comparison with a second model, if one was scored on the same rows.
     """
 
     source: Source
@@ -122,6 +151,8 @@ class Assessment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_noised: bool = False
     chose_stopping_round: bool = False
     caveats: list[str] = []
+    within_sites: WithinSites | None = None
+    difference: Difference | None = None
 
     def __post_init__(self) -> None:
         n_classes = len(self.class_shares)
@@ -132,9 +163,14 @@ class Assessment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def beats_constant(self) -> bool | None:
-        """Whether the headline's whole interval lies above a constant prediction's score; None if that is unknown."""
+        """Whether the headline's whole interval lies above a constant prediction's score; None if that is unknown.
+
+        A model that only tells the sites apart is of no use at any of them, so the score within sites decides if there is one.
+        """
         if self.headline not in self.metrics or self.headline not in self.constant:
             return None
+        if self.within_sites is not None:
+            return self.within_sites.interval[0] > self.constant[self.headline]
 
         lowest = self.metrics[self.headline] if self.interval is None else self.interval[0]
         return lowest > self.constant[self.headline]
@@ -146,7 +182,8 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
     Args:
         federated: the results of the federation's model.
         alone: the results if each row is scored by a model that its site has trained alone.
-        gain: the headline of ``federated`` minus that of ``alone``; None if it is undefined.
+        gain: the headline of ``federated`` minus that of ``alone``, within sites if they have that score; None if it is
+            undefined.
         interval: the gain's 95% confidence interval, from each person's paired scores; None if they are too few.
         verdict: what the federation's model is, compared with training alone. It is unclear unless the interval excludes 0.
         notes: what a reader must know about the comparison, each as a clause.

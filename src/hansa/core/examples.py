@@ -408,6 +408,26 @@ def make_empty_like(examples: Examples) -> Examples:
     return Examples(x, y, rows=np.zeros(0, np.int64))
 
 
+def join_examples(first: Examples, second: Examples) -> Examples:
+    """Return the labelled examples of both. If they select rows of the same arrays, so does the result."""
+    if not len(second):
+        return first
+
+    have_same_arrays = all(own is other for own, other in zip(first.base, second.base, strict=True))
+    if have_same_arrays and first.rows is not None and second.rows is not None:
+        joined = first.named(None)
+        joined.rows = np.concatenate([first.rows, second.rows])
+        return joined
+
+    persons = None
+    if first.persons is not None and second.persons is not None:
+        persons = np.concatenate([first.persons, second.persons])
+
+    x = np.concatenate([first.x, second.x])
+    y = np.concatenate([first.y, second.y])
+    return Examples(x, y, weights=weights_of([first, second]), persons=persons)
+
+
 def weights_of(parts: Sequence[Examples]) -> Array | None:
     """Concatenate the parts' weights, with 1 for a part that has none; None if no part has weights."""
     if all(part.weights is None for part in parts):
@@ -452,6 +472,7 @@ class Shard(msgspec.Struct, frozen=True, gc=False):
         has_unchecked_peers: whether a server knows that no party has an output checker, as in a plain simulation.
         row_problems: what did not fit, if the rows were encoded for a finished model; otherwise None.
         people_left_out: the number of people whom that check has left out; 0 if it has replaced their values instead.
+        for_other_model: the same rows as a second finished model reads them, if the plan compares two; otherwise None.
     """
 
     train: Examples
@@ -472,6 +493,7 @@ class Shard(msgspec.Struct, frozen=True, gc=False):
     has_unchecked_peers: bool = False
     row_problems: RowProblems | None = None
     people_left_out: int = 0
+    for_other_model: Shard | None = None
 
 
 def attach_site(shard: Shard, site: Site) -> Shard:

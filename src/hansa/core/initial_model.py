@@ -35,6 +35,8 @@ SCHEME: Final = "sha256:"
 GRAPHS: Final = "graphs"
 UNTRAINED: Final = "untrained"
 """The inputs that ``hansa submit`` adds to a fleet's plan: its ONNX graphs, and its initial model unless that is a warm start."""
+OTHER_MODEL: Final = "other_model"
+"""The input with which an evaluation compares its model."""
 LAYOUT_KEY: Final = "hansa.layout"
 """The key of the serialized layout in a model file's metadata."""
 ADDED_LAYERS: Final = (

@@ -74,6 +74,11 @@ class WireFeature(Enum):
     TIGHT_NOISE = 5, "record-level DP without tight_noise = false"
 
     PROPOSED_TREES = 6, "boosting without propose_trees = false"
+    SPLIT_KEYS = 6, 'a plan without split_key = "none"'
+    POSITIVE_CLASS = 6, "a plan with positive_class"
+    REFIT = 6, "a split by time without refit = false"
+    LARGER_MODELS = 6, "early stopping without prefer_larger = false"
+    MODEL_COMPARISON = 6, "comparing two finished models"
 
     # What a run uses if all of its machines have it, and otherwise does without.
     PLAN_IN_ENVELOPES = 2, "the plan's digest in encrypted envelopes"
@@ -119,6 +124,7 @@ class WireFeature(Enum):
 
     RUN_PROTOCOL = 6, "telling a node the protocol version of its run"
     TYPED_EVALUATIONS = 6, "a site's evaluation as a typed message"
+    WITHIN_SITES = 6, "the score within sites"
 
     # What a hub and one node or client need of each other.
     PACKET_BATCHES = 2, "batches of packets"

@@ -40,6 +40,7 @@ from hansa.data.train_test_split import (
     get_split_column,
     mask_test_rows,
     split_at_random,
+    split_by_keys,
     split_party_rows,
 )
 from hansa.errors import DataError, nearest
@@ -230,6 +231,10 @@ class Dataset:
         self, assignment: Assignment, sizes: IntArray, test: float, seed: int, rng: Key
     ) -> tuple[Array, IntArray]:
         """Return the rows with each party's training rows first, and each party's number of training rows."""
+        row_keys = get_row_keys(self)
+        if row_keys is not None and not assignment.drawn:
+            return split_by_keys(assignment.rows, assignment.offsets, row_keys, test, seed)
+
         if self.split_by == "random":
             persons = get_person_hashes(self)
             if assignment.drawn and persons is None:
@@ -259,6 +264,7 @@ class Dataset:
             test=0.0 if kind == "column" else test,
             seed=seed,
             groups=self.columns[column] if kind == "group" else None,
+            row_keys=None if assignment.drawn else get_row_keys(self),
             unstable_split=f"{fitted_steps.SPLIT_BY}={self.split_by}" if kind == "time" else "",
             natural=assignment.names is not None and kind == "random",
             pooled_by=self.pooled_by,
@@ -277,6 +283,11 @@ class Dataset:
 def get_person_hashes(dataset: Dataset) -> Array | None:
     """Return the persons whose rows a dataset's split keeps together; None if it has none, or is not split at random."""
     return dataset.raw.person_hashes if dataset.has_table and dataset.split_by == "random" else None
+
+
+def get_row_keys(dataset: Dataset) -> Array | None:
+    """Return the keys that decide which of a dataset's rows are held out; None if it has none."""
+    return dataset.raw.row_keys if dataset.has_table else None
 
 
 def forget_persons(dataset: Dataset) -> Dataset:

@@ -61,6 +61,7 @@ class Origin:
         test, seed: the fraction and the seed of the train/test split; ``test`` is 0 if Hansa chose no test rows.
         fixed: the indices of the parties whose split is not random.
         groups: with ``split_by="group:COLUMN"`` or a ``person`` column, each source row's group.
+        row_keys: under a plan's ``split_key``, each source row's key; see :mod:`hansa.core.row_keys`.
         unstable_split: describes the split if it cannot be made to depend on each row alone.
         natural: whether the source defines the parties, rather than a partitioner, and their rows were split at random.
         pooled_by: the option that fits a statistic on the rows of several parties, if any.
@@ -100,6 +101,7 @@ class Origin:
     unit: str = ""
     examples: int = 0
     identities: Sequence[str] = ()
+    row_keys: Array | None = field(default=None, kw_only=True)
     raw: RawData = field(default=RawData(), kw_only=True)
     tables: Callable[[int], Table] | None = field(default=None, kw_only=True)
     options: Sequence[str] = field(default=(), kw_only=True)

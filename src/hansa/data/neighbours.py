@@ -42,9 +42,9 @@ def split_for_unit(data: FederatedData, unit: str, *, secret: bytes = b"") -> Fe
     """Return ``data`` with the train/test split that a run with this DP unit uses. The function is idempotent.
 
     For ``"example"``, a row is held out if a keyed hash of its content falls below the test fraction; with
-    ``split_by="group:COLUMN"`` or ``person``, a hash of its group. For ``"client"``, parties that the data itself defines keep their
-    number of test rows, but choose them by that hash, so that no other party affects the choice. Predefined splits are
-    kept.
+    ``split_by="group:COLUMN"`` or ``person``, a hash of its group; and under a plan's ``split_key``, of its key. For
+    ``"client"``, parties that the data itself defines choose their test rows by that hash, so that no other party affects
+    the choice. Without groups or keys, they keep their number of test rows. Predefined splits are kept.
 
     >>> from hansa.data import IID, arrays
     >>> x = np.arange(100.0)
@@ -145,11 +145,12 @@ def _choose_split(data: Packed, unit: str, key: bytes) -> tuple[Array, Array]:
     # The hash reads the unscaled features, because standardized ones depend on the party's other rows.
     x = data.x if origin.unscaled is None else origin.unscaled.x
     salts = hash_names(key, data.names)[owner]
-    if origin.groups is None:
+    units = origin.row_keys if origin.groups is None else origin.groups
+    if units is None:
         score = score_rows(key, x, data.y, data.rows, owner, salts)
         is_test = score < origin.test
     else:  # duplicates are numbered per side, so that their order in storage does not matter
-        is_test = choose_test_groups(origin.groups[data.rows], origin.test, key)
+        is_test = choose_test_groups(units[data.rows], origin.test, key)
         party_and_side = 2 * owner + is_test
         score = score_rows(key, x, data.y, data.rows, party_and_side, salts)
 
@@ -160,7 +161,7 @@ def _choose_split(data: Packed, unit: str, key: bytes) -> tuple[Array, Array]:
     # Descending scores put the training rows first, in an order that does not depend on the other rows.
     order = np.lexsort((np.where(is_fixed, 0.0, -score), is_test, owner))
     rows = data.rows[order]
-    if unit != "example" and origin.groups is None:  # each party keeps its number of training rows
+    if unit != "example" and units is None:  # each party keeps its number of training rows
         return rows, data.train.astype(np.int64)
 
     return rows, np.bincount(owner[~is_test], minlength=len(sizes))

@@ -36,6 +36,7 @@ from hansa.data.dataset import (
     check_test_fraction,
     forget_persons,
     get_person_hashes,
+    get_row_keys,
     shuffle_within_parties,
 )
 from hansa.data.federated import TEST, FederatedData, Origin, Packed, Partition
@@ -67,7 +68,7 @@ from hansa.data.readers.torch_and_hf import convert_foreign
 from hansa.data.row_hash import hash_names
 from hansa.data.signature.pooling import pool_fills
 from hansa.data.standardization import build_recipe, standardize_features
-from hansa.data.train_test_split import split_at_random, split_party_rows
+from hansa.data.train_test_split import split_at_random, split_by_keys, split_party_rows
 from hansa.errors import DataError
 
 Array = npt.NDArray[Any]
@@ -334,10 +335,12 @@ def _read_parties(
     parties = align_spellings({name: _convert_party(value, f"site '{name}'") for name, value in parties.items()})
     key = Key.root(seed).child("partition")
 
+    row_keys = _pool_row_keys(parties) if split_by == "random" else None
+
     splits = {}
     for name, value in parties.items():
         parts = _read_party(name, value, missing=missing == "keep")
-        splits[name] = _split_party(parts, value, split_by, test, key)
+        splits[name] = _split_party(parts, value, split_by, test, key) if row_keys is None else parts
 
     _require_compatible(splits)
     _require_same_scale(parties, splits)
@@ -348,10 +351,14 @@ def _read_parties(
 
     persons = _pool_persons(parties, splits)
     assignment, rows, train, has_test = _lay_out_rows(splits, persons, test, seed, key)
+    if row_keys is not None:
+        rows, train = split_by_keys(assignment.rows, assignment.offsets, row_keys, test, seed)
+
     x, _ = standardize_features(dataset, rows, assignment, train)
     origin = _describe_origin(
         parties, pooled=dataset, has_test=has_test, split_by=split_by, has_classes=bool(classes), seed=seed, test=test
     )
+    origin = replace(origin, row_keys=row_keys)
     if persons is not None:
         by_row = {name: forget_persons(each) if isinstance(each, Dataset) else each for name, each in parties.items()}
         split_by_row = partial(_read_parties, by_row, seed, test, classes, features, standardize, split_by, missing)
@@ -375,6 +382,13 @@ def _read_parties(
         weights=dataset.weights,
         origin=replace(origin, tables=_list_tables(parties, splits, dataset)),
     )
+
+
+def _pool_row_keys(parties: Mapping[str, Any]) -> Array | None:
+    """Return the key of each pooled row; None unless every party is a table with keys and without a predefined test set."""
+    tables = [value for value in parties.values() if isinstance(value, Dataset) and value.test is None]
+    keys = [row_keys for row_keys in map(get_row_keys, tables) if row_keys is not None]
+    return np.concatenate(keys) if len(keys) == len(parties) else None
 
 
 def _pool_persons(parties: Mapping[str, Any], splits: Mapping[str, Sequence[Examples]]) -> Array | None:

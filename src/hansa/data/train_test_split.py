@@ -1,6 +1,7 @@
 """Per-party train/test splits: random, temporal, grouped, or predefined by a column.
 
-A random split keeps the rows of each person together, as the folds of a cross-validation do.
+A random split keeps the rows of each person together, as the folds of a cross-validation do. If the rows have keys, a
+random or grouped split follows :mod:`hansa.core.row_keys`, and otherwise the rows' positions in a shuffle.
 
 Temporal and grouped splits prevent leakage between dependent rows; see Roberts et al., "Cross-validation strategies
 for data with temporal, spatial, hierarchical, or phylogenetic structure", Ecography 40, 2017.
@@ -18,6 +19,7 @@ import numpy.typing as npt
 
 from hansa.core.disclosure.tallies import UNIDENTIFIED
 from hansa.core.rng import Key
+from hansa.core.row_keys import derive_test_key, hold_out_by_key, score_keys
 from hansa.data.conversion import is_missing
 from hansa.data.row_hash import derive_key, score_groups
 from hansa.errors import DataError, nearest
@@ -99,6 +101,23 @@ def split_at_random(
     owner = np.repeat(np.arange(len(sizes)), sizes)
     train = np.bincount(owner[~is_test], minlength=len(sizes))
     return rows[np.lexsort((is_test, owner))], np.where(train > 0, train, sizes)
+
+
+def split_by_keys(
+    rows: Array, offsets: IntArray, row_keys: Array, test_fraction: float, seed: int
+) -> tuple[Array, IntArray]:
+    """Do as :func:`split_at_random` does, with a key for each row of the dataset. The ``rows`` may come in any order."""
+    key = derive_test_key(seed)
+    keys = row_keys[rows]
+    is_test = hold_out_by_key(keys, test_fraction, key)
+
+    # Descending scores put each party's test rows last, and shuffle the rows whatever their order in the file.
+    sizes = np.diff(offsets)
+    owner = np.repeat(np.arange(len(sizes), dtype=np.int32), sizes)
+    order = np.lexsort((-score_keys(keys, key), owner))
+
+    train = np.bincount(owner[~is_test], minlength=len(sizes))
+    return rows[order], np.where(train > 0, train, sizes)
 
 
 def split_party_rows(
@@ -229,13 +248,19 @@ def find_rows_held_out_with(test_rows: Array, n_rows: int, split: str, columns: 
     column = get_split_column(split)
     values = columns[column] if column else np.arange(n_rows)
     if kind == "time":
-        times = _parse_times(values, column)
+        times = read_times(split, columns, n_rows)
         return np.asarray(times >= times[test_rows].min())
     if kind == "column":
         return _parse_test_flags(values, column).astype(np.bool_)
 
     groups = _rank_groups(values, column, Key.root(0))
     return np.isin(groups, groups[test_rows])
+
+
+def read_times(split: str, columns: Mapping[str, Array], n_rows: int) -> Array:
+    """Return each row's time under a split by time, in a type that sorts by it. Without a column, that is its index."""
+    column = get_split_column(split)
+    return _parse_times(columns[column], column) if column else np.arange(n_rows)
 
 
 def _parse_times(values: Array, column: str) -> Array:

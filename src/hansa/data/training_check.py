@@ -45,10 +45,15 @@ _MAX_LEFT_OUT: Final = 0.1
 
 def needs_check(plan: Plan, shard: Shard) -> bool:
     """Return whether a site checks this shard before it trains. Trees have a minimum of people per leaf instead."""
+    if "learner" not in plan.protocol.uses or isinstance(plan.learner, TreeLearner) or plan.dp_unit:
+        return False
+    return is_checked(shard)
+
+
+def is_checked(shard: Shard) -> bool:
+    """Return whether a shard's rules and its kind of data call for the check, in a plan that needs one."""
     checker = shard.output_checker
     if checker is None or not (checker.check_inference and checker.checks_training):
-        return False
-    if "learner" not in plan.protocol.uses or isinstance(plan.learner, TreeLearner) or plan.dp_unit:
         return False
 
     is_table = shard.recipe is not None and "reading" in shard.recipe and not isinstance(shard.train, LocalData)

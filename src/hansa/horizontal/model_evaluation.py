@@ -4,6 +4,9 @@
 2. Each site offers its totals, as after a training; see :mod:`hansa.learners.evaluation.site_totals`. Without a secure sum,
    the offer also holds what the site's rules let the server read of them.
 3. With a secure sum, the sites add their totals to it.
+
+To compare two models, the server sends both. A site scores them on the same rows, and its totals also hold the paired
+difference of their scores; see :mod:`hansa.learners.evaluation.within_sites`.
 """
 
 from __future__ import annotations
@@ -22,8 +25,8 @@ from hansa.config.settings import coerce_fields
 from hansa.core.assessment import Assessment
 from hansa.core.capabilities import Requirements
 from hansa.core.disclosure import Released
-from hansa.core.examples import Examples, RowProblems, Shard
-from hansa.core.initial_model import digest_weights
+from hansa.core.examples import RowProblems, Shard
+from hansa.core.initial_model import OTHER_MODEL, digest_weights
 from hansa.core.learner import Learner, SupportsOutputScale
 from hansa.core.message import Message
 from hansa.core.params import Params
@@ -46,14 +49,14 @@ from hansa.core.protocol import (
     sent_by,
 )
 from hansa.core.protocol.facts import BatchFacts, ScoredModel
-from hansa.core.tensor import Array
+from hansa.core.site import list_programs, uses_site
 from hansa.core.terms import Terms, share_of
 from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError, PlanError, QuorumNotReached, RunError, join_names
 from hansa.horizontal.engine.packed_totals import Packing, choose_packing
 from hansa.learners.evaluation import pooled_totals
-from hansa.learners.evaluation.model_scores import predict_scores
-from hansa.learners.evaluation.score_totals import ScoreLayout, ScoreTotals, sum_scores
+from hansa.learners.evaluation.finished_models import add_difference, sum_site_scores
+from hansa.learners.evaluation.score_totals import ScoreTotals
 from hansa.learners.evaluation.site_evaluation import SiteEvaluation, make_empty_evaluation
 from hansa.learners.evaluation.site_totals import SiteTotals, add_open_totals, match_weights
 
@@ -83,6 +86,16 @@ class ScoreModel(Numbered, frozen=True):
     discloses = "the finished model"
 
     params: Params
+
+
+class ScoreModels(Numbered, frozen=True):
+    """The request to score a model, and to compare it with another."""
+
+    tag = "hansa.score-models/1"
+    discloses = "two finished models"
+
+    params: Params
+    other: Params
 
 
 class ModelEvaluated(Numbered, frozen=True):
@@ -165,6 +178,10 @@ class ModelEvaluation(Protocol):
         site: the only site that evaluates; empty for all.
         deadline: the timeout in seconds for scoring, and again for the secure sum.
         quorum: the minimum fraction of the sites that must answer, in (0, 1].
+        keeps_parts: whether a row stays held out when its site's data changes, as it does with a ``split_key``.
+        other_name: the name of the model of ``[inputs] other_model``, with which the first is compared; empty for none.
+        other_weights, other_signature: as ``weights`` and ``signature``, for that model.
+        other_learner: its learner, if that is not the plan's.
     """
 
     rows: Rows = "auto"
@@ -176,12 +193,21 @@ class ModelEvaluation(Protocol):
     site: str = ""
     deadline: float = 600.0
     quorum: float = 1.0
+    keeps_parts: bool = field(default=False, repr=False)
+    other_name: str = field(default="", repr=False)
+    other_weights: str = field(default="", repr=False)
+    other_signature: str = field(default="", repr=False)
+    other_learner: Learner | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
         coerce_fields(self)
         validation.choice("ModelEvaluation.rows", self.rows, ("auto", "held_out", "all"))
         validation.positive("ModelEvaluation.deadline", self.deadline)
         validation.in_unit("ModelEvaluation.quorum", self.quorum, zero=False)
+        if self.other_name and not (self.signature and self.other_signature and self.other_weights):
+            raise ConfigError("ModelEvaluation.other_name needs both models' signatures, and other_weights")
+        if uses_site(self.other_learner) or list_programs(self.other_learner):
+            raise ConfigError("the second model's learner runs code of its own, which only the first may; swap the two")
 
     @property
     def sums(self) -> bool:
@@ -194,8 +220,9 @@ class ModelEvaluation(Protocol):
         return (_DIFFERENCING,)
 
     def requirements(self) -> Requirements:
+        other_input = [f"inputs.{OTHER_MODEL}"] if self.other_name else []
         return Requirements(
-            data_options=("weight", "missing", "split_by", "inputs.model"),
+            data_options=("weight", "missing", "split_by", "inputs.model", *other_input),
             rejects_dp_sgd="reports exact scores",
             needs_arrays="counts the scores of single rows",
             trains_once=True,
@@ -205,12 +232,18 @@ class ModelEvaluation(Protocol):
         return Terms(1, self.deadline, quorum=self.quorum, named=(self.site,) if self.site else None)
 
     def facts(self) -> ProtocolFacts:
+        other = ScoredModel(weights=self.other_weights, signature=self.other_signature) if self.other_name else None
+        is_needed = {
+            WireFeature.MODEL_EVALUATION: True,
+            WireFeature.SPLIT_KEYS: self.keeps_parts,
+            WireFeature.MODEL_COMPARISON: other is not None,
+        }
         return ProtocolFacts(
             lowest_quorum=self.quorum,
             waits_for="all_if_secure",
             batches=BatchFacts(sampling="full"),
-            scored_model=ScoredModel(weights=self.weights, signature=self.signature),
-            wire_features=frozenset({WireFeature.MODEL_EVALUATION}),
+            scored_model=ScoredModel(weights=self.weights, signature=self.signature, other=other),
+            wire_features=frozenset(feature for feature, needed in is_needed.items() if needed),
         )
 
     def holds_out(self, site: str) -> bool:
@@ -231,11 +264,12 @@ class ModelEvaluation(Protocol):
         async def client(me: Party) -> None:
             await _run_client(self, learner, aggregation, me)
 
-        requests: tuple[type[Message], ...] = (ScoreModel,)
+        invitation = ScoreModels if self.other_name else ScoreModel
+        requests: tuple[type[Message], ...] = (invitation,)
         answers: tuple[type[Message], ...] = (ModelEvaluated, OpenScores, Withdraw)
         if aggregation.is_secure:
             summation = make_summation(aggregation, self.terms())
-            requests = (ScoreModel, AddTotals, *summation.answers)
+            requests = (invitation, AddTotals, *summation.answers)
             answers = (ModelEvaluated, ModelScored, Withdraw, *summation.messages)
 
         return {
@@ -243,57 +277,12 @@ class ModelEvaluation(Protocol):
             "client": Role(
                 client,
                 sent_by("server", kinds=requests),
-                invitations=(ScoreModel,),
+                invitations=(invitation,),
                 multi_party=True,
                 owns_data=True,
                 verifies_signatures_of=("client",) if aggregation.is_secure else (),
             ),
         }
-
-
-def predict_rows(
-    learner: Learner, params: Params, train: Examples, test: Examples, is_held_out: bool
-) -> tuple[ScoreLayout, Examples, Array]:
-    """Return a model's layout, the rows that it scores, and their scores.
-
-    These are the test rows if ``is_held_out`` and the site has any, and otherwise all its rows.
-
-    Raises:
-        ConfigError: the model gives no scores for such rows.
-    """
-    # A person's rows are all on one side of most splits, but not of one by time, so both sides are scored as one.
-    examples = test if is_held_out and len(test) else _join(train, test)
-    scored = predict_scores(learner, params, examples)
-    if scored is None:
-        raise ConfigError(
-            "the model gives no finite score for one class or number per row of these data; for survival times or"
-            " several labels, score its predictions yourself"
-        )
-
-    layout, scores = scored
-    return layout, examples, scores
-
-
-def score_rows(learner: Learner, params: Params, train: Examples, test: Examples, is_held_out: bool) -> ScoreTotals:
-    """Return a model's totals on a site's test rows, and unless ``is_held_out`` also on its training rows."""
-    layout, examples, scores = predict_rows(learner, params, train, test, is_held_out)
-
-    # A site without test rows has scored the others only to learn the layout.
-    if is_held_out and not len(test):
-        return ScoreTotals.zeros(layout)
-    return sum_scores(layout, examples.y, scores, examples.weights, examples.persons)
-
-
-def _join(train: Examples, test: Examples) -> Examples:
-    def join(first: Array | None, second: Array | None) -> Array | None:
-        return None if first is None or second is None else np.concatenate([first, second])
-
-    return Examples(
-        np.concatenate([train.x, test.x]),
-        join(train.y, test.y),
-        weights=join(train.weights, test.weights),
-        persons=join(train.persons, test.persons),
-    )
 
 
 def describe_problems(problems: RowProblems, min_rows: int = 0) -> Iterator[str]:
@@ -307,9 +296,9 @@ async def _run_client(
     protocol: ModelEvaluation, learner: Learner, aggregation: Aggregation[Any, Any], me: Party
 ) -> None:
     """Run a site's program."""
-    server, task = await me.recv(ScoreModel, within=None)
+    server, task = await me.recv((ScoreModel, ScoreModels), within=None)
     try:
-        await _answer(protocol, learner, aggregation, me, server, task.params)
+        await _answer(protocol, learner, aggregation, me, server, task)
     except Exception as error:
         await me.send(server, Withdraw(1, type(error).__name__))
         raise
@@ -321,15 +310,10 @@ async def _answer(
     aggregation: Aggregation[Any, Any],
     me: Party,
     server: str,
-    params: Params,
+    task: ScoreModel | ScoreModels,
 ) -> None:
     """Score a model, and send the server what the site's rules allow."""
-    if protocol.weights not in ("", digest_weights(params)):
-        raise ConfigError("the server sent another model than the one whose digest the plan has; submit it again")
-    if protocol.signature and me.data.row_problems is None:
-        raise ConfigError("only a node applies a model's signature; for a local table, use hansa evaluate RUN TABLE")
-
-    exact = await me.compute(score_rows, learner, params, me.data.train, me.data.test, protocol.holds_out(me.name))
+    exact = await _score(protocol, learner, me, task)
     site = SiteTotals(exact, means={}, checker=me.data.output_checker, replaced=[], withholds_others=False)
     is_unchanged = str(me.data.data_version) == protocol.trained_sites.get(me.name)
     problems = _release_problems(me.data, is_summed=aggregation.is_secure)
@@ -346,6 +330,27 @@ async def _answer(
         _, request = await me.recv(AddTotals, within=2 * protocol.deadline, sender=server)
         vector = request.packing.pack(match_weights(totals, request.packing.layout))
         await _make_sum(protocol, aggregation, request).contribute(me, server, np.append(vector, problems))
+
+
+async def _score(protocol: ModelEvaluation, learner: Learner, me: Party, task: ScoreModel | ScoreModels) -> ScoreTotals:
+    """Return the site's exact totals, once it has checked that the models are those of the plan."""
+    _require_digest(task.params, protocol.weights)
+    if protocol.signature and me.data.row_problems is None:
+        raise ConfigError("only a node applies a model's signature; for a local table, use hansa evaluate RUN TABLE")
+
+    other = None
+    if isinstance(task, ScoreModels):
+        _require_digest(task.other, protocol.other_weights)
+        other = (protocol.other_learner or learner, task.other)
+
+    is_held_out = protocol.holds_out(me.name)
+    within_sites = get_peers(me).support(WireFeature.WITHIN_SITES)
+    return await me.compute(sum_site_scores, (learner, task.params), other, me.data, is_held_out, within_sites)
+
+
+def _require_digest(params: Params, digest: str) -> None:
+    if digest not in ("", digest_weights(params)):
+        raise ConfigError("the server sent another model than the one whose digest the plan has; submit it again")
 
 
 async def _send_answer(me: Party, server: str, answer: ModelEvaluated) -> None:
@@ -392,18 +397,16 @@ def _make_sum(protocol: ModelEvaluation, aggregation: Aggregation[Any, Any], req
 
 async def _serve(protocol: ModelEvaluation, learner: Learner, aggregation: Aggregation[Any, Any], me: Party) -> None:
     """Run the server's program."""
-    given = me.inputs.get("model")
-    if protocol.signature and isinstance(given, HasParams):
-        params = given.params
-    else:
-        params = get_initial_model(me, learner, me.rng("init"), me.data.test)
-
     sites = protocol.terms().named or me.roster["client"]
-    await broadcast(me, sites, ScoreModel(1, params))
+    await broadcast(me, sites, _make_task(protocol, learner, me))
     answers = await _collect_answers(protocol, me, sites, ModelScored if aggregation.is_secure else OpenScores)
 
     pooled, problems = await _pool(protocol, aggregation, me, answers)
     assessment = _describe_rows(protocol, pooled.assessment, {site: answers[site] for site in pooled.offers})
+    if protocol.other_name:
+        min_sites = 1 if protocol.site else max(offer.min_parties for offer in pooled.offers.values())
+        assessment = add_difference(assessment, pooled.totals, protocol.other_name, min_sites)
+
     caveats = [*assessment.caveats, *describe_problems(problems, assessment.min_rows)]
     if len(answers) < len(sites):
         caveats.append(f"{len(sites) - len(answers)} of {len(sites)} sites did not answer")
@@ -411,6 +414,21 @@ async def _serve(protocol: ModelEvaluation, learner: Learner, aggregation: Aggre
     prefix = "party_unseen" if assessment.source == "unseen" else "party"
     metrics = {f"{prefix}_{name}": value for name, value in assessment.metrics.items()}
     await me.send(OBSERVER, attach_assessments(Progress(1, metrics), [structs.replace(assessment, caveats=caveats)]))
+
+
+def _make_task(protocol: ModelEvaluation, learner: Learner, me: Party) -> ScoreModel | ScoreModels:
+    given = me.inputs.get("model")
+    if protocol.signature and isinstance(given, HasParams):
+        params = given.params
+    else:
+        params = get_initial_model(me, learner, me.rng("init"), me.data.test)
+    if not protocol.other_name:
+        return ScoreModel(1, params)
+
+    other = me.inputs.get(OTHER_MODEL)
+    if not isinstance(other, HasParams):
+        raise ConfigError(f"ModelEvaluation.other_name needs the model's file under [inputs] {OTHER_MODEL}")
+    return ScoreModels(1, params, other.params)
 
 
 async def _collect_answers(
@@ -486,6 +504,11 @@ def _describe_rows(
     if trained and protocol.rows == "all":
         caveats.append(
             f"warning: {join_names(trained)} trained the model, so the figures are too optimistic unless all rows are new"
+        )
+    elif uncertain and protocol.keeps_parts:
+        caveats.append(
+            f"the data has changed since the training at {join_names(uncertain)}; a row is still held out unless its"
+            " key or the site's split has changed"
         )
     elif uncertain:
         caveats.append(

@@ -142,4 +142,4 @@ def _choose_boosting_rounds(
             if round >= _MIN_BOOSTING_ROUNDS and not is_improving(curve):
                 break
 
-    return select_round(curve, learner.form)
+    return select_round(curve, learner.form, validation=validation)

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from hansa.config import registry, schema
 from hansa.config.settings import shown
-from hansa.core.initial_model import GRAPHS, SCHEME, UNTRAINED, files_of
+from hansa.core.initial_model import GRAPHS, OTHER_MODEL, SCHEME, UNTRAINED, files_of
 from hansa.core.learner import Learner, TreeLearner
 from hansa.core.pipeline import stages
 from hansa.core.protocol import Aggregation, Protocol, get_protocol_facts
@@ -113,7 +113,7 @@ def check_inputs(inputs: Mapping[str, str]) -> list[str]:
             )
 
     for name in files_of(inputs):
-        if name not in ("model", "layers", GRAPHS, UNTRAINED):
+        if name not in ("model", "layers", OTHER_MODEL, GRAPHS, UNTRAINED):
             errors.append(
                 f"[inputs] {name}: a file can only supply a model, so the input must be named model or layers"
             )

@@ -63,7 +63,8 @@ class Edition(NamedTuple):
     ``budgets`` has the ``[privacy]`` table of a plan that leaves its DP to the protocol, by the protocol's name.
     ``require_same_classes`` is the plan's setting of that name. ``compares_without_dp`` is whether ``hansa simulate``
     repeats a private job without DP. ``rehearses_sandbox`` is the plan's field of that name. ``pins_checkpoints`` is
-    whether a pretrained base or tokenizer is pinned without being listed.
+    whether a pretrained base or tokenizer is pinned without being listed. ``horizontal_preparation`` adds to
+    ``preparation`` in a plan whose sites train on the rows of tables.
     """
 
     preparation: Mapping[str, Any]
@@ -73,6 +74,7 @@ class Edition(NamedTuple):
     compares_without_dp: bool = False
     pins_checkpoints: bool = False
     rehearses_sandbox: bool = False
+    horizontal_preparation: Mapping[str, Any] = {}
 
 
 def _reads_table(fields: Mapping[str, Any]) -> bool:
@@ -244,6 +246,33 @@ def _proposes_trees(fields: Mapping[str, Any]) -> bool:
     return schema.display_name(type(protocol)) == "boosting" and protocol.propose_trees
 
 
+def _splits_aligned_rows(fields: Mapping[str, Any]) -> bool:
+    """Return whether a vertical protocol fits something on a part of the shared rows."""
+    name = schema.display_name(type(fields["protocol"]))
+    return get_protocol_facts(fields["protocol"]).vertical.test_fraction is not None or name in _FITS_ON_TRAINING_ROWS
+
+
+def _has_own_split(fields: Mapping[str, Any]) -> bool:
+    return fields["protocol"].split is not None
+
+
+def _has_validation_rows(fields: Mapping[str, Any]) -> bool:
+    return bool(fields["protocol"].validation_fraction)
+
+
+def _should_refit(fields: Mapping[str, Any]) -> bool:
+    """Return whether the plan holds out the latest rows, and nothing prevents a second training that includes them."""
+    data = fields.get("data")
+    split_by = str(fields["preparation"].get("split_by", read_source_options(data).get("split_by", "")))
+    if not split_by.startswith("time") or (data is not None and not data.test):
+        return False
+
+    explain_no_refit = get_protocol_facts(fields["protocol"]).explain_no_refit
+    if explain_no_refit is None or fields.get("code") or "learner" not in fields:
+        return False
+    return not explain_no_refit(fields["learner"], fields["aggregation"])
+
+
 def _splits_mlps(fields: Mapping[str, Any]) -> bool:
     """Return whether a split network has only built-in MLPs, and no weight decay. Other models may be pretrained."""
     protocol = fields["protocol"]
@@ -271,6 +300,7 @@ _WITH_ANY_OPTIMIZER: Final = (
     *("fedbuff", "hierarchical", "cyclic", "cross_site", "federaser", "d_psgd", "push_sum", "gosgd", "choco"),
 )
 """The algorithms whose formulas do not assume that the local optimizer is SGD."""
+_FITS_ON_TRAINING_ROWS: Final = ("feature_selection", "information_value", "joint_correlation")
 _GOSSIP: Final = ("d_psgd", "exact_diffusion", "d2", "push_sum", "gosgd", "choco")
 _EDITION_0_5: Final = Edition(
     preparation={"missing": AUTO, "standardize": AUTO},
@@ -409,8 +439,21 @@ _EDITION_0_6: Final = Edition(
 )
 """It is released, so its values never change."""
 _EDITION_0_7: Final = _EDITION_0_6._replace(
+    # If its position decided whether a row is held out, next month's test rows would include rows that have trained.
+    horizontal_preparation={"split_key": AUTO},
     components=(
         *_EDITION_0_6.components,
+        Default("protocol", (), {"align.split_key": AUTO}, when=_splits_aligned_rows),
+        Default("protocol", ("psi",), {"split_key": AUTO}, when=_has_own_split),
+        # A validation set with a few events has its lowest loss at almost any round, and often at a useless early one.
+        Default(
+            "protocol",
+            ("secureboost",),
+            {"trees.validation_fraction": 0.2, "trees.prefer_larger": True},
+        ),
+        Default("protocol", ("split_learning",), {"prefer_larger": True}, when=_has_validation_rows),
+        # A model that has never seen the latest rows is out of date when it is delivered.
+        Default("protocol", ("boosting", "fedavg"), {"refit": True}, is_private=False, when=_should_refit),
         # The histograms of a tree's nodes show single people to the server.
         Default("protocol", ("boosting",), {"propose_trees": True}, is_private=False, when=_can_propose_trees),
         # A round adds several trees. One site's rows support smaller trees than those of all sites would.
@@ -421,7 +464,7 @@ _EDITION_0_7: Final = _EDITION_0_6._replace(
             {"min_samples_leaf": 10, "learning_rate": 0.3},
             when=_proposes_trees,
         ),
-    )
+    ),
 )
 
 FIRST_EDITION: Final = "0.5"
@@ -447,9 +490,13 @@ def apply_edition(name: str, fields: Mapping[str, Any], document: Mapping[str, A
 
     edition = EDITIONS[name]
     is_private = fields.get("privacy") is not None
-    changes: dict[str, Any] = {"preparation": {**edition.preparation, **fields.get("preparation", {})}}
-
     protocol = fields.get("protocol")
+
+    preparation = dict(edition.preparation)
+    if prepares_examples(fields["protocol"]) and may_read_table(fields.get("data")):
+        preparation |= edition.horizontal_preparation
+    changes: dict[str, Any] = {"preparation": {**preparation, **fields.get("preparation", {})}}
+
     is_stated = document is not None and "require_same_classes" in fields
     if edition.require_same_classes and not is_stated and prepares_examples(fields["protocol"]):
         changes["require_same_classes"] = True

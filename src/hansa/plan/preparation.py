@@ -16,6 +16,7 @@ from hansa.config.source_strings import TABLE_SCHEMES, add_scheme, split_source
 from hansa.core.capabilities import get_learner_facts
 from hansa.core.learner import Learner, TreeLearner
 from hansa.core.protocol import Protocol, get_protocol_facts
+from hansa.core.row_keys import NO_SPLIT_KEY
 from hansa.errors import nearest
 from hansa.plan.data_spec import DataSpec
 
@@ -23,10 +24,12 @@ AUTO: Final = "auto"
 """The value of ``missing`` and ``standardize`` that leaves the choice to the learner."""
 ENCODING_OPTIONS: Final = ("drop", "encode", "categories", "drop_first", "missing", "standardize", "task")
 """The options that say how columns become features and targets."""
-OUTCOME_OPTIONS: Final = ("task", "threshold", "event", "event_value", "exposure")
+OUTCOME_OPTIONS: Final = ("task", "threshold", "positive_class", "event", "event_value", "exposure")
 """The options that describe the target."""
 OPTIONS: Final = tuple(dict.fromkeys((*ENCODING_OPTIONS, *OUTCOME_OPTIONS, "split_by", "weight")))
 """The options of a table source that a plan decides, besides its ``target``."""
+_SETTINGS: Final = (*OPTIONS, "split_key")
+"""The settings of ``[preparation]``. No source has the option ``split_key``."""
 _CHOICES: Final = {
     "missing": (AUTO, "error", "drop", "mean", "keep"),
     "standardize": (AUTO, "none", "global", "party"),
@@ -55,8 +58,12 @@ def check_preparation(protocol: Protocol, preparation: Mapping[str, Any]) -> lis
     errors = []
     for key, value in preparation.items():
         items = value if isinstance(value, list | tuple) and key in ("drop", "encode", "event_value") else [value]
-        if key not in OPTIONS:
-            errors.append(f"[preparation] has no setting '{key}'; {nearest(key, OPTIONS)}")
+        if key not in _SETTINGS:
+            errors.append(f"[preparation] has no setting '{key}'; {nearest(key, _SETTINGS)}")
+        elif key == "split_key" and is_vertical(protocol):
+            errors.append(
+                "[preparation] split_key is for horizontal plans; a vertical one has protocol.align.split_key"
+            )
         elif key in _CHOICES and value not in _CHOICES[key]:
             errors.append(f"[preparation] {key} must be one of {', '.join(_CHOICES[key])}, not {value!r}")
         elif not all(isinstance(item, str | int | float) for item in items):
@@ -82,7 +89,10 @@ def list_selecting_options(plan: PlanParts) -> dict[str, tuple[str, ...]]:
 
     selecting: dict[str, tuple[str, ...]] = {}
     for option, value in (get_stated_options(plan) | get_split_settings(plan)).items():
-        column = str(value) if option in ("target", "weight", "event", "exposure") else ""
+        if option == "positive_class" or (option == "split_key" and value in (AUTO, NO_SPLIT_KEY)):
+            continue  # these set nobody apart
+
+        column = str(value) if option in ("target", "weight", "event", "exposure", "split_key") else ""
         if option == "split_by":
             _, _, column = str(value).partition(":")
         if option not in ENCODING_OPTIONS:
@@ -126,6 +136,11 @@ def list_names(value: Any) -> list[str]:
     """Return the columns in the value of an option such as ``drop``: a list, or names that are separated by commas."""
     names = value if isinstance(value, list | tuple) else str(value).split(",")
     return [str(name).strip() for name in names if name != ""]
+
+
+def has_split_key(plan: PlanParts) -> bool:
+    """Return whether a horizontal plan holds rows out by their keys, and not by their position in the table."""
+    return bool(plan.preparation.get("split_key", NO_SPLIT_KEY) != NO_SPLIT_KEY)
 
 
 def get_group_column(plan: PlanParts) -> str:

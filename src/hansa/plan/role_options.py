@@ -124,7 +124,7 @@ def select_definitions(changes: Mapping[str, Any]) -> dict[str, Any]:
     return {
         option: value
         for option, value in changes.items()
-        if option not in ENCODING_OPTIONS or (option, value) == ("missing", "drop")
+        if option not in (*ENCODING_OPTIONS, "positive_class") or (option, value) == ("missing", "drop")
     }
 
 

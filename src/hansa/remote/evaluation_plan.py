@@ -5,6 +5,7 @@ It repeats that plan's cohort, variables, target and split, so that a site with 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, final
@@ -26,7 +27,7 @@ from hansa.data.signature.affine import list_columns
 from hansa.errors import ConfigError
 from hansa.horizontal.model_evaluation import ModelEvaluation, Rows
 from hansa.plan import Plan
-from hansa.plan.preparation import get_stated_options, is_vertical, may_read_table
+from hansa.plan.preparation import get_stated_options, has_split_key, is_vertical, may_read_table
 from hansa.privacy.data_versions import list_data_versions
 from hansa.privacy.lineage import load_lineage
 
@@ -57,15 +58,26 @@ class FinishedModel:
         return model_file.get_lineage(self.artifact.metadata)
 
     @property
+    def has_refit(self) -> bool:
+        """Whether the model has trained on the held-out rows too."""
+        is_final = self.artifact.variant != "best"
+        return is_final and self.training is not None and get_protocol_facts(self.training.protocol).refits
+
+    @property
     def has_repeatable_split(self) -> bool:
-        """Whether the plan of :func:`make_plan` holds out the rows that the training did, given the same table.
+        """Whether the plan of :func:`make_plan` holds out rows that did not train the model, given the same table.
 
         It may not if a secret or a fold chose them, if the bindings said which rows to drop, or if an earlier run had others.
         """
         plan = self.training
-        if plan is None or plan.dp_unit or plan.held_out is not None or plan.inputs:
+        if plan is None or plan.dp_unit or plan.held_out is not None or plan.inputs or self.has_refit:
             return False
         return "missing" in plan.preparation
+
+    @property
+    def keeps_parts(self) -> bool:
+        """Whether that also holds for a table that has grown, or was sorted anew."""
+        return self.training is not None and self.has_repeatable_split and has_split_key(self.training)
 
 
 def read_finished_model(path: Path, *, best: bool = False, trust_code: bool = False) -> FinishedModel:
@@ -121,17 +133,19 @@ def _require_table_model(artifact: ModelArtifact) -> ModelArtifact:
     return artifact
 
 
-def make_plan(model: FinishedModel, *, rows: Rows = "auto", target: str = "", site: str = "") -> Plan:
+def make_plan(model: FinishedModel, *, rows: Rows = "auto", target: str = "", sites: Sequence[str] = ()) -> Plan:
     """Return the plan that scores a model, without the model's file.
 
     Args:
         model: the model.
-        rows, site: as for :class:`~hansa.horizontal.model_evaluation.ModelEvaluation`.
+        rows: as for :class:`~hansa.horizontal.model_evaluation.ModelEvaluation`.
+        sites: the sites to invite; none for a local table.
         target: the column with the labels, in place of the training's.
     """
     artifact = model.artifact
     recipe = artifact.signature.recipe
     training = model.training
+    site = sites[0] if len(sites) == 1 else ""
 
     trained_sites, knows_sites = _trace_sites(model, is_split_repeated=model.has_repeatable_split and not target)
     may_stop_early = training is not None and bool(get_protocol_facts(training.protocol).stopping_metric)
@@ -143,12 +157,15 @@ def make_plan(model: FinishedModel, *, rows: Rows = "auto", target: str = "", si
         knows_sites=knows_sites,
         chose_round=may_stop_early or artifact.variant == "best",
         site=site,
+        keeps_parts=model.keeps_parts and not target and rows != "all" and not trained_sites.keys().isdisjoint(sites),
     )
 
     study = get_recorded_study(recipe) if training is None else training.study
     definitions = {"optional_columns": recipe.get("optional", ()), **study.to_dict()}
     definitions["embeddings"] = {column: entry["backbone"] for column, entry in recipe.get("embeddings", {}).items()}
     definitions["features"] = collapse_features(recipe["columns"], definitions["embeddings"])
+    if training is not None and has_split_key(training) and training.features:
+        definitions["features"] = training.features  # a row's key may depend on a feature that the model has dropped
     if target:
         definitions["target"] = target
 
@@ -171,11 +188,11 @@ def _omit_dp_sgd(learner: Any) -> Learner:
     return plain
 
 
-def attach_model(plan: Plan, model: FinishedModel, folder: Path) -> Plan:
-    """Write the weights into ``folder``, and return the plan with that file as its input."""
-    path = folder / "evaluated.safetensors"
+def attach_model(plan: Plan, model: FinishedModel, folder: Path, name: str = "model") -> Plan:
+    """Write the weights into ``folder``, and return the plan with that file as its input ``name``."""
+    path = folder / f"evaluated-{name}.safetensors"
     model_file.write(path, model.artifact.params, lineage=model.lineage, with_digest=False)
-    return replace(plan, inputs={"model": content_of(path)}, files={"model": path})
+    return replace(plan, inputs={**plan.inputs, name: content_of(path)}, files={**plan.files, name: path})
 
 
 def _trace_sites(model: FinishedModel, *, is_split_repeated: bool) -> tuple[dict[str, str], bool]:

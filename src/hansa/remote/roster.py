@@ -17,6 +17,7 @@ from hansa.config import schema
 from hansa.config.toml import put
 from hansa.core.plurals import format_count
 from hansa.core.protocol import Protocol, get_protocol_facts
+from hansa.core.row_keys import NO_SPLIT_KEY
 from hansa.core.terms import PartyShare
 from hansa.core.wire_features import Peers, WireFeature
 from hansa.deployment import client
@@ -28,6 +29,7 @@ from hansa.errors import ConfigError, NotAuthorized, VersionMismatch, join_names
 from hansa.plan.editions import FIRST_EDITION
 from hansa.plan.party_counts import allow_two_parties, list_shares, resolve_shares
 from hansa.plan.plan import avoid_retraining, count_population
+from hansa.plan.preparation import AUTO
 from hansa.remote.plan_source import Notify, PlanSource
 
 _CLIENT_ROLE: Final = "client"
@@ -47,6 +49,7 @@ def fix_roster(credentials: Credentials, source: PlanSource, notify: Notify) -> 
         source = resolve_for_nodes(source, client.list_nodes(credentials), notify)
     source = _fit_evaluation(credentials, source, notify)
     source = _fit_bins(credentials, source, notify)
+    source = _fit_split(credentials, source, notify)
     return replace(_fit_stages(credentials, source), is_fitted=True)
 
 
@@ -98,6 +101,26 @@ def _fit_bins(credentials: Credentials, source: PlanSource, notify: Notify) -> P
         f" {WireFeature.ADAPTIVE_BINS.release}; for wider bins, lower max_bins"
     )
     return replace(source, table=table, text=plans.to_toml(table), plan=plan)
+
+
+def _fit_split(credentials: Credentials, source: PlanSource, notify: Notify) -> PlanSource:
+    """Return the submission without the default ``split_key`` if some machine of the run might refuse that setting."""
+    split_key = None if source.plan is None else source.plan.preparation.get("split_key")
+    if source.plan is None or split_key not in (AUTO, NO_SPLIT_KEY):
+        return source
+    if split_key == AUTO and _all_support(credentials, source.deployment, WireFeature.SPLIT_KEYS):
+        return source
+
+    table = deepcopy(dict(source.table))
+    del table["preparation"]["split_key"]  # an earlier hub rejects the setting, whatever its value
+
+    preparation = {key: value for key, value in source.plan.preparation.items() if key != "split_key"}
+    if split_key == AUTO:
+        notify(
+            f"split_key is off, because not every machine of the run is known to have {WireFeature.SPLIT_KEYS.release};"
+            " a table that grows will hold out other rows"
+        )
+    return replace(source, table=table, text=plans.to_toml(table), plan=replace(source.plan, preparation=preparation))
 
 
 def _all_support(credentials: Credentials, deployment: Deployment, feature: WireFeature) -> bool:

@@ -6,15 +6,16 @@ import math
 from collections.abc import Sequence
 from typing import Final
 
+import numpy as np
 from markupsafe import Markup
 
 from hansa.artifacts.assessment_text import describe_rows, format_share
 from hansa.artifacts.classification import read_results
 from hansa.artifacts.saved_run import SavedRun
-from hansa.core.assessment import Assessment
+from hansa.core.assessment import Assessment, Curve
 from hansa.learners.metrics import of_classes
 from hansa.presentation import svg_charts
-from hansa.presentation.html_blocks import EMPTY, captioned, table
+from hansa.presentation.html_blocks import EMPTY, captioned, paragraph, table
 from hansa.presentation.svg_charts import Series, number
 from hansa.presentation.svg_plots import draw_heatmap, draw_probabilities
 from hansa.presentation.templating import render_macro
@@ -24,13 +25,19 @@ from hansa.reporting.headline import strip_split
 
 ROC_AXES: Final = ("false positive rate", "true positive rate")
 _NOTABLE_ERROR: Final = 0.005
+_MAX_LOST_AREA: Final = 0.05
+"""A curve whose steps enclose an area further than this from its AUC would contradict its own label."""
 
 
 def draw_roc(assessment: Assessment, classes: Sequence[str]) -> Markup:
     """Return the ROC chart with its caption. If there are more classes than colours, it shows the worst."""
-    curves = assessment.curves
-    if not curves:
+    if not assessment.curves:
         return EMPTY
+
+    curves = [curve for curve in assessment.curves if not (assessment.min_rows and _is_spoiled(curve))]
+    if not curves:
+        reason = f"each step must cover {assessment.min_rows} people, and so few steps would misrepresent the AUC"
+        return paragraph(f"The ROC curve is left out, because {reason}.", "faint")
 
     worst = sorted(curves, key=lambda curve: curve.auc)[: svg_charts.COLOURS]
     series = [
@@ -53,6 +60,10 @@ def draw_roc(assessment: Assessment, classes: Sequence[str]) -> Markup:
 
     title = "ROC curve" if len(classes) == 2 else "ROC curves, one class against the rest"
     return captioned(draw_probabilities(title, series, ROC_AXES, diagonal=True), " ".join(notes))
+
+
+def _is_spoiled(curve: Curve) -> bool:
+    return bool(abs(np.trapezoid(curve.tpr, curve.fpr) - curve.auc) > _MAX_LOST_AREA)
 
 
 def draw_calibration(assessment: Assessment, classes: Sequence[str]) -> Markup:
@@ -99,6 +110,11 @@ def draw_confusion(assessment: Assessment, classes: Sequence[str]) -> Markup:
     """Return the confusion matrix with its caption."""
     if not assessment.confusion:
         return EMPTY
+
+    cells = [cell for row in assessment.confusion for cell in row]
+    if 2 * cells.count(None) > len(cells):
+        reason = f"{cells.count(None)} of its {len(cells)} cells hold a small count, or would reveal one"
+        return paragraph(f"The confusion matrix is left out, because {reason}.", "faint")
 
     matrix = draw_heatmap(
         title="Confusion matrix",

@@ -46,6 +46,12 @@ def explain_headline(run: SavedRun, assessment: Assessment) -> list[str]:
         sentences.append("It is the mean over the classes, each against the rest.")
     if assessment.interval is not None:
         sentences.append("The confidence interval (CI) is for new rows of the same kind.")
+    if assessment.interval is not None and assessment.headline == "r2":
+        sentences.append("It is too narrow for a skewed outcome, such as costs, where a few large values decide R².")
+    if assessment.within_sites is not None:
+        sentences.append(
+            "This figure also rewards telling the sites apart. The one within sites compares only people of the same site."
+        )
     if assessment.chose_stopping_round:
         sentences.append("These rows also decided when to stop training, which can flatter the model a little.")
     sentences += [f"{warning}." for warning in quality.warn_of_changed_data(run)]

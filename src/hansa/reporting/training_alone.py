@@ -14,6 +14,8 @@ from hansa.presentation.templating import render_macro
 def render_overall(comparison: Comparison) -> Markup:
     """Render a simulation's comparison on the rows of all sites, or of a vertical run's guest."""
     scope = f"On {describe_rows(comparison.federated)}"
+    if comparison.federated.within_sites is not None:
+        scope += ", within sites"
     if comparison.federated.source != "guest":
         scope += "; alone, each site scores its rows with its own model"
     return _render_comparison(comparison, f"{scope}.")

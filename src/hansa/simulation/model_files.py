@@ -81,6 +81,11 @@ def _write_party_models(folder: RunFolder, run: Run, data: FederatedData, metada
                 folder.write_model(tuned, plan.learner, party=party, metadata=metadata)
 
 
+def get_scored_model(run: Run) -> Params | None:
+    """Return the model that a run's figures describe. After a refit, the final one has trained on the held-out rows."""
+    return run.best if get_protocol_facts(run.plan.protocol).refits else run.params
+
+
 def add_assessments(folder: RunFolder | None, run: Run, data: FederatedData, report: Progress | None) -> Run:
     """Return the run with the assessments of its final model, and record them in its folder.
 
@@ -93,8 +98,9 @@ def add_assessments(folder: RunFolder | None, run: Run, data: FederatedData, rep
     was_tested_centrally = any(name.startswith("test_") for name in metrics)
 
     central = None
-    if folder is not None and run.params is not None and "learner" in run.plan.protocol.uses and was_tested_centrally:
-        central = measure_central(run.plan.learner, run.params, data.central_test)
+    scored = get_scored_model(run)
+    if folder is not None and scored is not None and "learner" in run.plan.protocol.uses and was_tested_centrally:
+        central = measure_central(run.plan.learner, scored, data.central_test)
 
     entries = select_results(metrics, central, report, get_protocol_facts(run.plan.protocol).stopping_metric)
     if folder is not None:

@@ -20,6 +20,7 @@ from hansa.core.capabilities import get_learner_facts
 from hansa.core.disclosure.checker import NEW_NODE_CHECKER
 from hansa.core.examples import Examples, Shard, require_independent_rows
 from hansa.core.protocol import get_protocol_facts
+from hansa.core.row_keys import NO_SPLIT_KEY
 from hansa.core.study import Study
 from hansa.core.study.definitions import fold_name
 from hansa.core.table import Reading, Table
@@ -372,7 +373,7 @@ def apply_study(plan: Plan, data: FederatedData) -> FederatedData:
     if is_vertical(plan.protocol):  # `prepare_roles` has checked the options, since it sees all parties
         return data
 
-    unchanged = {"standardize": "none", "missing": "error"}  # these suit any data
+    unchanged = {"standardize": "none", "missing": "error", "split_key": NO_SPLIT_KEY}  # these suit any data
     stated = [option for option, value in plan.preparation.items() if value not in (AUTO, unchanged.get(option))]
     if stated and not data.origin.study.options:
         raise DataError(f"[preparation] {stated[0]} needs a table source, such as csv: or a data frame; remove it")

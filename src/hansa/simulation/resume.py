@@ -242,6 +242,8 @@ class Resumption:
 
         if scheduler.results and saved.number("rounds") != rounds:
             raise ResumeError(f"parties of the run in {path} have finished, so it cannot be extended; {start_again}")
+        if get_protocol_facts(self.plan.protocol).refits and saved.number("rounds") != rounds:
+            raise ResumeError(f"the run in {path} has refit, so its number of rounds cannot change; {start_again}")
         if self.plan.protocol.driver:
             self._check_driver_rounds(scheduler, saved, start_again)
 

@@ -540,7 +540,7 @@ class Session:
 
         for party, role in _iter_starting_parties(scheduler):
             state: Any = scheduler.states.get(party)
-            has_model = role.saves_model and isinstance(state, HasParams)
+            has_model = role.saves_model and isinstance(state, HasParams) and state.params is not None
             if has_model and UnfinishedModel(state.params, state.round).is_trained(self.history):
                 return UnfinishedModel(get_full_model(self.plan.learner, state.params, self.data.example), state.round)
         return None

@@ -203,9 +203,6 @@ def _join_examples(sites: Mapping[str, Packed], schema: RunSchema, request: Data
     if any(part.weights is not None for part in parts):
         weights = np.concatenate([np.ones(len(part.x)) if part.weights is None else part.weights for part in parts])
 
-    # Aligning the classes may have added a row that belongs to nobody.
-    groups = [np.resize(part.origin.groups, len(part.x)) for part in parts if part.origin.groups is not None]
-
     central = first.predefined_test
     if central is not None and central.rows is not None:  # these are only the first site's test rows
         central = None
@@ -218,7 +215,8 @@ def _join_examples(sites: Mapping[str, Packed], schema: RunSchema, request: Data
         study=request.study,
         unstable_split=first.origin.unstable_split,
         options=tuple(sorted({option for part in parts for option in part.origin.options})),
-        groups=np.concatenate(groups) if len(groups) == len(parts) else None,
+        groups=_join_row_values([part.origin.groups for part in parts], parts),
+        row_keys=_join_row_values([part.origin.row_keys for part in parts], parts),
         persons=_join_persons(parts),
         persons_are_groups=any(part.origin.persons_are_groups for part in parts),
         notes=(*origin.notes, *limits),
@@ -238,6 +236,15 @@ def _join_examples(sites: Mapping[str, Packed], schema: RunSchema, request: Data
         weights=weights,
         origin=origin,
     )
+
+
+def _join_row_values(by_site: Sequence[np.ndarray | None], parts: Sequence[Packed]) -> np.ndarray | None:
+    """Concatenate the sites' values for each row; None unless every site has them."""
+    # Aligning the classes may have added a row that belongs to nobody.
+    resized = [
+        np.resize(values, len(part.x)) for values, part in zip(by_site, parts, strict=True) if values is not None
+    ]
+    return np.concatenate(resized) if len(resized) == len(parts) else None
 
 
 def _describe_model(sites: Mapping[str, Packed], schema: RunSchema) -> tuple[Sequence[str], dict[str, Any], list[str]]:

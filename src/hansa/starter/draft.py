@@ -1,7 +1,7 @@
 """The text of a starter plan, and a summary of its choices.
 
-A plan is sent to every site, so it holds the names of columns but no class, range or rare value. Its only values of rows
-are the frequent codes of :mod:`hansa.starter.codes`, and a private plan does not even have those.
+A plan is sent to every site, so it holds the names of columns but no range or rare value. Its only values of rows are the
+name of the event and the frequent codes of :mod:`hansa.starter.codes`. A private plan does not have those codes.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from hansa.data.signature.site_values import SiteValues
 from hansa.errors import DataError, join_names, nearest
 from hansa.plan.plan import Plan, parse
 from hansa.starter.data_table import STAND_IN_SITES, Located, locate_tables
+from hansa.starter.event import Event, choose_event
 from hansa.starter.head import format_head
 from hansa.starter.inputs import Inputs, choose_inputs
 from hansa.starter.names import name_after
@@ -71,6 +72,7 @@ class Draft:
         codebook: the entries that the user gave.
         checkpoints: the digest of each backbone.
         are_class_folders: whether the tables list folders of images.
+        event: the class that the plan chose as its ``positive_class``, if any.
     """
 
     target: SiteColumn
@@ -81,6 +83,7 @@ class Draft:
     codebook: Mapping[str, Any]
     checkpoints: Mapping[str, str] = field(default_factory=dict)
     are_class_folders: bool = False
+    event: Event | None = None
 
     @property
     def is_linear(self) -> bool:
@@ -177,6 +180,8 @@ class Draft:
         if self.has_classes and rows:
             classes = sort_categories(align_vocabularies(self.target.site_counts).values())
             lines.append(f"Classes: {join_names(classes, _MAX_CLASSES)}")
+        if self.event is not None:
+            lines.append(self.event.summarize("in the plan"))
         return [*lines, *self.inputs.summarize()]
 
 
@@ -359,8 +364,15 @@ def _draft(
     _require_backbones(backbones)
     checkpoints = {name: pin(name) for name in dict.fromkeys(backbones)}
 
+    # Classes that the user's codebook lists are in the order that the user wants.
+    has_open_classes = task == "classification" and not stated.keys() & {"threshold", "positive_class"}
+    event = choose_event(target) if has_open_classes and fold(target.name) not in map(fold, codebook) else None
+
     preparation = {"task": task, **stated, **inputs.preparation}
-    draft = Draft(target, inputs, preparation, data, private, codebook, checkpoints, located.are_class_folders)
+    if event is not None:
+        preparation["positive_class"] = event.name
+
+    draft = Draft(target, inputs, preparation, data, private, codebook, checkpoints, located.are_class_folders, event)
     _warn_of_differences(draft)
     return draft
 

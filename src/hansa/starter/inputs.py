@@ -12,6 +12,7 @@ from hansa.core.study.definitions import MAX_NAME_CHARS
 from hansa.core.study.study import MAX_OPTIONAL_COLUMNS, MAX_VARIABLES
 from hansa.core.table.spelling import fold
 from hansa.data.option_values import parse_list
+from hansa.data.readers.detection.identifiers import KEY, PERSON_KEY, is_named
 from hansa.data.readers.formats.class_folders import PATH
 from hansa.errors import DataError, join_names, nearest
 from hansa.starter.choices import IDENTIFIER, Choice, choose_use, find_person_keys
@@ -32,6 +33,7 @@ class Inputs:
         sites: the sites' names.
         columns, choices: the columns, and what becomes of each, by name.
         split_by: the plan's option; empty for a random split.
+        split_key: the identifier by which a random split holds rows out; empty if their content must serve.
         split_reason: why the latest rows are held out, or why they are not although the rows are in the order of time.
         test_fraction: the share of the rows to hold out; None for the usual one.
         variables: the SQL of the derived features.
@@ -42,6 +44,7 @@ class Inputs:
     columns: Mapping[str, SiteColumn]
     choices: dict[str, Choice] = field(default_factory=dict)
     split_by: str = ""
+    split_key: str = ""
     split_reason: str = ""
     test_fraction: float | None = None
     variables: dict[str, str] = field(default_factory=dict)
@@ -79,6 +82,7 @@ class Inputs:
             "drop": [name for name, choice in self.choices.items() if choice.action == "drop" and name not in partial],
             "encode": [name for name, choice in self.choices.items() if choice.action == "encode"],
             "split_by": self.split_by,
+            "split_key": self.split_key,
         }
         return {option: value for option, value in options.items() if value}
 
@@ -145,6 +149,9 @@ def choose_inputs(
     if order is not None and "split_by" not in stated:
         _hold_out_latest(inputs, order, private=private)
 
+    if not is_vertical and inputs.split_by in ("", "random"):
+        inputs.split_key = _find_row_identifier(inputs)
+
     unreadable = set(foreign)
     if is_vertical:
         unreadable.add(fold(inputs.split_by.partition(":")[2]))
@@ -188,6 +195,24 @@ def _choose_uses(
         inputs.choices[spellings.get(fold(name), name)] = Choice("encode")
     for name in dropped:
         inputs.choices[spellings.get(fold(name), name)] = Choice("drop")
+
+
+def _find_row_identifier(inputs: Inputs) -> str:
+    """Return a column that identifies each row at every site; empty if there is none.
+
+    Unlike its content, a row's identifier stays the same when a value is corrected or a feature is added.
+    """
+    for name, choice in inputs.choices.items():
+        column = inputs.columns.get(name)
+        if choice != IDENTIFIER or column is None or len(column.parts) < len(inputs.sites):
+            continue
+
+        # A number that only counts the lines changes when the file is sorted anew, so the name must say that it is a key.
+        is_key = is_named(KEY, name) or is_named(PERSON_KEY, name)
+        is_unique = all(len(counts) == len(part) for counts, part in zip(column.site_counts, column.parts, strict=True))
+        if is_key and is_unique:
+            return name
+    return ""
 
 
 def _choose_embeddings(inputs: Inputs, located: Located, described: Collection[str], text: Sequence[str]) -> None:

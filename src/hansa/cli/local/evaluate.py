@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Annotated
@@ -9,6 +10,7 @@ from typing import Annotated
 import msgspec
 import typer
 
+from hansa.artifacts import model_file
 from hansa.artifacts.assessment_text import describe_assessment
 from hansa.cli.home import Home, hint, home_of
 from hansa.cli.local.file_evaluation import evaluate_file
@@ -16,9 +18,10 @@ from hansa.cli.model_choice import Best, TrustCode
 from hansa.cli.needs import model_needs
 from hansa.cli.output import Json, Quiet, emit, show
 from hansa.config.extras import require, source_needs
-from hansa.core.initial_model import digest_weights
+from hansa.core.initial_model import OTHER_MODEL, digest_weights
 from hansa.errors import ConfigError, HansaError
 from hansa.horizontal.model_evaluation import Rows
+from hansa.remote.comparison_plan import make_comparison_plan
 from hansa.remote.evaluation_plan import FinishedModel, attach_model, make_plan, read_finished_model
 
 
@@ -27,7 +30,13 @@ def evaluate(
         Path, typer.Argument(metavar="RUN", help="A run folder, a model file, or the ID or name of a federation's run.")
     ],
     table: Annotated[
-        Path | None, typer.Argument(metavar="TABLE", help="A local table with the model's columns and its target.")
+        Path | None,
+        typer.Argument(
+            metavar="[OTHER]", help="A second run, with which RUN is compared on rows that trained neither."
+        ),
+    ] = None,
+    last: Annotated[
+        Path | None, typer.Argument(metavar="[TABLE]", help="A local table with the model's columns and its target.")
     ] = None,
     *,
     data: Annotated[
@@ -48,28 +57,32 @@ def evaluate(
     json: Json = False,
     quiet: Quiet = False,
 ) -> None:
-    """Score a finished model on a table, or at the sites.
+    """Score a finished model, or compare two, on a table or at the sites.
 
     Nothing is trained. With --data, each owner approves once, and the command fetches the run with its report.
     """
-    if (table is None) == (not data):
+    references = [argument for argument in (run, table, last) if argument is not None]
+    local_table = None if data or len(references) == 1 else references.pop()
+    if (local_table is None and not data) or len(references) > 2 or any(map(_is_table, references[1:])):
         raise ConfigError("hansa evaluate needs either a local TABLE, or --data NAME to evaluate at the sites")
     if parties is not None and not data:
         raise ConfigError("--parties names sites, so it needs --data in place of a TABLE")
 
     with TemporaryDirectory(prefix="hansa-") as scratch:
-        path = run if run.exists() else _fetch(str(run), Path(scratch), home)
-        require("hansa evaluate", [*model_needs(path), *(source_needs(table.name) if table else ())])
-        model = read_finished_model(path, best=best, trust_code=trust_code)
-        if model.artifact.notice:
-            hint(f"hansa: {model.artifact.notice}")
+        paths = [path if path.exists() else _fetch(str(path), Path(scratch), home) for path in references]
+        needs = [need for path in paths for need in model_needs(path)]
+        require("hansa evaluate", [*needs, *(source_needs(local_table.name) if local_table else ())])
 
-        if table is None:
+        may_hold_out = rows == "held_out" or (rows == "auto" and local_table is None)
+        models = [_read(path, best, trust_code, may_hold_out, is_compared=len(paths) > 1) for path in paths]
+        if local_table is None:
             _evaluate_at_sites(
-                model, Path(scratch), data=data, parties=parties, rows=rows, target=target, home=home, json=json
+                models, Path(scratch), data=data, parties=parties, rows=rows, target=target, home=home, json=json
             )
             return
-        assessment = evaluate_file(model, table, rows=rows, target=target)
+
+        model, *others = models
+        assessment = evaluate_file(model, local_table, rows=rows, target=target, other=others[0] if others else None)
 
     classes = model.artifact.signature.classes
     if json:
@@ -77,6 +90,27 @@ def evaluate(
     else:
         for line in describe_assessment(assessment, classes):
             show(line)
+
+
+def _is_table(path: Path) -> bool:
+    return path.is_file() and path.suffix != Path(model_file.FILE).suffix
+
+
+def _read(path: Path, best: bool, trust_code: bool, may_hold_out: bool, *, is_compared: bool) -> FinishedModel:
+    """Read a model. A comparison on held-out rows needs one that has not trained on them."""
+    model = read_finished_model(path, best=best, trust_code=trust_code)
+    if model.artifact.notice:
+        hint(f"hansa: {model.artifact.notice}")
+    if not (model.has_refit and may_hold_out):
+        return model
+
+    cause = f"hansa: {model.name} was trained again on its held-out rows"
+    if not is_compared or path.is_file():
+        hint(f"{cause}, so those flatter it; --best takes the model that its run scored")
+        return model
+
+    hint(f"{cause}, so the model that its run scored stands in; --rows all takes the final one, for new rows")
+    return read_finished_model(path, best=True, trust_code=trust_code)
 
 
 def _fetch(reference: str, scratch: Path, home: Path | None) -> Path:
@@ -96,7 +130,7 @@ def _fetch(reference: str, scratch: Path, home: Path | None) -> Path:
 
 
 def _evaluate_at_sites(
-    model: FinishedModel,
+    models: Sequence[FinishedModel],
     scratch: Path,
     *,
     data: str,
@@ -114,7 +148,7 @@ def _evaluate_at_sites(
     from hansa.remote.plan_source import list_names, read_source
     from hansa.remote.submission import submit_source
 
-    if model.training is not None and model.training.bundles_learner:
+    if any(model.training is not None and model.training.bundles_learner for model in models):
         raise ConfigError(
             "the sites cannot score a model from a code bundle in this way; submit its plan with the protocol cross_site,"
             " local_models = false, and the run under [inputs] model"
@@ -124,11 +158,18 @@ def _evaluate_at_sites(
     client.require_hub_support(credentials, WireFeature.MODEL_EVALUATION)
     sites = list(dict.fromkeys(list_names(parties) or [node.name for node in client.list_nodes(credentials)]))
 
-    plan = make_plan(model, rows=rows, target=target, site=sites[0] if len(sites) == 1 else "")
+    model, *others = models
+    if others:
+        plan = make_comparison_plan(model, others[0], rows=rows, target=target, sites=sites)
+        plan = attach_model(plan, others[0], scratch, OTHER_MODEL)
+    else:
+        plan = make_plan(model, rows=rows, target=target, sites=sites)
+
     source = read_source(attach_model(plan, model, scratch), (), hint).place(data=data, parties=sites)
     run = submit_source(credentials, source, build_model=False, notify=hint)
     if not json:
         show(f"run {run}")
-        show(f"weights {digest_weights(model.artifact.params)}")
+        for each in models:
+            show(f"weights {digest_weights(each.artifact.params)}")
 
     follow(credentials, client.find_run(credentials, run), json, home, download=True)

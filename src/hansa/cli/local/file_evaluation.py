@@ -26,20 +26,30 @@ from hansa.data.site.reading import make_context
 from hansa.data.site.request import DataRequest
 from hansa.data.train_test_split import get_split_column
 from hansa.errors import ConfigError, DataError
-from hansa.horizontal.model_evaluation import Rows, describe_problems, predict_rows
+from hansa.horizontal.model_evaluation import Rows, describe_problems
 from hansa.learners.evaluation.assessing import assess_scores
+from hansa.learners.evaluation.finished_models import add_difference, predict_rows, sum_site_scores
 from hansa.plan import Plan
 from hansa.plan.preparation import get_stated_options
+from hansa.remote.comparison_plan import make_comparison_plan
 from hansa.remote.evaluation_plan import FinishedModel, make_plan
 
 
-def evaluate_file(model: FinishedModel, file: Path, *, rows: Rows = "auto", target: str = "") -> Assessment:
-    """Return a model's results on a table. The arguments are as for :func:`~hansa.remote.evaluation_plan.make_plan`.
+def evaluate_file(
+    model: FinishedModel, file: Path, *, rows: Rows = "auto", target: str = "", other: FinishedModel | None = None
+) -> Assessment:
+    """Return a model's results on a table, with its difference from ``other``.
+
+    The options are those of :func:`~hansa.remote.evaluation_plan.make_plan`.
 
     Raises:
         HansaError: the target is unknown, or the table does not fit the model.
     """
-    plan = make_plan(model, target=target)
+    if other is None:
+        plan = make_plan(model, target=target)
+    else:
+        plan = make_comparison_plan(model, other, rows=rows, target=target)
+
     is_class_folder = bool(plan.embeddings) and file.is_dir() and inference_rows.holds_images(file)
     if not plan.target and "target" not in get_stated_options(plan) and not is_class_folder:
         raise ConfigError("the model does not record the name of its target; name the column with --target")
@@ -52,14 +62,21 @@ def evaluate_file(model: FinishedModel, file: Path, *, rows: Rows = "auto", targ
         site = _prepare_table(plan, file, recipe, is_held_out)
 
     shard = site.get_shard(site.examples)
-    learner = model.artifact.learner
-    layout, examples, scores = predict_rows(learner, model.artifact.params, shard.train, shard.test, is_held_out)
+    scored_model = (model.artifact.learner, model.artifact.params)
+    layout, examples, scores = predict_rows(scored_model, shard, is_held_out)
     if (is_held_out and not len(shard.test)) or not len(examples.drop_zero_weights()):
         raise DataError(f"the plan's split holds out no row of {file}; use --rows all")
 
     assessment = assess_scores(layout, examples, scores, "file")
+    overlaps = [_describe_overlap(model, file, is_held_out)]
+    if other is not None:
+        other_model = (other.artifact.learner, other.artifact.params)
+        totals = sum_site_scores(scored_model, other_model, shard, is_held_out, within_sites=True)
+        assessment = add_difference(assessment, totals, other.name)
+        overlaps.append(_describe_overlap(other, file, is_held_out))
+
     caveats = [
-        _describe_overlap(model, file, is_held_out),
+        *dict.fromkeys(overlaps),
         *describe_problems(shard.row_problems or RowProblems()),
         *assessment.caveats,
     ]
@@ -113,7 +130,11 @@ def _describe_overlap(model: FinishedModel, file: Path, is_held_out: bool) -> st
     """Say whether the rows may have trained the model. A model keeps no record of single rows, so only the file can tell."""
     if not _is_training_file(model, file):
         return "if any of these rows or people trained the model, the figures are too optimistic"
-    if is_held_out:
+    if is_held_out and model.keeps_parts:
+        return (
+            "these rows were held out in the run, unless their keys have changed or a site's owner split them otherwise"
+        )
+    if is_held_out and not model.has_refit:
         return "these are the run's test rows only if this file was one site, unchanged, and the run had no DP or folds"
     return (
         "warning: the plan trains on this file, so the figures are too optimistic if the run did; try --rows held_out"

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from hashlib import sha256
 from typing import Any, TypeVar, final
 
 from msgspec.structs import replace
 
 from hansa.core.message import Message
+from hansa.core.model.scaling import Scaling
+from hansa.core.params import Params
 from hansa.core.party import Party, SecureSumEmulation, Senders, get_peers, get_secure_sum_emulation
 from hansa.core.protocol import GONE, OBSERVER, Withdraw
 from hansa.core.rng import Key
+from hansa.core.tensor import Array
 from hansa.core.wire_features import Peers, WireFeature
 
 R = TypeVar("R")
@@ -90,6 +93,13 @@ class NestedParty(Party):
 
     def has_lost_messages_since(self, agreement: bytes) -> bool:
         return agreement != self.agreement and self._outer.has_lost_messages_since(b"")
+
+    def compare_with_pooled(self, pooled: Scaling | Sequence[Array]) -> None:
+        if not self._offset:  # the owner has been warned once already
+            self._outer.compare_with_pooled(pooled)
+
+    def note_trained_model(self, params: Params) -> None:
+        self._outer.note_trained_model(params)
 
     def is_invited_by(self, kind: type[Message]) -> bool:
         """Return whether the nested program will first receive an invitation of this class."""

@@ -80,10 +80,12 @@ class ScoredModel:
     Args:
         weights: the digest against which each site checks it; empty if they accept any model.
         signature: its signature as JSON, by which each site encodes its table; empty if they encode as for a training.
+        other: a second model, with which it is compared on the same rows.
     """
 
     weights: str = ""
     signature: str = ""
+    other: ScoredModel | None = None
 
 
 class NoiseBudget(typing.Protocol):
@@ -223,6 +225,8 @@ class ProtocolFacts:
         batches: how it forms batches; None if it leaves that to the learner.
         trains_once: whether one local training is all that a party's model gets, so that it needs more epochs.
         can_propose_trees: returns whether the sites could propose the trees of the plan's learner.
+        explain_no_refit: if it has the setting ``refit``, returns what rules that out with a learner and an aggregation.
+        refits: whether its result has also trained on the held-out rows, so that only its best model can be scored on them.
         starts_additive: whether its trees begin with an additive model, so that those of a fair baseline must too.
         party_learners: by party, the learners that replace the plan's.
         model_inputs: what its model takes in place of examples, as a noun phrase; empty if it takes examples.
@@ -262,6 +266,8 @@ class ProtocolFacts:
     batches: BatchFacts | None = None
     trains_once: bool = False
     can_propose_trees: Callable[[Learner], bool] | None = None
+    explain_no_refit: Callable[[Learner, Any], str] | None = None
+    refits: bool = False
     starts_additive: bool = False
     party_learners: Mapping[str, Learner] = field(default_factory=dict)
     model_inputs: str = ""

@@ -226,6 +226,12 @@ class Table:
 
         return column if self._rows is None else column.take(self._rows)
 
+    def read_once(self, name: str) -> Column:
+        """Return a column without keeping its converted values, so that a pass over all columns needs the memory of one."""
+        stored = self._columns[name]
+        column = stored if isinstance(stored, Column) else stored()
+        return column if self._rows is None else column.take(self._rows)
+
     def request_matrix(self, names: tuple[str, ...]) -> NumericMatrix | None:
         """Return columns of the whole source as a matrix, which :attr:`source_rows` index; None if that saves no time."""
         if self._size > SMALL_TABLE_ROWS or len(names) < 2:

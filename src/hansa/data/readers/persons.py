@@ -14,6 +14,7 @@ from typing import Final
 import numpy as np
 
 from hansa.core.disclosure.tallies import UNIDENTIFIED
+from hansa.core.rng import mix_bits
 from hansa.core.tensor import Array
 from hansa.data.readers.cells.typed import DictionaryCells, NumberCells
 from hansa.data.readers.detection.categories import fold
@@ -74,9 +75,19 @@ def hash_persons(table: RawTable, options: TableOptions) -> Array:
     return hashes[cells.codes]
 
 
-def list_markers(options: TableOptions) -> frozenset[str]:
-    """Return the cells of the person column that mean a missing identifier."""
-    return options.spelling.missing_markers(options.person) | NUMERIC_MISSING | {""}
+def list_markers(options: TableOptions, column: str = "") -> frozenset[str]:
+    """Return the cells that mean a missing identifier in a column, by default in that of the persons."""
+    return options.spelling.missing_markers(column or options.person) | NUMERIC_MISSING | {""}
+
+
+def hash_identifiers(identifiers: Array) -> Array:
+    """Return a hash of each identifier that is the same for its other spellings. A composite one has several columns."""
+    hashes = np.zeros(len(identifiers), np.uint64)
+    for column in identifiers.reshape(len(identifiers), -1).T:
+        distinct, codes = np.unique(column, return_inverse=True)
+        spellings = [normalize_identifier(str(identifier)) for identifier in distinct.tolist()]
+        hashes = mix_bits(hashes ^ hash_names(b"identifier", spellings)[codes])
+    return hashes
 
 
 def normalize_identifier(identifier: str) -> str:

@@ -37,6 +37,7 @@ def parse_table_options(
     codebook: str | Mapping[str, Any] = "",
     codebook_mismatch: str = "error",
     threshold: str | float | None = None,
+    positive_class: str | int = "",
     task: str = "auto",
     standardize: str = "none",
     split_by: str = "random",
@@ -74,6 +75,8 @@ def parse_table_options(
             category under ``categories=ordinal`` or ``drop_first``, and a query that reads the column as a number sees a
             missing value. A plan's codebook always adjusts.
         threshold: binarize the target: 1 if it exceeds this value, otherwise 0.
+        positive_class: which of the target's two classes is the event. It becomes the second class, whose probability
+            thresholds, the precision and the curves are about. By default, that is the one which sorts last.
         task: "classification", "regression" or "auto", which treats strings, or at most 20 distinct integers, as classes.
         standardize: "none", "global" or "party", as in :class:`Dataset`.
         split_by: how each party's test rows are chosen: "random", "time" (the last rows), "time:COLUMN" (latest by a
@@ -108,6 +111,7 @@ def parse_table_options(
         categories=categories,
         drop_first=parse_flag("drop_first", drop_first),
         threshold=parse_number("threshold", threshold),
+        positive_class=str(positive_class),
         task=task,
         standardize=standardize,
         spelling=_parse_value_format(decimal, thousands, na_values, keep_default_na, parse_dates, date_format),

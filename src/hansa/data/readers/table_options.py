@@ -62,6 +62,7 @@ class TableOptions:
         categories: ``"onehot"`` or ``"ordinal"`` (numbered in the declared order, or else in sorted order).
         drop_first: omit the first category of each one-hot column.
         threshold: binarize the target: 1 if it exceeds this value, otherwise 0.
+        positive_class: which of two classes comes second, and so is the event; empty leaves their order as it is.
         task: ``"classification"``, ``"regression"`` or ``"auto"``, which treats strings, or at most 20 distinct integers, as classes.
         standardize: as in :class:`Dataset`.
         spelling: the format of numbers, dates and missing values.
@@ -98,6 +99,7 @@ class TableOptions:
     event_value: tuple[str, ...] = ()
     exposure: str = ""
     person: str = field(default="", kw_only=True)
+    positive_class: str = field(default="", kw_only=True)
     codebook_mismatch: str = field(default="error", kw_only=True)
     columns: tuple[Definition, ...] = field(default=(), kw_only=True, metadata={ASIDE: True})
     study: Study = field(default=Study(), kw_only=True, metadata={ASIDE: True})

@@ -337,6 +337,8 @@ class _SiteDescriber:
             return _withhold(classes)
 
         vocabulary = make_vocabulary(classes, self._list_frequent(self._data.classes, self._data.y))
+        if "positive_class" in dict(self._data.origin.study.options):  # this order also holds for a site with one class
+            return structs.replace(vocabulary, positions=tuple(range(len(classes))))
         return self._add_order(vocabulary, classes, self.target, follows_source=False)
 
     def _describe_levels(self, column: ColumnCode) -> Vocabulary:

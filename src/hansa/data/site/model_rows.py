@@ -13,7 +13,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 import numpy as np
@@ -39,28 +39,36 @@ from hansa.errors import DataError, join_names
 _NAME: Final = "the labelled cohort"
 
 
-def encode_for_model(data: FederatedData, signature_json: str) -> tuple[Packed, RowProblems]:
-    """Return the data with a model's features and classes, and what did not fit. The rows keep their side of the split.
+class _Encoded(NamedTuple):
+    """All labelled rows as one model reads them, and the masks of those that it can read, of its classes, and with new values."""
+
+    data: Packed
+    is_readable: Array
+    has_known_class: Array
+    has_unknown_value: Array
+
+
+def encode_for_models(data: FederatedData, signatures: Sequence[str]) -> tuple[list[Packed], RowProblems]:
+    """Return the data with each model's features and classes, and what did not fit, given the signatures as JSON.
+
+    Each result has the rows that all the models can score, on their side of the split.
 
     Raises:
-        DataError: the data is no table, lacks one of the model's columns, or has no row that the model can score.
+        DataError: the data is no table, lacks one of a model's columns, or has no row that the models can score.
     """
     raw = data.origin.raw
     if not isinstance(data, Packed) or raw.table is None:
         raise DataError("a model is evaluated on a table, and these data are none; bind a table with its columns")
-    try:
-        signature = msgspec.json.decode(signature_json, type=Signature)
-    except (msgspec.DecodeError, RecursionError) as error:
-        raise DataError(f"the signature of the plan's model is damaged: {error}") from None
 
     study = data.origin.study
     table = add_variables(study.variables, raw.table.hide_auxiliary())
     cohort_size = int(np.count_nonzero(find_exclusions(study.cohort, table) == IN_COHORT))
     labelled = table if raw.kept is None else table.take(raw.kept)
 
-    x, is_readable, has_unknown_value = _encode_features(labelled, data, signature)
-    classes = tuple(map(str, signature.classes))
-    y, has_known_class = _encode_targets(data, classes)
+    encodings = [_encode(labelled, data, signature) for signature in signatures]
+    is_readable = np.all([encoding.is_readable for encoding in encodings], axis=0)
+    has_known_class = np.all([encoding.has_known_class for encoding in encodings], axis=0)
+    has_unknown_value = np.any([encoding.has_unknown_value for encoding in encodings], axis=0)
 
     is_scored = is_readable & has_known_class
     if not is_scored.any():
@@ -71,6 +79,18 @@ def encode_for_model(data: FederatedData, signature_json: str) -> tuple[Packed, 
         unknown_class=int((is_readable & ~has_known_class).sum()),
         unknown_value=int((is_scored & has_unknown_value).sum()),
     )
+    return [_keep_rows(encoding.data, is_scored) for encoding in encodings], problems
+
+
+def _encode(labelled: Table, data: Packed, signature_json: str) -> _Encoded:
+    try:
+        signature = msgspec.json.decode(signature_json, type=Signature)
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise DataError(f"the signature of the plan's model is damaged: {error}") from None
+
+    x, is_readable, has_unknown_value = _encode_features(labelled, data, signature)
+    classes = tuple(map(str, signature.classes))
+    y, has_known_class = _encode_targets(data, classes)
 
     # The sites have nothing to agree on, so the recipe has no columns that they would name to the hub.
     encoded = data.with_changes(
@@ -81,9 +101,9 @@ def encode_for_model(data: FederatedData, signature_json: str) -> tuple[Packed, 
         codes=(),
         recipe={},
         central=None,
-        origin=replace(data.origin, raw=replace(raw, float64=None, targets=None), options=()),
+        origin=replace(data.origin, raw=replace(data.origin.raw, float64=None, targets=None), options=()),
     )
-    return _keep_rows(encoded, is_scored), problems
+    return _Encoded(encoded, is_readable, has_known_class, has_unknown_value)
 
 
 def _encode_features(table: Table, data: Packed, signature: Signature) -> tuple[Array, Array, Array]:

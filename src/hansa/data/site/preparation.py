@@ -31,6 +31,7 @@ from hansa.data.forms import Tables, add_table, convert_form, prepare_for, requi
 from hansa.data.lazy.parties import LocalDataset, federate
 from hansa.data.neighbours import find_dependence, require_independent_clients, split_for_unit
 from hansa.data.partitioners import IID
+from hansa.data.readers.encoding.target import order_classes
 from hansa.data.site.binding import Binding
 from hansa.data.site.group_persons import count_groups_as_persons
 from hansa.data.site.reading import make_context, read_site
@@ -52,6 +53,7 @@ class PreparedSite:
         divided: the rows with the split that the binding describes, which is what an owner reviews.
         secret: keys the split under DP.
         row_problems: what did not fit, if the rows were encoded for a finished model.
+        for_other_model: ``divided`` as a second finished model reads it, if the plan compares two.
     """
 
     binding: Binding
@@ -59,6 +61,7 @@ class PreparedSite:
     divided: FederatedData
     secret: bytes
     row_problems: RowProblems | None = None
+    for_other_model: FederatedData | None = None
 
     @cached_property
     def examples(self) -> FederatedData:
@@ -104,6 +107,9 @@ class PreparedSite:
             return self.get_query_shard()
 
         shard = structs.replace(encoded.shard(self.index), row_problems=self.row_problems)
+        if self.for_other_model is not None:
+            other_examples = replace(self, divided=self.for_other_model).examples
+            shard = structs.replace(shard, for_other_model=other_examples.shard(self.index))
         return add_table(shard, self.get_query_shard()) if self.request.with_table else shard
 
 
@@ -139,7 +145,9 @@ def prepare_site(
     if isinstance(source, LocalDataset):
         divided = _partition_lazily(source, binding)
     else:
-        divided = _partition(_reindex_classes(source, binding.classes), binding, request)
+        positive_class = str(dict(binding.study.options).get("positive_class", ""))
+        classes = order_classes(binding.classes, positive_class)
+        divided = _partition(_reindex_classes(source, classes), binding, request)
 
     divided = count_groups_as_persons(divided, request, warns=True)
 
@@ -150,13 +158,14 @@ def prepare_site(
     elif binding.study:
         select_study(convert_form(divided, "table"), binding.study)
 
-    row_problems = None
-    if request.model_signature and not request.uses_stand_ins:
-        from hansa.data.site.model_rows import encode_for_model  # few plans need it
+    if not request.model_signature or request.uses_stand_ins:
+        return PreparedSite(binding, request, divided, secret)
 
-        divided, row_problems = encode_for_model(divided, request.model_signature)
+    from hansa.data.site.model_rows import encode_for_models  # few plans need it
 
-    return PreparedSite(binding, request, divided, secret, row_problems)
+    signatures = [signature for signature in (request.model_signature, request.other_signature) if signature]
+    (divided, *others), row_problems = encode_for_models(divided, signatures)
+    return PreparedSite(binding, request, divided, secret, row_problems, others[0] if others else None)
 
 
 def review_vertical_data(plan: Plan, data: FederatedData) -> list[str]:

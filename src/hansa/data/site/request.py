@@ -58,6 +58,7 @@ class DataRequest:
         omits_rare_levels: whether a level that too few people hold is left out of the site's description and features.
         task: the learner's task, or ``"auto"`` if it has both, for a plan with DP that chooses its rows; otherwise empty.
         model_signature: the JSON signature of a finished model, for which the rows are encoded; otherwise empty.
+        other_signature: the same for a second model, with which that one is compared.
         setup: the plan's private setup, if it has one.
         surveys: whether the data is read for that setup's survey, because the codebook is yet to be learned.
         uses_stand_ins: whether no pinned backbone or tokenizer may run, because the owner has yet to approve the plan.
@@ -84,6 +85,7 @@ class DataRequest:
     omits_rare_levels: bool = True
     task: str = ""
     model_signature: str = ""
+    other_signature: str = ""
     setup: PrivateSetup | None = None
     surveys: bool = False
     uses_stand_ins: bool = False
@@ -128,7 +130,8 @@ class DataRequest:
         request = replace(request, source=find_stated_source(plan))
         scored_model = get_protocol_facts(plan.protocol).scored_model
         if scored_model is not None:
-            request = replace(request, model_signature=scored_model.signature)
+            other_signature = "" if scored_model.other is None else scored_model.other.signature
+            request = replace(request, model_signature=scored_model.signature, other_signature=other_signature)
         if plan.dp_unit and (plan.study.cohort or plan.study.variables or plan.preparation):
             request = replace(request, task=_find_task(plan.learner))
         if not plan.preparation:

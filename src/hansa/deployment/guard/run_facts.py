@@ -176,6 +176,7 @@ class RunFacts(msgspec.Struct, frozen=True, omit_defaults=True):
         reports_metrics: whether this node evaluates models on its test rows, which it does not under DP unless asked.
         scored_weights: the digest of the model that the plan only scores; otherwise empty.
         trained_run: the run in which this node helped to train that model; empty if it knows of none.
+        other_weights, other_trained_run: the same two for a second model, with which the plan compares that one.
         is_canonical: whether the offered text is the plan's canonical form, which has one line per setting.
         bundle: the digest of the code bundle that comes with the plan; empty for none.
         weaker_settings: the settings of the policy for this run that protect less than the safe defaults.
@@ -215,6 +216,8 @@ class RunFacts(msgspec.Struct, frozen=True, omit_defaults=True):
     risks: RiskFacts | msgspec.UnsetType = msgspec.UNSET
     scored_weights: str = ""
     trained_run: str = ""
+    other_weights: str = ""
+    other_trained_run: str = ""
 
     @property
     def has_new_data(self) -> bool:
@@ -262,6 +265,7 @@ def collect_facts(
     )
 
     scored_weights = summary.safeguards.scored_weights if summary.safeguards else ""
+    other_weights = summary.safeguards.other_weights if summary.safeguards else ""
     return RunFacts(
         node=node,
         digest=summary.digest,
@@ -277,6 +281,8 @@ def collect_facts(
         is_query=summary.only_queries,
         scored_weights=scored_weights,
         trained_run=runs.find_trained_run(scored_weights),
+        other_weights=other_weights,
+        other_trained_run=runs.find_trained_run(other_weights),
         is_vertical="guest" in roles,
         reports_metrics=reports_metrics,
         is_canonical=offer.plan == plan.plan,

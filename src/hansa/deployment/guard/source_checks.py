@@ -37,7 +37,10 @@ _ALTERNATIVES: Final = {
     "person": 'write split_by = "group:COLUMN" under [preparation] instead',
 }
 _ONLY_FOR_TRAINING: Final = frozenset(
-    ("missing", "standardize", "drop_first", "split_by", "event", "event_value", "exposure", "party", "shape")
+    (
+        *("missing", "standardize", "drop_first", "split_by", "split_key", "positive_class"),
+        *("event", "event_value", "exposure", "party", "shape"),
+    )
 )
 """The options that change no column of a query."""
 

@@ -9,6 +9,8 @@ from msgspec import UNSET, structs
 from hansa.config.toml import tables_of
 from hansa.core.table.column_survey import LearnedEntry
 from hansa.core.table.run_schema import RunSchema
+from hansa.core.table.spelling import fold
+from hansa.data.readers.encoding.target import order_classes
 from hansa.data.signature.from_schema import build_signature
 from hansa.data.signature.learned_schema import apply_codebook
 from hansa.deployment.store import Record
@@ -32,7 +34,14 @@ def learn_from_surveys(record: Record, schemas: Mapping[str, RunSchema]) -> dict
         require_same_classes(surveys, plan["target"])
 
     for_trees = all(schema.is_float64 for schema in schemas.values())
-    return learn_codebook(surveys.values(), plan["target"], for_trees=for_trees)
+    codebook = learn_codebook(surveys.values(), plan["target"], for_trees=for_trees)
+
+    # The hub derives the run's classes from this entry, so it must have the order in which the sites number them.
+    positive_class = str(plan.get("preparation", {}).get("positive_class", ""))
+    for name, entry in codebook.items():
+        if positive_class and fold(name) == fold(plan["target"]):
+            codebook[name] = structs.replace(entry, categories=order_classes(entry.categories, positive_class))
+    return codebook
 
 
 def complete_reports(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -14,6 +14,7 @@ from typing import Final
 from hansa.artifacts import model_file, personal_models
 from hansa.artifacts.comparison_file import write_own_comparison
 from hansa.artifacts.saved_run import read_tail
+from hansa.config.toml import tables_of
 from hansa.core.assessment import OwnComparison
 from hansa.core.platforms import replace_file, write_atomically
 from hansa.deployment.identity.credentials import Credentials
@@ -88,9 +89,20 @@ def request_comparison(home: Path, credentials: Credentials, run: str) -> None:
 
 
 def _find_model(folder: Path) -> Path | None:
-    """Return the model that the site would use: its personalized one, or else the global one."""
-    candidates = (folder / personal_models.FETCHED, folder / model_file.FILE)
+    """Return the model that the site would use: its personalized one, or else the global one.
+
+    After a refit, the global model has trained on the site's held-out rows, so the model that the run scored stands in.
+    """
+    global_model = model_file.BEST if _has_refit(folder) else model_file.FILE
+    candidates = (folder / personal_models.FETCHED, folder / global_model)
     return next(filter(Path.is_file, candidates), None)
+
+
+def _has_refit(folder: Path) -> bool:
+    if not (folder / "plan.toml").is_file():
+        return False
+    protocol = tables_of((folder / "plan.toml").read_text(encoding="utf-8")).get("protocol")
+    return isinstance(protocol, Mapping) and protocol.get("refit") is True
 
 
 def _is_vertical_training(folder: Path) -> bool:

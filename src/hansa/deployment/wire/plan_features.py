@@ -6,11 +6,12 @@ from collections.abc import Iterator
 
 from hansa._compat.wire.changed_rules import list_changed_rules
 from hansa.core.capabilities import get_stage_facts
+from hansa.core.introspection import get_field_values
 from hansa.core.pipeline import stages
 from hansa.core.protocol.lookup import get_protocol_facts
 from hansa.core.wire_features import WireFeature, find_min_protocol
 from hansa.plan import Plan
-from hansa.plan.preparation import AUTO, get_group_column, is_vertical
+from hansa.plan.preparation import AUTO, get_group_column, get_stated_options, has_split_key, is_vertical
 from hansa.plan.queries import list_query_criteria
 from hansa.plan.role_options import list_source_options
 from hansa.plan.stated_source import find_stated_source
@@ -45,6 +46,8 @@ def _list_used_features(plan: Plan) -> Iterator[WireFeature]:
         WireFeature.LINKED_TABLES: any(variable.link for variable in plan.study.variables),
         WireFeature.ROLE_OPTIONS: _has_role_options(plan),
         WireFeature.GROUPS_AS_PERSONS: bool(get_group_column(plan)),
+        WireFeature.SPLIT_KEYS: has_split_key(plan) or _splits_aligned_rows_by_key(plan),
+        WireFeature.POSITIVE_CLASS: "positive_class" in {*get_stated_options(plan), *_list_role_options(plan)},
         WireFeature.NOISED_EVALUATION: get_protocol_facts(protocol).noised_evaluation is not None,
         WireFeature.PRIVATE_SETUP: plan.private_setup is not None,
         WireFeature.COALITIONS: protocol.coalitions is not None,
@@ -57,13 +60,25 @@ def _list_used_features(plan: Plan) -> Iterator[WireFeature]:
             yield from get_stage_facts(stage).wire_features
 
 
+def _splits_aligned_rows_by_key(plan: Plan) -> bool:
+    settings = get_field_values(plan.protocol)
+    if "align" in settings:
+        settings = get_field_values(settings["align"])
+    return settings.get("split_key") == AUTO
+
+
 def _has_role_options(plan: Plan) -> bool:
     """Return whether a vertical plan has options that an older node would ignore. Such a node binds its ids and target."""
+    return not _list_role_options(plan) <= {"ids", "target"}
+
+
+def _list_role_options(plan: Plan) -> set[str]:
+    """Return the names of the options that a vertical plan states for any party; none for another kind of plan."""
     if not is_vertical(plan.protocol):
-        return False
+        return set()
 
     stated = {option for option, value in plan.preparation.items() if value != AUTO}
     if plan.data is not None:
         for role in plan.data.roles:
             stated.update(*list_source_options(vars(plan.data), role).values())
-    return not stated <= {"ids", "target"}
+    return stated

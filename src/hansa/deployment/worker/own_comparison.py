@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+import numpy as np
 from msgspec.structs import replace
 
 from hansa import plan as plans
 from hansa.artifacts import model_file
+from hansa.artifacts.assessment_text import format_share, name_classes
 from hansa.artifacts.model_artifact import is_self_contained
 from hansa.config import registry
 from hansa.core.assessment import OwnComparison
@@ -26,7 +28,7 @@ from hansa.deployment.worker.setup import add_plan_entries, load_input
 from hansa.errors import HansaError
 from hansa.learners.alone import LocalModel, derive_local_key, init_like, train_alone
 from hansa.learners.evaluation.model_scores import predict_scores
-from hansa.learners.evaluation.paired import compare_pairs, score_pair
+from hansa.learners.evaluation.paired import PairedScores, compare_pairs, score_pair
 from hansa.learners.training.local_models import remove_dp_sgd
 from hansa.plan import Plan
 
@@ -96,7 +98,11 @@ def _compare(request: CompareAlone) -> OwnComparison:
         return _decline("training alone has diverged with the plan's settings")
 
     result = compare_pairs([scores], "site")
-    notes = [*result.notes, *_describe_training(plan, local, len(shard.train))]
+    notes = [
+        *result.notes,
+        *_describe_calibration(scores, shard.classes),
+        *_describe_training(plan, local, len(shard.train)),
+    ]
     if request.is_personal:
         notes.append("the federated model is this site's personalized one")
     return OwnComparison("done", replace(result, notes=notes))
@@ -123,6 +129,21 @@ def _compare_at_guest(setup: Setup, plan: Plan, entries: Mapping[str, Any]) -> O
 
 def _decline(reason: str) -> OwnComparison:
     return OwnComparison("impossible", reason=reason)
+
+
+def _describe_calibration(scores: PairedScores, classes: Sequence[str]) -> list[str]:
+    """Return the site's observed rate or mean beside the federated model's. No ranking shows that they differ."""
+    layout = scores.layout
+    observed = float(np.average(scores.target.reshape(len(scores.weights), -1)[:, -1], weights=scores.weights))
+    predicted = float(np.average(scores.federated[:, -1], weights=scores.weights))
+
+    if layout.classes == 2 and layout.has_probabilities:
+        event = name_classes(classes, 2)[1]
+        rates = f"{format_share(observed)} of these rows are {event!r}"
+        return [f"{rates}, and the federated model predicts {format_share(predicted)}"]
+    if not layout.classes and layout.outputs == 1:
+        return [f"the mean of these rows is {observed:.4g}, and the federated model predicts {predicted:.4g}"]
+    return []
 
 
 def _describe_training(plan: Plan, local: LocalModel, rows: int) -> list[str]:

@@ -71,6 +71,11 @@ class RoundState(Message, frozen=True):
     broadcast: Broadcast | None = None
     valuation: Valuation | None = None
 
+    @property
+    def kept_round(self) -> int:
+        """The round whose model this state holds."""
+        return self.round
+
 
 class RoundSettings(Protocol):
     """What a round reads from :class:`~hansa.horizontal.Synchronous`."""

@@ -55,6 +55,8 @@ class ValuesClients(Protocol):
 
     @property
     def final_training(self) -> Protocol:
+        if get_protocol_facts(self).refits:
+            return vary(self, refit=False)
         if self.attribution is None or not self.attribution.retrains:
             return self
         return vary(self, attribution=None, n_trainings=self.attribution.count_trainings())

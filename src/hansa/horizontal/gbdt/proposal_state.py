@@ -9,7 +9,7 @@ from hansa.learners.boosting.additive import FitState
 
 
 class Validation(msgspec.Struct, frozen=True):
-    """The last model that has clearly lowered the loss on the held-out rows.
+    """A model with its loss on the held-out rows.
 
     Args:
         loss: that loss; infinity if it is not known.
@@ -32,7 +32,8 @@ class ProposalState(msgspec.Struct, frozen=True):
         proposed: by site, the trees that it has proposed for the next sum.
         too_small: the sites that cannot propose any.
         held_out_people: the number of people in all sites' held-out rows.
-        best: the best model since the additive one.
+        best: the last model since the additive one that has clearly lowered the loss.
+        kept: the largest model that the held-out rows cannot tell from ``best``.
         is_finished: whether the training has ended.
     """
 
@@ -43,4 +44,5 @@ class ProposalState(msgspec.Struct, frozen=True):
     too_small: list[str] = []
     held_out_people: int = 0
     best: Validation | None = None
+    kept: Validation | None = None
     is_finished: bool = False

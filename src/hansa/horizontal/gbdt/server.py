@@ -56,6 +56,7 @@ from hansa.horizontal.engine.evaluation import (
 )
 from hansa.horizontal.engine.local_baselines import restrict_to_trees, share_additive_start
 from hansa.horizontal.engine.noised_evaluation import SKIPPED_LAST_ROUND, NoisedEvaluator
+from hansa.horizontal.engine.refit import DIFFERENCING, add_refit, add_refit_rounds, explain_no_refit
 from hansa.horizontal.engine.scoring import EVALUATIONS
 from hansa.horizontal.engine.valuation import ValuesClients, add_trainings, add_valuation, choose_coalitions
 from hansa.horizontal.gbdt import compact, single_answers
@@ -233,8 +234,11 @@ class FederatedGBDT(ValuesClients):
         propose_trees: whether the sites propose the trees, and the sums give only their leaf values and each column's
             totals in wide bands, as with ``defaults = "0.7"``. Each total then covers at least ten people, and a round is
             one sum. The first rounds fit an additive model. The run stops by itself once the loss on the sites' held-out
-            rows no longer falls, and removes the trees that did not lower it. Otherwise, the server gets the exact
+            rows no longer falls, and removes the trees that have clearly raised it. Otherwise, the server gets the exact
             histograms of all nodes, and the trees equal those of the pooled rows.
+        refit: whether to train again on all rows, for the number of rounds that the first training has kept. The run's
+            figures then describe its best model, which is that of the first training. ``defaults = "0.7"`` sets it after a
+            split by time.
         public_ranges: the codebook's ranges under a privacy budget. The plan sets this, and it never appears in a plan file.
         noised_evaluation: the evaluation that shares that budget, which the plan sets likewise.
         setup_share: the share of that budget which learns the codebook. The plan sets this too.
@@ -257,6 +261,7 @@ class FederatedGBDT(ValuesClients):
     tight_noise: bool = field(default=False, kw_only=True, repr=False)
     guided_splits: bool = field(default=False, kw_only=True, repr=False)
     propose_trees: bool = field(default=False, kw_only=True, repr=False)
+    refit: bool = field(default=False, kw_only=True, repr=False)
     public_ranges: PublicRanges | None = field(default=None, compare=False, repr=False, metadata={ASIDE: True})
     noised_evaluation: NoisedEvaluation | None = field(default=None, compare=False, repr=False, metadata={ASIDE: True})
     setup_share: float = field(default=0.0, kw_only=True, compare=False, repr=False, metadata={ASIDE: True})
@@ -371,7 +376,7 @@ class FederatedGBDT(ValuesClients):
             min_parties=1 + n_held_out,
             held_out=n_held_out or UNSET,
         )
-        return add_trainings(terms, self.attribution)
+        return add_refit_rounds(terms) if self.refit else add_trainings(terms, self.attribution)
 
     def facts(self) -> ProtocolFacts:
         return ProtocolFacts(
@@ -380,6 +385,8 @@ class FederatedGBDT(ValuesClients):
             reads_float64=self.reads_float64,
             evaluation=self.evaluation.facts(),
             can_propose_trees=_can_propose_trees,
+            explain_no_refit=partial(explain_no_refit, self),
+            refits=self.refit,
             starts_additive=self.propose_trees,
             stopping_metric=self._name_stopping_metric(),
             own_patience=PATIENCE if self.stops_by_itself and not self.stop.ends else 0,
@@ -407,6 +414,7 @@ class FederatedGBDT(ValuesClients):
         is_needed = {
             WireFeature.TIGHT_NOISE: self.tight_noise or self.guided_splits,
             WireFeature.PROPOSED_TREES: self.propose_trees,
+            WireFeature.REFIT: self.refit,
         }
         return frozenset(feature for feature in is_needed if is_needed[feature])
 
@@ -434,6 +442,10 @@ class FederatedGBDT(ValuesClients):
     def dp_claims(self) -> tuple[DPClaim, ...]:
         note = "it also holds for all rows of one person at a site, if the site names its column of persons"
         return () if self.record_level_dp is None else (replaced(self.record_level_dp.claim, note=note),)
+
+    @property
+    def privacy_warnings(self) -> tuple[str, ...]:
+        return (DIFFERENCING,) if self.refit else ()
 
     @property
     def promise(self) -> str:
@@ -464,6 +476,7 @@ class FederatedGBDT(ValuesClients):
             tight_noise=False,
             guided_splits=False,
             propose_trees=False,
+            refit=False,
             ranges=(),
             evaluation=Evaluation(parties=0, keep_best=False),
             stop=EarlyStopping(),
@@ -474,6 +487,8 @@ class FederatedGBDT(ValuesClients):
         check_stop(self, learner, metrics, tested)
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
+        if self.refit:
+            return add_refit(self, learner, aggregation, FederatedGBDT.roles)
         if self.coalitions is not None:
             return add_valuation(self, learner, aggregation, FederatedGBDT.roles)
 

@@ -75,6 +75,13 @@ class GroveState(Message, frozen=True, omit_defaults=True):
     proposals: ProposalState | UnsetType = UNSET
 
     @property
+    def kept_round(self) -> int:
+        """The round whose model this state holds. Proposed trees go back to an earlier one when they stop."""
+        if self.proposals is UNSET or not self.proposals.is_finished or self.proposals.kept is None:
+            return self.round
+        return self.proposals.kept.round
+
+    @property
     def setup(self) -> Setup | None:
         """The other results of the setup; None with DP, and in a checkpoint of 0.2.0."""
         return Setup.from_tensors(self.memory)

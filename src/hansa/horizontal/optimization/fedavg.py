@@ -6,11 +6,17 @@ Decentralized Data", AISTATS 2017.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Final, final
 
 from hansa.algorithms import Algorithm, Array, Learner, Mean, Params, Slots, Synchronous, ThreatModel, fedavg_step
 from hansa.config import validation
+from hansa.core.protocol import Aggregation, ProtocolFacts, Role
+from hansa.core.terms import Terms
+from hansa.core.wire_features import WireFeature
+from hansa.horizontal.engine.refit import DIFFERENCING, add_refit, add_refit_rounds, explain_no_refit
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
 
@@ -28,15 +34,40 @@ class FedAvg(Synchronous):
 
     Args:
         server_learning_rate: the factor on the mean update.
+        refit: whether to train again on all rows, for the number of rounds that the first training has kept. The run's
+            figures then describe its best model, which is that of the first training. ``defaults = "0.7"`` sets it after a
+            split by time.
 
     The other arguments are those of :class:`~hansa.horizontal.engine.server.Synchronous`.
     """
 
     server_learning_rate: float = 1.0
+    refit: bool = field(default=False, repr=False)
 
     def __post_init__(self) -> None:
         Synchronous.__post_init__(self)
         validation.positive("FedAvg.server_learning_rate", self.server_learning_rate)
+
+    @property
+    def privacy_warnings(self) -> tuple[str, ...]:
+        return (DIFFERENCING,) if self.refit else ()
+
+    def terms(self) -> Terms:
+        terms = Synchronous.terms(self)
+        return add_refit_rounds(terms) if self.refit else terms
+
+    def facts(self) -> ProtocolFacts:
+        return replace(
+            Synchronous.facts(self),
+            explain_no_refit=partial(explain_no_refit, self),
+            refits=self.refit,
+            wire_features=frozenset([WireFeature.REFIT] if self.refit else []),
+        )
+
+    def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
+        if self.refit:
+            return add_refit(self, learner, aggregation, Synchronous.roles)
+        return Synchronous.roles(self, learner, aggregation)
 
     def algorithm(self, learner: Learner) -> Algorithm:
         rate = self.server_learning_rate

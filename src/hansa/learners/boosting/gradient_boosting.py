@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 import numpy as np
 
@@ -25,11 +25,19 @@ from hansa.errors import ConfigError, DataError
 from hansa.learners.boosting import kernels
 from hansa.learners.boosting.binning import Bins
 from hansa.learners.boosting.grower import Growth, Limits, Tree, grow_tree, quantize, refit_medians
-from hansa.learners.boosting.losses import LOSS_NAMES, LOSSES, LossName, get_max_step, resolve_loss
+from hansa.learners.boosting.losses import LOG_LIKELIHOODS, LOSS_NAMES, LOSSES, LossName, get_max_step, resolve_loss
 from hansa.learners.boosting.packed_trees import PackedTrees
+from hansa.learners.training.stopping import StoppingRule
 
 _FEW_ROWS: Final = 128
 """Up to this many rows, a loop over the trees spends most of its time on the overhead of NumPy's calls."""
+
+
+class ValidationRows(NamedTuple):
+    """The mask of the rows on which a training validates, and the number of their people."""
+
+    mask: Array
+    people: int
 
 
 @final
@@ -129,6 +137,8 @@ class GradientBoosting:
         top_rate, other_rate: gradient-based one-side sampling (GOSS): the fraction of rows kept for having the largest
             gradients, and the fraction of all rows sampled from the rest. Their sum is at most 1; ``top_rate=1`` keeps
             every row.
+        prefer_larger: whether to keep the last round that the validation rows cannot tell from the best; see
+            :mod:`hansa.learners.training.stopping`.
     """
 
     rounds: int = 100
@@ -145,6 +155,7 @@ class GradientBoosting:
     patience: int = 10
     top_rate: float = 1.0
     other_rate: float = 0.0
+    prefer_larger: bool = field(default=False, kw_only=True, repr=False)
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -182,7 +193,14 @@ class GradientBoosting:
         )
 
     def train(
-        self, x: Array, y: Array, weights: Array | None = None, rng: Key | None = None, bins: Bins | None = None
+        self,
+        x: Array,
+        y: Array,
+        weights: Array | None = None,
+        rng: Key | None = None,
+        bins: Bins | None = None,
+        *,
+        validation_rows: ValidationRows | None = None,
     ) -> Trees:
         """Fit a model that predicts ``y`` from ``x``.
 
@@ -195,6 +213,7 @@ class GradientBoosting:
                 their scale matters relative to ``l2`` and ``min_split_gain``.
             rng: the key for the validation split and for row sampling; None uses seed 0.
             bins: the bins of the features; None fits quantile bins to ``x``.
+            validation_rows: the rows for early stopping, if they must respect persons or time; None draws single rows.
 
         Raises:
             DataError: the arrays are inconsistent with the settings or with each other.
@@ -209,13 +228,26 @@ class GradientBoosting:
         codes = bins.codes(x)
 
         training = Training(
-            settings=self, y=y, weights=weights, categorical=bins.is_categorical, rng=rng or Key.root(0)
+            settings=self,
+            y=y,
+            weights=weights,
+            categorical=bins.is_categorical,
+            rng=rng or Key.root(0),
+            validation_rows=validation_rows,
         )
         while growth := training.next_tree():
             grow_tree(growth, codes, bins.count)
             training.add(growth)
 
         return Trees(training.loss, bins, training.start, training.trees[: training.best_tree_count], training.history)
+
+
+def _draw_validation_rows(n_rows: int, fraction: float, rng: Key) -> ValidationRows:
+    """Return a random share of independent rows."""
+    n_validation = round(fraction * n_rows)
+    mask = np.zeros(n_rows, np.bool_)
+    mask[rng.child("held out").permutation(n_rows)[:n_validation]] = True
+    return ValidationRows(mask, n_validation)
 
 
 @final
@@ -232,13 +264,22 @@ class Training:
         categorical: whether each feature is categorical.
         rng: the key for the validation split and for row sampling.
         n_test: the number of rows after those of ``y`` that are scored but not trained on.
+        validation_rows: as for :meth:`GradientBoosting.train`.
 
     Raises:
         DataError: the targets are invalid for the loss.
     """
 
     def __init__(
-        self, settings: GradientBoosting, y: Array, weights: Array | None, categorical: Array, rng: Key, n_test: int = 0
+        self,
+        settings: GradientBoosting,
+        y: Array,
+        weights: Array | None,
+        categorical: Array,
+        rng: Key,
+        n_test: int = 0,
+        *,
+        validation_rows: ValidationRows | None = None,
     ) -> None:
         self.settings = settings
         self.categorical = categorical
@@ -246,10 +287,10 @@ class Training:
         self.loss, self.y = resolve_loss(settings.loss, y)
         self.weights = np.ones(len(y)) if weights is None else weights.astype(np.float64)
 
-        order = rng.child("held out").permutation(len(y))
-        n_validation = round(settings.validation_fraction * len(y))
-        self.validation_rows = self._select_weighted(order[:n_validation])
-        self.train_rows = self._select_weighted(order[n_validation:])
+        is_validation, people = validation_rows or _draw_validation_rows(len(y), settings.validation_fraction, rng)
+        self.validation_rows = np.flatnonzero(is_validation & (self.weights > 0))
+        self.train_rows = np.flatnonzero(~is_validation & (self.weights > 0))
+        self._stopping_rule = StoppingRule(people, is_log_likelihood=self.loss in LOG_LIKELIHOODS)
         if not len(self.train_rows):
             raise DataError("boosting needs a training row with a positive weight")
 
@@ -270,15 +311,16 @@ class Training:
             self.train_rows = np.union1d(self.train_rows, self.validation_rows[is_beyond])
             self.validation_rows = self.validation_rows[~is_beyond]
 
-    def _select_weighted(self, rows: Array) -> Array:
-        """Return the rows that have a positive weight, sorted."""
-        return np.sort(rows[self.weights[rows] > 0])
-
     @property
     def best_tree_count(self) -> int:
-        """The number of trees to keep: those up to the round with the lowest validation loss."""
-        best_round = int(np.argmin(self.history)) + 1 if self.history else self.settings.rounds
-        return best_round * len(self.start)
+        """The number of trees to keep: those up to the round that the validation losses select."""
+        if not self.history:
+            kept_round = self.settings.rounds
+        elif self.settings.prefer_larger and np.isfinite(self.history).any():
+            kept_round = self._stopping_rule.choose(self.history) + 1
+        else:
+            kept_round = int(np.argmin(self.history)) + 1
+        return kept_round * len(self.start)
 
     def next_tree(self) -> Growth | None:
         """Start the next tree, or return None if training has ended."""
@@ -314,7 +356,7 @@ class Training:
         if not self.history:
             return False
 
-        best_round = self.best_tree_count // len(self.start)
+        best_round = int(np.argmin(self.history)) + 1
         return len(self.history) - best_round >= self.settings.patience
 
     def add(self, growth: Growth) -> None:

@@ -213,6 +213,8 @@ LOSSES: Final[Mapping[str, Loss]] = {
     ),
 }
 """The losses by name; ``log_loss`` resolves to ``logistic`` or ``softmax``."""
+LOG_LIKELIHOODS: Final = ("logistic", "softmax", "poisson", "cox")
+"""The losses that are negative log-likelihoods, up to a constant."""
 
 
 def get_max_step(name: str) -> float:

@@ -8,6 +8,7 @@ make the steps of a table larger, and never change the rows that a metric descri
   the AUCs to their mean. That mean covers all classes, and needs ``min_rows`` people outside the largest.
 - Between two steps of a curve or a table, each class has no row or those of ``min_rows`` people.
 - The confusion matrix has primary and complementary suppression.
+- The score within sites needs several sites that define it, since it would otherwise be one site's own.
 """
 
 from __future__ import annotations
@@ -26,14 +27,13 @@ from hansa.core.tensor import Array
 from hansa.learners.evaluation import score_tables
 from hansa.learners.evaluation.exact_ranks import count_ranks
 from hansa.learners.evaluation.intervals import (
-    AUC_SUMS,
-    R2_SUMS,
     compute_auc_interval,
     compute_placements,
     compute_r2_interval,
 )
 from hansa.learners.evaluation.score_grid import list_tasks
 from hansa.learners.evaluation.score_totals import ScoreLayout, ScoreTotals, sum_scores
+from hansa.learners.evaluation.within_sites import WithinSums, assess_within_sites
 from hansa.learners.metrics import r2, rmse
 
 _MAX_TIED_SHARE: Final = 0.25
@@ -51,10 +51,13 @@ def assess_scores(
     return assess(totals, source, min_rows=min_rows, ranks=ranks)
 
 
-def assess(totals: ScoreTotals, source: Source, *, min_rows: int = 0, ranks: Sequence[Array] = ()) -> Assessment:
+def assess(
+    totals: ScoreTotals, source: Source, *, min_rows: int = 0, ranks: Sequence[Array] = (), min_sites: int = 2
+) -> Assessment:
     """Return what the totals say of a model, as far as each figure rests on ``min_rows`` people.
 
     ``ranks`` is :func:`count_ranks` of the same rows. Without it, scores that share a bin of the totals count as ties.
+    The score within sites needs ``min_sites`` that have the rows for it.
 
     >>> from hansa.learners.evaluation.score_totals import make_layout, sum_scores
     >>> north = sum_scores(make_layout(2), np.array([0, 0]), np.array([0.1, 0.4]))
@@ -75,9 +78,12 @@ def assess(totals: ScoreTotals, source: Source, *, min_rows: int = 0, ranks: Seq
         return replace(result, caveats=["there are no rows to score"])
 
     result = replace(result, rows=totals.rows)
-    if totals.layout.classes:
-        return _assess_classifier(totals, result, ranks)
-    return _assess_regression(totals, result)
+    result = _assess_classifier(totals, result, ranks) if totals.layout.classes else _assess_regression(totals, result)
+
+    within = WithinSums(*totals.within_sums.tolist())
+    if result.headline in result.metrics and within.can_report(max(min_sites, 2), result.min_rows):
+        result = replace(result, within_sites=assess_within_sites(within, is_auc=bool(totals.layout.classes)))
+    return result
 
 
 def _is_consistent(totals: ScoreTotals) -> bool:
@@ -115,7 +121,7 @@ def _assess_regression(totals: ScoreTotals, result: Assessment) -> Assessment:
 
     interval = None
     if totals.layout.outputs == 1:
-        interval = compute_r2_interval(squares, totals.sums[-R2_SUMS:], totals.people)
+        interval = compute_r2_interval(squares, totals.interval_sums, totals.people)
 
     caveats = []
     if (tss < _MIN_RELATIVE_SPREAD * sum_squares).any():
@@ -191,7 +197,7 @@ def _add_ranking_metrics(totals: ScoreTotals, result: Assessment, tasks: Array, 
     return replace(
         result,
         metrics=metrics,
-        interval=compute_auc_interval(auc, histograms, rows, np.maximum(people, 1), totals.sums[-AUC_SUMS:]),
+        interval=compute_auc_interval(auc, histograms, rows, np.maximum(people, 1), totals.interval_sums),
         caveats=caveats,
     )
 

@@ -8,7 +8,7 @@ import numpy as np
 
 from hansa.core.disclosure.microaggregation import merge_small_cells
 from hansa.core.disclosure.suppression import find_small_cells
-from hansa.learners.evaluation.intervals import R2_SUMS, compute_placements
+from hansa.learners.evaluation.intervals import compute_placements
 from hansa.learners.evaluation.score_grid import list_tasks
 from hansa.learners.evaluation.score_totals import ScoreTotals
 
@@ -22,8 +22,10 @@ def coarsen(totals: ScoreTotals, min_rows: int) -> ScoreTotals | None:
         return None
 
     coarse = merge_scores(totals, totals.find_min_count(min_rows))
-    if min_rows > 1 and not totals.layout.classes and totals.people < _PEOPLE_PER_SUM * len(totals.sums):
-        coarse.sums[-R2_SUMS:] = 0  # the interval then rests on the other sites
+    n_pooled_sums = totals.layout.n_pooled_sums
+    if min_rows > 1 and not totals.layout.classes and totals.people < _PEOPLE_PER_SUM * n_pooled_sums:
+        coarse.interval_sums[:] = 0  # the interval and the score within sites then rest on the other sites
+        coarse.sums[n_pooled_sums:] = 0
     return coarse
 
 

@@ -3,6 +3,9 @@
 Two models err on much the same rows, so their own intervals can overlap although one is clearly better. The interval of
 the difference therefore subtracts each row's influences on the two scores, and sums them by person. For the AUC that is the
 paired test of Obuchowski (Biometrics 53, 1997), and for R² the delta method; see :mod:`.intervals`.
+
+A site's own model knows that site's base rate, which would flatter it in any score that compares people of different sites.
+Several sites' models are therefore compared within sites; see :mod:`.within_sites`.
 """
 
 from __future__ import annotations
@@ -20,14 +23,22 @@ from hansa.core.examples import Examples
 from hansa.core.params import Params
 from hansa.core.tensor import Array
 from hansa.learners.evaluation.assessing import assess
-from hansa.learners.evaluation.exact_ranks import count_ranks, rank_rows
-from hansa.learners.evaluation.intervals import compute_placements, find_t_quantile
+from hansa.learners.evaluation.exact_ranks import count_ranks
+from hansa.learners.evaluation.intervals import find_t_quantile
 from hansa.learners.evaluation.model_scores import predict_scores
-from hansa.learners.evaluation.score_grid import list_tasks
 from hansa.learners.evaluation.score_totals import ScoreLayout, ScoreTotals, sum_scores
+from hansa.learners.evaluation.within_sites import (
+    ScoredRows,
+    SiteScore,
+    WithinSums,
+    compute_variance,
+    make_terms,
+    score_site,
+    subtract_scores,
+)
 
 _MIN_PEOPLE: Final = 10
-_MIN_MINORITY: Final = 5
+MIN_MINORITY: Final = 5
 """The fewest people, in all and outside the largest class, from whom a variance is estimated."""
 
 
@@ -40,6 +51,20 @@ class PairedScores(NamedTuple):
     persons: Array
     federated: Array
     alone: Array
+
+    def select(self, scores: Array) -> ScoredRows:
+        """Return the rows with the scores of one of the models."""
+        return ScoredRows(self.layout.classes, self.target, scores, self.weights, self.persons)
+
+    def measure_gain(self) -> SiteScore | None:
+        """Return the first model's headline minus the second's; None if the rows have only one class or value."""
+        first = score_site(self.select(self.federated))
+        second = score_site(self.select(self.alone))
+        return None if first is None or second is None else subtract_scores(first, second)
+
+    def make_gain_terms(self) -> Array:
+        """Return what these rows, as those of one site, add to the sums for the difference within sites."""
+        return make_terms(self.measure_gain(), self.select(self.federated))
 
 
 def score_pair(learner: object, federated: Params, alone: Params, test: Examples) -> PairedScores | None:
@@ -67,10 +92,13 @@ def pair_scores(layout: ScoreLayout, federated_scores: Array, alone_scores: Arra
     )
 
 
-def compare_pairs(sites: Sequence[PairedScores], source: Source) -> Comparison:
-    """Return the comparison on the rows of one or more sites. No disclosure rule applies, so it must stay with the rows."""
+def compare_pairs(sites: Sequence[PairedScores], source: Source, *, within_sites: bool = False) -> Comparison:
+    """Return the comparison on the rows of one or more sites. No disclosure rule applies, so it must stay with the rows.
+
+    With ``within_sites``, the gain is that within sites, provided that at least two have the rows for it.
+    """
     rows = _join_sites(sites)
-    layout = rows.layout
+    layout = rows.layout.with_within_sites() if within_sites else rows.layout
 
     # The totals are formed site by site, as in a run, because the intervals treat the sites as strata.
     totals = reduce(
@@ -92,32 +120,35 @@ def compare_pairs(sites: Sequence[PairedScores], source: Source) -> Comparison:
     if headline not in federated.metrics or headline not in alone.metrics:
         return Comparison(federated=federated, alone=alone, notes=federated.caveats or alone.caveats)
 
-    gain = federated.metrics[headline] - alone.metrics[headline]
+    if federated.within_sites is not None and alone.within_sites is not None:
+        sums = WithinSums(*np.sum([site.make_gain_terms() for site in sites], axis=0).tolist())
+        gain = sums.mean
+        n_informative = round(sums.people)
+        margin = sums.find_margin()
+    else:
+        difference = rows.measure_gain()
+        assert difference is not None, "both models have a headline"
+        gain = federated.metrics[headline] - alone.metrics[headline]
+        n_informative = difference.people
+        margin = find_t_quantile(max(n_informative - 1, 1)) * compute_variance(difference, rows.persons) ** 0.5
+
     result = Comparison(federated=federated, alone=alone, gain=gain)
     if totals.people < _MIN_PEOPLE:
         return replace(result, notes=[f"a verdict needs the rows of {_MIN_PEOPLE} people"])
-
-    if layout.classes:
-        n_informative = min(totals.people, int(totals.people_by_class.sum() - totals.people_by_class.max()))
-        if n_informative < _MIN_MINORITY:
-            return replace(result, notes=[f"a verdict needs {_MIN_MINORITY} people outside the largest class"])
-        influences = _find_auc_influences(rows, rows.federated) - _find_auc_influences(rows, rows.alone)
-    else:
-        n_informative = totals.people
-        influences = _find_r2_influences(rows, rows.federated) - _find_r2_influences(rows, rows.alone)
-
-    by_person = np.bincount(rows.persons, influences)
-    variance = float(by_person @ by_person) * n_informative / (n_informative - 1)
-    margin = find_t_quantile(n_informative - 1) * variance**0.5
-    low = gain - margin
-    high = gain + margin
+    if layout.classes and n_informative < MIN_MINORITY:
+        return replace(result, notes=[f"a verdict needs {MIN_MINORITY} people outside the largest class"])
 
     # A perfect ranking, like a constant, shows no variance in these rows. The models' own intervals allow for that.
-    if margin < 1e-10 and federated.interval is not None and alone.interval is not None:
-        low = federated.interval[0] - alone.interval[1]
-        high = federated.interval[1] - alone.interval[0]
+    federated_interval = _get_deciding_interval(federated)
+    alone_interval = _get_deciding_interval(alone)
+    if margin < 1e-10 and federated_interval is not None and alone_interval is not None:
+        return add_verdict(result, federated_interval[0] - alone_interval[1], federated_interval[1] - alone_interval[0])
 
-    return add_verdict(result, low, high)
+    return add_verdict(result, gain - margin, gain + margin)
+
+
+def _get_deciding_interval(assessment: Assessment) -> tuple[float, float] | None:
+    return assessment.interval if assessment.within_sites is None else assessment.within_sites.interval
 
 
 def add_verdict(result: Comparison, low: float, high: float) -> Comparison:
@@ -140,32 +171,3 @@ def _join_sites(sites: Sequence[PairedScores]) -> PairedScores:
         federated=np.concatenate([site.federated for site in sites]),
         alone=np.concatenate([site.alone for site in sites]),
     )
-
-
-def _find_auc_influences(rows: PairedScores, scores: Array) -> Array:
-    """Return each row's influence on the mean AUC of the classes that occur."""
-    by_task = []
-    for label in list_tasks(rows.layout.classes):
-        sides = (rows.target.ravel() == label).astype(np.intp)
-        if not sides.any():
-            continue
-
-        histogram, cells = rank_rows(sides == 1, scores[:, label], rows.weights)
-        _, deviations = compute_placements(histogram)
-        by_task.append(rows.weights * deviations.ravel()[cells] / histogram.sum(axis=1)[sides])
-
-    influences: Array = np.mean(by_task, axis=0)
-    return influences
-
-
-def _find_r2_influences(rows: PairedScores, predictions: Array) -> Array:
-    """Return each row's influence on the mean of 1 - RSS / TSS over the outputs that vary."""
-    target = rows.target.astype(np.float64).reshape(predictions.shape)
-    varies = np.ptp(target, axis=0) > 0
-    weights = rows.weights[:, None]
-    residuals = weights * np.square(predictions - target)[:, varies]
-    spreads = weights * np.square(target - np.average(target, axis=0, weights=rows.weights))[:, varies]
-
-    tss = spreads.sum(axis=0)
-    influences: Array = np.mean((spreads * residuals.sum(axis=0) / tss - residuals) / tss, axis=1)
-    return influences

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, final
@@ -27,6 +28,7 @@ from hansa.learners.evaluation.site_totals import (
 FOLD_TOTALS: Final = "score_totals"
 """The name, among a report's sums, of the totals from which a cross-validation pools its runs."""
 _MAX_FOLD_BINS: Final = 1500
+_FOLD_LAYOUT_FIELDS: Final = 5
 NEED_EXACT_ORDER: Final = ("average_precision", "ks")
 """The metrics that merging neighbouring scores would spoil."""
 
@@ -117,9 +119,16 @@ def assess_sum(totals: ScoreTotals, offers: Mapping[str, Offer], n_evaluated: in
     """Assess the totals of the sites with these ``offers``, out of ``n_evaluated`` that have test rows."""
     from hansa.learners.evaluation.assessing import assess  # many runs never pool their scores
 
-    assessment = assess(totals, source, min_rows=max(offer.min_rows for offer in offers.values()))
+    min_rows = max(offer.min_rows for offer in offers.values())
+    min_sites = max(offer.min_parties for offer in offers.values())
+    assessment = assess(totals, source, min_rows=min_rows, min_sites=min_sites)
 
     caveats = list(assessment.caveats)
+    has_pooled_auc = "roc_auc" in assessment.metrics and len(offers) > 1
+    if has_pooled_auc and totals.layout.within_sites and assessment.within_sites is None:
+        caveats.append(
+            "too few sites have several classes for an AUC within sites, so this one may only tell them apart"
+        )
     if len(offers) < n_evaluated:
         caveats.append(f"it covers {len(offers)} of {n_evaluated} sites, because the others withheld their scores")
     if any(offer.form == "coarse" for offer in offers.values()):
@@ -188,22 +197,23 @@ def list_fold_totals(pooled: PooledScores) -> list[float]:
     if np.count_nonzero(histograms) > _MAX_FOLD_BINS:
         totals = merge_scores(totals, int(histograms.sum()) // _MAX_FOLD_BINS + 1)
 
-    cells = list_cells(totals)
-    return [float(number) for number in (*astuple(totals.layout), *cells, *cells.values())]
+    # A cross-validation pools only the scores over all sites.
+    cells = list_cells(dataclasses.replace(totals, sums=totals.sums[: totals.layout.n_pooled_sums]))
+    layout_fields = astuple(totals.layout)[:_FOLD_LAYOUT_FIELDS]
+    return [float(number) for number in (*layout_fields, *cells, *cells.values())]
 
 
 def pool_folds(folds: Sequence[Sequence[float]]) -> dict[str, float]:
     """Return the metrics of all runs' rows from their :func:`list_fold_totals`; none unless each run has such totals."""
     from hansa.learners.evaluation.assessing import assess
 
-    n_fields = len(ScoreLayout.__struct_fields__)
-    if not all(folds) or len({tuple(fold[:n_fields]) for fold in folds}) != 1:
+    if not all(folds) or len({tuple(fold[:_FOLD_LAYOUT_FIELDS]) for fold in folds}) != 1:
         return {}
 
-    classes, bins, outputs, is_weighted, has_probabilities = map(int, folds[0][:n_fields])
+    classes, bins, outputs, is_weighted, has_probabilities = map(int, folds[0][:_FOLD_LAYOUT_FIELDS])
     total = ScoreTotals.zeros(ScoreLayout(classes, bins, outputs, bool(is_weighted), bool(has_probabilities)))
     for fold in folds:
-        positions, numbers = np.reshape(fold[n_fields:], (2, -1)).tolist()
+        positions, numbers = np.reshape(fold[_FOLD_LAYOUT_FIELDS:], (2, -1)).tolist()
         totals = restore_cells(dict(zip(map(int, positions), numbers, strict=True)), total.layout)
         if totals is None:
             return {}

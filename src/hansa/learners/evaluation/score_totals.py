@@ -18,6 +18,7 @@ import numpy as np
 from hansa.core.tensor import Array
 from hansa.learners.evaluation.intervals import AUC_SUMS, R2_SUMS, sum_auc_design_effect, sum_r2_influences
 from hansa.learners.evaluation.score_grid import MIN_BINS, find_bins, list_tasks
+from hansa.learners.evaluation.within_sites import ScoredRows, WithinSums, make_terms, score_site
 
 MAX_CLASSES: Final = 1000
 MAX_OUTPUTS: Final = 32
@@ -40,6 +41,8 @@ class ScoreLayout(msgspec.Struct, frozen=True):
         outputs: the number of a regression's targets.
         is_weighted: whether a classifier's tables are also summed with sample weights.
         has_probabilities: whether the scores are probabilities. Otherwise they are the sigmoid of a margin.
+        within_sites: set if the totals have the sums for the score within sites, from protocol 6 on.
+        difference: set if they also have those for its difference from a second model's.
     """
 
     classes: int
@@ -47,12 +50,27 @@ class ScoreLayout(msgspec.Struct, frozen=True):
     outputs: int = 1
     is_weighted: bool = False
     has_probabilities: bool = True
+    within_sites: bool | msgspec.UnsetType = msgspec.UNSET
+    difference: bool | msgspec.UnsetType = msgspec.UNSET
 
     def __post_init__(self) -> None:
         is_regression = self.classes == 0 and 1 <= self.outputs <= MAX_OUTPUTS
         is_classifier = 2 <= self.classes <= MAX_CLASSES and 2 <= self.bins <= _choose_bins(self.classes)
         if not (is_regression or is_classifier):
             raise ValueError(f"{self} is out of range")
+
+    def with_within_sites(self) -> ScoreLayout:
+        """Return the layout of totals that also give the score within sites."""
+        return msgspec.structs.replace(self, within_sites=True)
+
+    def with_difference(self) -> ScoreLayout:
+        """Return the layout of totals that give the score within sites, and its difference from a second model's."""
+        return msgspec.structs.replace(self, within_sites=True, difference=True)
+
+    @property
+    def n_pooled_sums(self) -> int:
+        """The number of the totals' ``sums`` that describe all rows together, whatever their sites."""
+        return _CORRECTION_SUMS + AUC_SUMS if self.classes else _MOMENTS * self.outputs + R2_SUMS
 
     @property
     def histogram_shape(self) -> tuple[int, int, int]:
@@ -98,7 +116,8 @@ class ScoreTotals:
         layout: their shape.
         counts: integers: the histograms, the confusion matrix, the people by class and by number of rows, and the rows.
         weighted: the histograms and the matrix with sample weights, if the layout has them.
-        sums: a few numbers of any magnitude: the moments or the correction, and then what the interval needs.
+        sums: a few numbers of any magnitude: the moments or the correction, what the interval needs, and then any
+            sums for the score within sites and for its difference.
     """
 
     layout: ScoreLayout
@@ -109,11 +128,12 @@ class ScoreTotals:
     @staticmethod
     def zeros(layout: ScoreLayout) -> ScoreTotals:
         """Return the totals of no rows."""
+        n_site_means = bool(layout.within_sites) + bool(layout.difference)
         return ScoreTotals(
             layout,
             counts=np.zeros(layout.table_size + layout.classes + _SIZE_CLASSES + 1, np.int64),
             weighted=np.zeros(layout.table_size if layout.is_weighted else 0),
-            sums=np.zeros(_CORRECTION_SUMS + AUC_SUMS if layout.classes else _MOMENTS * layout.outputs + R2_SUMS),
+            sums=np.zeros(layout.n_pooled_sums + n_site_means * len(WithinSums._fields)),
         )
 
     def __add__(self, other: ScoreTotals) -> ScoreTotals:
@@ -156,12 +176,29 @@ class ScoreTotals:
     @property
     def moments(self) -> Array:
         """A regression's weighted sums of 1, y, y², the squared error and the absolute error, shape (5, outputs)."""
-        return self.sums[:-R2_SUMS].reshape(_MOMENTS, -1)
+        return self.sums[: _MOMENTS * self.layout.outputs].reshape(_MOMENTS, -1)
 
     @property
     def correction(self) -> Array:
         """What merging scores has taken from each site's AUC, times its rows outside its largest class; and those rows."""
         return self.sums[:_CORRECTION_SUMS]
+
+    @property
+    def interval_sums(self) -> Array:
+        """What :mod:`.intervals` needs beyond the histograms or the moments."""
+        if self.layout.classes:
+            return self.sums[_CORRECTION_SUMS:][:AUC_SUMS]
+        return self.sums[_MOMENTS * self.layout.outputs :][:R2_SUMS]
+
+    @property
+    def within_sums(self) -> Array:
+        """The terms of a :class:`~.within_sites.WithinSums`; empty if the layout has none."""
+        return self.sums[self.layout.n_pooled_sums :][: len(WithinSums._fields)]
+
+    @property
+    def difference_sums(self) -> Array:
+        """The same for the difference from a second model."""
+        return self.sums[self.layout.n_pooled_sums + len(WithinSums._fields) :]
 
     @property
     def has_merged_scores(self) -> bool:
@@ -209,17 +246,21 @@ def sum_scores(
     totals.counts[-1] = len(target)
 
     if layout.classes:
+        if scores.shape[1] == 1:
+            scores = np.hstack([1 - scores, scores])
         _count_classes(totals, target.astype(np.int64).ravel(), scores, weights, persons)
     else:
         _sum_errors(totals, target.astype(np.float64).reshape(scores.shape), scores, weights, persons)
+
+    if layout.within_sites:
+        rows = ScoredRows(layout.classes, target, scores, weights, persons)
+        totals.within_sums[:] = make_terms(score_site(rows), rows)
     return totals
 
 
 def _count_classes(totals: ScoreTotals, labels: Array, scores: Array, weights: Array, persons: Array) -> None:
     """Fill in a classifier's totals."""
     layout = totals.layout
-    if scores.shape[1] == 1:
-        scores = np.hstack([1 - scores, scores])
     predicted = scores.argmax(axis=1)
 
     # A row's cell in a histogram is its bin among the negatives, or among the positives that follow them.
@@ -240,7 +281,7 @@ def _count_classes(totals: ScoreTotals, labels: Array, scores: Array, weights: A
     labels_of_people = np.unique(persons * layout.classes + labels) % layout.classes
     totals.people_by_class[:] = np.bincount(labels_of_people, minlength=layout.classes)
     totals.correction[:] = 0, len(labels) - np.bincount(labels).max()
-    totals.sums[-AUC_SUMS:] = sum_auc_design_effect(task_cells, layout.bins, weights, persons)
+    totals.interval_sums[:] = sum_auc_design_effect(task_cells, layout.bins, weights, persons)
 
 
 def _sum_errors(totals: ScoreTotals, target: Array, predicted: Array, weights: Array, persons: Array) -> None:
@@ -250,4 +291,4 @@ def _sum_errors(totals: ScoreTotals, target: Array, predicted: Array, weights: A
     totals.moments[:] = [(weights[:, None] * term).sum(axis=0) for term in terms]
 
     if totals.layout.outputs == 1:
-        totals.sums[-R2_SUMS:] = sum_r2_influences(target[:, 0], errors[:, 0], weights, persons)
+        totals.interval_sums[:] = sum_r2_influences(target[:, 0], errors[:, 0], weights, persons)

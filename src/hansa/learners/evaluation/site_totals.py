@@ -108,7 +108,7 @@ async def measure_totals(
 
     test = me.data.test
     try:
-        totals = await me.compute(score_model, learner, model, test)
+        totals = await me.compute(score_model, learner, model, test, get_peers(me).support(WireFeature.WITHIN_SITES))
     except Exception:  # a user's model may evaluate although it cannot predict, and its metrics must not be lost
         return None
     if totals is None or not ((np.abs(totals.sums) < _MAX_SUM).all() and (totals.weighted < _MAX_WEIGHT).all()):

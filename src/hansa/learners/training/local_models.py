@@ -13,7 +13,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import typing
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Final, final, runtime_checkable
@@ -28,7 +28,10 @@ from hansa.core.learner.script_reports import RunsScripts
 from hansa.core.params import Params
 from hansa.core.protocol import Protocol
 from hansa.core.rng import Key
-from hansa.learners.metrics import direction, own_metrics, rank_metrics, values
+from hansa.core.row_keys import hold_out_by_key, hold_out_latest, number_groups
+from hansa.core.tensor import Array
+from hansa.learners.metrics import direction, of_classes, own_metrics, rank_metrics, values
+from hansa.learners.training.stopping import StoppingRule
 
 if typing.TYPE_CHECKING:
     from hansa.data.federated import Origin
@@ -38,8 +41,6 @@ MAX_ROUNDS_FACTOR: Final = 2
 VALIDATION_FRACTION: Final = 0.2
 MIN_ROWS_TO_VALIDATE: Final = 10
 """A party with fewer training rows holds none out, and trains for all rounds."""
-_LOSS_TOLERANCE: Final = 0.05
-"""The relative rise of the validation loss that counts as noise, and not as overfitting."""
 
 
 @runtime_checkable
@@ -80,21 +81,27 @@ def split_validation(train: Examples, key: Key, origin: Origin | None = None) ->
     if len(train) < MIN_ROWS_TO_VALIDATE:
         return None
 
-    positions = np.arange(len(train))
     if origin and origin.unstable_split.startswith(f"{SPLIT_BY}=time"):  # such a split has sorted the rows by time
-        is_held_out = positions >= len(train) - math.ceil(VALIDATION_FRACTION * len(train))
-        return train.subset(~is_held_out), train.subset(is_held_out)
+        is_held_out = hold_out_latest(np.arange(len(train)), VALIDATION_FRACTION)
+    elif (row_keys := _find_row_keys(train, origin)) is not None:
+        is_held_out = hold_out_by_key(row_keys, VALIDATION_FRACTION, key)
+    else:
+        is_held_out = key.permutation(len(train)) < math.ceil(VALIDATION_FRACTION * len(train))
 
-    unit_names = train.persons
-    if origin and origin.groups is not None and train.rows is not None:
-        unit_names = origin.groups[train.rows]
-    units, unit_of_row = np.unique(positions if unit_names is None else unit_names, return_inverse=True)
-    if len(units) < 2:
+    if not is_held_out.any():
         return None
-
-    n_held_out = math.ceil(VALIDATION_FRACTION * len(units))
-    is_held_out = key.permutation(len(units))[unit_of_row] < n_held_out
     return train.subset(~is_held_out), train.subset(is_held_out)
+
+
+def _find_row_keys(train: Examples, origin: Origin | None) -> Array | None:
+    """Return the keys that have chosen the test rows, or else keys of the groups or persons; None for independent rows."""
+    if origin is not None and train.rows is not None:
+        if origin.row_keys is not None:
+            row_keys: Array = origin.row_keys[train.rows]
+            return row_keys
+        if origin.groups is not None:
+            return number_groups(origin.groups[train.rows])
+    return None if train.persons is None else number_groups(train.persons)
 
 
 def list_candidate_rounds(rounds: int, limit: int) -> list[int]:
@@ -111,10 +118,12 @@ def list_candidate_rounds(rounds: int, limit: int) -> list[int]:
     return sorted(candidates)
 
 
-def select_round(curve: Mapping[int, Mapping[str, float]], learner: Learner) -> int:
-    """Return the round at which to stop, given a model's validation metrics by round.
+def select_round(
+    curve: Mapping[int, Mapping[str, float]], learner: Learner, *, validation: Examples | None = None
+) -> int:
+    """Return the round at which to stop, given a model's metrics by round on the ``validation`` rows.
 
-    It is the round with the lowest loss, unless the last round has nearly that loss, or is as good in the metric by which
+    It is the round that :mod:`hansa.learners.training.stopping` keeps, unless the last round is as good in the metric by which
     the parties are compared. On a few validation rows, one confident mistake raises the loss of a model that still improves.
 
     >>> select_round({1: {"loss": 0.5, "accuracy": 0.8}, 9: {"loss": 0.7, "accuracy": 0.7}}, None)
@@ -123,13 +132,16 @@ def select_round(curve: Mapping[int, Mapping[str, float]], learner: Learner) -> 
     9
     """
     best_round = _find_lowest_loss(curve)
+    if validation is not None and math.isfinite(curve[best_round].get("loss", math.nan)):
+        rounds = sorted(curve)
+        losses = [curve[round].get("loss", math.nan) for round in rounds]
+        best_round = rounds[_make_stopping_rule(validation, curve[best_round]).choose(losses)]
+
     last_round = max(curve)
     best = curve[best_round]
     last = curve[last_round]
     if not math.isfinite(last.get("loss", 0.0)):  # the training has diverged
         return best_round
-    if math.isclose(last.get("loss", 0.0), best.get("loss", 0.0), rel_tol=_LOSS_TOLERANCE):
-        return last_round
 
     declared = own_metrics(learner)
     for metric in rank_metrics(best, declared):
@@ -139,6 +151,12 @@ def select_round(curve: Mapping[int, Mapping[str, float]], learner: Learner) -> 
         if math.isfinite(improvement):
             return best_round if improvement > 0 else last_round
     return last_round
+
+
+def _make_stopping_rule(validation: Examples, metrics: Collection[str]) -> StoppingRule:
+    persons = validation.persons
+    people = len(validation) if persons is None else len(np.unique(persons))
+    return StoppingRule(people, is_log_likelihood=of_classes(metrics))
 
 
 def is_improving(curve: Mapping[int, Mapping[str, float]]) -> bool:
@@ -200,7 +218,10 @@ class SoloTrainer:
             if round >= at_least:
                 active = [index for index in active if is_improving(curves[index])]
 
-        return [select_round(curve, self.learner) for curve in curves]
+        return [
+            select_round(curve, self.learner, validation=validation)
+            for curve, (_, validation) in zip(curves, splits, strict=True)
+        ]
 
     def train(self, trains: Sequence[Examples], keys: Sequence[Key], rounds: Sequence[int]) -> list[Params]:
         """Return the model of each set of rows after its number of rounds."""

@@ -287,7 +287,7 @@ def _compare(
     if not (pairs and federation.is_global):
         return gains
 
-    overall = _adopt_headline(compare_pairs(pairs, "parties"), run.assessments)
+    overall = _adopt_headline(compare_pairs(pairs, "parties", within_sites=True), run.assessments)
     if run.plan.dp_unit:
         note = (
             "the simulation has scored these rows without noise, and a site alone trains without differential privacy"
@@ -304,7 +304,7 @@ def _adopt_headline(comparison: Comparison, assessments: Sequence[Assessment]) -
         return comparison
 
     notes = list(comparison.notes)
-    if abs(reported.metrics["roc_auc"] - exact.metrics["roc_auc"]) > _AUC_ROUNDING:
+    if exact.within_sites is None and abs(reported.metrics["roc_auc"] - exact.metrics["roc_auc"]) > _AUC_ROUNDING:
         notes.append(
             "the federated model's AUC is the run's approximate one, and the difference comes from the exact scores"
         )

@@ -1,6 +1,6 @@
 """The text of a vertical starter plan, and a summary of its choices.
 
-Every party receives the plan, so it holds no value of any row, and names only the columns that need an option.
+Every party receives the plan, so it holds no value of any row but the name of the event, and names only the columns that need an option.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from hansa.plan.role_options import COLUMN_LISTS, list_option_columns
 from hansa.privacy.statement import statement
 from hansa.starter.choices import CONSTANT, Choice
 from hansa.starter.data_table import Located
+from hansa.starter.event import Event, choose_event
 from hansa.starter.inputs import Inputs, choose_inputs
 from hansa.starter.names import name_after
 from hansa.starter.site_columns import SiteColumn
@@ -53,6 +54,7 @@ class VerticalDraft:
         parties: the guest, and then the hosts.
         match: how their rows are matched.
         folder: the folder of the plan's file.
+        event: the class that the guest's source names as its ``positive_class``, if the plan chose it.
     """
 
     target: SiteColumn
@@ -60,6 +62,7 @@ class VerticalDraft:
     parties: Sequence[PartyDraft]
     match: Match
     folder: Path
+    event: Event | None = None
 
     method = "vertical boosted trees (SecureBoost)"
 
@@ -143,6 +146,8 @@ class VerticalDraft:
             f"Matched {len(self.parties)} tables on {key}: {format_count(shared, 'row')} in common",
             f"Predicts {self.target.name} ({self.task}) from {format_count(features, 'column')}",
         ]
+        if self.event is not None:
+            lines.append(self.event.summarize("in the guest's source"))
 
         for table, inputs, _ in self.parties:
             role = "Host" if table.target is None else "Guest"
@@ -188,8 +193,14 @@ def draft_vertical(
 
     task = find_stated_task(tables[0].file.modelling) or choose_task(target)
     _check_overlap(match, target)
-    parties = [_draft_party(identifier, tables, task) for identifier in match.identifiers]
-    return VerticalDraft(target, task, parties, match, folder)
+    guest, *hosts = (_draft_party(identifier, tables, task) for identifier in match.identifiers)
+
+    has_open_classes = task == "classification" and not guest.options.keys() & {"threshold", "positive_class"}
+    event = choose_event(target) if has_open_classes else None
+    if event is not None:
+        guest = guest._replace(options={**guest.options, "positive_class": event.name})
+
+    return VerticalDraft(target, task, [guest, *hosts], match, folder, event)
 
 
 def _check_overlap(match: Match, target: SiteColumn) -> None:

@@ -41,6 +41,8 @@ class Alignment(Resumable, frozen=True):
         is_test: whether each aligned row is held out, bool of shape (common,). None if no split was asked for; a
             training then holds out the last rows of the shared order.
         split: the settings under which those test rows were chosen.
+        is_validation: whether each aligned row is a training row that early stopping holds out, if the parties have
+            agreed on those. A training otherwise takes the last ones.
     """
 
     tag = "hansa.alignment/1"
@@ -54,6 +56,7 @@ class Alignment(Resumable, frozen=True):
     positions: Tensor | None = None
     is_test: Tensor | None = None
     split: SplitRecord | None = None
+    is_validation: Tensor | msgspec.UnsetType = msgspec.UNSET
 
     def table(self) -> dict[str, Array]:
         """Return the aligned rows' indices in the party's table, in the shared order, and which of them are held out."""
@@ -63,11 +66,37 @@ class Alignment(Resumable, frozen=True):
         return {"row": indices.array, "test": self.is_test.array}
 
     def sort_training_first(self) -> Array:
-        """Return the local index of each aligned row: the training rows in the shared order, and then the test rows."""
+        """Return the local index of each aligned row: the training rows, of which any validation rows are the last, and
+        then the test rows. Each of these parts is in the shared order.
+        """
         if self.is_test is None:
             return self.rows.array
-        rows: Array = self.rows.array[np.argsort(self.is_test.array, kind="stable")]
+
+        parts = 2 * self.is_test.array
+        if self.is_validation is not msgspec.UNSET:
+            parts += self.is_validation.array
+        rows: Array = self.rows.array[np.argsort(parts, kind="stable")]
         return rows
+
+    def count_fitted_rows(self, test: float, validation: float) -> int:
+        """Return the number of training rows that are not validation rows; the arguments are the fractions of both."""
+        n_train = self.count_training_rows(test)
+        if self.is_validation is msgspec.UNSET:
+            return count_train_rows(n_train, validation)
+        return n_train - int(self.is_validation.array.sum())
+
+    def with_validation(self, is_validation: Array, test: float) -> Alignment:
+        """Return the alignment with a mask of the validation rows among its training rows, which are in the shared order."""
+        is_test = self.mask_test_rows(test)
+        mask = np.zeros(self.common, np.bool_)
+        mask[~is_test] = is_validation
+        return msgspec.structs.replace(self, is_test=Tensor(is_test), is_validation=Tensor(mask))
+
+    def mask_test_rows(self, test: float) -> Array:
+        """Return the mask of the test rows; the last fraction ``test`` is held out unless the alignment has a split."""
+        if self.is_test is None:
+            return np.arange(self.common) >= count_train_rows(self.common, test)
+        return self.is_test.array
 
     def count_training_rows(self, test: float) -> int:
         """Return the number of training rows; the fraction ``test`` is held out unless the alignment has a split."""
@@ -177,8 +206,15 @@ class Aligned:
             return self._cut(self.alignment.count_training_rows(test))
         return self.hold_out_last(test)
 
+    def split_validation(self, fraction: float) -> tuple[Aligned, Aligned]:
+        """Split the training rows into those to fit and those to validate on, which are the same at all parties."""
+        is_validation = self.alignment.is_validation
+        if is_validation is msgspec.UNSET:
+            return self.hold_out_last(fraction)
+        return self._cut(len(self) - int(is_validation.array.sum()))
+
     def hold_out_last(self, fraction: float) -> tuple[Aligned, Aligned]:
-        """Split off the last fraction of these rows, whatever the alignment's split; training rows give validation rows."""
+        """Split off the last fraction of these rows, whatever the alignment's split."""
         return self._cut(count_train_rows(len(self), fraction))
 
     def _cut(self, n_first: int) -> tuple[Aligned, Aligned]:

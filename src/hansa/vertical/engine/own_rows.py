@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from typing import final
 
 import numpy as np
-from msgspec import structs
+from msgspec import UNSET, structs
 
 from hansa.core.examples import Examples, Shard
 from hansa.core.rng import Key
@@ -20,6 +20,7 @@ from hansa.data.train_test_split import find_rows_held_out_with
 from hansa.vertical.engine.aligned_labels import decode_class_names
 from hansa.vertical.engine.aligned_rows import Aligned, Alignment
 from hansa.vertical.engine.preprocessing import impute_without, restore_gaps
+from hansa.vertical.engine.row_keys import are_dependent, choose_validation_rows
 from hansa.vertical.engine.split import find_repeated_persons
 from hansa.vertical.engine.training_schema import TrainedOn
 
@@ -44,9 +45,7 @@ class OwnRows:
     @classmethod
     def of(cls, shard: Shard, schema: TrainedOn, alignment: Alignment, test: float, labels: Array) -> OwnRows:
         """Return the rows for a run that holds out the fraction ``test``; ``labels`` are those of the whole table."""
-        if alignment.is_test is None:
-            is_test = np.arange(alignment.common) >= alignment.count_training_rows(test)
-            alignment = structs.replace(alignment, is_test=Tensor(is_test))
+        alignment = structs.replace(alignment, is_test=Tensor(alignment.mask_test_rows(test)))
 
         table = shard.train
         _, held_out = Aligned(alignment, table).divided()
@@ -72,16 +71,31 @@ class OwnRows:
         has_output = (labels <= train.y.max()).all(axis=1)
         return replace(self, unshared=self.unshared[has_output])
 
-    def divided(self) -> tuple[Aligned, Aligned]:
-        """Return the training rows, of which the joint model's come last and in their order, and the run's test rows."""
+    def divided(self, *, validation: float = 0.0) -> tuple[Aligned, Aligned]:
+        """Return the training rows, of which the joint model's come last and in their order, and the run's test rows.
+
+        With ``validation``, that fraction of the training rows is chosen for early stopping, and moved to their end.
+        """
         train, test = self.shared.divided()
         rows = np.concatenate([self.unshared, train.rows, test.rows])
         is_test = np.arange(len(rows)) >= len(rows) - len(test)
 
         alignment = structs.replace(
-            self.shared.alignment, common=len(rows), rows=Tensor(rows), positions=None, is_test=Tensor(is_test)
+            self.shared.alignment,
+            common=len(rows),
+            rows=Tensor(rows),
+            positions=None,
+            is_test=Tensor(is_test),
+            is_validation=UNSET,
         )
+        if validation:
+            is_validation = choose_validation_rows(self.shard, rows[~is_test], validation)
+            alignment = alignment.with_validation(is_validation, test=0.0)
         return Aligned(alignment, self.shared.own).divided()
+
+    def needs_chosen_validation(self) -> bool:
+        """Return whether the validation rows must respect keys, persons or time, as those of the joint model have."""
+        return self.shared.alignment.is_validation is not UNSET or are_dependent(self.shard.dataset, self.shared.rows)
 
 
 def _encode_features(shard: Shard, schema: TrainedOn, test_rows: Array) -> Array:

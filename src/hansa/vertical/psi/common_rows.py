@@ -15,7 +15,7 @@ from hansa.vertical.engine.aligned_rows import Aligned, Alignment
 from hansa.vertical.engine.preprocessing import impute_without, restore_gaps
 from hansa.vertical.engine.training_schema import get_selection
 from hansa.vertical.psi import protocol as intersection
-from hansa.vertical.psi import shared_split
+from hansa.vertical.psi import shared_split, shared_validation
 from hansa.vertical.psi.protocol import PSI, align, check_intersection_size
 from hansa.vertical.psi.shared_split import SameRows, agree_on_split, confirm_same_rows
 
@@ -38,6 +38,7 @@ async def common_rows(
     test: float | None = None,
     splits: bool = True,
     allows_host_labels: bool = False,
+    validation: float = 0.0,
 ) -> Aligned:
     """Align the parties and return this party's columns of the rows in the intersection.
 
@@ -58,6 +59,8 @@ async def common_rows(
             if it holds out rows only where ``how.split``, an earlier run or a source's ``split_by`` asks for that.
         splits: False for inference, which treats all rows alike.
         allows_host_labels: whether a host may have labels of its own.
+        validation: the fraction of the training rows that early stopping holds out; see :meth:`Aligned.split_validation`.
+            The roles then also receive the messages of :mod:`hansa.vertical.psi.shared_validation`.
 
     Raises:
         ConfigError: a training names a model to start from, or a feature selection that has seen its test rows.
@@ -73,6 +76,10 @@ async def common_rows(
 
     if known is None:
         alignment = await _align_and_split(me, how, test, splits)
+        if validation and how.splits_by_key:
+            alignment = await shared_validation.agree_on_validation(
+                me, alignment, test=test or 0.0, fraction=validation, deadline=how.deadline
+            )
     else:
         _check_table_unchanged(me)
         alignment = known
@@ -110,7 +117,13 @@ async def _align_and_split(me: Party, how: PSI, test: float | None, splits: bool
         return await confirm_same_rows(me, alignment, how.deadline)
 
     return await agree_on_split(
-        me, alignment, how.split, test=test, min_rows=how.min_intersection, deadline=how.deadline
+        me,
+        alignment,
+        how.split,
+        test=test,
+        min_rows=how.min_intersection,
+        deadline=how.deadline,
+        by_key=how.splits_by_key,
     )
 
 

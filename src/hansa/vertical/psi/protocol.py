@@ -19,7 +19,7 @@ Three kinds of integers refer to an id:
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import Any, Final, Literal, final
 
@@ -163,6 +163,9 @@ class PSI(ReviewsIds, Protocol):
         deadline: the timeout for each message, in seconds.
         split: how the intersection is split into training and test rows; see :class:`~hansa.vertical.Split`. The default is
             the split of the earlier runs that the plan names, or else a random one.
+        split_key: ``"auto"`` holds out a row by a hash of its ID, or of its person or group, so that it keeps its part when
+            the tables grow. Validation rows are then chosen alike. ``defaults = "0.7"`` sets it. With ``"none"``, and for
+            folds and stratified splits, the row's place in the shared order decides.
     """
 
     uses = frozenset()
@@ -175,6 +178,7 @@ class PSI(ReviewsIds, Protocol):
     duplicates: Literal["refuse", "first"] = "refuse"
     deadline: float = 600.0
     split: Split | None = None
+    split_key: Literal["auto", "none"] = field(default="none", repr=False)
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -182,6 +186,7 @@ class PSI(ReviewsIds, Protocol):
         validation.count("PSI.min_intersection", self.min_intersection, least=0)
         validation.positive("PSI.deadline", self.deadline)
         validation.choice("PSI.output", self.output, ("all", "guest", "count"))
+        validation.choice("PSI.split_key", self.split_key, ("auto", "none"))
 
         if self.method is not None:
             validation.choice("PSI.method", self.standard_method, ("ecdh", "kkrt"))
@@ -200,6 +205,11 @@ class PSI(ReviewsIds, Protocol):
         """``method`` in its standard spelling, whichever one it was given in."""
         method: str | None = get_standard_value(self, "method")
         return method
+
+    @property
+    def splits_by_key(self) -> bool:
+        """Whether a row's key, and not its place in the shared order, decides its part."""
+        return self.split_key == "auto"
 
     @property
     def may_use_kkrt(self) -> bool:
@@ -229,7 +239,13 @@ class PSI(ReviewsIds, Protocol):
             alignment = await align(me, self)
             if self.split is not None:
                 alignment = await shared_split.agree_on_split(
-                    me, alignment, self.split, test=None, min_rows=self.min_intersection, deadline=self.deadline
+                    me,
+                    alignment,
+                    self.split,
+                    test=None,
+                    min_rows=self.min_intersection,
+                    deadline=self.deadline,
+                    by_key=self.splits_by_key,
                 )
 
             dataset = me.data.dataset

@@ -9,19 +9,22 @@ selection saw. The training and test rows each keep the shared pseudorandom orde
 
 from __future__ import annotations
 
+import math
 import warnings
 from typing import Final
 
 import numpy as np
-from msgspec import structs
+from msgspec import UNSET, structs
 
 from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
 from hansa.core.protocol import OBSERVER, Progress, sent_by
+from hansa.core.row_keys import derive_test_key, hold_out_by_key
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import ConfigError, DataError, MessageError
 from hansa.vertical.engine.aligned_rows import Alignment
 from hansa.vertical.engine.receive import expect
+from hansa.vertical.engine.row_keys import find_row_keys
 from hansa.vertical.engine.split import (
     Split,
     choose_at_random,
@@ -31,6 +34,8 @@ from hansa.vertical.engine.split import (
     find_repeated_persons,
 )
 from hansa.vertical.engine.training_schema import get_selection
+
+_MAX_DEVIATIONS: Final = 4
 
 
 class SameRows(Message, frozen=True):
@@ -80,11 +85,18 @@ async def confirm_same_rows(me: Party, alignment: Alignment, deadline: float) ->
     for peer in peers:
         await _receive_test_rows(me, peer, alignment, deadline)
 
-    return structs.replace(alignment, is_test=None, split=None)
+    return structs.replace(alignment, is_test=None, split=None, is_validation=UNSET)
 
 
 async def agree_on_split(
-    me: Party, alignment: Alignment, split: Split | None, *, test: float | None, min_rows: int, deadline: float
+    me: Party,
+    alignment: Alignment,
+    split: Split | None,
+    *,
+    test: float | None,
+    min_rows: int,
+    deadline: float,
+    by_key: bool = False,
 ) -> Alignment:
     """Confirm that all parties have the same aligned rows, and return the alignment with its test rows.
 
@@ -95,6 +107,7 @@ async def agree_on_split(
         test: the protocol's own fraction of test rows; None if it holds out rows only where a split is asked for.
         min_rows: the plan's ``min_intersection``.
         deadline: the timeout for each message, in seconds.
+        by_key: whether the rows' keys choose a split that is neither stratified nor a fold.
 
     Raises:
         ConfigError: the plan's feature selection has seen the test rows, or the settings contradict a ``split_by``.
@@ -105,14 +118,19 @@ async def agree_on_split(
     if settings.folds is not None and settings.folds > alignment.common:
         raise DataError(f"Split.folds = {settings.folds} exceeds the {alignment.common} aligned rows; use fewer folds")
 
+    by_key = by_key and settings.folds is None and not settings.stratify
     table = me.data.dataset
     is_test = None
-    if table is not None and table.split_by != "random":
+    if table is not None and by_key and table.split_by.startswith("group:"):
+        is_test = _choose_by_keys(me, alignment, settings)
+    elif table is not None and table.split_by != "random":
         is_test = choose_by_source(settings, table, alignment.rows.array)
 
     holds_out_rows = (test is not None or requested is not None) and settings.test > 0
     persons = find_repeated_persons(table, alignment.rows.array) if holds_out_rows else None
-    by_person = None if persons is None else choose_persons(settings, persons)
+    by_person = None
+    if persons is not None:
+        by_person = _choose_by_keys(me, alignment, settings) if by_key else choose_persons(settings, persons)
 
     guest = me.roster["guest"][0]
     if me.name == guest:
@@ -121,10 +139,14 @@ async def agree_on_split(
             is_test = by_person
             if settings.stratify:
                 await _warn(me, "Split.stratify has no effect, because the split keeps each person's rows together")
+
+        is_users_choice = is_test is not None or requested is not None
+        if is_test is None and by_key and holds_out_rows:
+            is_test = _choose_by_keys(me, alignment, settings)
         if is_test is None and requested is not None:
             is_test = _choose_by_settings(me, alignment, settings)
         if test is not None:
-            is_test = await _exclude_seen_rows(me, alignment, settings, is_test)
+            is_test = await _exclude_seen_rows(me, alignment, settings, is_test, is_users_choice=is_users_choice)
         await broadcast(me, me.roster["host"], _describe_rows(alignment, is_test))
     else:
         if by_person is None:
@@ -136,7 +158,7 @@ async def agree_on_split(
         is_test = None if decision is None else decision.is_test.array
 
     if is_test is None:
-        return structs.replace(alignment, is_test=None, split=None)
+        return structs.replace(alignment, is_test=None, split=None, is_validation=UNSET)
 
     if persons is not None and np.isin(persons[is_test], persons[~is_test]).any():
         warnings.warn(
@@ -145,8 +167,8 @@ async def agree_on_split(
             stacklevel=2,
         )
 
-    _check_training_size(is_test, settings, min_rows)
-    return structs.replace(alignment, is_test=Tensor(is_test), split=settings.to_record())
+    _check_training_size(is_test, settings, min_rows, by_key=by_key)
+    return structs.replace(alignment, is_test=Tensor(is_test), split=settings.to_record(), is_validation=UNSET)
 
 
 def _find_inherited_split(me: Party, alignment: Alignment) -> Split | None:
@@ -210,6 +232,11 @@ async def _merge_with_hosts(
     return is_test, by_person
 
 
+def _choose_by_keys(me: Party, alignment: Alignment, split: Split) -> Array:
+    """Return the mask of the test rows that this party's groups, persons or IDs select."""
+    return hold_out_by_key(find_row_keys(me.data, alignment.rows.array), split.test, derive_test_key(split.seed))
+
+
 def _choose_by_settings(me: Party, alignment: Alignment, split: Split) -> Array:
     """Return the guest's mask of the test rows where no source has ``split_by``."""
     if not split.stratify:
@@ -221,11 +248,13 @@ def _choose_by_settings(me: Party, alignment: Alignment, split: Split) -> Array:
     return choose_stratified(split, table.y[alignment.rows.array], alignment.ids)
 
 
-async def _exclude_seen_rows(me: Party, alignment: Alignment, split: Split, is_test: Array | None) -> Array | None:
+async def _exclude_seen_rows(
+    me: Party, alignment: Alignment, split: Split, is_test: Array | None, *, is_users_choice: bool
+) -> Array | None:
     """Return test rows on which the plan's feature selection was not fitted.
 
-    ``is_test`` is None for the last rows of the shared order. Those shift if the intersection or the fraction has
-    changed since the selection, and the rows that it saw then become training rows. A split that the user chose is
+    ``is_test`` is None for the last rows of the shared order. Default test rows may have changed since the selection, with the
+    intersection, the fraction or the edition, and the rows that it saw then become training rows. A split that the user chose is
     never changed.
 
     Raises:
@@ -251,7 +280,7 @@ async def _exclude_seen_rows(me: Party, alignment: Alignment, split: Split, is_t
         return is_test
 
     # The error and the warning can reach the run's owner, so they count no rows.
-    if is_test is not None or n_seen == n_test:
+    if is_users_choice or n_seen == n_test:
         raise ConfigError(
             "[inputs] columns: the feature selection was fitted on test rows of this training, so the test metrics"
             " would be too good; run the selection again on these tables with the same align.split and split_by=, or"
@@ -273,7 +302,7 @@ async def _warn(me: Party, text: str) -> None:
     await me.send(OBSERVER, Progress(0, {}, note=text))
 
 
-def _check_training_size(is_test: Array, split: Split, min_rows: int) -> None:
+def _check_training_size(is_test: Array, split: Split, min_rows: int, *, by_key: bool) -> None:
     """Check that a party's own choice of the test rows does not get around ``min_intersection``.
 
     Raises:
@@ -281,6 +310,9 @@ def _check_training_size(is_test: Array, split: Split, min_rows: int) -> None:
     """
     n_train = int((~is_test).sum())
     n_planned = int((~choose_at_random(split, len(is_test))).sum())
+    if by_key:  # the number of rows that a hash holds out is binomial
+        n_planned -= math.ceil(_MAX_DEVIATIONS * math.sqrt(len(is_test) * split.test * (1 - split.test)))
+
     required = max(1, min(min_rows, n_planned))
     if n_train < required:
         raise DataError(

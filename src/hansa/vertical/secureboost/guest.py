@@ -11,17 +11,19 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 import numpy as np
+from msgspec import UNSET, structs
 
 from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import DataError, MessageError
-from hansa.learners.boosting.gradient_boosting import Training
+from hansa.learners.boosting.gradient_boosting import Training, ValidationRows
 from hansa.learners.boosting.grower import Growth, Split, build_histograms
 from hansa.vertical.engine.aligned_labels import decode_integer_targets, randomize_aligned_labels
 from hansa.vertical.engine.aligned_rows import Aligned
 from hansa.vertical.engine.checkpoint import finalize_part, resume_checkpoint, save_checkpoint
 from hansa.vertical.engine.receive import expect
+from hansa.vertical.engine.row_keys import are_dependent, choose_validation_rows, count_people
 from hansa.vertical.engine.training_schema import TrainedOn
 from hansa.vertical.psi.common_rows import common_rows
 from hansa.vertical.secureboost.common import Settings, adapt_to_targets, fit_bins, pack_leaves, unpack_directions
@@ -50,7 +52,12 @@ async def run_guest(protocol: Settings, me: Party) -> GuestTrees:
         return await finalize_part(me, part, protocol.deadline)
 
     rows = await common_rows(
-        me, protocol.align, None if part is None else part.own.alignment, missing=True, test=protocol.test
+        me,
+        protocol.align,
+        None if part is None else part.own.alignment,
+        missing=True,
+        test=protocol.test,
+        validation=protocol.trees.validation_fraction,
     )
     if protocol.trees.loss != "log_loss":
         rows = decode_integer_targets(me, rows)
@@ -92,7 +99,7 @@ async def run_guest(protocol: Settings, me: Party) -> GuestTrees:
             part = await save_checkpoint(me, part, last_checkpoint)
             last_checkpoint = part
 
-    # With early stopping, all parties drop the trees after the best round.
+    # With early stopping, all parties drop the trees after the round that is kept.
     part = part.complete(training.best_tree_count)
     await broadcast(me, hosts, Trained(grower.sequence + 1, training.best_tree_count))
     part = await save_checkpoint(me, part, last_checkpoint)
@@ -125,6 +132,7 @@ async def _start_training(
 
     categorical = [bins.is_categorical, *(layout.categorical.array for layout in host_columns)]
     weights = None if train.own.weights is None else train.own.weights[train.rows]
+    validation_rows = _find_validation_rows(protocol, me, part, train)
     training = Training(
         settings=settings,
         y=labels,
@@ -132,6 +140,7 @@ async def _start_training(
         categorical=np.concatenate(categorical),
         rng=me.rng("boosting"),
         n_test=n_test,
+        validation_rows=validation_rows,
     )
     n_rows = len(training.train_rows)
     if n_rows < 2 * protocol.trees.min_samples_leaf:
@@ -140,6 +149,8 @@ async def _start_training(
     if part is None:
         own_splits = init_splits(bins, rows.alignment, TrainedOn.of(me, train))
         part = init_trees(training, labels, own_splits, host_columns)
+        if validation_rows is not None:
+            part = structs.replace(part, is_validation=Tensor(validation_rows.mask))
 
     # Training continues from the part, which in a new run has no trees yet.
     training.trees = part.trees()
@@ -147,6 +158,24 @@ async def _start_training(
     training.history = list(part.history)
 
     return part, training, [len(flags) for flags in categorical]
+
+
+def _find_validation_rows(
+    protocol: Settings, me: Party, part: GuestTrees | None, train: Aligned
+) -> ValidationRows | None:
+    """Return the validation rows among the training rows; None if boosting is to draw independent rows itself."""
+    fraction = protocol.trees.validation_fraction
+    if part is not None:  # a stored run keeps its rows
+        mask = None if part.is_validation is UNSET else part.is_validation.array
+    elif train.alignment.is_validation is not UNSET:
+        fit, _ = train.split_validation(fraction)
+        mask = np.arange(len(train)) >= len(fit)
+    elif fraction and are_dependent(me.data.dataset, train.rows):
+        mask = choose_validation_rows(me.data, train.rows, fraction)
+    else:
+        mask = None
+
+    return None if mask is None else ValidationRows(mask, count_people(me.data, train.rows[mask]))
 
 
 async def _receive_host_columns(protocol: Settings, me: Party) -> list[HostColumns]:

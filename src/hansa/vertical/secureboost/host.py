@@ -45,7 +45,12 @@ async def run_host(protocol: Settings, me: Party) -> OwnSplits:
 
     guest = me.roster["guest"][0]
     rows = await common_rows(
-        me, protocol.align, None if part is None else part.alignment, missing=True, test=protocol.test
+        me,
+        protocol.align,
+        None if part is None else part.alignment,
+        missing=True,
+        test=protocol.test,
+        validation=protocol.trees.validation_fraction,
     )
     train, _ = rows.divided(protocol.test)
     n_train = len(train)

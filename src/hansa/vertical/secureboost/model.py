@@ -169,7 +169,8 @@ class GuestTrees(Resumable, frozen=True):
         hosts: the feature layout of each host.
         before: the previous checkpoint; see :class:`~hansa.vertical.engine.checkpoint.Resumable`.
         numbers: with the OT backend, the seeds of the guest's masks and salts; dropped when training ends.
-        best_test_scores: with early stopping, the test rows' raw scores after the best round.
+        best_test_scores: with early stopping, the test rows' raw scores after the round that is kept.
+        is_validation: the mask of the validation rows among the training rows, unless they were drawn singly.
     """
 
     tag = "hansa.guest-trees/2"
@@ -192,6 +193,7 @@ class GuestTrees(Resumable, frozen=True):
     before: GuestTrees | None = None
     numbers: bytes = b""
     best_test_scores: Tensor | msgspec.UnsetType = msgspec.UNSET
+    is_validation: Tensor | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def rounds(self) -> int:

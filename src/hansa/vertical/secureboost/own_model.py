@@ -5,14 +5,17 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar, final
 
+import numpy as np
 from msgspec import UNSET
 
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.learners.boosting.binning import Bins
+from hansa.learners.boosting.gradient_boosting import ValidationRows
 from hansa.learners.boosting.losses import LOSSES
 from hansa.vertical.engine.own_model import OwnFit, OwnModel
 from hansa.vertical.engine.own_rows import OwnRows
+from hansa.vertical.engine.row_keys import count_people
 from hansa.vertical.secureboost.common import Settings, adapt_to_targets
 from hansa.vertical.secureboost.model import TARGETS, GuestTrees, OwnSplits
 
@@ -31,10 +34,18 @@ class OwnTrees(OwnModel):
         is_table = dataset is not None and dataset.has_table
         trees = adapt_to_targets(self.protocol, rows.shard.train.y, is_table=is_table)
         rows = rows.with_shared_classes() if trees.loss == "log_loss" else rows.with_numbers()
-        train, test = rows.divided()
+        fraction = trees.validation_fraction if rows.needs_chosen_validation() else 0.0
+        train, test = rows.divided(validation=fraction)
+
+        validation_rows = None
+        if fraction:
+            fit, validation = train.split_validation(fraction)
+            validation_rows = ValidationRows(
+                np.arange(len(train)) >= len(fit), count_people(rows.shard, validation.rows)
+            )
 
         bins = Bins.of(train.x, trees.max_bins, self.protocol.categorical.get(guest, ()))
-        model = trees.train(train.x, train.y, train.weights, key, bins)
+        model = trees.train(train.x, train.y, train.weights, key, bins, validation_rows=validation_rows)
         return OwnFit(TARGETS.get(model.loss, "classes"), train, test, model.predict(test.x))
 
     def get_party_state(self, part: GuestTrees) -> OwnSplits:

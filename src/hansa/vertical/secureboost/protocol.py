@@ -44,6 +44,7 @@ from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.threat_model import EACH_HOST, THE_GUEST, Harm, Leak, ThreatModel
 from hansa.core.protocol import Aggregation, ProtocolFacts, Role, VerticalFacts, Withdraw, sent_by
 from hansa.core.terms import Terms
+from hansa.core.wire_features import WireFeature
 from hansa.crypto.he.schemes import Scheme
 from hansa.errors import ConfigError
 from hansa.learners.boosting import GradientBoosting
@@ -53,6 +54,7 @@ from hansa.vertical.engine.receive import needed
 from hansa.vertical.engine.split import check_split
 from hansa.vertical.engine.valuation import ValuesHosts
 from hansa.vertical.psi import common_rows as alignment_messages
+from hansa.vertical.psi import shared_validation
 from hansa.vertical.psi.protocol import PSI
 from hansa.vertical.secureboost import duration
 from hansa.vertical.secureboost.guest import run_guest
@@ -144,8 +146,8 @@ class SecureBoost(ValuesHosts):
 
     Args:
         trees: the boosting hyperparameters. Set ``categorical`` on this protocol instead, since it differs per party.
-            If the targets are not classes, the default loss becomes the squared error. Validation rows are drawn at
-            random from the training rows, without regard to persons or groups, whose similar rows can delay the stop.
+            If the targets are not classes, the default loss becomes the squared error. Like the test rows, the
+            validation rows are whole persons or groups, or the latest rows.
         categorical: the indices of the categorical features, by party.
         label_epsilon: the epsilon of randomized response on the labels before training; None trains on the true labels.
             Predicted probabilities then refer to the noisy labels and lie closer together. Each training draws fresh
@@ -265,6 +267,7 @@ class SecureBoost(ValuesHosts):
         return ProtocolFacts(
             reads_float64=self.reads_float64,
             handles_gaps=self.handles_gaps,
+            wire_features=frozenset([WireFeature.LARGER_MODELS] if self.trees.prefer_larger else []),
             key_level=None if self.scheme == "oblivious_transfer" else ("security_level", self.security_level),
             vertical=VerticalFacts(
                 label_epsilon=self.label_epsilon,
@@ -292,6 +295,9 @@ class SecureBoost(ValuesHosts):
             to_host.append(SplitDerivatives)
         from_hosts = sent_by("host", kinds=to_guest) | checkpoint.GUEST
         from_guest = sent_by("guest", kinds=to_host) | checkpoint.HOST
+        if self.trees.validation_fraction and self.align.splits_by_key:
+            from_hosts |= shared_validation.GUEST
+            from_guest |= shared_validation.HOST
 
         roles = {
             "guest": Role(

@@ -38,7 +38,7 @@ async def report_last_round(
 
     note = ""
     if assessed_round != part.rounds:
-        note = f"early stopping: the model and its metrics are those of round {best_round}, the best on validation rows"
+        note = f"early stopping: the model and its metrics are those of round {best_round}, which the validation rows chose"
 
     predicted = LOSSES[part.loss].inverse_link(scores)
     assessments = [

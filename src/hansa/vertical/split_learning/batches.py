@@ -8,7 +8,7 @@ import numpy as np
 
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
-from hansa.vertical.engine.aligned_rows import Alignment, count_train_rows
+from hansa.vertical.engine.aligned_rows import Alignment
 
 
 class BatchSettings(Protocol):
@@ -40,7 +40,7 @@ def shuffle_batches(protocol: BatchSettings, alignment: Alignment, epoch: int) -
 
 def count_fitted_rows(protocol: BatchSettings, alignment: Alignment) -> int:
     """Return the number of training rows that are not validation rows. They come first in the aligned order."""
-    return count_train_rows(alignment.count_training_rows(protocol.test), protocol.validation_fraction)
+    return alignment.count_fitted_rows(protocol.test, protocol.validation_fraction)
 
 
 def count_evaluations(protocol: BatchSettings) -> int:

@@ -1,9 +1,9 @@
 """Early stopping of a split network, whose weights no single party holds.
 
-The last training rows of the shared order are the validation rows. After each epoch:
+The parties agree on the validation rows, or else take the last training rows of the shared order. After each epoch:
 
     host -> guest   the embeddings of the validation rows, protected like all others
-    guest -> host   whether their loss is the lowest so far
+    guest -> host   whether their loss is the lowest so far or, with ``prefer_larger``, not clearly above it
 
 From those answers every party knows the best epoch, keeps its own weights of it, and stops ``patience`` epochs later.
 
@@ -22,17 +22,21 @@ optimization", ICML 2013, section 5.
 from __future__ import annotations
 
 import warnings
-from typing import final
+from typing import Any, final
 
 import msgspec
 import numpy as np
 
+from hansa.core.capabilities import get_learner_facts
+from hansa.core.examples import Shard
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import MessageError
+from hansa.learners.training.stopping import StoppingRule
 from hansa.vertical.engine.aligned_rows import Aligned
 from hansa.vertical.engine.receive import expect
+from hansa.vertical.engine.row_keys import count_people
 from hansa.vertical.split_learning.messages import EpochVerdict
 from hansa.vertical.split_learning.steps import Weights
 
@@ -45,17 +49,30 @@ class EpochModel(msgspec.Struct, frozen=True):
         epoch: the epoch, from 1.
         bottom, top: the models; only the guest has a top model.
         loss: the validation loss. None at a host, and if all validation rows have the weight 0.
+        lowest_loss: the lowest validation loss up to this epoch; None if that is ``loss``.
     """
 
     epoch: int
     bottom: Params
     top: Params | None
     loss: float | None
+    lowest_loss: float | None = None
+
+    def after(self, best: EpochModel | None) -> EpochModel:
+        """Return this epoch with the lowest loss so far, given the best of the earlier epochs."""
+        earlier_lowest = None if best is None else best.get_lowest_loss()
+        if earlier_lowest is None or self.loss is None or self.loss <= earlier_lowest:
+            return self
+        return msgspec.structs.replace(self, lowest_loss=earlier_lowest)
+
+    def get_lowest_loss(self) -> float | None:
+        """Return the lowest validation loss up to this epoch."""
+        return self.loss if self.lowest_loss is None else self.lowest_loss
 
     def to_slot(self) -> list[Tensor]:
-        """Return the tensors that a checkpoint stores: the epoch, the loss (empty for None), and each model's weights."""
+        """Return the tensors that a checkpoint stores: the epoch, the losses that are not None, and each model's weights."""
         epoch = np.array([self.epoch], np.int64)
-        loss = np.array([] if self.loss is None else [self.loss], np.float64)
+        loss = np.array([value for value in (self.loss, self.lowest_loss) if value is not None], np.float64)
         weights = [model.flat for model in (self.bottom, self.top) if model is not None]
         return [Tensor(array) for array in (epoch, loss, *weights)]
 
@@ -65,7 +82,9 @@ class EpochModel(msgspec.Struct, frozen=True):
         epoch, loss, *weights = (tensor.array for tensor in slot)
         bottom = Params(weights[0], part.bottom.layout)
         top = None if part.top is None else Params(weights[1], part.top.layout)
-        return cls(int(epoch[0]), bottom, top, float(loss[0]) if loss.size else None)
+        own_loss = float(loss[0]) if len(loss) else None
+        lowest_loss = float(loss[1]) if len(loss) > 1 else None
+        return cls(int(epoch[0]), bottom, top, own_loss, lowest_loss)
 
 
 @final
@@ -103,7 +122,26 @@ class WeightAverage:
         return Params(np.asarray(blended, earlier.flat.dtype), earlier.layout)
 
 
-async def agree_on_best(me: Party, latest: EpochModel, best: EpochModel | None, deadline: float) -> EpochModel:
+def make_stopping_rule(protocol: Any, shard: Shard, validation: Aligned) -> StoppingRule | None:
+    """Return the guest's rule for its validation rows; None if only the lowest loss counts."""
+    if not protocol.prefer_larger:
+        return None
+
+    is_classifier = get_learner_facts(protocol.top).loss == "cross_entropy"
+    return StoppingRule(count_people(shard, validation.rows), is_log_likelihood=is_classifier)
+
+
+def is_preferred(latest: EpochModel, best: EpochModel | None, rule: StoppingRule | None) -> bool:
+    """Return whether the latest epoch replaces the best one so far."""
+    lowest_loss = None if best is None else best.get_lowest_loss()
+    if lowest_loss is None or latest.loss is None:
+        return True
+    return latest.loss < lowest_loss if rule is None else rule.cannot_tell(latest.loss, lowest_loss)
+
+
+async def agree_on_best(
+    me: Party, latest: EpochModel, best: EpochModel | None, deadline: float, *, rule: StoppingRule | None = None
+) -> EpochModel:
     """Return the better of the latest epoch and the best one before it. The guest decides, and tells the hosts.
 
     Raises:
@@ -111,7 +149,7 @@ async def agree_on_best(me: Party, latest: EpochModel, best: EpochModel | None, 
     """
     (guest,) = me.roster["guest"]
     if me.name == guest:
-        is_best = best is None or best.loss is None or latest.loss is None or latest.loss < best.loss
+        is_best = is_preferred(latest, best, rule)
         await broadcast(me, me.roster["host"], EpochVerdict(latest.epoch, is_best))
     else:
         _, verdict = await expect(me, EpochVerdict, [guest], deadline, latest.epoch, exact=True)
@@ -137,7 +175,7 @@ def warn_of_weak_validation(fit: Aligned, validation: Aligned) -> None:
     elif validation.labelled and len(np.unique(validation.y)) == 1:
         problem = "all validation rows have the same target, so it may keep a poor epoch; raise validation_fraction"
     elif persons is not None and np.isin(persons[validation.rows], persons[fit.rows]).any():
-        problem = "some persons have both training and validation rows, so it may stop too late; if so, lower epochs"
+        problem = 'some persons have both training and validation rows, so it may stop too late; set align.split_key = "auto", and name persons at one site only'
     else:
         return
 

@@ -5,7 +5,6 @@ A user's top model may have a fixed input width, so zeros take the place of the 
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar, final
@@ -14,7 +13,7 @@ import numpy as np
 from msgspec import structs
 
 from hansa.core.capabilities import get_learner_facts
-from hansa.core.examples import Examples
+from hansa.core.examples import Examples, Shard
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.learners.metrics import values
@@ -23,7 +22,7 @@ from hansa.vertical.engine.own_model import OwnFit, OwnModel
 from hansa.vertical.engine.own_rows import OwnRows
 from hansa.vertical.engine.row_weights import normalize_weights
 from hansa.vertical.split_learning.batches import shuffle_batches
-from hansa.vertical.split_learning.early_stopping import WeightAverage
+from hansa.vertical.split_learning.early_stopping import EpochModel, WeightAverage, is_preferred, make_stopping_rule
 from hansa.vertical.split_learning.evaluation import apply_top, compute_validation_loss, find_target_kind
 from hansa.vertical.split_learning.steps import as_split_model, evaluate_top, top_step
 from hansa.vertical.split_learning.targets import adapt_top, is_regression
@@ -52,25 +51,25 @@ class OwnNetwork(OwnModel):
             rows = rows.with_numbers()
         elif get_learner_facts(top).loss == "cross_entropy":
             rows = rows.with_shared_classes()
-        train, test = rows.divided()
+        train, test = rows.divided(validation=protocol.validation_fraction if rows.needs_chosen_validation() else 0.0)
 
         initial = self.init_part(protocol, train, rows.schema, key, key.child("top"))
-        part = self._train(protocol, initial, train, key)
+        part = self._train(protocol, initial, train, key, rows.shard)
 
         joined = _embed(protocol, part, test)
         metrics = values(evaluate_top(protocol, part, Examples(joined, test.y, weights=test.weights)))
         return OwnFit(find_target_kind(top, part), train, test, apply_top(top, part, joined), metrics)
 
-    def _train(self, protocol: Any, part: Any, train: Aligned, key: Key) -> Any:
+    def _train(self, protocol: Any, part: Any, train: Aligned, key: Key, shard: Shard) -> Any:
         """Return the last model or, with validation rows, the averaged one of the best epoch."""
-        fit, validation = train.hold_out_last(protocol.validation_fraction)
+        fit, validation = train.split_validation(protocol.validation_fraction)
         is_validated = len(validation) > 0 and (validation.weights is None or validation.weights.any())
         x = part.standardized(fit.x)
         weights = normalize_weights(fit, is_guest=True)
 
         averaged = part
-        best = part
-        best_loss = math.inf
+        best: EpochModel | None = None
+        rule = make_stopping_rule(protocol, shard, validation)
         step = 0
         for epoch in range(1, protocol.epochs + 1):
             average = WeightAverage()
@@ -89,13 +88,13 @@ class OwnNetwork(OwnModel):
             bottom, top = average.compute(averaged, epoch)
             averaged = structs.replace(part, bottom=bottom, top=top, epoch=epoch)
             loss = compute_validation_loss(protocol.top, averaged, _embed(protocol, averaged, validation), validation)
-            if loss < best_loss:
-                best = averaged
-                best_loss = loss
+            latest = EpochModel(epoch, bottom, top, loss).after(best)
+            if best is None or is_preferred(latest, best, rule):
+                best = latest
             if epoch >= best.epoch + protocol.patience:
                 break
 
-        return best if is_validated else part
+        return part if best is None else structs.replace(part, bottom=best.bottom, top=best.top, epoch=best.epoch)
 
 
 def _embed(protocol: Any, part: Any, rows: Aligned) -> Array:

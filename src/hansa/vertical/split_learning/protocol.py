@@ -46,6 +46,7 @@ from hansa.core.protocol import OBSERVER, Aggregation, BatchFacts, Progress, Pro
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
+from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError, MessageError
 from hansa.learners import MLP
 from hansa.learners.evaluation.metric_checks import note_withheld
@@ -64,6 +65,7 @@ from hansa.vertical.engine.split import check_split
 from hansa.vertical.engine.training_schema import TrainedOn
 from hansa.vertical.engine.valuation import ValuesHosts
 from hansa.vertical.psi import common_rows as alignment_messages
+from hansa.vertical.psi import shared_validation
 from hansa.vertical.psi.common_rows import common_rows
 from hansa.vertical.psi.protocol import PSI
 from hansa.vertical.split_learning.batches import (
@@ -77,6 +79,7 @@ from hansa.vertical.split_learning.early_stopping import (
     StoppingState,
     WeightAverage,
     agree_on_best,
+    make_stopping_rule,
     warn_of_weak_validation,
 )
 from hansa.vertical.split_learning.evaluation import (
@@ -274,6 +277,8 @@ class SplitLearning(ValuesHosts):
         validation_fraction: the fraction of the training rows held out for early stopping; 0 runs all epochs.
             ``defaults = "0.7"`` sets it. All parties keep their averaged weights of the epoch with the lowest validation loss.
         patience: stop after this many epochs without a lower validation loss.
+        prefer_larger: whether a later epoch counts as the best while the validation rows cannot tell it from the one with
+            the lowest loss; see :mod:`hansa.learners.training.stopping`. ``defaults = "0.7"`` sets it.
         ridge: adds ``ridge / (2 n)`` times the squared norm of all parameters to the mean loss, for n training rows, but
             at least 500, so the penalty shrinks as the table grows. A feature with two values is then scaled by half
             their distance instead of its standard deviation. ``defaults = "0.7"`` sets it for the built-in MLPs.
@@ -308,6 +313,7 @@ class SplitLearning(ValuesHosts):
     patience: int = field(default=20, repr=False)
     ridge: float = field(default=0.0, repr=False)
     compress_outliers: bool = field(default=False, repr=False)
+    prefer_larger: bool = field(default=False, repr=False)
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -390,6 +396,7 @@ class SplitLearning(ValuesHosts):
             reads_float64=self.reads_float64,
             batches=BatchFacts(size=self.batch_size),
             constructions=tuple(constructions),
+            wire_features=frozenset([WireFeature.LARGER_MODELS] if self.prefer_larger else []),
             vertical=VerticalFacts(
                 label_epsilon=self.label_epsilon,
                 test_fraction=self.test,
@@ -413,6 +420,9 @@ class SplitLearning(ValuesHosts):
         host_receives |= sent_by("guest", kinds=(Slopes,))
         if self.validation_fraction:
             host_receives |= sent_by("guest", kinds=(EpochVerdict,))
+        if self.validation_fraction and self.align.splits_by_key:
+            guest_receives |= shared_validation.GUEST
+            host_receives |= shared_validation.HOST
 
         roles = {
             "guest": Role(
@@ -443,7 +453,13 @@ async def _train(protocol: SplitLearning, me: Party) -> NetworkPart:
         raise ConfigError("SplitLearning.secure_sum needs at least two hosts, but the run has one; remove secure_sum")
 
     part = await resume_checkpoint(me, NetworkPart, protocol.deadline)
-    rows = await common_rows(me, protocol.align, None if part is None else part.alignment, test=protocol.test)
+    rows = await common_rows(
+        me,
+        protocol.align,
+        None if part is None else part.alignment,
+        test=protocol.test,
+        validation=protocol.validation_fraction,
+    )
     rows = await randomize_aligned_labels(me, rows, protocol.label_epsilon)
     if part is None and rows.labelled:
         is_default = protocol.top == SplitLearning().top
@@ -457,7 +473,7 @@ async def _train(protocol: SplitLearning, me: Party) -> NetworkPart:
         rows = decode_integer_targets(me, rows)
 
     train, test = rows.divided(protocol.test)
-    fit, validation_rows = train.hold_out_last(protocol.validation_fraction)
+    fit, validation_rows = train.split_validation(protocol.validation_fraction)
 
     if part is None:
         bottom_key = me.rng("bottom")
@@ -501,6 +517,8 @@ async def _announce_stopping(me: Party, protocol: SplitLearning, fit: Aligned, v
         warn_of_weak_validation(fit, validation_rows)
     elif fit.labelled and protocol.patience != SplitLearning().patience:
         await me.send(OBSERVER, Progress(0, {}, note="patience has no effect without validation_fraction"))
+    elif fit.labelled and protocol.prefer_larger:
+        await me.send(OBSERVER, Progress(0, {}, note="prefer_larger has no effect without validation_fraction"))
 
 
 def _has_ended(protocol: SplitLearning, part: NetworkPart, *, is_validated: bool) -> bool:
@@ -539,8 +557,10 @@ async def _validate_epoch(
 
     joined = await side.embed_held_out(averaged, rows, number)
     loss = None if joined is None else await me.compute(compute_validation_loss, protocol.top, averaged, joined, rows)
-    latest = EpochModel(part.epoch, bottom, top, loss)
-    best = await agree_on_best(me, latest, None if earlier is None else earlier.best, protocol.deadline)
+    best = None if earlier is None else earlier.best
+    latest = EpochModel(part.epoch, bottom, top, loss).after(best)
+    rule = make_stopping_rule(protocol, me.data, rows) if rows.labelled else None
+    best = await agree_on_best(me, latest, best, protocol.deadline, rule=rule)
 
     is_last = part.epoch >= min(protocol.epochs, best.epoch + protocol.patience)
     chosen = best if is_last else latest
@@ -590,7 +610,8 @@ def _describe_ending(protocol: SplitLearning, outcome: _EpochOutcome, metrics: M
     if protocol.validation_fraction:
         if outcome.model_epoch == protocol.epochs:
             return "the last epoch is kept, and more epochs may improve the model"
-        return f"early stopping keeps epoch {outcome.model_epoch}, which has the lowest validation loss"
+        reason = "which the validation rows chose" if protocol.prefer_larger else "which has the lowest validation loss"
+        return f"early stopping keeps epoch {outcome.model_epoch}, {reason}"
 
     if metrics.get("test_loss", 0.0) > 2 * metrics.get("train_loss", np.inf) > 0:
         return (

@@ -31,6 +31,7 @@ def apply_plan_options(options: TableOptions, table: Table) -> TableOptions:
     """
     study = options.study
     stated = dict(study.options)
+    stated.pop("split_key", None)  # it changes no cell, so it applies once the table is encoded
     parsed = parse_table_options(**stated)
 
     changes = {option: getattr(parsed, option) for option in stated}
@@ -53,7 +54,9 @@ def apply_plan_options(options: TableOptions, table: Table) -> TableOptions:
             warnings.warn(f"the plan replaces the source's option {option}={value}; {remedy}", stacklevel=2)
 
     if study.replaces_target(options.target):  # these options describe the source's own target
-        options = replace(options, threshold=None, task="auto", event="", event_value=(), exposure="")
+        options = replace(
+            options, threshold=None, task="auto", event="", event_value=(), exposure="", positive_class=""
+        )
     return replace(options, ids=options.ids if study.is_vertical else (), **changes)
 
 

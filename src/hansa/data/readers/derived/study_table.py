@@ -20,6 +20,7 @@ import numpy as np
 
 from hansa.config import schema
 from hansa.core.plurals import format_count
+from hansa.core.row_keys import NO_SPLIT_KEY
 from hansa.core.study import Study, add_variables, find_exclusions, restrict_study
 from hansa.core.study.selection import require_column
 from hansa.core.table import IN_COHORT, Table
@@ -31,7 +32,7 @@ from hansa.data.raw import RawData
 from hansa.data.read_context import ReadContext
 from hansa.data.readers.cells.typed import take_cells
 from hansa.data.readers.column_source import Column
-from hansa.data.readers.derived import embeddings, private_cohort, stand_ins
+from hansa.data.readers.derived import embeddings, private_cohort, row_keys, stand_ins
 from hansa.data.readers.derived.cells import restrict_format, to_cells
 from hansa.data.readers.derived.plan_options import apply_plan_options, warn_of_misspelled_drops
 from hansa.data.readers.derived.variables import record_variables
@@ -119,6 +120,8 @@ def _build_dataset(
 
     undeclared = stand_ins.list_undeclared(features, study_options, source_options, context) if context.surveys else []
     study_options = stand_ins.add_entries(study_options, undeclared)
+    if context.surveys:  # the classes are stand-ins until the private setup has learned them
+        study_options = replace(study_options, positive_class="")
 
     in_cohort = np.flatnonzero(find_exclusions(study.cohort, extended) == IN_COHORT)
     provenance = Provenance.of(table, source_options, held_out)
@@ -160,6 +163,19 @@ def _build_dataset(
         cells = {column: stand_ins.blank(values) for column, values in cells.items()}
     if context.surveys:
         dataset = stand_ins.attach_cells(dataset, cells)
+
+    split_key = str(dict(study.options).get("split_key", NO_SPLIT_KEY))
+    if split_key != NO_SPLIT_KEY and not (is_placeholder or context.surveys or dataset.raw.error):
+        keys = row_keys.compute_row_keys(
+            dataset,
+            table,
+            train_rows if dataset.raw.kept is None else train_rows[dataset.raw.kept],
+            source_options,
+            key_column=row_keys.find_key_column(split_key, extended, source_options),
+            parsed_columns=[*features, target] if target else features,
+            embedded_columns=list(embedded),
+        )
+        dataset = replace(dataset, raw=replace(dataset.raw, row_keys=keys))
 
     recipe = _extend_recipe(dataset, table, extended, study, features, source_options)
     recipe |= embeddings.record_embeddings(embedded.values())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -12,7 +13,7 @@ from hansa.data.codebook import EMPTY_ENTRY
 from hansa.data.readers import categorical_columns
 from hansa.data.readers.cells.typed import DictionaryCells, are_labels
 from hansa.data.readers.column_source import Column, Floats
-from hansa.data.readers.detection.categories import find_typo
+from hansa.data.readers.detection.categories import DeclaredCategories, find_typo
 from hansa.data.readers.encoding.codebook_mismatch import index_listed
 from hansa.data.readers.encoding.columns import check_categories
 from hansa.data.readers.row_origins import RowOrigins
@@ -37,8 +38,38 @@ def encode_target(column: Column, origins: RowOrigins, options: TableOptions) ->
         DataError: the values do not fit the task, or are implausible as classes.
     """
     if column.numbers is None:
-        return _encode_strings(column, origins, options)
-    return _encode_numbers(np.asarray(column.numbers), origins, options)
+        target = _encode_strings(column, origins, options)
+    else:
+        target = _encode_numbers(np.asarray(column.numbers), origins, options)
+    return _put_event_last(target, options) if options.positive_class else target
+
+
+def order_classes(classes: Sequence[str], positive_class: str) -> tuple[str, ...]:
+    """Return the classes with ``positive_class``, in any spelling, in the last place.
+
+    >>> order_classes(["Died", "survived"], "died")
+    ('survived', 'Died')
+    """
+    event = DeclaredCategories(classes).match(positive_class)
+    return tuple(sorted(classes, key=lambda name: name == event))
+
+
+def _put_event_last(target: EncodedTarget, options: TableOptions) -> EncodedTarget:
+    """Return the target with the event as its second class. A site that has only one class learns the other from the run."""
+    setting = f"positive_class={options.positive_class}"
+    if not target.classes:
+        raise DataError(f"{setting} needs classes, but target '{options.target}' is read as numbers; remove the option")
+
+    # With further classes, the setting would be ignored. A single one may be the class that is not the event.
+    if len(target.classes) > 2:
+        raise DataError(
+            f"{setting} needs two classes, but target '{options.target}' has more; correct the column, or remove the option"
+        )
+    if len(target.classes) == 2 and DeclaredCategories(target.classes).match(options.positive_class) is None:
+        raise DataError(f"{setting} is no class of target '{options.target}'; correct the option, or recode the column")
+
+    classes = order_classes(target.classes, options.positive_class)
+    return target if classes == target.classes else EncodedTarget(1 - target.y, classes)
 
 
 def name_threshold_classes(threshold: float) -> tuple[str, str]:

@@ -99,8 +99,7 @@ def _describe_submission(request: PendingRun, statement: Statement | None, facts
         items += _describe_method(statement)
     if facts is not None and facts.scored_weights:
         items = [item for item in items if item.label != "Builds on"]
-        items.append(Item("Weights", f"{escape(facts.scored_weights)} (SHA-256). This site scores no other model."))
-        items.append(_describe_scored_model(facts))
+        items += _describe_scored_models(facts)
     if facts is not None:
         items += _describe_participation(facts)
         if facts.driver:
@@ -118,10 +117,26 @@ def _describe_submission(request: PendingRun, statement: Statement | None, facts
     return Section("who", "Who asks", lead, tuple(items))
 
 
-def _describe_scored_model(facts: RunFacts) -> Item:
-    """Say whether this site knows the model that it is asked to score."""
-    if facts.trained_run:
-        return Item("Origin", f"It is the model of run {facts.trained_run[:6]}, which this site helped to train.")
+def _describe_scored_models(facts: RunFacts) -> list[Item]:
+    """Name each model that this site is asked to score, and say whether the site knows it."""
+    only = "This site scores no other model."
+    if not facts.other_weights:
+        return [
+            Item("Weights", f"{escape(facts.scored_weights)} (SHA-256). {only}"),
+            _describe_origin(facts.trained_run),
+        ]
+
+    return [
+        Item("Weights", f"{escape(facts.scored_weights)} (SHA-256)"),
+        _describe_origin(facts.trained_run),
+        Item("Compared with", f"{escape(facts.other_weights)} (SHA-256). {only}"),
+        _describe_origin(facts.other_trained_run),
+    ]
+
+
+def _describe_origin(trained_run: str) -> Item:
+    if trained_run:
+        return Item("Origin", f"It is the model of run {trained_run[:6]}, which this site helped to train.")
 
     text = (
         "This site has no record of training this model, so the submitter may have made it. A model that was made for"

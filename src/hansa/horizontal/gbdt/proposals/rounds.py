@@ -25,6 +25,8 @@ from hansa.learners.boosting.encoding import append_trees, decode_trees, encode_
 from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.learners.boosting.grower import Tree
 from hansa.learners.boosting.leaf_shrinkage import compute_confirmed_shares, fit_leaves
+from hansa.learners.boosting.losses import LOG_LIKELIHOODS
+from hansa.learners.training.stopping import StoppingRule
 
 _MIN_TREES_PER_ROUND: Final = 3
 _MAX_TREES_PER_ROUND: Final = 10
@@ -44,7 +46,7 @@ class RoundResult(NamedTuple):
     Args:
         params: the model after it.
         held_out_loss: the mean loss of the model before it on the held-out rows; None if that was not summed.
-        kept_round: if the training has stopped and removed its last trees, the round whose model it has kept.
+        kept_round: if the training has stopped by itself, the round whose model it has kept.
     """
 
     params: Params
@@ -92,12 +94,12 @@ class ProposalRounds:
 
     async def run(self, state: GroveState) -> tuple[RoundResult | None, GroveState]:
         """Run a round; return its result and the new state. The result is None if a dropout forces a repetition."""
-        own = state.proposals
-        if own is UNSET:
-            own = ProposalState(self._additive.start(self._outputs))
+        progress = state.proposals
+        if progress is UNSET:
+            progress = ProposalState(self._additive.start(self._outputs))
 
         # Only its proposer is known to have enough people in each leaf of a tree.
-        proposals = [trees for site, trees in own.proposed.items() if site in state.parties]
+        proposals = [trees for site, trees in progress.proposed.items() if site in state.parties]
         proposed = [
             self._bands.route_missing_values(tree, self._has_missing_values)
             for trees in proposals
@@ -105,41 +107,43 @@ class ProposalRounds:
         ]
 
         model = self._learner.trees(state.params)
-        task = self._make_task(state, own, model, proposed)
+        task = self._make_task(state, progress, model, proposed)
         n_leaves = sum(int((tree.column < 0).sum()) for tree in proposed)
         size = Totals.count_values(self._outputs, self._bands.size, n_leaves)
 
         vector, state = await self._summation.aggregate(state, task, size)
         answers = await self._receive_proposals(task)
         if vector is None:  # the held-out loss of fewer sites cannot be compared with the earlier ones
-            return None, structs.replace(state, proposals=structs.replace(own, best=None))
+            return None, structs.replace(state, proposals=structs.replace(progress, best=None))
 
         totals = Totals.from_vector(vector, self._outputs, self._bands.size)
         loss = _read_mean_loss(totals)
-        own = structs.replace(
-            own,
+        progress = structs.replace(
+            progress,
             proposed={site: trees for site, trees in answers.items() if trees is not None},
-            too_small=[*own.too_small, *(site for site, trees in answers.items() if trees is None)],
+            too_small=[*progress.too_small, *(site for site, trees in answers.items() if trees is None)],
             held_out_people=int(totals.held_out[0]),
         )
 
-        if own.is_fitted:
-            result, own = self._add_trees(state, own, model, proposed, totals, loss)
+        if progress.is_fitted:
+            result, progress = self._add_trees(state, progress, model, proposed, totals, loss)
         else:
-            params, own = self._fit_additive_model(own, totals, task.number)
+            params, progress = self._fit_additive_model(progress, totals, task.number)
             result = RoundResult(params, loss)
-        return result, structs.replace(state, proposals=own)
+        return result, structs.replace(state, proposals=progress)
 
-    def _make_task(self, state: GroveState, own: ProposalState, model: Trees, proposed: Sequence[Tree]) -> ProposalTask:
+    def _make_task(
+        self, state: GroveState, progress: ProposalState, model: Trees, proposed: Sequence[Tree]
+    ) -> ProposalTask:
         additive = None
-        if own.fit is not None:
+        if progress.fit is not None:
             leaves = self._additive.fine_bands
-            scores = self._additive.compute_scores(own.fit.trial.array)
+            scores = self._additive.compute_scores(progress.fit.trial.array)
             additive = AdditiveScores(Tensor(leaves.of_bin), Tensor(scores[:, leaves.exists]))
 
         number = state.round + 1
-        new_trees = model.trees[len(model.trees) - own.n_new_trees :]
-        asks_for_trees = own.is_fitted and number < self._rounds
+        new_trees = model.trees[len(model.trees) - progress.n_new_trees :]
+        asks_for_trees = progress.is_fitted and number < self._rounds
 
         return ProposalTask(
             *self._summation.make_task_header(state),
@@ -149,10 +153,10 @@ class ProposalRounds:
             grown=encode_without_covers(model, new_trees, has_edges=number == 1),
             proposed=encode_without_covers(model, proposed, has_edges=False),
             rate=self._choose_rate(proposed),
-            proposers=_choose_proposers(state.parties, own.too_small, number) if asks_for_trees else {},
+            proposers=_choose_proposers(state.parties, progress.too_small, number) if asks_for_trees else {},
             min_people=self.min_people,
             pooled_people=self._pooled_people,
-            asks_for_loss=self._may_stop and own.held_out_people >= self.min_people,
+            asks_for_loss=self._may_stop and progress.held_out_people >= self.min_people,
             step=float(self._units[0]),
             hessian_step=float(self._units[1]),
         )
@@ -191,40 +195,47 @@ class ProposalRounds:
         sums = self._bands.split_by_column(totals.bands * self._units[:, None])
         return sums[:, 0], sums[:, 1]
 
-    def _fit_additive_model(self, own: ProposalState, totals: Totals, number: int) -> tuple[Params, ProposalState]:
+    def _fit_additive_model(self, progress: ProposalState, totals: Totals, number: int) -> tuple[Params, ProposalState]:
         """Take a step of the additive model, whose trees replace those of the round before."""
-        assert own.fit is not None
+        assert progress.fit is not None
         gradients, hessians = self._read_bands(totals)
         is_last = number >= min(MAX_STEPS, math.ceil(self._rounds / 2))
-        fit = self._additive.advance(own.fit, gradients, hessians, is_last=is_last)
+        fit = self._additive.advance(progress.fit, gradients, hessians, is_last=is_last)
         trees = self._additive.make_trees(fit.trial.array, hessians)
 
-        own = structs.replace(own, fit=fit, is_fitted=fit.has_converged or is_last)
-        return encode_trees(replace(self._empty_model, trees=trees)), own
+        progress = structs.replace(progress, fit=fit, is_fitted=fit.has_converged or is_last)
+        return encode_trees(replace(self._empty_model, trees=trees)), progress
 
     def _add_trees(
         self,
         state: GroveState,
-        own: ProposalState,
+        progress: ProposalState,
         model: Trees,
         proposed: Sequence[Tree],
         totals: Totals,
         loss: float | None,
     ) -> tuple[RoundResult, ProposalState]:
-        """Add the proposed trees and the corrections, or stop with the best model."""
-        best = own.best
+        """Add the proposed trees and the corrections, or stop with the model that the stopping rule keeps."""
+        current = Validation(math.inf if loss is None else loss, state.round, len(model.trees))
+        best = progress.best
         if best is None or _is_better(best, loss, len(model.trees)):
-            best = Validation(math.inf if loss is None else loss, state.round, len(model.trees))
+            best = current
+
+        kept = progress.kept or best
+        rule = StoppingRule(progress.held_out_people, is_log_likelihood=model.loss in LOG_LIKELIHOODS)
+        if best is current or (loss is not None and rule.cannot_tell(loss, best.loss)):
+            kept = current
+        progress = structs.replace(progress, best=best, kept=kept)
 
         rounds_since_best = state.round - best.round
         has_stalled_at_end = state.round + 1 == self._rounds and rounds_since_best > 0
         if rounds_since_best >= PATIENCE or has_stalled_at_end:
-            params = encode_trees(replace(model, trees=model.trees[: best.n_trees]))
-            return RoundResult(params, loss, best.round), structs.replace(own, best=best, is_finished=True)
+            params = encode_trees(replace(model, trees=model.trees[: kept.n_trees]))
+            return RoundResult(params, loss, kept.round), structs.replace(progress, is_finished=True)
 
         trees = self._fit_trees(proposed, totals)
-        own = structs.replace(own, fit=None, n_new_trees=len(trees), best=best)
-        return RoundResult(append_trees(state.params, model, trees), loss), own
+        progress = structs.replace(progress, fit=None, n_new_trees=len(trees))
+        return RoundResult(append_trees(state.params, model, trees), loss), progress
 
     def _choose_rate(self, proposed: Sequence[Tree]) -> float:
         """Return the learning rate of a round with these trees."""

@@ -1,0 +1,94 @@
+"""The scores of a finished model on one site's rows, and its paired difference from a second model."""
+
+from __future__ import annotations
+
+from typing import TypeAlias
+
+from msgspec import structs
+
+from hansa.core.assessment import Assessment, Difference
+from hansa.core.examples import Examples, Shard, join_examples
+from hansa.core.learner import Learner
+from hansa.core.params import Params
+from hansa.core.tensor import Array
+from hansa.errors import ConfigError
+from hansa.learners.evaluation.model_scores import predict_scores
+from hansa.learners.evaluation.paired import MIN_MINORITY, pair_scores
+from hansa.learners.evaluation.score_totals import ScoreLayout, ScoreTotals, sum_scores
+from hansa.learners.evaluation.within_sites import ScoredRows, WithinSums, make_terms, score_site, subtract_scores
+
+Model: TypeAlias = tuple[Learner, Params]
+
+
+def predict_rows(model: Model, shard: Shard, is_held_out: bool) -> tuple[ScoreLayout, Examples, Array]:
+    """Return a model's layout, the rows that it scores, and their scores.
+
+    These are the test rows if ``is_held_out`` and the site has any, and otherwise all its rows.
+
+    Raises:
+        ConfigError: the model gives no scores for such rows.
+    """
+    # A person's rows are all on one side of most splits, but not of one by time, so both sides are scored as one.
+    examples = shard.test if is_held_out and len(shard.test) else join_examples(shard.train, shard.test)
+    scored = predict_scores(*model, examples)
+    if scored is None:
+        raise ConfigError(
+            "the model gives no finite score for one class or number per row of these data; for survival times or"
+            " several labels, score its predictions yourself"
+        )
+
+    layout, scores = scored
+    return layout, examples, scores
+
+
+def sum_site_scores(
+    model: Model, other: Model | None, shard: Shard, is_held_out: bool, within_sites: bool
+) -> ScoreTotals:
+    """Return a model's totals on a site's test rows, and unless ``is_held_out`` also on its training rows.
+
+    With ``other``, whose rows are ``shard.for_other_model``, the totals have the difference between the two.
+    """
+    layout, examples, scores = predict_rows(model, shard, is_held_out)
+    if other is not None:
+        layout = layout.with_difference()
+    elif within_sites:
+        layout = layout.with_within_sites()
+
+    # A site without test rows has scored the others only to learn the layout.
+    if is_held_out and not len(shard.test):
+        return ScoreTotals.zeros(layout)
+
+    totals = sum_scores(layout, examples.y, scores, examples.weights, examples.persons)
+    if other is not None and totals.rows:
+        assert shard.for_other_model is not None, "the plan has the second model's signature"
+        other_layout, other_examples, other_scores = predict_rows(other, shard.for_other_model, is_held_out)
+        if (other_layout.classes, other_layout.outputs) != (layout.classes, layout.outputs):
+            raise ConfigError("the two models do not predict the same classes or numbers, so they cannot be compared")
+
+        # Each model keeps its own numbering of the classes, on which an AUC does not depend.
+        rows = _select_rows(layout, examples, scores)
+        first = score_site(rows)
+        second = score_site(_select_rows(other_layout, other_examples, other_scores))
+        if first is not None and second is not None:
+            totals.difference_sums[:] = make_terms(subtract_scores(first, second), rows)
+    return totals
+
+
+def _select_rows(layout: ScoreLayout, examples: Examples, scores: Array) -> ScoredRows:
+    """Return the rows that have a positive weight."""
+    if examples.weights is not None:
+        scores = scores[examples.weights > 0]
+    return pair_scores(layout, scores, scores, examples.drop_zero_weights()).select(scores)
+
+
+def add_difference(assessment: Assessment, totals: ScoreTotals, other_name: str, min_sites: int = 1) -> Assessment:
+    """Return an assessment with the difference that its totals hold, or with the reason why that may not be reported."""
+    sums = WithinSums(*totals.difference_sums.tolist())
+    is_reportable = sums.can_report(min_sites, max(assessment.min_rows, MIN_MINORITY))
+    if assessment.headline not in assessment.metrics or not is_reportable:
+        reason = f"too few people or sites have the rows for a comparison with {other_name}"
+        return structs.replace(assessment, caveats=[*assessment.caveats, reason])
+
+    margin = sums.find_margin()
+    difference = Difference(other_name, sums.mean, (sums.mean - margin, sums.mean + margin))
+    return structs.replace(assessment, difference=difference)

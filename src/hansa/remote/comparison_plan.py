@@ -1,0 +1,151 @@
+"""The plan that scores two finished models on the same rows, which must have trained neither.
+
+The first model's plan defines the cohort, the target and the split. A site that trained either model scores its held-out
+rows, so those must have been held out in both runs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from hansa.data.raw import Address
+from hansa.errors import ConfigError, join_names
+from hansa.horizontal.model_evaluation import ModelEvaluation, Rows
+from hansa.plan import Plan
+from hansa.plan.preparation import AUTO, get_split_settings, get_stated_options, list_names
+from hansa.remote.evaluation_plan import FinishedModel, make_plan
+
+
+def make_comparison_plan(
+    model: FinishedModel, other: FinishedModel, *, rows: Rows = "auto", target: str = "", sites: Sequence[str] = ()
+) -> Plan:
+    """Return the plan that compares two models, without their files. The options are those of :func:`make_plan`.
+
+    Raises:
+        ConfigError: the models answer different questions, or some of the rows may have trained one of them.
+    """
+    plan = make_plan(model, rows=rows, target=target, sites=sites)
+    other_plan = make_plan(other, rows=rows, target=target, sites=sites)
+    _require_same_question(model, other, plan, other_plan)
+
+    first: Any = plan.protocol
+    second: Any = other_plan.protocol
+    trained_sites = _join_trained_sites(first, second)
+
+    holding_out = [site for site in sites if site in trained_sites and rows != "all"]
+    if not sites and rows == "held_out":  # a local table may be any site's
+        holding_out = list(trained_sites)
+
+    obstacle = _explain_overlap(model, other, [trained_sites[site] for site in holding_out]) if holding_out else ""
+    if obstacle:
+        raise ConfigError(
+            f"the held-out rows of {join_names(holding_out)} may have trained one of the models, because {obstacle};"
+            " name other sites with --parties, or offer new rows as a dataset and pass --rows all"
+        )
+
+    protocol = replace(
+        first,
+        trained_sites=trained_sites,
+        knows_sites=first.knows_sites and second.knows_sites,
+        chose_round=first.chose_round or second.chose_round,
+        keeps_parts=bool(holding_out) and model.keeps_parts and other.keeps_parts,
+        other_name=other.name,
+        other_weights=second.weights,
+        other_signature=second.signature,
+        other_learner=None if other_plan.learner == plan.learner else other_plan.learner,
+    )
+
+    categorical = [
+        *list_names(plan.preparation.get("encode", ())),
+        *list_names(other_plan.preparation.get("encode", ())),
+    ]
+    return replace(
+        plan,
+        protocol=protocol,
+        purpose=f"Compare the finished models of {model.name[:80]} and {other.name[:80]} on the same rows.",
+        features=tuple(dict.fromkeys((*plan.features, *other_plan.features))),
+        variables={**other_plan.variables, **plan.variables},
+        preparation={**plan.preparation, "encode": list(dict.fromkeys(categorical))}
+        if categorical
+        else plan.preparation,
+    )
+
+
+def _require_same_question(model: FinishedModel, other: FinishedModel, plan: Plan, other_plan: Plan) -> None:
+    """Check that one table, prepared in one way, can serve both models."""
+    classes, other_classes = (sorted(map(str, each.artifact.signature.classes)) for each in (model, other))
+    shared_variables = plan.variables.keys() & other_plan.variables.keys()
+
+    differs = {
+        "targets": _get_target(plan) != _get_target(other_plan),
+        "classes": classes != other_classes,
+        "definitions of a variable": any(
+            plan.variables[name] != other_plan.variables[name] for name in shared_variables
+        ),
+        "[embeddings]": plan.embeddings != other_plan.embeddings,
+    }
+    for subject, is_different in differs.items():
+        if is_different:
+            raise ConfigError(f"{model.name} and {other.name} have different {subject}; evaluate each by itself")
+
+
+def _get_target(plan: Plan) -> tuple[object, object]:
+    options = get_stated_options(plan)
+    return plan.target or options.get("target"), options.get("threshold")
+
+
+def _join_trained_sites(first: ModelEvaluation, second: ModelEvaluation) -> dict[str, str]:
+    """Return the sites that trained either model, each with its data's version if both runs used the same."""
+    joined = {**second.trained_sites, **first.trained_sites}
+    return {
+        site: version if second.trained_sites.get(site, version) == version else "" for site, version in joined.items()
+    }
+
+
+def _explain_overlap(model: FinishedModel, other: FinishedModel, versions: Sequence[str]) -> str:
+    """Return why the first model's held-out rows may have trained a model, as a clause; empty if they have not.
+
+    ``versions`` are those of :func:`_join_trained_sites`, for the sites that score their held-out rows.
+    """
+    for each in (model, other):
+        if not each.has_repeatable_split:
+            return f"the split of {each.name} cannot be repeated"
+
+    plan, other_plan = model.training, other.training
+    assert plan is not None and other_plan is not None, "a repeatable split has a plan"
+    if _describe_split(plan) != _describe_split(other_plan):
+        return "the two plans split the rows differently"
+
+    kind = str(get_stated_options(plan).get("split_by", "random")).partition(":")[0]
+    has_same_rows = plan.cohort == other_plan.cohort
+    if kind == "time":
+        return "" if has_same_rows else "the latest rows depend on the cohort, in which the plans differ"
+    if kind not in ("random", "group"):
+        return ""  # a column marks the rows
+
+    if not model.keeps_parts:
+        is_unchanged = has_same_rows and all(versions)
+        return "" if is_unchanged else "the runs had different rows, and no split_key"
+
+    is_keyed_by_content = kind == "random" and plan.preparation["split_key"] == AUTO and not _names_person(plan)
+    if is_keyed_by_content and _list_features(model) != _list_features(other):
+        return "a row's key is its content, and the plans read different features; set [preparation] split_key to an ID"
+    return ""
+
+
+def _describe_split(plan: Plan) -> tuple[object, ...]:
+    return (
+        get_stated_options(plan).get("split_by", "random"),
+        plan.preparation.get("split_key"),
+        get_split_settings(plan),
+    )
+
+
+def _names_person(plan: Plan) -> bool:
+    return plan.data is not None and bool(Address(plan.data.source, plan.data.options).all_options.get("person"))
+
+
+def _list_features(model: FinishedModel) -> list[str]:
+    return sorted(make_plan(model).features)

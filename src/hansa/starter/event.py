@@ -1,0 +1,45 @@
+"""The choice of the event: that one of two classes which thresholds, the precision and the curves are about."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final, NamedTuple
+
+from hansa.data.readers.categorical_columns import sort_categories
+from hansa.data.readers.detection.categories import align_vocabularies
+from hansa.starter.codes import MIN_PEOPLE
+from hansa.starter.site_columns import SiteColumn
+
+_MAX_RARE_SHARE: Final = 0.4
+"""If both classes are more common than this, chance would decide which is the rarer, and could turn 0 into the event."""
+
+
+class Event(NamedTuple):
+    """A class, and why it was chosen."""
+
+    name: str
+    reason: str
+
+    def summarize(self, place: str) -> str:
+        """Return the line that states the choice. ``place`` says where the plan has it."""
+        return f"Event: {self.name} ({self.reason}; to change it, edit positive_class {place})"
+
+
+def choose_event(target: SiteColumn) -> Event | None:
+    """Return the rarer of a target's two classes; None if it does not have two, or if a plan may not name that one."""
+    spellings = align_vocabularies(target.site_counts)
+    rows_by_class = Counter[str]()
+    for counts in target.site_counts:
+        for name, count in counts.items():
+            rows_by_class[spellings[name]] += count
+
+    if len(rows_by_class) != 2:
+        return None
+
+    first, second = sort_categories(rows_by_class)
+    rarer = min((second, first), key=rows_by_class.__getitem__)
+    if rows_by_class[rarer] < MIN_PEOPLE:  # every site reads the plan, so it holds no rare value
+        return None
+    if rows_by_class[rarer] < _MAX_RARE_SHARE * rows_by_class.total():
+        return Event(rarer, "the rarer class")
+    return Event(second, "the second of two classes that are about equally common")
