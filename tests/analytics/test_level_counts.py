@@ -7,6 +7,7 @@ from hansa.analytics import Cox, MetaAnalysis, MixedModel, Regression, Statistic
 from hansa.analytics.disclosure.footprints import FootprintLayout
 from hansa.analytics.rounds.setup import QuerySetup
 from hansa.core.wire_features import Peers
+from hansa.errors import HansaError
 from tests.analytics import simulation
 from tests.analytics.sparse_trial import CHECKED, PER_SITE, TRUSTED, ask, draw_trial, in_both_profiles, logistic
 
@@ -53,13 +54,13 @@ def test_small_cell_hides_all_counts_of_its_variable(policy, frail_events):
     assert read_counts(ask(logistic("bleed ~ arm + age + ward"), frame, policy)) == {"arm": count(frame)}
 
 
-def test_flag_that_nearly_equals_two_levels_gets_no_counts():
+def test_flag_that_nearly_equals_two_levels_is_refused():
     frame = draw_trial(20)
     frame["upstairs"] = 1 * frame.ward.isin(["a", "b"])
     frame.loc[[0, 30, 31], "upstairs"] = 1
 
-    counts = read_counts(ask(logistic("bleed ~ ward + upstairs + age"), frame, TRUSTED))
-    assert list(counts) == ["ward[T.b]", "ward[T.c]", "ward[T.d]"]
+    with pytest.raises(HansaError, match="'upstairs' single out"):
+        ask(logistic("bleed ~ ward + upstairs + age"), frame, TRUSTED)
 
 
 def test_weights_interactions_and_visits_get_no_counts():

@@ -19,7 +19,6 @@ from hansa.analytics import (
     Study,
     Validation,
 )
-from hansa.analytics.rounds.setup import QuerySetup
 from hansa.core.wire_features import Peers, WireFeature
 from hansa.errors import HansaError
 from hansa.privacy.threat_models import Situation, find_threat_model
@@ -214,10 +213,14 @@ def test_a_model_adjusts_for_site_without_showing_one(term):
 @pytest.mark.slow
 def test_a_covariate_does_not_take_the_place_of_a_site():
     trial = draw_trial().assign(scanner=lambda rows: np.where((rows.hospital == "west") & (rows.index > 2), "b", "a"))
-    answer = ask(logistic("bleed ~ arm + scanner + site"), trial)
+    with pytest.raises(HansaError, match=r"'scanner\[T.b\]'.* single out") as refusal:
+        ask(logistic("bleed ~ arm + scanner + site"), trial)
+    assert "west" not in str(refusal.value)
 
-    assert list_shown(answer) == ["arm"]
-    assert "west" not in repr(answer)
+    trial["scanner"] = np.where(trial.hospital == "west", "b", "a")
+    with pytest.raises(HansaError) as refusal:
+        ask(logistic("bleed ~ arm + scanner + site"), trial)
+    assert "west" not in str(refusal.value)
 
 
 @pytest.mark.slow
@@ -244,12 +247,8 @@ def test_other_uses_of_the_site_and_stricter_nodes_need_per_site_output(settings
 
 @pytest.mark.slow
 def test_with_an_older_machine_the_answer_says_what_is_not_checked(monkeypatch):
-    make_first_state = QuerySetup.make_first_state
-    monkeypatch.setattr(
-        QuerySetup,
-        "make_first_state",
-        lambda self, peers: make_first_state(self, Peers(WireFeature.MODEL_CELLS.protocol - 1)),
-    )
+    older = Peers(WireFeature.MODEL_CELLS.protocol - 1)
+    monkeypatch.setattr("hansa.analytics.analysis.get_peers", lambda me: older)
 
     assert "not checked for small counts" in " ".join(ask(logistic("bleed ~ frail"), draw_trial()).sentences)
     with pytest.raises(HansaError, match="per_site_output"):

@@ -208,7 +208,7 @@ def _find_row_identifier(inputs: Inputs) -> str:
             continue
 
         # A number that only counts the lines changes when the file is sorted anew, so the name must say that it is a key.
-        is_key = is_named(KEY, name) or is_named(PERSON_KEY, name)
+        is_key = (is_named(KEY, name) or is_named(PERSON_KEY, name)) and not fold(name).startswith("row")
         is_unique = all(len(counts) == len(part) for counts, part in zip(column.site_counts, column.parts, strict=True))
         if is_key and is_unique:
             return name

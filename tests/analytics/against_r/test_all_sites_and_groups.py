@@ -104,21 +104,21 @@ def test_a_withheld_fit_refuses_the_meta_analysis(size):
 def test_a_site_omits_a_covariate_that_it_lacks(model, in_r, settings):
     rows = draw_trial((20, 19), (18, 18), (24, 8))
     rows["age"] = rows.age.mask(rows.hospital == "h0").mask(rows.hospital == "h2", 65)
-    rows["smoker"] = np.where(rows.hospital == "h1", 0, rows.index % 2)
+    rows["smoker"] = rows.index % 2
     answer = ask(MetaAnalysis(model), rows, **settings).tables["arm"]
 
     assert_equals_metafor(answer, rows, in_r, tolerance=1e-3)
     remarks = " ".join(answer.sentences)
-    assert "h0 is not adjusted for age" in remarks and "smoker" in remarks and "single" not in remarks
+    assert "h0 is not adjusted for age" in remarks and "h2 omits age" in remarks and "single" not in remarks
 
 
-def test_a_few_people_with_a_flag_cost_no_site():
+@pytest.mark.parametrize("smokers", [0, 2])
+def test_a_site_with_few_flagged_people_looks_like_one_with_none(smokers):
     rows = draw_trial((20, 19), (18, 18), (24, 8))
-    rows["smoker"] = np.where(rows.hospital == "h0", rows.index < 2, rows.index % 2)
-    answer = ask(MetaAnalysis(Regression(formula="died ~ arm + age + smoker", family="logistic"), terms="arm"), rows)
+    rows["smoker"] = np.where(rows.hospital == "h0", rows.index < smokers, rows.index % 2)
 
-    assert_equals_metafor(answer, rows[2:], tolerance=1e-3)
-    assert "left out" in " ".join(answer.sentences)
+    with pytest.raises(RunError, match=r"no fit may be released for h0.*'smoker' has the same value"):
+        ask(MetaAnalysis(Regression(formula="died ~ arm + age + smoker", family="logistic"), terms="arm"), rows)
 
 
 def test_the_test_of_interaction_includes_a_hidden_group():

@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from hansa.analytics.fit import NoEstimate
+from hansa.analytics.inference.site_levels import hide_site_levels
 from hansa.analytics.query import State, Sums
 from hansa.core.tensor import Array
 from hansa.errors import RunError
@@ -205,9 +206,8 @@ def _build_collinearity_error(information: Array, names: Sequence[str]) -> RunEr
     loadings = np.linalg.norm(null_space, axis=1)
     collinear = [name for name, loading in zip(names, loadings, strict=True) if loading > 1e-4 and name != INTERCEPT]
 
-    return NoEstimate(
-        f"the columns {', '.join(collinear)} are collinear or constant", remedy="remove one of them, or set ridge"
-    )
+    columns = hide_site_levels(", ".join(collinear))
+    return NoEstimate(f"the columns {columns} are collinear or constant", remedy="remove one of them, or set ridge")
 
 
 def _name_largest(direction: Array, names: Sequence[str], fraction: float = 1.0) -> str:

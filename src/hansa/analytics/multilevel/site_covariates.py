@@ -2,7 +2,7 @@
 
 A site lacks a covariate if it has no values of it, or only one value. A few people must look like none, or a plan could test
 whether a certain person is in the data. So fewer than ``min_rows`` values count as none, and a site that hides empty cells
-reports no constant flag or factor. Its model finds those itself; see :mod:`hansa.analytics.inference.excluding_model`.
+reports no constant flag or factor. Its fit is then refused for a constant flag, as it is for a rare one.
 """
 
 from __future__ import annotations

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import re
 from typing import Final
 
 from msgspec import UNSET, UnsetType
@@ -17,6 +16,7 @@ from hansa.analytics.disclosure.absent_people import AT_ABSENT_SITE, read_absent
 from hansa.analytics.disclosure.leverage_checks import HighLeverage
 from hansa.analytics.disclosure.output_checks import PARTIAL, PublicState
 from hansa.analytics.inference.excluding_model import SMALL_SITES_REMEDY, ExcludingModel, require_small_share
+from hansa.analytics.inference.site_levels import hide_site_levels
 from hansa.analytics.query import Answer, State, Sums
 from hansa.analytics.rounds.setup import QuerySetup
 from hansa.core.disclosure.supports import DisclosureError, SingledOut
@@ -26,7 +26,6 @@ from hansa.presentation.accounting import Accounting
 
 _EMPTY_LINE: Final = "@empty line/"
 """Begins a note that stands for a line, until no compound query computes with the answer any more."""
-_SITE_LEVEL: Final = re.compile(r"(\bsite\b[^\[\]:]*)\[[^\]]*\]")
 
 
 def leave_out(setup: QuerySetup, state: PublicState, finding: SingledOut, *, may_exclude: bool = False) -> PublicState:
@@ -169,5 +168,4 @@ def add_empty_lines(answer: Answer) -> Answer:
 
 
 def _hide_sites(setup: QuerySetup, text: str) -> str:
-    """Remove the names from a model's site terms, since they would tell which site has the rare rows."""
-    return _SITE_LEVEL.sub(r"\1[...]", text) if setup.query.adjusts_for_site else text
+    return hide_site_levels(text) if setup.query.adjusts_for_site else text

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Annotated
@@ -75,6 +76,9 @@ def evaluate(
 
         may_hold_out = rows == "held_out" or (rows == "auto" and local_table is None)
         models = [_read(path, best, trust_code, may_hold_out, is_compared=len(paths) > 1) for path in paths]
+        if len(models) > 1:  # the runs of two months have the same name
+            models[1] = replace(models[1], name=references[1].resolve().name)
+
         if local_table is None:
             _evaluate_at_sites(
                 models, Path(scratch), data=data, parties=parties, rows=rows, target=target, home=home, json=json

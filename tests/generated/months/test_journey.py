@@ -1,0 +1,170 @@
+"""Three months of a consortium on new nodes: rows are appended, a file is sorted anew, and a fourth site joins."""
+
+import contextlib
+import json
+
+import numpy as np
+import pandas as pd
+import pytest
+from sklearn.metrics import roc_auc_score
+
+from hansa.data.site.binding import Binding
+from hansa.data.site.preparation import prepare_site
+from hansa.data.site.request import DataRequest
+from hansa.plan import Plan
+from tests.deployment.faults.process_cluster import free_port
+from tests.generated.months.commands import hansa, predict_risks
+from tests.generated.protocols.cluster import Machine, until
+from tests.generated.usefulness.new_nodes import NewNodes
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
+
+BASE_RATES = {"north": -2.6, "south": -2.0, "west": -1.5, "east": -2.2}
+FEATURES = ["age", "pulse", "sodium", "albumin", "urea", "lactate"]
+
+
+def draw(site, month, size):
+    index = list(BASE_RATES).index(site)
+    rng = np.random.default_rng([index, month])
+    table = pd.DataFrame(rng.normal(size=(size, len(FEATURES))).round(3), columns=FEATURES)
+
+    risk = (
+        0.7 * table.age
+        + 0.5 * table.pulse
+        + table.sodium.abs()
+        - 0.6 * table.albumin
+        + 0.5 * table.urea * table.lactate
+    )
+    table["outcome"] = np.where(BASE_RATES[site] - 0.8 + risk + rng.logistic(size=size) > 0, "died", "survived")
+    table["patient_id"] = [f"P{index}{month}{row:05}" for row in range(size)]
+    return table
+
+
+class Consortium(NewNodes):
+    """A hub, and nodes that join with the tutorial's command. Nobody edits a policy."""
+
+    def __init__(self, folder, has_ids):
+        super().__init__(folder)
+        self.columns = [*FEATURES, "outcome", *(["patient_id"] if has_ids else [])]
+        self.tables = {}
+
+    def start(self):
+        (self.folder / "kills").mkdir()
+        (self.folder / "sites").mkdir()
+        listen = f"127.0.0.1:{free_port()}"
+        self.machines["hub"] = Machine(self.folder, "hub", "hub", "--federation", "trial", "--listen", listen)
+        self.machines["hub"].wait_until_ready()
+
+        self.hansa("hub", "invite", "ada", "--kind", "submitter", "--out", "ada.token")
+        self.hansa("ada", "join", "ada.token")
+
+    def store(self, site, table):
+        """Replace a site's file, and start its node if the site is new."""
+        self.tables[site] = table
+        file = self.folder / "sites" / f"{site}.csv"
+        table.to_csv(file, columns=self.columns, index=False)
+        if site in self.machines:
+            return
+
+        self.hansa("hub", "invite", site, "--out", f"{site}.token")
+        options = ("--join", self.folder / f"{site}.token", "--data", f"rows={file}", "--allow", "ada")
+        self.machines[site] = Machine(self.folder, site, "node", *options)
+        self.machines[site].wait_until_ready()
+
+    def run(self, *words):
+        """Start a command of the submitter, approve its run once at each site, and return the command's output."""
+
+        def list_runs():
+            return {view["run"] for view in json.loads(self.hansa("ada", "runs", "--json")[0])}
+
+        earlier = list_runs()
+        output = self.folder / "output.txt"
+        process = self.spawn(output, "ada", *words)
+        try:
+            until(lambda: list_runs() - earlier or process.poll() is not None, "the run is submitted")
+            assert list_runs() - earlier, output.read_text()
+            self.approve(*(list_runs() - earlier), self.tables)
+            assert process.wait(300) == 0, output.read_text()
+        finally:
+            process.kill()
+        return output.read_text()
+
+    def find_parts(self):
+        """Return for each patient whether the site's file holds them out today."""
+        request = DataRequest.of(Plan.load("plan.toml"))
+        parts = {}
+        for site, table in self.tables.items():
+            shard = prepare_site(Binding(f"csv:sites/{site}.csv"), request).examples.shard(0)
+            is_held_out = np.isin(np.arange(len(table)), shard.test.rows)
+            parts |= dict(zip(table.patient_id, is_held_out.tolist(), strict=True))
+        return parts
+
+
+def score_within_sites(run, tables):
+    """Return scikit-learn's AUCs of the sites, weighted by their numbers of pairs."""
+    aucs = []
+    pairs = []
+    for table in tables:
+        table.to_csv("scored.csv", index=False)
+        died = table.outcome == "died"
+        aucs.append(roc_auc_score(died, predict_risks(run, "scored.csv", "died")))
+        pairs.append(died.sum() * (~died).sum())
+    return np.average(aucs, weights=pairs)
+
+
+def read_assessment(run):
+    with open(f"{run}/status.json") as file:
+        return json.load(file)["assessments"][0]
+
+
+def check_comparison(consortium, new, old, evaluation):
+    """Check the paired difference against scikit-learn's on the held-out rows, and on fresh ones."""
+    output = consortium.run("evaluate", new, old, "--data", "rows")
+    assert "Difference from outcome" in output
+    assert "too optimistic" not in output
+
+    parts = consortium.find_parts()
+    held_out = [table[table.patient_id.map(parts)] for table in consortium.tables.values()]
+    fresh = [draw(site, 9, 2 * len(table) + 5000) for site, table in consortium.tables.items()]
+
+    assessment = read_assessment(evaluation)
+    difference = assessment["difference"]
+    assert assessment["rows"] == sum(map(len, held_out))
+    assert assessment["within_sites"]["value"] == pytest.approx(score_within_sites(new, held_out))
+    assert difference["gain"] == pytest.approx(score_within_sites(new, held_out) - score_within_sites(old, held_out))
+
+    low, high = difference["interval"]
+    fresh_gain = score_within_sites(new, fresh) - score_within_sites(old, fresh)
+    print(f"{new}: {difference}, on fresh rows {fresh_gain:+.4f}")
+    assert low < fresh_gain < high
+
+
+@pytest.mark.essential(keep=["ids"])
+@pytest.mark.parametrize("has_ids", [True, False], ids=["ids", "content"])
+def test_three_months(tmp_path, has_ids):
+    consortium = Consortium(tmp_path, has_ids)
+    with contextlib.chdir(tmp_path), contextlib.ExitStack() as stack:
+        stack.callback(consortium.stop)
+        consortium.start()
+
+        for site in ("north", "south", "west"):
+            consortium.store(site, draw(site, 1, 300))
+        assert "Event: died" in hansa("init", "--data", "sites/*.csv", "--target", "outcome")
+        consortium.run("submit", "plan.toml", "--data", "rows", "--fetch")
+        january = consortium.find_parts()
+
+        for site, table in list(consortium.tables.items()):
+            consortium.store(site, pd.concat([table, draw(site, 2, 900)], ignore_index=True))
+        consortium.store("south", consortium.tables["south"].sort_values("age", ignore_index=True))
+        consortium.run("submit", "plan.toml", "--data", "rows", "--fetch")
+        february = consortium.find_parts()
+        check_comparison(consortium, "runs/outcome-2", "runs/outcome-1", "runs/outcome-evaluation-1")
+
+        consortium.store("east", draw("east", 3, 1200))
+        consortium.store("north", pd.concat([draw("north", 3, 300), consortium.tables["north"]], ignore_index=True))
+        consortium.run("submit", "plan.toml", "--data", "rows", "--fetch")
+        march = consortium.find_parts()
+        check_comparison(consortium, "runs/outcome-3", "runs/outcome-2", "runs/outcome-evaluation-2")
+
+    assert january.items() <= february.items() <= march.items()
+    assert np.mean(list(march.values())) == pytest.approx(0.2, abs=0.02)
