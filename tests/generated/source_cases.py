@@ -29,6 +29,7 @@ _TABLE = {
     "drop_first": "yes",
     "codebook": {"age": {"mean": 50.0, "std": 10.0}},
     "threshold": 2,
+    "positive_class": "0",
     "task": "regression",
     "standardize": "party",
     "split_by": "time:age",
@@ -80,6 +81,7 @@ VALUES = {
 }
 _COMPANIONS = {
     "threshold": {"target": "grade"},
+    "positive_class": {"target": "sick"},
     "event": {"target": "age"},
     "event_value": {"target": "age", "event": "grade"},
     "categories": {"encode": "grade"},

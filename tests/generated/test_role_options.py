@@ -44,6 +44,7 @@ CASES = {
     "standardize": {"standardize": "global"},
     "task": {"task": "regression"},
     "threshold": {"target": "cost", "threshold": 3},
+    "positive_class": {"positive_class": 0},
     "event": {"target": "cost", "event": "default"},
     "event_value": {"target": "cost", "event": "grade", "event_value": "2"},
     "exposure": {"target": "grade", "exposure": "cost"},

@@ -84,6 +84,10 @@ def check_starter_plan(federation):
     federation.output(CURRENT, "ada", "init", "starter.toml", "--data", "rows.csv", "--target", "ill")
     starter = (federation.folder / "starter.toml").read_text(encoding="utf-8")
 
+    assert starter.count("positive_class") == 1
+    starter = starter.replace("positive_class", "# positive_class")
+    (federation.folder / "starter.toml").write_text(starter, encoding="utf-8")
+
     attempt = federation.run(CURRENT, "ada", "submit", "starter.toml", "--data", "patients", "--json")
     refusal = attempt.stderr if attempt.returncode else federation.wait_for_run(json.loads(attempt.stdout)["run"]).cause
     assert "upgrade" in refusal and "propose_trees" in refusal, refusal

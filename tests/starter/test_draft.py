@@ -193,7 +193,8 @@ def test_catalogue_is_enough():
 
     nodes = [publish("north", grade="number", bmi="number"), publish("south", grade="string")]
     tables = tomllib.loads(draft_from_catalogue(nodes, "rows", "outcome").to_toml())
-    assert tables["preparation"] == {"task": "classification", "drop": ["loan_id", "email"], "encode": ["grade"]}
+    preparation = {"task": "classification", "drop": ["loan_id", "email"], "encode": ["grade"]}
+    assert tables["preparation"] == preparation
     assert tables["features"] == ["grade", "age"]
     assert "data" not in tables
 

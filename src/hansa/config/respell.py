@@ -27,6 +27,7 @@ PLAN: Final = "plan"
 _GROUPS: Final = {
     "protocol": "protocols",
     "learner": "learners",
+    "other_learner": "learners",
     "bottom": "learners",
     "top": "learners",
     "body": "learners",

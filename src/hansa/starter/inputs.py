@@ -209,7 +209,8 @@ def _find_row_identifier(inputs: Inputs) -> str:
 
         # A number that only counts the lines changes when the file is sorted anew, so the name must say that it is a key.
         is_key = (is_named(KEY, name) or is_named(PERSON_KEY, name)) and not fold(name).startswith("row")
-        is_unique = all(len(counts) == len(part) for counts, part in zip(column.site_counts, column.parts, strict=True))
+        sizes = zip(map(len, column.site_counts), map(len, column.parts), strict=True)
+        is_unique = all(0 < n_values == n_rows for n_values, n_rows in sizes)  # a catalogue has no rows that could tell
         if is_key and is_unique:
             return name
     return ""

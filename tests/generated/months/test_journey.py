@@ -135,7 +135,6 @@ def check_comparison(consortium, new, old, evaluation):
 
     low, high = difference["interval"]
     fresh_gain = score_within_sites(new, fresh) - score_within_sites(old, fresh)
-    print(f"{new}: {difference}, on fresh rows {fresh_gain:+.4f}")
     assert low < fresh_gain < high
 
 

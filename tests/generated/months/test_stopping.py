@@ -41,7 +41,7 @@ def train_vertically(folder, known, new, protocol):
 
     (folder / "plan.toml").write_text(f"""
         defaults = "0.7"
-        protocol = {{ name = "{protocol}" }}
+        protocol = {{ name = "{protocol}"{", evaluate_every = 1" if protocol == "split_learning" else ""} }}
         [data.roles]
         guest = "csv:bank.csv?ids=loan&person=customer&target=defaulted&split_by=column:part"
         host.telecom = "csv:telecom.csv?ids=loan"
@@ -76,14 +76,13 @@ def test_kept_model_on_new_people(tmp_path, protocol, kind):
         known, new = draw_tables(seed, kind)
         run = TRAINERS[protocol](tmp_path, known, new, protocol)
 
-        best_auc = max(report.metrics.get("test_roc_auc", 0.0) for report in run.history)
+        aucs = [report.metrics["test_roc_auc"] for report in run.history if "test_roc_auc" in report.metrics]
+        assert len(aucs) > 10
+        best_auc = max(aucs)
         shortfalls.append(best_auc - run.metrics["test_roc_auc"])
 
         loss = run.metrics.get("test_log_loss", run.metrics.get("test_loss"))
         constant = log_loss(new.defaulted, np.full(len(new), known.defaulted.mean()))
-        print(
-            f"{protocol}, {kind}: {len(run.history)} rounds, {shortfalls[-1]:.3f} below {best_auc:.3f}, loss {loss:.3f}/{constant:.3f}"
-        )
         assert loss < constant, seed
 
     assert np.count_nonzero(np.array(shortfalls) <= 0.03) >= 9

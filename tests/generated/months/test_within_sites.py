@@ -125,7 +125,7 @@ def rehearse(folder, seed, effect):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @pytest.mark.parametrize("n_studies", [3, pytest.param(200, marks=pytest.mark.explore)])
-def test_verdicts_of_the_starter(tmp_path, n_studies):
+def test_verdicts_of_the_starter(tmp_path, record_property, n_studies):
     is_useless = []
     is_worse = []
     for seed in range(n_studies):
@@ -133,6 +133,6 @@ def test_verdicts_of_the_starter(tmp_path, n_studies):
         is_useless.append("Within sites: AUC" in summary and "within a site" in summary)
         is_worse.append(rehearse(tmp_path / f"better-{seed}", seed, effect=0.2).gains.overall.verdict == "worse")
 
-    print(f"called useless: {sum(is_useless)}, called worse: {sum(is_worse)}, of {n_studies}")
+    record_property("called useless, and called worse", (sum(is_useless), sum(is_worse)))
     assert np.mean(is_useless) >= 0.9
     assert np.mean(is_worse) <= 0.05

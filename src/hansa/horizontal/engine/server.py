@@ -57,6 +57,7 @@ from hansa.core.protocol import (
 )
 from hansa.core.rng import Key
 from hansa.core.terms import Drawing, PartyShare, Quorum, Terms, share_of
+from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError, QuorumNotReached, RunError
 from hansa.horizontal.engine import roster_change
 from hansa.horizontal.engine.algorithm import Algorithm, unwrap_mean
@@ -77,6 +78,7 @@ from hansa.horizontal.engine.local_training import add_local_tensors
 from hansa.horizontal.engine.model_consistency import make_origin
 from hansa.horizontal.engine.noised_evaluation import SKIPPED_LAST_ROUND, NoisedEvaluator
 from hansa.horizontal.engine.output_model import switch_to_iterate, switch_to_output
+from hansa.horizontal.engine.refit import DIFFERENCING, add_refit, add_refit_rounds, explain_no_refit
 from hansa.horizontal.engine.round import RoundState, apply_step, gather
 from hansa.horizontal.engine.sampling import Fixed, Sampling, Uniform, Weighted
 from hansa.horizontal.engine.scoring import EVALUATIONS
@@ -217,8 +219,13 @@ class Synchronous(ValuesClients):
     def agrees_on_scaling(self) -> bool:
         return self.init_seed is None  # with it, clients accept nothing that they cannot rebuild
 
+    @property
+    def privacy_warnings(self) -> tuple[str, ...]:
+        return (DIFFERENCING,) if self.refit else ()
+
     def terms(self) -> Terms:
-        return add_trainings(self._make_training_terms(), self.attribution)
+        terms = self._make_training_terms()
+        return add_refit_rounds(terms) if self.refit else add_trainings(terms, self.attribution)
 
     def facts(self) -> ProtocolFacts:
         return ProtocolFacts(
@@ -229,6 +236,9 @@ class Synchronous(ValuesClients):
             stopping_metric=self.stop.metric if self.stop.ends else "",
             can_evaluate_privately=self._can_evaluate_privately,
             noised_evaluation=None if self.allowance is None else self.allowance.evaluation,
+            explain_no_refit=partial(explain_no_refit, self),
+            refits=self.refit,
+            wire_features=frozenset([WireFeature.REFIT] if self.refit else []),
         )
 
     def _can_evaluate_privately(self, learner: Learner) -> bool:
@@ -394,6 +404,8 @@ class Synchronous(ValuesClients):
                 raise ConfigError(f"{type(self).__name__} trains no global model, which {setting} needs; remove it")
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
+        if self.refit:
+            return add_refit(self, learner, aggregation, Synchronous.roles)
         if self.coalitions is not None:
             return add_valuation(self, learner, aggregation, Synchronous.roles)
 

@@ -43,6 +43,8 @@ class ValuesClients(Protocol):
 
     n_trainings = 1
     """In the protocol of a single training, the number of trainings that share a client's privacy budget."""
+    refit = False
+    """Whether the run trains again on all rows; see :mod:`.refit`. A protocol that can do so makes this a setting."""
 
     def _share_attribution(self) -> None:
         """Make the attribution follow the number of the run's parties. Call this when the protocol is constructed."""

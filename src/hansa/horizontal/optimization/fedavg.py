@@ -6,17 +6,11 @@ Decentralized Data", AISTATS 2017.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
-from functools import partial
+from dataclasses import dataclass, field
 from typing import Any, Final, final
 
 from hansa.algorithms import Algorithm, Array, Learner, Mean, Params, Slots, Synchronous, ThreatModel, fedavg_step
 from hansa.config import validation
-from hansa.core.protocol import Aggregation, ProtocolFacts, Role
-from hansa.core.terms import Terms
-from hansa.core.wire_features import WireFeature
-from hansa.horizontal.engine.refit import DIFFERENCING, add_refit, add_refit_rounds, explain_no_refit
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.horizontal.engine.server")
 
@@ -47,27 +41,6 @@ class FedAvg(Synchronous):
     def __post_init__(self) -> None:
         Synchronous.__post_init__(self)
         validation.positive("FedAvg.server_learning_rate", self.server_learning_rate)
-
-    @property
-    def privacy_warnings(self) -> tuple[str, ...]:
-        return (DIFFERENCING,) if self.refit else ()
-
-    def terms(self) -> Terms:
-        terms = Synchronous.terms(self)
-        return add_refit_rounds(terms) if self.refit else terms
-
-    def facts(self) -> ProtocolFacts:
-        return replace(
-            Synchronous.facts(self),
-            explain_no_refit=partial(explain_no_refit, self),
-            refits=self.refit,
-            wire_features=frozenset([WireFeature.REFIT] if self.refit else []),
-        )
-
-    def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
-        if self.refit:
-            return add_refit(self, learner, aggregation, Synchronous.roles)
-        return Synchronous.roles(self, learner, aggregation)
 
     def algorithm(self, learner: Learner) -> Algorithm:
         rate = self.server_learning_rate

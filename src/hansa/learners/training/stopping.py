@@ -3,11 +3,12 @@
 On a validation set with a few events, the loss is lowest at an almost arbitrary round, and often at one of the first. Such a
 model is far too small. The rule therefore keeps the *last* round that the validation rows cannot tell from the best one.
 
-Two models can be told apart if their total log-likelihoods on the validation rows differ by more than 2, which is the usual
-bound of a likelihood interval. With n people, a round is thus kept if its mean loss L satisfies
+Two models can be told apart if their total log-likelihoods on the validation rows differ by more than 1, which is what
+Akaike's criterion charges for one parameter. The bound 2 of a 95% likelihood interval lets trees overfit when there are only
+some dozens of people. With n people, a round is thus kept if its mean loss L satisfies
 
-    n (L - L_best) <= 2            for a negative log-likelihood, such as the log loss
-    n/2 log(L / L_best) <= 2       for any other loss, which is treated like the squared error of a normal model
+    n (L - L_best) <= 1            for a negative log-likelihood, such as the log loss
+    n/2 log(L / L_best) <= 1       for any other loss, which is treated like the squared error of a normal model
 
 The rule counts people and not rows, because the rows of one person say much the same.
 """
@@ -18,7 +19,7 @@ import math
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-_LOG_LIKELIHOOD_BOUND: Final = 2.0
+_LOG_LIKELIHOOD_BOUND: Final = 1.0
 
 
 class StoppingRule(NamedTuple):
@@ -43,7 +44,7 @@ class StoppingRule(NamedTuple):
         """Return the index of the model to keep, given the losses of ever larger ones. One loss must be finite.
 
         >>> losses = [0.300, 0.290, 0.295, 0.320]
-        >>> StoppingRule(200, is_log_likelihood=True).choose(losses), StoppingRule(5000, True).choose(losses)
+        >>> StoppingRule(100, is_log_likelihood=True).choose(losses), StoppingRule(5000, True).choose(losses)
         (2, 1)
         """
         lowest_loss = min(filter(math.isfinite, losses))
