@@ -19,7 +19,7 @@ import numpy.typing as npt
 
 from hansa.core.disclosure.tallies import UNIDENTIFIED
 from hansa.core.rng import Key
-from hansa.core.row_keys import derive_test_key, hold_out_by_key, score_keys
+from hansa.core.row_keys import derive_test_key, find_cut, hold_out_by_key, score_keys
 from hansa.data.conversion import is_missing
 from hansa.data.row_hash import derive_key, score_groups
 from hansa.errors import DataError, nearest
@@ -172,7 +172,7 @@ def split_party_rows(
                 raise DataError(f"split_by={split} leaves site {party} without a training row")
         else:
             n_test = int(count_test_rows(np.array([len(party_rows)]), test_fraction)[0])
-            train_sizes[party] = _find_cut(sort_keys[party_rows], len(party_rows) - n_test)
+            train_sizes[party] = find_cut(sort_keys[party_rows], len(party_rows) - n_test)
 
     if kind == "group":
         _require_no_group_leakage(ordered_rows, offsets, train_sizes, sort_keys, column)
@@ -224,18 +224,6 @@ def assign_group_folds(groups: Array, column: str, folds: int, key: Key) -> IntA
         fold_sizes[smallest] += size
 
     return group_folds[ranks]
-
-
-def _find_cut(values: Array, target: int) -> int:
-    """Return the index nearest to ``target`` that cuts the sorted ``values`` between unequal ones, after at least one."""
-    if target >= len(values) or values[target - 1] != values[target]:
-        return target
-
-    before_ties = int(np.searchsorted(values, values[target], "left"))
-    after_ties = int(np.searchsorted(values, values[target], "right"))
-    if before_ties > 0 and target - before_ties <= after_ties - target:
-        return before_ties
-    return after_ties
 
 
 def find_rows_held_out_with(test_rows: Array, n_rows: int, split: str, columns: Mapping[str, Array]) -> Array:

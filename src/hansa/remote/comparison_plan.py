@@ -39,6 +39,8 @@ def make_comparison_plan(
         holding_out = list(trained_sites)
 
     obstacle = _explain_overlap(model, other, [trained_sites[site] for site in holding_out]) if holding_out else ""
+    if holding_out and target:
+        obstacle = "another target changes which rows are held out"
     if obstacle:
         raise ConfigError(
             f"the held-out rows of {join_names(holding_out)} may have trained one of the models, because {obstacle};"
@@ -97,7 +99,7 @@ def _get_target(plan: Plan) -> tuple[object, object]:
 
 
 def _join_trained_sites(first: ModelEvaluation, second: ModelEvaluation) -> dict[str, str]:
-    """Return the sites that trained either model, each with its data's version if both runs used the same."""
+    """Return the sites that trained either model, each with its data's version; empty if that differs or is unknown."""
     joined = {**second.trained_sites, **first.trained_sites}
     return {
         site: version if second.trained_sites.get(site, version) == version else "" for site, version in joined.items()
@@ -119,9 +121,11 @@ def _explain_overlap(model: FinishedModel, other: FinishedModel, versions: Seque
         return "the two plans split the rows differently"
 
     kind = str(get_stated_options(plan).get("split_by", "random")).partition(":")[0]
-    has_same_rows = plan.cohort == other_plan.cohort
+    has_same_features = _list_features(model) == _list_features(other)
+    drops_rows = any(get_stated_options(each).get("missing") == "drop" for each in (plan, other_plan))
+    has_same_rows = plan.cohort == other_plan.cohort and (has_same_features or not drops_rows)
     if kind == "time":
-        return "" if has_same_rows else "the latest rows depend on the cohort, in which the plans differ"
+        return "" if has_same_rows else "the plans select different rows, so their latest rows differ"
     if kind not in ("random", "group"):
         return ""  # a column marks the rows
 
@@ -130,7 +134,7 @@ def _explain_overlap(model: FinishedModel, other: FinishedModel, versions: Seque
         return "" if is_unchanged else "the runs had different rows, and no split_key"
 
     is_keyed_by_content = kind == "random" and plan.preparation["split_key"] == AUTO and not _names_person(plan)
-    if is_keyed_by_content and _list_features(model) != _list_features(other):
+    if is_keyed_by_content and not has_same_features:
         return "a row's key is its content, and the plans read different features; set [preparation] split_key to an ID"
     return ""
 

@@ -63,7 +63,8 @@ def draw_roc(assessment: Assessment, classes: Sequence[str]) -> Markup:
 
 
 def _is_spoiled(curve: Curve) -> bool:
-    return bool(abs(np.trapezoid(curve.tpr, curve.fpr) - curve.auc) > _MAX_LOST_AREA)
+    has_one_step = len(set(curve.tpr)) <= 2 and curve.auc < 1  # it is a straight line through all events
+    return has_one_step or bool(abs(np.trapezoid(curve.tpr, curve.fpr) - curve.auc) > _MAX_LOST_AREA)
 
 
 def draw_calibration(assessment: Assessment, classes: Sequence[str]) -> Markup:

@@ -38,7 +38,13 @@ def choose_event(target: SiteColumn) -> Event | None:
 
     first, second = sort_categories(rows_by_class)
     rarer = min((second, first), key=rows_by_class.__getitem__)
-    if rows_by_class[rarer] < MIN_PEOPLE:  # every site reads the plan, so it holds no rare value
+    is_rare_everywhere = all(
+        count < MIN_PEOPLE
+        for counts in target.site_counts
+        for name, count in counts.items()
+        if spellings[name] == rarer
+    )
+    if is_rare_everywhere:  # every site reads the plan, so it holds no rare value
         return None
     if rows_by_class[rarer] < _MAX_RARE_SHARE * rows_by_class.total():
         return Event(rarer, "the rarer class")

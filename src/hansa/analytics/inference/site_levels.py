@@ -6,6 +6,7 @@ import re
 from typing import Final
 
 _SITE_LEVEL: Final = re.compile(r"(\bsite\b[^\[\]:]*)\[[^\]]*\]")
+"""A term such as ``site[T.west]`` or ``C(site, Sum)[S.west]``. In doubt, it rather hides another column's level too."""
 
 
 def hide_site_levels(text: str) -> str:

@@ -135,6 +135,7 @@ class _Programs:
 
     async def serve(self, me: Party) -> Params:
         """Run the server's program. Its last saved state has the protocol's own class, as later runs expect."""
+        # A resumed run may be in the first training, in the second, or finished.
         state: Any = me.saved or RefitState(None)
         if isinstance(state, RefitState) and not state.refit_rounds:
             state = await self._train_and_evaluate(me, state)
@@ -155,8 +156,7 @@ class _Programs:
         await self.roles["server"].program(view)
 
         last: Any = view.saved
-        rounds = last.best.round if self.protocol.stop.ends and last.best.value is not None else last.kept_round
-        state = RefitState(None, refit_rounds=max(rounds, 1), round=last.round, params=last.params)
+        state = RefitState(None, refit_rounds=max(last.kept_round, 1), round=last.round, params=last.params)
         await me.save(state)
         return state
 
@@ -172,7 +172,9 @@ class _Programs:
         await role.program(view)
 
         last: Any = view.saved
-        scored = Best(value=0.0, round=state.round, model=state.params)
+        scored = Best(
+            value=0.0, round=state.round, model=state.params
+        )  # a best model needs some value, which nothing reads
         final_state: Message = structs.replace(last, round=state.round, best=scored)
         await me.save(final_state)
         return final_state
@@ -232,7 +234,7 @@ def _join_held_out_rows(shard: Shard, learner: Learner) -> Shard:
 
     as_training = structs.replace(shard, train=held_out)
     if is_checked(as_training) and not isinstance(learner, TreeLearner):
-        # A program does not know which columns the codebook declares, so it makes the strictest choice.
+        # A program does not know the codebook, so it treats every column as declared, and rare levels are checked too.
         all_columns = (shard.recipe or {})["columns"]
         held_out = check_table(as_training, declared=all_columns).train
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
+import numpy as np
 from msgspec import structs
 
 from hansa.core.assessment import Assessment, Difference
@@ -13,11 +14,13 @@ from hansa.core.params import Params
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 from hansa.learners.evaluation.model_scores import predict_scores
-from hansa.learners.evaluation.paired import MIN_MINORITY, pair_scores
+from hansa.learners.evaluation.paired import MIN_MINORITY
 from hansa.learners.evaluation.score_totals import ScoreLayout, ScoreTotals, sum_scores
 from hansa.learners.evaluation.within_sites import ScoredRows, WithinSums, make_terms, score_site, subtract_scores
 
 Model: TypeAlias = tuple[Learner, Params]
+
+_NO_VARIANCE: Final = 1e-10
 
 
 def predict_rows(model: Model, shard: Shard, is_held_out: bool) -> tuple[ScoreLayout, Examples, Array]:
@@ -28,7 +31,7 @@ def predict_rows(model: Model, shard: Shard, is_held_out: bool) -> tuple[ScoreLa
     Raises:
         ConfigError: the model gives no scores for such rows.
     """
-    # A person's rows are all on one side of most splits, but not of one by time, so both sides are scored as one.
+    # A person can be on both sides of a split by time, so the parts are joined to count them once.
     examples = shard.test if is_held_out and len(shard.test) else join_examples(shard.train, shard.test)
     scored = predict_scores(*model, examples)
     if scored is None:
@@ -78,7 +81,13 @@ def _select_rows(layout: ScoreLayout, examples: Examples, scores: Array) -> Scor
     """Return the rows that have a positive weight."""
     if examples.weights is not None:
         scores = scores[examples.weights > 0]
-    return pair_scores(layout, scores, scores, examples.drop_zero_weights()).select(scores)
+    examples = examples.drop_zero_weights()
+
+    weights = np.ones(len(examples)) if examples.weights is None else examples.weights.astype(np.float64)
+    persons = np.arange(len(examples))
+    if examples.persons is not None:
+        _, persons = np.unique(examples.persons, return_inverse=True)
+    return ScoredRows(layout.classes, examples.y, scores, weights, persons)
 
 
 def add_difference(assessment: Assessment, totals: ScoreTotals, other_name: str, min_sites: int = 1) -> Assessment:
@@ -90,5 +99,10 @@ def add_difference(assessment: Assessment, totals: ScoreTotals, other_name: str,
         return structs.replace(assessment, caveats=[*assessment.caveats, reason])
 
     margin = sums.find_margin()
+
+    # A perfect ranking and a constant show no variance. By the rule of three, 3/n of further people may still differ.
+    if margin < _NO_VARIANCE < abs(sums.mean):
+        margin = 3 / sums.people
+
     difference = Difference(other_name, sums.mean, (sums.mean - margin, sums.mean + margin))
     return structs.replace(assessment, difference=difference)

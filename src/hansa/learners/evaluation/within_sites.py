@@ -111,7 +111,7 @@ def _measure_auc(rows: ScoredRows) -> SiteScore | None:
         histogram, cells = rank_rows(sides == 1, rows.scores[:, label], rows.weights)
         auc, deviations = compute_placements(histogram)
         side_weights = histogram.sum(axis=1)
-        people_by_side = np.bincount(np.unique(2 * rows.persons + sides) % 2)
+        people_by_side = _count_people_by_label(rows.persons, sides, 2)
 
         aucs.append(auc)
         pairs.append(side_weights.prod())
@@ -121,14 +121,20 @@ def _measure_auc(rows: ScoredRows) -> SiteScore | None:
     if not aucs:
         return None
 
-    people_by_class = np.bincount(np.unique(rows.persons * rows.classes + labels.astype(np.int64)) % rows.classes)
+    people_by_class = _count_people_by_label(rows.persons, labels.astype(np.int64), rows.classes)
     return SiteScore(
         value=float(np.mean(aucs)),
         weight=float(np.mean(pairs)),
         influences=np.mean(influences, axis=0),
         people=min(n_people, int(people_by_class.sum() - people_by_class.max())),
-        inverse_sizes=float(np.mean(inverse_sizes)) / len(aucs),
+        inverse_sizes=float(np.mean(inverse_sizes)) / len(aucs),  # a mean of several AUCs varies less than one
     )
+
+
+def _count_people_by_label(persons: Array, labels: Array, n_labels: int) -> Array:
+    """Return the number of people who have a row with each label."""
+    distinct_pairs = np.unique(persons * n_labels + labels)
+    return np.bincount(distinct_pairs % n_labels)
 
 
 def _measure_r2(rows: ScoredRows) -> SiteScore | None:
@@ -164,7 +170,10 @@ def compute_variance(score: SiteScore, persons: Array) -> float:
 
 
 def make_terms(score: SiteScore | None, rows: ScoredRows) -> Array:
-    """Return what a site adds to the :class:`WithinSums` of a score or a difference."""
+    """Return what a site adds to the :class:`WithinSums` of a score or a difference.
+
+    A site adds nothing, and is not counted, if it has no score, or terms that are too large for a secure sum.
+    """
     if score is None or (not rows.classes and score.people < _MIN_PEOPLE_FOR_MEAN):
         return np.array(WithinSums())
 
@@ -192,6 +201,7 @@ def _find_auc_interval(sums: WithinSums) -> tuple[float, float]:
         bound = float(0.025 ** (1 / sums.people))
         return (bound, 1.0) if auc > 0.5 else (0.0, 1 - bound)
 
+    # In Newcombe's model for large samples, the AUC's variance is this times (1/m + 1/n).
     variance_per_person = auc * (1 - auc) * ((1 - auc) / (2 - auc) + auc / (1 + auc)) / 2
     margin = sums.find_margin(min_variance=variance_per_person * sums.inverse_sizes / sums.weight**2)
     factor = math.exp(min(margin / (auc * (1 - auc)), _MAX_LOG_MARGIN))

@@ -4,8 +4,8 @@ On a validation set with a few events, the loss is lowest at an almost arbitrary
 model is far too small. The rule therefore keeps the *last* round that the validation rows cannot tell from the best one.
 
 Two models can be told apart if their total log-likelihoods on the validation rows differ by more than 1, which is what
-Akaike's criterion charges for one parameter. The bound 2 of a 95% likelihood interval lets trees overfit when there are only
-some dozens of people. With n people, a round is thus kept if its mean loss L satisfies
+Akaike's criterion (IEEE Trans. Autom. Control 19, 1974) charges for one parameter. A 95% likelihood interval would allow
+about 2, which lets trees overfit when there are only some dozens of people. With n people, a round is thus kept if its mean loss L satisfies
 
     n (L - L_best) <= 1            for a negative log-likelihood, such as the log loss
     n/2 log(L / L_best) <= 1       for any other loss, which is treated like the squared error of a normal model
@@ -33,10 +33,10 @@ class StoppingRule(NamedTuple):
     people: int
     is_log_likelihood: bool
 
-    def cannot_tell(self, loss: float, lowest_loss: float) -> bool:
+    def is_near_best(self, loss: float, lowest_loss: float) -> bool:
         """Return whether a model's loss is so close to the lowest that the validation rows cannot show it to be worse."""
         margin = _LOG_LIKELIHOOD_BOUND / max(self.people, 1)
-        if self.is_log_likelihood or lowest_loss <= 0:
+        if self.is_log_likelihood or lowest_loss <= 0:  # a loss that is not positive has no ratio
             return loss <= lowest_loss + margin
         return loss <= lowest_loss * math.exp(2 * margin)
 
@@ -48,4 +48,4 @@ class StoppingRule(NamedTuple):
         (2, 1)
         """
         lowest_loss = min(filter(math.isfinite, losses))
-        return max(index for index, loss in enumerate(losses) if self.cannot_tell(loss, lowest_loss))
+        return max(index for index, loss in enumerate(losses) if self.is_near_best(loss, lowest_loss))

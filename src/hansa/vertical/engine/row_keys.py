@@ -52,6 +52,6 @@ def choose_validation_rows(shard: Shard, train_rows: Array, fraction: float) -> 
 
 
 def count_people(shard: Shard, rows: Array) -> int:
-    """Return the number of groups or persons in some of a party's rows; that of the rows if it names neither."""
+    """Count the distinct groups or persons in some of a party's rows, or the rows if it declares neither."""
     group_keys = find_group_keys(shard.dataset, rows)
     return len(rows) if group_keys is None else len(np.unique(group_keys))

@@ -1,8 +1,9 @@
 """The parties' agreement on the validation rows of early stopping, which follows that on the test rows.
 
     host -> guest   the host's choice, if its rows follow time or share persons
-    guest -> host   the choice that applies: the guest's own for such rows, else the first host's, else one by the IDs
+    guest -> host   the choice that applies
 
+The guest uses its own choice if its rows are dependent, otherwise the first host's, and otherwise a hash of the IDs.
 A model that validates on people whom it has trained on is rewarded for memorizing them, and never stops.
 """
 

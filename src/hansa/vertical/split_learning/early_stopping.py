@@ -136,7 +136,7 @@ def is_preferred(latest: EpochModel, best: EpochModel | None, rule: StoppingRule
     lowest_loss = None if best is None else best.get_lowest_loss()
     if lowest_loss is None or latest.loss is None:
         return True
-    return latest.loss < lowest_loss if rule is None else rule.cannot_tell(latest.loss, lowest_loss)
+    return latest.loss < lowest_loss if rule is None else rule.is_near_best(latest.loss, lowest_loss)
 
 
 async def agree_on_best(

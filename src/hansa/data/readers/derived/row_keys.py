@@ -65,7 +65,7 @@ def compute_row_keys(
         options: the options of the source.
         key_column: the result of :func:`find_key_column`.
         parsed_columns: the features and the target, apart from the embedded ones.
-        embedded_columns: the columns of paths or texts. Their cells count, since a backbone's last digits vary by machine.
+        embedded_columns: the columns of paths or texts. The cells are hashed, because embeddings vary by machine.
     """
     kind, _, _ = dataset.split_by.partition(":")
     if kind == "group":
@@ -92,7 +92,7 @@ def _hash_key_column(cells: Sequence[str], markers: frozenset[str]) -> tuple[Arr
     """Return the hash of each row's identifier, and the mask of the rows that have one."""
     if isinstance(cells, NumberCells):  # spelling out millions of numbers would take longer than reading the table
         numbers = cells.to_float64()
-        is_identified = ~np.isnan(numbers)
+        is_identified = ~np.isnan(numbers) & ~np.isin(numbers, _parse_numbers(list(markers)))
         if (np.abs(numbers[is_identified]) < 2**53).all():
             return _hash_numbers(numbers), is_identified
 
@@ -103,7 +103,10 @@ def _hash_key_column(cells: Sequence[str], markers: frozenset[str]) -> tuple[Arr
 
 
 def _hash_contents(dataset: Dataset, parsed_columns: Sequence[str], embedded: Mapping[str, Sequence[str]]) -> Array:
-    """Return the sum of a hash of each cell and its column's name. An empty cell adds nothing, like an absent column."""
+    """Return for each row the sum modulo 2⁶⁴ of a hash of each cell and its column's name.
+
+    A sum does not depend on the order of the columns. An empty cell adds nothing, like an absent column.
+    """
     table = dataset.raw.get_table()
     contents = np.zeros(len(table), np.uint64)
     for name in parsed_columns:
@@ -138,14 +141,19 @@ def _hash_values(column: Column) -> Array:
 
 def _hash_texts(texts: Sequence[str], precision: type[np.floating]) -> Array:
     """Return a hash of each text. One that spells a number gets that number's, since a column's type can change as it grows."""
+    numbers = _parse_numbers(texts)
+    is_number = np.abs(numbers) < 2**53
+    rounded = np.where(is_number, numbers, 0.0).astype(precision)
+    return np.where(is_number, _hash_numbers(rounded), hash_names(b"cell", texts))
+
+
+def _parse_numbers(texts: Sequence[str]) -> Array:
+    """Return the number that each text spells, or NaN."""
     numbers = np.full(len(texts), np.nan)
     for index, text in enumerate(texts):
         with suppress(ValueError):
             numbers[index] = float(text)
-
-    is_number = np.abs(numbers) < 2**53
-    rounded = np.where(is_number, numbers, 0.0).astype(precision)
-    return np.where(is_number, _hash_numbers(rounded), hash_names(b"cell", texts))
+    return numbers
 
 
 def _hash_numbers(numbers: Array) -> Array:
@@ -170,5 +178,6 @@ def _number_duplicates(contents: Array, dataset: Dataset) -> Array:
 
     positions = np.arange(len(order))
     occurrences = np.empty(len(order), np.uint64)
-    occurrences[order] = positions - np.maximum.accumulate(positions * starts_run)
+    run_starts = np.maximum.accumulate(positions * starts_run)
+    occurrences[order] = positions - run_starts
     return mix_bits(contents + mix_bits(occurrences))

@@ -223,7 +223,7 @@ class ProposalRounds:
 
         kept = progress.kept or best
         rule = StoppingRule(progress.held_out_people, is_log_likelihood=model.loss in LOG_LIKELIHOODS)
-        if best is current or (loss is not None and rule.cannot_tell(loss, best.loss)):
+        if best is current or (loss is not None and rule.is_near_best(loss, best.loss)):
             kept = current
         progress = structs.replace(progress, best=best, kept=kept)
 
