@@ -84,11 +84,12 @@ def test_measurements_are_no_keys_at_any_resolution(rows):
 
 
 @pytest.mark.slow
-def test_untidy_tables_train_and_no_value_enters_the_plan():
+def test_untidy_tables_train_and_no_value_but_the_event_enters_the_plan():
     frames = write_sites(**{name: values for name, (values, _) in COLUMNS.items()})
     frames["west"].assign(extra=1.5).to_csv("sites/west.csv", index=False)
 
-    assert "secret" not in draft().to_toml() + draft(private=True).to_toml()
+    lines = (draft().to_toml() + draft(private=True).to_toml()).splitlines()
+    assert {line for line in lines if "secret" in line} == {'positive_class = "secret well"'}
     plan = hs.starter_plan("sites/*.csv", "outcome")
     assert plan.preparation["split_by"] == "group:patient_id"
     assert "extra" not in plan.features
@@ -172,7 +173,12 @@ def test_expanded_glob_with_a_plan_in_another_folder(sites, monkeypatch):
 def test_command_frames_and_other_formats_agree(capsys):
     frames = write_sites(id=ROW)
     init(json=True, data=["sites/*.csv"], target="outcome")
-    assert json.loads(capsys.readouterr().out)["preparation"] == {"task": "classification", "drop": ["id"]}
+    assert json.loads(capsys.readouterr().out)["preparation"] == {
+        "task": "classification",
+        "drop": ["id"],
+        "split_key": "id",
+        "positive_class": "secret well",
+    }
     plan = hs.Plan.load("plan.toml")
     assert hs.starter_plan("sites/*.csv", "outcome").digest == plan.digest
 

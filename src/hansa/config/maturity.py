@@ -86,11 +86,12 @@ def describe_unpublished(constructions: Iterable[Construction], parties: int) ->
 def exempt_okamoto_uchiyama(constructions: Collection[Construction]) -> tuple[Construction, ...]:
     """Return the constructions of a plan that must still be published under a policy's ``allow_okamoto_uchiyama``.
 
-    The exemption is for SecureBoost alone. Its guest sends no decrypted value back, as most other key holders do.
+    The exemption is for SecureBoost and for Beaver triples. Their key holders send no decrypted value back, as most
+    others do; see ``specs/okamoto-uchiyama.md``.
     """
-    if c.SECUREBOOST not in constructions:
+    if c.SECUREBOOST not in constructions and c.ENCRYPTED_TRIPLES not in constructions:
         return tuple(constructions)
-    return tuple(used for used in constructions if used != c.OKAMOTO_UCHIYAMA)
+    return tuple(used for used in constructions if used.name != c.OKAMOTO_UCHIYAMA.name)
 
 
 def select_okamoto_uchiyama(component: Any) -> Any:

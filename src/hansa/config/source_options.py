@@ -44,7 +44,7 @@ _TABLE: Final = _declare(
     encodes="encode categories drop_first missing standardize task positive_class",
     selects="target threshold event event_value exposure split_by weight",
     excludes="drop ids party",
-    matched="person codebook study",
+    matched="person codebook study features",
 )
 USES: Final[Mapping[str, Mapping[str, Use]]] = {
     **dict.fromkeys(TABLE_SCHEMES, _TABLE),

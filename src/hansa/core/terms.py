@@ -30,6 +30,8 @@ from hansa.errors import ConfigError
 
 UNCOUNTED: Final = 1 << 62
 """The :attr:`Terms.rows_a_day` of a protocol whose parties answer every inference request without a quota."""
+DEFAULT_ROWS_PER_DAY: Final = 10_000
+"""The quota of a prediction service whose plan states none."""
 
 Drawing: TypeAlias = Literal["all", "uniform", "turns", "other", "poisson", "any"]
 """The client sampling scheme.
@@ -159,6 +161,7 @@ class Terms(msgspec.Struct, metaclass=RenamedStruct, former_names=TERMS, frozen=
         device_separation: set only if anonymous devices contribute. It is the minimum separation, in rounds, that each of
             them keeps between its participations.
         held_out: without a ``cohort``, the number of parties that only evaluate; unset for none.
+        period: the seconds for which a service lasts and follows its parties' current rows; unset for other runs.
     """
 
     rounds: int | None
@@ -175,6 +178,7 @@ class Terms(msgspec.Struct, metaclass=RenamedStruct, former_names=TERMS, frozen=
     common: int | None = None
     device_separation: int | msgspec.UnsetType = msgspec.UNSET
     held_out: int | msgspec.UnsetType = msgspec.UNSET
+    period: float | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def has_devices(self) -> bool:
@@ -185,6 +189,10 @@ class Terms(msgspec.Struct, metaclass=RenamedStruct, former_names=TERMS, frozen=
     def last(self) -> int | None:
         """The number of the last round that the run can report."""
         return self.rounds if self.reports is None else self.reports
+
+    def extend_time_limit(self, max_run_time: float) -> float:
+        """Return a machine's limit on the run's duration. A service has its approved period, and the limit for its start."""
+        return max_run_time + (self.period or 0.0)
 
     def target_contributions(self, parties: Collection[str]) -> int:
         """Return the target number of contributions per aggregate, given the distinct ``parties``."""

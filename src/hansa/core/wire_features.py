@@ -119,12 +119,15 @@ class WireFeature(Enum):
     SCORE_TOTALS = 5, "the pooled evaluation of scores"
     PSI_PROGRESS = 5, "reporting the progress of a long PSI"
     ROUND_STATUS = 5, "reporting why a fleet's round stays open"
-    MEMBER_SCORES = 5, "scoring a coalition's model on its members' rows"
     GUEST_TRAINS_ALONE = 5, "valuing hosts without a joint training of the empty coalition"
 
     RUN_PROTOCOL = 6, "telling a node the protocol version of its run"
     TYPED_EVALUATIONS = 6, "a site's evaluation as a typed message"
     WITHIN_SITES = 6, "the score within sites"
+    BANDS = 6, "a regression with bands"
+    REPEATED_IDS = 6, 'a plan without duplicates = "refuse"'
+    ROLE_FEATURES = 6, "a vertical plan whose sources list their features"
+    SERVICE_PERIOD = 6, "a prediction service with days"
 
     # What a hub and one node or client need of each other.
     PACKET_BATCHES = 2, "batches of packets"

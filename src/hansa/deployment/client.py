@@ -5,17 +5,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Final, TypeVar
 
 from hansa.core.message import Message
-from hansa.core.wire_features import WireFeature
+from hansa.core.wire_features import Peers, WireFeature
 from hansa.deployment.blocking import BlockingCall, run_blocking
 from hansa.deployment.identity.certificates import date
 from hansa.deployment.identity.credentials import Credentials, has_identity
 from hansa.deployment.identity.invitation import read_invitation
+from hansa.deployment.identity.names import HUB
 from hansa.deployment.process.address import Address, Route
 from hansa.deployment.process.listeners import require_free
 from hansa.deployment.transport import hub_client
@@ -23,10 +24,10 @@ from hansa.deployment.transport.late_renewal import renew_expired
 from hansa.deployment.transport.settings import apply_node_network
 from hansa.deployment.transport.user_renewal import renew_if_due, renewing, replace_key
 from hansa.deployment.wire import api, packets, versions
-from hansa.deployment.wire.catalogue import ListNodes, NodeEntry, NodeList
+from hansa.deployment.wire.catalogue import CommonProtocol, FindCommonProtocol, ListNodes, NodeEntry, NodeList
 from hansa.deployment.wire.fleet_releases import ReleaseFile
 from hansa.deployment.wire.request_checks import check_request
-from hansa.errors import ConfigError, IdentityError, LinkError, VersionMismatch
+from hansa.errors import ConfigError, IdentityError, LinkError, NotAuthorized, VersionMismatch
 
 M = TypeVar("M", bound=Message)
 
@@ -408,3 +409,13 @@ def join(home: Path, token: str) -> Credentials:
         Unreachable: the hub does not answer.
     """
     return run_blocking(hub_client.join(home, read_invitation(token), time.time()))
+
+
+def all_support(credentials: Credentials, nodes: Collection[str], feature: WireFeature) -> bool:
+    """Return whether the hub and these nodes are known to support a feature."""
+    try:
+        require_hub_support(credentials, feature)
+        common = ask(credentials, FindCommonProtocol(tuple(sorted(set(nodes) - {HUB}))), CommonProtocol)
+    except (ConfigError, NotAuthorized, VersionMismatch):  # the hub will say if these prevent the run
+        return False
+    return Peers(common.protocol).support(feature)

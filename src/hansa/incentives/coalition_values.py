@@ -9,8 +9,7 @@ S trained, as in Ghorbani and Zou, "Data Shapley", ICML 2019. With sampled ones 
 
 If no coalition below m members may train, each of those counts as the empty one. The result is the *truncated Shapley
 value*: the Shapley value of that other game. It divides the gain of the smallest coalitions equally among their members,
-so it is closer to equal shares. A member that adds nothing (:mod:`hansa.incentives.null_players`) gets 0 instead, and its
-value is divided equally among the others. That keeps the sum of the values, and equal values for equal data.
+so it is nearly equal for all, and pays a free rider too.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ def compute_values(scores: Mapping[Training, float], *, null_players: Collection
 
     Args:
         scores: the score of each training of a :class:`~hansa.core.protocol.coalitions.Coalitions`; larger is better.
-        null_players: the players whose value goes to the others.
+        null_players: the players whose value is divided equally among the others. Only a payout of release 0.6.0 has any.
     """
     games: dict[int, dict[frozenset[str], float]] = defaultdict(dict)
     for training, score in scores.items():
@@ -48,6 +47,23 @@ def compute_values(scores: Mapping[Training, float], *, null_players: Collection
         error = stdev(values) / sqrt(len(values)) if len(values) > 1 else 0.0
         credits[player] = Credit(fmean(values), error)
     return credits
+
+
+def compute_leave_one_out(scores: Mapping[Training, float]) -> dict[str, float]:
+    """Return v(N) - v(N - {i}) for each player i for whom both were trained, as the mean over the seeds.
+
+    >>> compute_leave_one_out({Training(0, ("a", "b", "c")): 0.75, Training(0, ("a", "b")): 0.5})
+    {'c': 0.25}
+    """
+    by_coalition = {(training.seed, frozenset(training.members)): score for training, score in scores.items()}
+    everyone = frozenset(member for training in scores for member in training.members)
+
+    differences: dict[str, list[float]] = defaultdict(list)
+    for (seed, coalition), score in by_coalition.items():
+        absent = everyone - coalition
+        if len(absent) == 1 and (seed, everyone) in by_coalition:
+            differences[min(absent)].append(by_coalition[seed, everyone] - score)
+    return {player: fmean(differences[player]) for player in sorted(differences)}
 
 
 def _redistribute(values: Mapping[str, float], null_players: Collection[str]) -> dict[str, float]:

@@ -32,7 +32,6 @@ from hansa.core.protocol.coalitions import MAX_EXHAUSTIVE, Coalitions, Training
 from hansa.core.tensor import Tensor
 from hansa.errors import ConfigError, MessageError, RunError, nearest
 from hansa.incentives.coalition_values import compute_values
-from hansa.incentives.null_players import Evidence, find_null_players
 from hansa.learners.metrics import Metric, describe_guess, direction, select_ranked
 
 Program: TypeAlias = Callable[[Party], Coroutine[Any, Any, Any]]
@@ -67,12 +66,12 @@ class ValuationState(Message, frozen=True):
 
 
 class TruncatedValuationState(ValuationState, frozen=True):
-    """The judge's state if no small coalition may train, with the evidence on null players from each finished one."""
+    """The judge's state as release 0.6.0 saved it, with further metrics of each coalition. Nothing reads those."""
 
     tag = "hansa.truncated-valuation-state/1"
     discloses = "nothing: it stays with the party"
 
-    evidence: list[Evidence] = []
+    evidence: list[dict[str, dict[str, float]]] = []
 
 
 class NextCoalition(Message, frozen=True):
@@ -168,9 +167,7 @@ class Retraining:
         players = sorted(me.roster[self.game.players])
         trainings = self.coalitions.list_trainings(players)
 
-        seeks_null_players = role == self.game.judge and self.coalitions.min_size > 1
-        state_kind = TruncatedValuationState if seeks_null_players else ValuationState
-        state = me.saved or state_kind(0, players, attempt=b"")
+        state = me.saved or ValuationState(0, players, attempt=b"")
         if isinstance(state, ValuationState):
             self._check_players(state, players)
         state = await self._agree_on_start(role, me, state, len(trainings))
@@ -245,16 +242,12 @@ class Retraining:
         saved = _unpack(state.inner, self.roles[role].saves)
         view = self._view_step(me, 2 * state.index + 1, training, saved=saved, on_save=save, on_report=keep_metrics)
         await self.game.train(view, role, training.members, shared)
-        own_metrics = _select_metrics(state.metrics, "party_")  # the scoring on all rows replaces them
 
         scoring_view = self._view_step(me, 2 * state.index + 2, training, on_report=keep_metrics)
         await self.game.score(scoring_view, role, view.saved or shared)
 
         if role == self.game.judge:
             state = self._add_score(state, training)
-            if isinstance(state, TruncatedValuationState):
-                evidence = Evidence(_keep_finite(_select_common_metrics(state.metrics)), _keep_finite(own_metrics))
-                state = structs.replace(state, evidence=[*state.evidence, evidence])
             await me.send(OBSERVER, self._make_report(state, trainings))
         return structs.replace(state, index=state.index + 1, inner=None, metrics={})
 
@@ -300,10 +293,6 @@ class Retraining:
             return report
 
         scores = dict(zip(trainings, state.scores, strict=True))
-        null_players = []
-        if isinstance(state, TruncatedValuationState):
-            null_players = find_null_players(scores, dict(zip(trainings, state.evidence, strict=True)))
-
         kind = "Shapley values"
         extent = "all" if len(state.players) <= MAX_EXHAUSTIVE else "sampled"
         coalitions = f"{extent} coalitions"
@@ -313,16 +302,14 @@ class Retraining:
 
         seeds = "one seed, which gives no error" if self.coalitions.seeds == 1 else f"{self.coalitions.seeds} seeds"
         note = f"attribution: {kind} of {state.metric}, by retraining {coalitions} with {seeds}"
-        if null_players:
-            note += f"; {', '.join(null_players)} added nothing, and the others get close to equal shares"
-        elif self.coalitions.min_size > 1:
-            note += "; no party was shown to add nothing, so they are close to equal shares"
+        if self.coalitions.min_size > 1:
+            note += "; they are nearly equal shares, and cannot detect a free rider"
         if self.game.caveat:
             note += f"; {self.game.caveat}"
         if guess := describe_guess(state.metric, self.known_metrics):
             note += f"; {guess}"
 
-        credits = compute_values(scores, null_players=null_players)
+        credits = compute_values(scores)
         return structs.replace(report, note=note, credits=credits)
 
     async def _answer_invitation(self, role: str, me: Party) -> None:

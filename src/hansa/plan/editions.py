@@ -444,6 +444,8 @@ _EDITION_0_7: Final = _EDITION_0_6._replace(
     components=(
         *_EDITION_0_6.components,
         Default("protocol", (), {"align.split_key": AUTO}, when=_splits_aligned_rows),
+        # A bank has several loans for one customer.
+        Default("protocol", (), {"align.duplicates": "guest"}, when=_splits_aligned_rows),
         Default("protocol", ("psi",), {"split_key": AUTO}, when=_has_own_split),
         # A validation set with a few events has its lowest loss at almost any round, and often at a useless early one.
         Default(

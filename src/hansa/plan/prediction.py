@@ -26,6 +26,8 @@ def derive_prediction_plan(training: Mapping[str, Any], name: str, run: str, *, 
     protocol: dict[str, Any] = {"name": "prediction_service" if serve else "joint_prediction"}
 
     align = {key: value for key, value in training_protocol.get("align", {}).items() if key in _ID_SETTINGS}
+    if align.get("duplicates") == "guest":  # a prediction accepts them without telling the hosts
+        del align["duplicates"]
     if align:
         protocol["align"] = align
     if not serve:  # a service reads no labels, and its deadline is that of one request

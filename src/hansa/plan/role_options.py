@@ -18,7 +18,7 @@ from hansa.core.table.spelling import fold
 from hansa.errors import ConfigError
 from hansa.plan.preparation import AUTO, ENCODING_OPTIONS, OPTIONS, OUTCOME_OPTIONS, list_names
 
-ROLE_OPTIONS: Final = ("ids", "target", "person", *OPTIONS)
+ROLE_OPTIONS: Final = ("ids", "target", "person", "features", *OPTIONS)
 """The options of a role's source that its node applies."""
 COLUMN_LISTS: Final = ("drop", "encode")
 """The options whose columns add up, and which may name a column that a party lacks."""

@@ -19,12 +19,11 @@ from hansa.core.plurals import format_count
 from hansa.core.protocol import Protocol, get_protocol_facts
 from hansa.core.row_keys import NO_SPLIT_KEY
 from hansa.core.terms import PartyShare
-from hansa.core.wire_features import Peers, WireFeature
+from hansa.core.wire_features import WireFeature
 from hansa.deployment import client
 from hansa.deployment.identity.credentials import Credentials
-from hansa.deployment.identity.names import HUB
 from hansa.deployment.placement import Deployment
-from hansa.deployment.wire.catalogue import CommonProtocol, FindCommonProtocol, NodeEntry
+from hansa.deployment.wire.catalogue import NodeEntry
 from hansa.errors import ConfigError, NotAuthorized, VersionMismatch, join_names
 from hansa.plan.editions import FIRST_EDITION
 from hansa.plan.party_counts import allow_two_parties, list_shares, resolve_shares
@@ -126,13 +125,12 @@ def _fit_split(credentials: Credentials, source: PlanSource, notify: Notify) -> 
 def _all_support(credentials: Credentials, deployment: Deployment, feature: WireFeature) -> bool:
     """Return whether the hub and all the nodes that a run invites are known to support a feature."""
     try:
-        client.require_hub_support(credentials, feature)
         nodes = set(list_clients(deployment, client.list_nodes(credentials)))
-        nodes.update([deployment.server], *(role.nodes for role in deployment.roles.values()))
-        common = client.ask(credentials, FindCommonProtocol(tuple(sorted(nodes - {HUB}))), CommonProtocol)
     except (ConfigError, NotAuthorized, VersionMismatch):  # the hub will say if these prevent the run
         return False
-    return Peers(common.protocol).support(feature)
+
+    nodes.update([deployment.server], *(role.nodes for role in deployment.roles.values()))
+    return client.all_support(credentials, nodes, feature)
 
 
 def _settle_attribution(source: PlanSource, notify: Notify) -> PlanSource:

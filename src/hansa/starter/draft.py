@@ -10,9 +10,9 @@ import warnings
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 
-from hansa.config import extras
+from hansa.config import extras, validation
 from hansa.config.checkpoints import pin
 from hansa.config.registry import PRETRAINED
 from hansa.config.toml import inline, to_toml
@@ -30,6 +30,7 @@ from hansa.plan.plan import Plan, parse
 from hansa.starter.data_table import STAND_IN_SITES, Located, locate_tables
 from hansa.starter.event import Event, choose_event
 from hansa.starter.head import format_head
+from hansa.starter.headers import list_header_columns, read_header
 from hansa.starter.inputs import Inputs, choose_inputs
 from hansa.starter.names import name_after
 from hansa.starter.site_columns import SiteColumn, list_published_columns, read_columns, warn_of_other_spellings
@@ -38,7 +39,7 @@ from hansa.starter.vertical.draft import VerticalDraft, draft_vertical
 from hansa.starter.vertical.tables import read_party_tables
 
 if TYPE_CHECKING:
-    from hansa.deployment.wire.catalogue import NodeEntry
+    from hansa.deployment.wire.catalogue import DatasetEntry, NodeEntry
 
 _METHOD: Final = """\
 [protocol]
@@ -73,6 +74,7 @@ class Draft:
         checkpoints: the digest of each backbone.
         are_class_folders: whether the tables list folders of images.
         event: the class that the plan chose as its ``positive_class``, if any.
+        model: ``"linear"`` or ``"trees"``; empty if the features decide.
     """
 
     target: SiteColumn
@@ -84,11 +86,19 @@ class Draft:
     checkpoints: Mapping[str, str] = field(default_factory=dict)
     are_class_folders: bool = False
     event: Event | None = None
+    model: str = ""
 
     @property
     def is_linear(self) -> bool:
         """Whether the model is linear, which suits a backbone's many correlated features. Only trees fit times and rates."""
+        if self.model:
+            return self.model == "linear"
         return bool(self.inputs.embeddings) and not self.preparation.keys() & {"event", "exposure"}
+
+    @property
+    def has_rows(self) -> bool:
+        """Whether the plan names tables on which it can be simulated."""
+        return bool(self.data)
 
     @property
     def has_classes(self) -> bool:
@@ -202,6 +212,7 @@ def starter_plan(
     private: bool = False,
     codebook: Mapping[str, Any] | None = None,
     text: str | Sequence[str] = (),
+    model: Literal["", "linear", "trees"] = "",
 ) -> Plan:
     """Return the plan that ``hansa init --data`` writes: boosted trees behind a secure sum, at all sites.
 
@@ -209,7 +220,7 @@ def starter_plan(
     and the columns that are left out, such as identifiers. For images or free text, it trains a linear model on the
     features of a frozen backbone, which this function downloads and pins.
 
-    If several files share an identifier and only one has the target, the plan is vertical, and trains SecureBoost. Its
+    If several files share an identifier and only one has the target, the plan is vertical, and trains a scorecard. Its
     ``data.roles`` then hold the choices. To submit it, name the guest's node, as in ``roles={"guest": "bank"}``.
 
     Args:
@@ -221,13 +232,14 @@ def starter_plan(
         codebook: the columns' public categories and ranges. A private plan spends a part of its budget on those that
             are not given.
         text: the columns of free text to predict from. By default, such text is used only if there is no other feature.
+        model: ``"linear"`` or ``"trees"``, in place of the model that suits the data.
 
     Raises:
         ConfigError: a table cannot be read, or has no such target or no feature.
         MissingExtra: the libraries of a backbone are not installed.
     """
     text_columns = [text] if isinstance(text, str) else text
-    draft = draft_from_tables(data, target, Path(), private=private, codebook=codebook, text=text_columns)
+    draft = draft_from_tables(data, target, Path(), private=private, codebook=codebook, text=text_columns, model=model)
     plan, _ = parse(draft.to_toml(), {}, "the starter plan", Path())
     return plan
 
@@ -240,17 +252,41 @@ def draft_from_tables(
     private: bool = False,
     codebook: Mapping[str, Any] | None = None,
     text: Sequence[str] = (),
+    model: str = "",
+    published: Mapping[str, Sequence[str]] | None = None,
 ) -> Draft | VerticalDraft:
-    """Draft a plan that is to be written into ``folder``; see :func:`starter_plan`."""
+    """Draft a plan that is to be written into ``folder``; see :func:`starter_plan`.
+
+    ``published`` has the columns of the hosts of a vertical plan, by node, as the catalogue lists them.
+    """
+    validation.choice("model", model or "trees", ("linear", "trees"))
     tables = list(data.values()) if isinstance(data, Mapping) else data if isinstance(data, list | tuple) else [data]
     if not tables:
         raise DataError("a starter plan needs at least one site's table, such as 'sites/*.csv'")
 
     if isinstance(tables[0], str | Path):
         arguments = [str(table) for table in tables]
-        parties = read_party_tables(arguments, target)
+        parties, outlines = read_party_tables(arguments, target, published)
         if parties:
-            return draft_vertical(parties, folder, private=private, codebook=codebook or {}, text=text)
+            options: dict[str, Any] = {"private": private, "codebook": codebook or {}, "text": text, "model": model}
+            return draft_vertical(parties, outlines, folder, **options)
+        if published:
+            raise DataError(
+                f"a file and a published dataset make a vertical plan, so only the file may have '{target}'"
+            )
+
+        headers = {Path(path).stem: header for path in arguments if (header := read_header(Path(path)))}
+        if len(headers) == len(arguments):
+            columns = list_header_columns(headers)
+            return _draft(
+                columns,
+                target,
+                Located(headers, {}, {}),
+                private=private,
+                codebook=codebook or {},
+                text=text,
+                model=model,
+            )
         located = locate_tables(arguments, folder)
     else:
         names = map(str, data) if isinstance(data, Mapping) else (f"site-{index + 1}" for index in range(len(tables)))
@@ -263,7 +299,7 @@ def draft_from_tables(
         columns = _read_class_folders(located)
     else:
         columns = read_columns(located.sources, target)
-    return _draft(columns, target, located, private=private, codebook=codebook or {}, text=text)
+    return _draft(columns, target, located, private=private, codebook=codebook or {}, text=text, model=model)
 
 
 def _read_class_folders(located: Located) -> dict[str, SiteColumn]:
@@ -300,9 +336,30 @@ def _require_backbones(backbones: Collection[str]) -> None:
 
 
 def draft_from_catalogue(
-    nodes: Sequence[NodeEntry], name: str, target: str, *, private: bool = False, text: Sequence[str] = ()
+    nodes: Sequence[NodeEntry],
+    name: str,
+    target: str,
+    *,
+    private: bool = False,
+    text: Sequence[str] = (),
+    model: str = "",
 ) -> Draft:
     """Draft a plan from the names and types of the columns that the nodes publish of a dataset."""
+    datasets = find_published(nodes, name)
+    columns = list_published_columns(datasets)
+    located = Located(datasets, {}, {}, are_class_folders=columns.keys() == {PATH, LABEL, SUBFOLDER})
+    target = target or next(iter(datasets.values())).target or (LABEL if located.are_class_folders else "")
+
+    labelled = list(columns[fold(target)].by_site) if fold(target) in columns else []
+    if len(labelled) == 1 < len(datasets):
+        raise DataError(
+            f"only {labelled[0]} has '{target}'; for a vertical plan, pass its file too: --data {labelled[0]}.csv --data {name}"
+        )
+    return _draft(columns, target, located, private=private, codebook={}, text=text, model=model)
+
+
+def find_published(nodes: Sequence[NodeEntry], name: str) -> dict[str, DatasetEntry]:
+    """Return the datasets with a name whose columns the nodes publish, by node; raise ``DataError`` if there is none."""
     datasets = {
         node.name: dataset for node in nodes for dataset in node.datasets if dataset.name == name and dataset.columns
     }
@@ -311,11 +368,7 @@ def draft_from_catalogue(
             f"{name!r} is no file, and no node publishes the columns of such a dataset to you; an owner does so with"
             f" publish = true in [data.{name}] of node.toml, and confirms their names as hansa doctor shows"
         )
-
-    columns = list_published_columns(datasets)
-    located = Located(datasets, {}, {}, are_class_folders=columns.keys() == {PATH, LABEL, SUBFOLDER})
-    target = target or next(iter(datasets.values())).target or (LABEL if located.are_class_folders else "")
-    return _draft(columns, target, located, private=private, codebook={}, text=text)
+    return datasets
 
 
 def _draft(
@@ -326,6 +379,7 @@ def _draft(
     private: bool,
     codebook: Mapping[str, Any],
     text: Sequence[str],
+    model: str,
 ) -> Draft:
     """Make the choices that the options of the user's source leave open."""
     sites = len(located.sources)
@@ -342,10 +396,15 @@ def _draft(
         warn_of_rare_classes(target)
     if task == "auto":
         warnings.warn(
-            f"the catalogue does not say whether the numbers of '{target.name}' are classes; set task under [preparation]"
+            f"without rows, it is unknown whether '{target.name}' holds classes; set task under [preparation]"
             ' to "classification" or "regression", so that no site has to guess',
             stacklevel=2,
         )
+
+    if model == "linear" and task == "auto":
+        raise DataError(f"a linear model must know whether '{target.name}' holds classes; pass a file with some rows")
+    if model == "linear" and stated.keys() & {"event", "exposure"}:
+        raise DataError("only boosted trees fit survival times and rates here; omit --model linear")
 
     warn_of_other_spellings(list(columns.values()))
     inputs = choose_inputs(columns, target, located, private=private, described=codebook.keys(), text=text)
@@ -372,7 +431,9 @@ def _draft(
     if event is not None:
         preparation["positive_class"] = event.name
 
-    draft = Draft(target, inputs, preparation, data, private, codebook, checkpoints, located.are_class_folders, event)
+    draft = Draft(
+        target, inputs, preparation, data, private, codebook, checkpoints, located.are_class_folders, event, model
+    )
     _warn_of_differences(draft)
     return draft
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 import os
 import re
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
 from hansa.cli.home import Home, home_of, same_home
 from hansa.cli.output import Json, Quiet, emit, show, show_step, write
 from hansa.config.source_strings import find_scheme
+from hansa.core.table.spelling import fold
 from hansa.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -118,6 +119,10 @@ def init(
         list[str] | None,
         typer.Option("--text", metavar="COLUMN", help="Also predict from this column of free text."),
     ] = None,
+    model: Annotated[
+        Literal["linear", "trees"] | None,
+        typer.Option(help="The kind of model for --data, in place of the one that suits the data."),
+    ] = None,
     home: Home = None,
     expanded: Annotated[
         list[Path] | None, typer.Argument(metavar="[TABLE]...", help="Further tables for --data.")
@@ -128,10 +133,11 @@ def init(
 
     With --data, the plan trains boosted trees at all sites, behind a secure sum. It holds no rare value of any row.
     For images and free text, it trains a linear model on the features of a pretrained network, which it downloads.
-    If the tables share an identifier and only one has the target, the plan is vertical, and trains SecureBoost.
+    If the tables share an identifier and only one has the target, the plan is vertical, and trains a scorecard on secret
+    shares. A partner's table may be just its header row, or a published dataset.
     """
     tables = data or []
-    if data or target or text or expanded:
+    if data or target or text or expanded or model:
         file, tables = _separate_arguments([file, *(expanded or [])], tables)
     if template is not None and (private or tables):
         raise ConfigError(
@@ -140,7 +146,10 @@ def init(
     if (tables or template is not None) and file.suffix.lower() != ".toml":
         file = file / _PLAN_NAME
 
-    draft = _draft_plan(tables, target, file.parent, home, private=private, text=text or []) if tables else None
+    draft = None
+    if tables:
+        draft = _draft_plan(tables, target, file.parent, home, private=private, text=text or [], model=model or "")
+
     if draft is not None:
         files = {file: draft.to_toml()}
     elif template is not None:
@@ -170,12 +179,11 @@ def init(
         show(f"Wrote {file}: {draft.method}, {'with' if private else 'without'} differential privacy")
         for sentence in _summarize_exposure(file, draft):
             show_step(sentence)
-        step = (
-            f"hansa simulate {file}"
-            if draft.data
-            else f"hansa submit {file} --data {tables[0]} --fetch{same_home(home)}"
-        )
-        show_step(f"Next: {step}")
+        if draft.has_rows:
+            show_step(f"Next: hansa simulate {file}")
+        else:
+            dataset = next(filter(lambda table: _is_dataset_name(table, home), tables), "NAME")
+            show_step(f"Next: hansa submit {file} --data {dataset} --fetch{same_home(home)}")
 
 
 def _summarize_exposure(file: Path, draft: Draft | VerticalDraft) -> list[str]:
@@ -219,23 +227,38 @@ def _separate_arguments(arguments: list[Path], tables: list[str]) -> tuple[Path,
     return plans[0] if plans else Path(_PLAN_NAME), tables
 
 
-def _draft_plan(
-    tables: list[str], target: str, folder: Path, home: Path | None, *, private: bool, text: list[str]
-) -> Draft | VerticalDraft:
-    """Draft a plan from files, or from the catalogue if ``tables`` is a name that no file has."""
-    from hansa.starter.draft import draft_from_catalogue, draft_from_tables
+def _is_dataset_name(table: str, home: Path | None) -> bool:
+    """Return whether an argument of ``--data`` names a published dataset, and no file."""
+    is_local = Path(table).is_file() or (home is None and Path(table).exists())
+    return not is_local and bool(re.fullmatch(r"[\w-]+", table))
 
-    name = tables[0]
-    is_local = Path(name).is_file() or (home is None and Path(name).exists())
-    if is_local or not re.fullmatch(r"[\w-]+", name):
-        return draft_from_tables(tables, target, folder, private=private, text=text)
+
+def _draft_plan(
+    tables: list[str], target: str, folder: Path, home: Path | None, *, private: bool, text: list[str], model: str
+) -> Draft | VerticalDraft:
+    """Draft a plan from files, from the catalogue, or from the guest's file and the hosts' columns in the catalogue."""
+    from hansa.starter.draft import draft_from_catalogue, draft_from_tables, find_published
+
+    names = [table for table in tables if _is_dataset_name(table, home)]
+    if not names:
+        return draft_from_tables(tables, target, folder, private=private, text=text, model=model)
 
     home_dir = home_of(home, "hansa init --data NAME")
     from hansa.deployment import client
 
-    return draft_from_catalogue(
-        client.list_nodes(client.credentials_at(home_dir)), name, target, private=private, text=text
-    )
+    nodes = client.list_nodes(client.credentials_at(home_dir))
+    files = [table for table in tables if table not in names]
+    if not files:
+        return draft_from_catalogue(nodes, names[0], target, private=private, text=text, model=model)
+
+    datasets = find_published(nodes, names[0])
+    columns = {node: [column.name for column in dataset.columns] for node, dataset in datasets.items()}
+    hosts = {node: listed for node, listed in columns.items() if fold(target) not in map(fold, listed)}
+    if not hosts:
+        raise ConfigError(
+            f"every node has '{target}' in {names[0]}, so the plan is horizontal; pass only the name, or files"
+        )
+    return draft_from_tables(files, target, folder, private=private, text=text, model=model, published=hosts)
 
 
 def _read_project(template: str, plan: Path) -> dict[Path, str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated
 
@@ -14,9 +15,10 @@ from hansa.cli.audit.options import MirrorKey
 from hansa.cli.home import Home, hint, home_of, table
 from hansa.cli.output import Json, emit, show
 from hansa.core.escaping import unmistakable
+from hansa.core.protocol.coalitions import Training
 from hansa.errors import AuditError, ConfigError
 from hansa.incentives import payouts
-from hansa.incentives.coalition_values import compute_values
+from hansa.incentives.coalition_values import compute_leave_one_out, compute_values
 
 
 def show_payouts(
@@ -48,6 +50,8 @@ def show_payouts(
     remarks = [describe_credits(run.records)]
     if log:
         remarks.append(_verify(run, log, key, home_of(home, "hansa payouts --log")))
+
+    remarks += _describe_leave_one_out(collect_scores(run.records))
 
     paid = payouts({credit.party: credit.value for credit in credits}, budget, floor=floor, cap=cap)
     is_diagnostic = find_valuation(run.records) is None
@@ -85,6 +89,18 @@ def show_payouts(
         show(remark)
 
 
+def _describe_leave_one_out(scores: Mapping[Training, float]) -> list[str]:
+    """Return the evidence for people to judge, if the values are truncated and so say little about any one site."""
+    differences = compute_leave_one_out(scores)
+    if not differences or any(len(training.members) == 1 for training in scores):
+        return []
+
+    lead = (
+        "The score of all sites together, less the score without each; a site with hard cases can have a negative one:"
+    )
+    return [lead, *(f"  {unmistakable(party)}: {difference:+.4f}" for party, difference in differences.items())]
+
+
 def _verify(run: SavedRun, location: str, key: str, home: Path) -> str:
     """Recompute a run's values from the scores in the hub's signed log, and return the sentence that confirms them.
 
@@ -107,7 +123,7 @@ def _verify(run: SavedRun, location: str, key: str, home: Path) -> str:
     if scores != collect_scores(run.records):
         raise AuditError("the coalitions' scores in the run's folder differ from those in the hub's log")
 
-    # The evidence on null players describes single sites, so the log has only the outcome: a value of exactly 0.
+    # Release 0.6.0 gave exactly 0 to a site that it took for a free rider.
     is_truncated = all(len(training.members) != 1 for training in scores)
     null_players = sorted(party for party, value in logged_values.items() if is_truncated and value == 0)
     try:

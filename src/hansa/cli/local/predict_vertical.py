@@ -74,7 +74,7 @@ def submit_prediction(
     elif json:
         emit({"run": submitted})
     else:
-        show_step(f"The service has started. Next, on the guest's machine: hansa predict {submitted[:6]} --id ID")
+        show_step(f"The service has started. Next, on the guest's machine: hansa predict {request.name} --id ID")
 
 
 def _parse_values(assignments: list[str]) -> dict[str, str]:

@@ -206,6 +206,9 @@ HE_TRANSFER: Final = Construction(
     "private scalar product", "adapted", "Goethals et al. 2004, with statistical masks; the host learns the products"
 )
 BEAVER_TRIPLES: Final = Construction("Beaver triples with truncation", "adapted", "SecureML; Dalskov et al. 2020")
+ENCRYPTED_TRIPLES: Final = Construction(
+    "Beaver triples from homomorphic encryption", "adapted", "the offline phase of SecureML, with several epochs packed"
+)
 SECURE_SIGMOID: Final = Construction(
     "sigmoid on secret shares",
     "adapted",

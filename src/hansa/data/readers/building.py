@@ -160,7 +160,7 @@ def _join_and_encode(raw: RawSource, encoding: _Encoding, report: ReadReport) ->
         report = replace(report, columns=columns, digests=report.digests or (digest,))
 
     check_other_ids(options, tuple(table.columns), raw.name)
-    if options.planned.drop or options.planned.encode:
+    if options.planned.drop or options.planned.encode or options.planned.features:
         columns = tuple(table.columns)
         options = add_planned_columns(options, columns)
         table, source_options = prepare(table, add_planned_columns(source_options, columns))

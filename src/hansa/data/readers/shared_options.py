@@ -12,7 +12,7 @@ from hansa.config.aliases import accepts_spellings_of
 from hansa.core.study import Study
 from hansa.data import codebook as codebooks
 from hansa.data.option_values import Names, parse_flag, parse_list, parse_mapping, parse_number
-from hansa.data.readers.table_options import Linkable, TableOptions
+from hansa.data.readers.table_options import Linkable, PlannedOptions, TableOptions
 from hansa.data.readers.value_format import ValueFormat
 from hansa.errors import ConfigError, DataError
 
@@ -38,6 +38,7 @@ def parse_table_options(
     codebook_mismatch: str = "error",
     threshold: str | float | None = None,
     positive_class: str | int = "",
+    features: Names = "",
     task: str = "auto",
     standardize: str = "none",
     split_by: str = "random",
@@ -77,6 +78,7 @@ def parse_table_options(
         threshold: binarize the target: 1 if it exceeds this value, otherwise 0.
         positive_class: which of the target's two classes is the event. It becomes the second class, whose probability
             thresholds, the precision and the curves are about. By default, that is the one which sorts last.
+        features: the only columns to read besides those with a role, so that further ones in the table do no harm.
         task: "classification", "regression" or "auto", which treats strings, or at most 20 distinct integers, as classes.
         standardize: "none", "global" or "party", as in :class:`Dataset`.
         split_by: how each party's test rows are chosen: "random", "time" (the last rows), "time:COLUMN" (latest by a
@@ -127,6 +129,7 @@ def parse_table_options(
         columns=parse_mapping(columns),
         study=_parse_study(study),
         tables=linked,
+        planned=PlannedOptions(features=parse_list(features)),
     )
 
 

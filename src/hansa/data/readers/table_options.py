@@ -21,13 +21,15 @@ from hansa.data.train_test_split import get_split_column
 class PlannedOptions(NamedTuple):
     """A vertical plan's columns to drop and to encode, and its value of ``missing`` for a table that has gaps.
 
-    ``other_ids`` are the plan's ID columns, if the source has others.
+    ``other_ids`` are the plan's ID columns, if the source has others. ``features`` are the only columns to keep; empty for
+    all.
     """
 
     drop: tuple[str, ...] = ()
     encode: tuple[str, ...] = ()
     missing_fallback: str = ""
     other_ids: tuple[str, ...] = ()
+    features: tuple[str, ...] = ()
 
 
 class Linkable(ABC):

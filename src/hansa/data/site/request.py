@@ -59,6 +59,7 @@ class DataRequest:
         task: the learner's task, or ``"auto"`` if it has both, for a plan with DP that chooses its rows; otherwise empty.
         model_signature: the JSON signature of a finished model, for which the rows are encoded; otherwise empty.
         other_signature: the same for a second model, with which that one is compared.
+        follows_source: whether the run is a service that is approved for the source's later rows too.
         setup: the plan's private setup, if it has one.
         surveys: whether the data is read for that setup's survey, because the codebook is yet to be learned.
         uses_stand_ins: whether no pinned backbone or tokenizer may run, because the owner has yet to approve the plan.
@@ -89,6 +90,7 @@ class DataRequest:
     setup: PrivateSetup | None = None
     surveys: bool = False
     uses_stand_ins: bool = False
+    follows_source: bool = False
 
     @staticmethod
     def of(plan: Plan, role: str = "", party: str = "") -> DataRequest:
@@ -125,7 +127,7 @@ class DataRequest:
             request = replace(request, lazy="all" if reads_lazily(plan, prefers_arrays=True) else "unless in memory")
 
         if not request.is_horizontal:
-            return request
+            return replace(request, follows_source=bool(plan.protocol.terms().period))
 
         request = replace(request, source=find_stated_source(plan))
         scored_model = get_protocol_facts(plan.protocol).scored_model

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, final
 
-from msgspec import UNSET, to_builtins
+from msgspec import UNSET, UnsetType, to_builtins
 from msgspec.structs import replace
 
 from hansa.core.examples import require_independent_rows
@@ -36,7 +36,7 @@ from hansa.deployment.wire.definitions import Concern
 from hansa.deployment.wire.packets import Offer
 from hansa.deployment.wire.plan_summary import Answered
 from hansa.deployment.wire.row_sketches import EarlierQuery, SketchRequest
-from hansa.deployment.wire.worker_messages import Described, Measured
+from hansa.deployment.wire.worker_messages import DataUse, Described, Measured
 from hansa.deployment.worker.data import output_checks
 from hansa.deployment.worker.data.binding import (
     COMPARISON,
@@ -130,7 +130,9 @@ class DataReviewer:
         measured = await self._withhold_constants(measured)
         shape = await self._adapt_to_hub(measured.shape)
         self._runs.keep_shape(offer.run, shape)
-        self._runs.keep_described(offer.run, replace(described, data_use=measured.use))
+        self._runs.keep_described(
+            offer.run, replace(described, data_use=self._add_model_columns(offer, described, measured.use))
+        )
 
         # Nothing is awaited from here until the run is accepted, so no other run can pass it unseen.
         concerns: tuple[Concern, ...] = ()
@@ -148,7 +150,7 @@ class DataReviewer:
             DataReview(
                 problem=problem,
                 version=measured.version or None,
-                may_change=settings.data[offer.data].on_change == "continue",
+                may_change=settings.data[offer.data].on_change == "continue" or bool(described.summary.terms.period),
                 shared=measured.shared or None,
                 warnings=measured.warnings,
                 people=measured.people,
@@ -226,6 +228,14 @@ class DataReviewer:
                 return await measure(binding)
         except TimeoutError:
             raise DataError(f"loading timed out after {limit:g} s; raise [limits] data_load_timeout") from None
+
+    def _add_model_columns(self, offer: Offer, described: Described, use: DataUse | UnsetType) -> DataUse | UnsetType:
+        """Return what a run reads. A vertical prediction reads the columns of its model, and not those of the binding."""
+        is_prediction = described.summary.terms.rows_a_day is not None
+        training = self._runs.described(offer.inputs.get("model", "")) if is_prediction else None
+        if not use or training is None or not training.data_use or not training.data_use.columns:
+            return use
+        return replace(use, columns=training.data_use.columns)
 
     async def _withhold_constants(self, measured: Measured) -> Measured:
         """Remove the constant columns if the hub cannot compare them, and leave them to the owner's judgement."""

@@ -138,7 +138,7 @@ class RunClocks:
     def _measure_time_left(self, run: str) -> float:
         state = self._states[run]
         elapsed = max(0.0, self._clock() - state.start_time - state.paused_seconds)  # a clock may be set back
-        return self._get_limits().max_run_time - elapsed
+        return state.plan.summary.terms.extend_time_limit(self._get_limits().max_run_time) - elapsed
 
     def _schedule_limit(self, run: str) -> None:
         state = self._states[run]

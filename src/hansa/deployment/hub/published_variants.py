@@ -4,7 +4,8 @@ A new node allows only published constructions, but a plan's defaults prefer Han
 noise. A submitter cannot read the nodes' policies, so the hub sets the plan's ``published_constructions_only`` when an
 invited node has announced that it needs this. The nodes check and approve the resulting plan like any other.
 
-SecureBoost gets the faster Okamoto-Uchiyama encryption instead, if every invited node admits that.
+SecureBoost gets the faster Okamoto-Uchiyama encryption instead, if every invited node admits that. A regression without
+a dealer then keeps that encryption too.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Any, Final, NamedTuple
 from hansa.config.maturity import describe_unpublished, exempt_okamoto_uchiyama
 from hansa.config.respell import to_canonical
 from hansa.config.toml import tables_of
-from hansa.core.privacy.construction import OKAMOTO_UCHIYAMA, SECUREBOOST, Construction
+from hansa.core.privacy.construction import ENCRYPTED_TRIPLES, OKAMOTO_UCHIYAMA, SECUREBOOST, Construction
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import ConfigError
 from hansa.plan import to_toml
@@ -62,7 +63,7 @@ async def find_published_variant(
 async def find_okamoto_uchiyama_variant(
     text: str, plan: Described, parties: int, describe: Callable[[str], Awaitable[Described]]
 ) -> Variant | None:
-    """Return a SecureBoost plan whose only unpublished construction is Okamoto-Uchiyama encryption.
+    """Return a plan of SecureBoost, or with encrypted triples, whose only unpublished construction is Okamoto-Uchiyama encryption.
 
     The arguments, and the meaning of None, are those of :func:`find_published_variant`.
     """
@@ -70,7 +71,9 @@ async def find_okamoto_uchiyama_variant(
     def is_admitted(candidate: Described) -> bool:
         return not describe_unpublished(exempt_okamoto_uchiyama(_list_constructions(candidate)), parties)
 
-    if not {SECUREBOOST, OKAMOTO_UCHIYAMA} <= set(_list_constructions(plan)) or is_admitted(plan):
+    constructions = set(_list_constructions(plan))
+    may_choose_scheme = {SECUREBOOST, OKAMOTO_UCHIYAMA} <= constructions
+    if not (may_choose_scheme or ENCRYPTED_TRIPLES in constructions) or is_admitted(plan):
         return None
 
     table = to_canonical(tomllib.loads(text))
@@ -78,7 +81,8 @@ async def find_okamoto_uchiyama_variant(
         return None
 
     protocol = _as_table(table["protocol"])
-    protocol["scheme"] = "okamoto-uchiyama"
+    if may_choose_scheme:
+        protocol["scheme"] = "okamoto-uchiyama"
     protocol["align"] = {"method": _ECDH, **_as_table(protocol.get("align", {}))}
 
     variant_text = to_toml({**table, "protocol": protocol})

@@ -235,7 +235,8 @@ class Running:
 
         elapsed = max(0.0, now - (record.started or now))  # a clock may be set back
         running_time = max(0.0, elapsed - self.pauses.measure_paused_time(run))
-        self._schedule_time_limit(run, self.settings.limits.max_run_time - running_time)
+        time_limit = plan.summary.terms.extend_time_limit(self.settings.limits.max_run_time)
+        self._schedule_time_limit(run, time_limit - running_time)
         self._failures.recover(record, [party for party in state.failed if self._is_indispensable(run, party)])
 
     def _continue_with_recorded_versions(self, run: str) -> None:

@@ -384,7 +384,7 @@ class Node:
 
     def _create_services(self, home: Path, workers: Workers) -> None:
         """Create the services that outlast a run."""
-        self.owner_requests = OwnerRequests(self.name, self.active, self.supervisor, self.mailbox)
+        self.owner_requests = OwnerRequests(self.name, self.active, self.supervisor, self.mailbox, self.runs)
         self.comparisons = OwnComparisons(
             name=self.name,
             home=home.resolve(),

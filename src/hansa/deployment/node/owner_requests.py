@@ -11,6 +11,7 @@ from hansa.core.protocol import OWNER
 from hansa.deployment.guard.egress import ActiveRun
 from hansa.deployment.machine.supervisor import INLINE, Supervisor
 from hansa.deployment.store import Mailbox
+from hansa.deployment.store.tables.node_runs import NodeRunTable
 from hansa.deployment.wire.worker_messages import Body
 from hansa.errors import ConfigError, MessageRefused
 
@@ -26,7 +27,10 @@ class OwnerRequests:
         mailbox: stores their large messages.
     """
 
-    def __init__(self, name: str, active: Mapping[str, ActiveRun], supervisor: Supervisor, mailbox: Mailbox) -> None:
+    def __init__(
+        self, name: str, active: Mapping[str, ActiveRun], supervisor: Supervisor, mailbox: Mailbox, runs: NodeRunTable
+    ) -> None:
+        self._runs = runs
         self._name = name
         self._active = active
         self._supervisor = supervisor
@@ -38,7 +42,7 @@ class OwnerRequests:
         """Deliver a request to the node's program in a run, and return the reply's frame.
 
         Args:
-            run: the run's ID, or a unique prefix of it.
+            run: the run's ID or a unique prefix of it, or the name of a service or of its model.
             tag, frame: the request, whose ``round`` field the reply echoes.
 
         Raises:
@@ -46,8 +50,12 @@ class OwnerRequests:
             MessageError: the frame is not a valid request.
         """
         matching = [run_id for run_id in self._active if run and run_id.startswith(run)]
+        if not matching:
+            matching = self._find_newest_service(run)
         if len(matching) != 1:
-            raise ConfigError(f"{len(matching)} active runs on this node match the prefix {run!r}; see: hansa runs")
+            raise ConfigError(
+                f"{len(matching)} active runs on this node match the prefix or name {run!r}; see: hansa runs"
+            )
 
         (run,) = matching
         active_run = self._active[run]
@@ -72,6 +80,11 @@ class OwnerRequests:
         for (pending_run, _), future in self._pending.items():
             if pending_run == run and not future.done():
                 future.set_exception(ConfigError(f"run {run} ended before it answered"))
+
+    def _find_newest_service(self, name: str) -> list[str]:
+        """Return the active run with a name that began last, if any. A service's successor starts before it ends."""
+        named = [run for run in self._active if self._runs.offer(run).name in (name, f"{name}-service")]
+        return named[-1:]
 
     def _on_answer(self, run: str, body: Body) -> None:
         """Resolve a request with a program's reply. Drop the reply if the request is no longer pending."""

@@ -24,7 +24,7 @@ def predict(
 
     Args:
         home: the home of the guest's node, which must run on this machine.
-        run: the run's ID, or a unique prefix of it.
+        run: the run's ID or a unique prefix of it, or the name of the service or of its model.
         ids: one string per row, or one string per ID column if there are several.
         rows: for each ID, the guest's values by column, as its table would hold them. The IDs then need not be in that
             table, and the response is a :class:`~hansa.vertical.RowAnswer`.

@@ -12,6 +12,8 @@ from hansa.artifacts.plan_text import apply_overrides
 from hansa.artifacts.run_files import read_text
 from hansa.config.respell import to_canonical
 from hansa.config.toml import tables_of
+from hansa.core.wire_features import WireFeature
+from hansa.deployment import client
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.outputs import fetching
 from hansa.deployment.outputs.locations import locate_results
@@ -21,6 +23,7 @@ from hansa.errors import ConfigError
 from hansa.plan.prediction import derive_prediction_plan
 
 MODEL_PART: Final = "model part"
+_SERVICE_DAYS: Final = 90
 
 
 def is_split_model(results: Sequence[RoleResult]) -> bool:
@@ -72,5 +75,10 @@ def build_request(
         training_plan = to_canonical(tables_of(read_text(folder / "plan.toml")))
 
     plan = derive_prediction_plan(training_plan, training.name, training.run, serve=serve)
+    nodes = {node for placement in roles.values() for node in placement.nodes}
+    sets_idle = any(override.startswith("protocol.idle") for override in overrides)
+    if serve and not sets_idle and client.all_support(credentials, nodes, WireFeature.SERVICE_PERIOD):
+        plan["protocol"]["days"] = _SERVICE_DAYS
+
     apply_overrides(plan, overrides)
     return api.Submit(plan=plans.to_toml(plan), name=str(plan["name"]), data=roles["guest"].data, roles=roles)

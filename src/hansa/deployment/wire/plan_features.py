@@ -46,7 +46,9 @@ def _list_used_features(plan: Plan) -> Iterator[WireFeature]:
         WireFeature.LINKED_TABLES: any(variable.link for variable in plan.study.variables),
         WireFeature.ROLE_OPTIONS: _has_role_options(plan),
         WireFeature.GROUPS_AS_PERSONS: bool(get_group_column(plan)),
-        WireFeature.SPLIT_KEYS: has_split_key(plan) or _splits_aligned_rows_by_key(plan),
+        WireFeature.SPLIT_KEYS: has_split_key(plan) or _get_psi_setting(plan, "split_key") == AUTO,
+        WireFeature.REPEATED_IDS: _get_psi_setting(plan, "duplicates") == "guest",
+        WireFeature.ROLE_FEATURES: "features" in _list_role_options(plan),
         WireFeature.POSITIVE_CLASS: "positive_class" in {*get_stated_options(plan), *_list_role_options(plan)},
         WireFeature.NOISED_EVALUATION: get_protocol_facts(protocol).noised_evaluation is not None,
         WireFeature.PRIVATE_SETUP: plan.private_setup is not None,
@@ -60,11 +62,12 @@ def _list_used_features(plan: Plan) -> Iterator[WireFeature]:
             yield from get_stage_facts(stage).wire_features
 
 
-def _splits_aligned_rows_by_key(plan: Plan) -> bool:
+def _get_psi_setting(plan: Plan, name: str) -> object:
+    """Return a setting of the plan's PSI; None if it has none."""
     settings = get_field_values(plan.protocol)
     if "align" in settings:
         settings = get_field_values(settings["align"])
-    return settings.get("split_key") == AUTO
+    return settings.get(name)
 
 
 def _has_role_options(plan: Plan) -> bool:

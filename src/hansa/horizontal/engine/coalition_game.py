@@ -2,7 +2,6 @@
 
 A coalition trains as the plan would with only its members on the roster. Its model is then scored on the same rows as
 every other: the server's test set, or else the test rows of all clients. The empty coalition has the model of round 0.
-If no small coalition may train, the members also score their model on their own test rows, which exposes random labels.
 """
 
 from __future__ import annotations
@@ -14,11 +13,9 @@ from typing import Any, ClassVar, final
 from hansa.aggregation.attribution import Attribution
 from hansa.core.learner import Learner
 from hansa.core.message import Message
-from hansa.core.party import get_peers
 from hansa.core.patterns.nested_party import NestedParty
 from hansa.core.pipeline import Pipeline
 from hansa.core.protocol import Aggregation, Role
-from hansa.core.wire_features import WireFeature
 from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
 from hansa.horizontal.engine.evaluation import EvaluateTask, Evaluation, report
 from hansa.horizontal.engine.valuation import ADD_VALUATION, MakeRoles, restrict_to_coalition, vary
@@ -78,14 +75,6 @@ class _HorizontalGame(Game):
         if size not in self.roles_by_size:
             min_size = self.protocol.attribution.coalitions.min_size
             protocol, aggregation = restrict_to_coalition(self.protocol, self.aggregation, size, min_size)
-
-            # The owner of an earlier release has not been told of these scores. A stopping rule has its own evaluation.
-            may_score_members = get_peers(me).support(WireFeature.MEMBER_SCORES) and not protocol.stop.ends
-            if min_size > 1 and may_score_members:
-                planned = self.protocol.evaluation
-                n_asked = size if planned.parties else 0
-                evaluation = replace(protocol.evaluation, parties=n_asked, pool_scores=planned.pool_scores)
-                protocol = vary(protocol, evaluation=evaluation)
             self.roles_by_size[size] = self.make_roles(protocol, self.learner, aggregation)
 
         # The members keep their order on the roster, which client sampling and summation follow.

@@ -1,6 +1,6 @@
 """The text of a vertical starter plan, and a summary of its choices.
 
-Every party receives the plan, so it holds no value of any row but the name of the event, and names only the columns that need an option.
+Every party receives the plan, so it holds the names of columns, but no value of any row apart from the name of the event.
 """
 
 from __future__ import annotations
@@ -11,12 +11,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+import numpy as np
+
 from hansa.config.toml import inline, to_toml
 from hansa.core.editions import LATEST_EDITION
 from hansa.core.plurals import format_count
 from hansa.core.privacy.threat_model import EACH_HOST, THE_GUEST
 from hansa.core.table.spelling import fold
 from hansa.data.option_values import parse_list
+from hansa.data.readers.detection.key_evidence import MIN_EVIDENCE
 from hansa.errors import ConfigError, DataError, join_names
 from hansa.plan import Plan
 from hansa.plan.preparation import OUTCOME_OPTIONS
@@ -30,11 +33,15 @@ from hansa.starter.names import name_after
 from hansa.starter.site_columns import SiteColumn
 from hansa.starter.task import choose_task, find_stated_task
 from hansa.starter.vertical.matching import DEFAULT_RULE, MIN_SHARED, Identifier, Match, match_tables
-from hansa.starter.vertical.tables import PartyTable
+from hansa.starter.vertical.outlines import HostColumns, choose_ids
+from hansa.starter.vertical.tables import Outline, PartyTable
 
 _FEW_SHARED: Final = 500
 """With fewer shared rows, under a hundred are held out, and an AUC is uncertain by about 0.1."""
 _RULE_NOTES: Final = {DEFAULT_RULE: "", "number": ", without leading zeros", "digits": ", by the digits alone"}
+_MAX_LISTED_FEATURES: Final = 100
+_BANDS: Final = {"classification": 8, "regression": 16}
+"""A number is predicted far more precisely than a class, so coarse bands would show in its error."""
 
 
 class PartyDraft(NamedTuple):
@@ -51,10 +58,12 @@ class VerticalDraft:
 
     Args:
         target, task: the guest's column to predict, and whether it holds classes.
-        parties: the guest, and then the hosts.
-        match: how their rows are matched.
+        parties: the guest, and then the hosts whose rows are known.
+        match: how their rows are matched; only the guest's identifier if no host's rows are known.
         folder: the folder of the plan's file.
         event: the class that the guest's source names as its ``positive_class``, if the plan chose it.
+        outlined: the hosts of which only the columns are known.
+        is_linear: whether the plan trains a regression on bands, and not trees.
     """
 
     target: SiteColumn
@@ -63,18 +72,52 @@ class VerticalDraft:
     match: Match
     folder: Path
     event: Event | None = None
+    outlined: Sequence[HostColumns] = ()
+    is_linear: bool = True
 
-    method = "vertical boosted trees (SecureBoost)"
+    @property
+    def has_rows(self) -> bool:
+        """Whether the plan names tables on which it can be simulated."""
+        return not self.outlined
+
+    @property
+    def is_scorecard(self) -> bool:
+        """Whether the model gives points, which needs two classes."""
+        has_two_classes = len(self.target.counts) == 2 or "threshold" in self.parties[0].options or bool(self.event)
+        return self.is_linear and self.task == "classification" and has_two_classes
+
+    @property
+    def needs_dealer(self) -> bool:
+        """Whether the parties cannot make their own triples, which only two without row weights can."""
+        return len(self.nodes) > 2 or "weight" in self.parties[0].options
+
+    @property
+    def method(self) -> str:
+        """What the plan trains, and how."""
+        if not self.is_linear:
+            return "vertical boosted trees (SecureBoost)"
+
+        model = "a scorecard" if self.is_scorecard else "an additive model"
+        return f"{model} on secret shares, {'with the hub as' if self.needs_dealer else 'without a'} dealer"
 
     @property
     def nodes(self) -> list[str]:
         """The guest's node, and then those of the hosts."""
-        return [party.table.node for party in self.parties]
+        return [*(party.table.node for party in self.parties), *(host.outline.node for host in self.outlined)]
 
     @property
     def data(self) -> dict[str, str]:
         """Each party's source, by its node."""
-        return {table.node: table.file.to_source(options, self.folder) for table, _, options in self.parties}
+        sources = {table.node: table.file.to_source(options, self.folder) for table, _, options in self.parties}
+        return sources | {
+            host.outline.node: host.outline.file.to_source(host.options, self.folder) for host in self.outlined
+        }
+
+    @property
+    def features(self) -> list[str]:
+        """The features of all parties."""
+        known = [name for party in self.parties for name in party.inputs.features]
+        return [*known, *(name for host in self.outlined for name in host.features)]
 
     @property
     def preparation(self) -> dict[str, list[str]]:
@@ -90,11 +133,11 @@ class VerticalDraft:
         """Return the main choices as plain data."""
         return {
             "target": self.target.name,
-            "features": [name for party in self.parties for name in party.inputs.features],
+            "features": self.features,
             "preparation": {"task": self.task, **self.preparation},
             "guest": self.nodes[0],
             "sources": self.data,
-            "shared_rows": len(self.match.rows),
+            "shared_rows": None if self.outlined else len(self.match.rows),
         }
 
     def to_toml(self) -> str:
@@ -122,29 +165,34 @@ class VerticalDraft:
         return "\n".join(blocks)
 
     def _format_protocol(self) -> str:
-        lines = [
-            "[protocol]",
-            'name = "secureboost"      # for a linear model: "mpc_regression"; for an MLP: "split_learning"',
-        ]
+        lines = ["[protocol]", *(self._list_regression_settings() if self.is_linear else ['name = "secureboost"'])]
 
-        align: dict[str, Any] = {}
         key = [self.match.rule] * len(self.match.identifiers[0].columns)
         if key != [DEFAULT_RULE]:
-            align["key"] = key
-        if any(identifier.count_duplicates(self.match.rule) for identifier in self.match.identifiers):
-            align["duplicates"] = "first"
-        if align:
-            lines.append(f"align = {inline(align)}")
+            lines.append(f"align = {inline({'key': key})}")
         return "\n".join(lines) + "\n"
+
+    def _list_regression_settings(self) -> list[str]:
+        lines = ['name = "mpc_regression"   # for boosted trees, which reveal more: hansa init --model trees']
+        if not self.needs_dealer:
+            lines.append('encryption = "112-bit"    # the two parties need no dealer')
+        lines.append(f"{f'bands = {_BANDS[self.task]}':<25} # each party cuts its own numbers at their quantiles")
+
+        if self.is_scorecard:
+            scale: dict[str, Any] = {"points": 600, "odds": 50, "pdo": 20}
+            if self.event is not None:
+                scale["bad_class"] = self.event.name
+            lines.append(f"scorecard = {inline(scale)}")
+        return lines
 
     def summarize(self) -> list[str]:
         """Return one line for each thing that was read or chosen."""
         shared = len(self.match.rows)
-        features = sum(len(party.inputs.features) for party in self.parties)
         key = self.match.describe() + _RULE_NOTES[self.match.rule]
+        matching = f"Matched {len(self.parties)} tables on {key}: {format_count(shared, 'row')} in common"
         lines = [
-            f"Matched {len(self.parties)} tables on {key}: {format_count(shared, 'row')} in common",
-            f"Predicts {self.target.name} ({self.task}) from {format_count(features, 'column')}",
+            f"The nodes will match their rows on {key}" if self.outlined else matching,
+            f"Predicts {self.target.name} ({self.task}) from {format_count(len(self.features), 'column')}",
         ]
         if self.event is not None:
             lines.append(self.event.summarize("in the guest's source"))
@@ -152,11 +200,19 @@ class VerticalDraft:
         for table, inputs, _ in self.parties:
             role = "Host" if table.target is None else "Guest"
             columns = format_count(len(inputs.features), "column")
-            lines.append(
-                f"{role} {table.node}: {columns}; {shared / table.rows:.0%} of its {table.rows:,} rows are shared"
-            )
+            rows = self._count_shared_rows(table) / table.rows
+            overlap = "" if self.outlined else f"; {rows:.0%} of its {table.rows:,} rows are shared"
+            lines.append(f"{role} {table.node}: {columns}{overlap}")
             lines += [f"  {line}" for line in inputs.summarize()]
-        return lines
+
+        return lines + [f"Host {host.outline.node}: {join_names(host.features)}" for host in self.outlined]
+
+    def _count_shared_rows(self, table: PartyTable) -> int:
+        """Return the number of a table's rows whose ID all parties have, including those that repeat one."""
+        index = next(index for index, identifier in enumerate(self.match.identifiers) if identifier.table is table)
+        ids = self.match.identifiers[index].normalize(self.match.rule)
+        shared = {ids[row] for row in self.match.rows[:, index].tolist()}
+        return sum(key in shared for key in ids)
 
     def describe_exposure(self, plan: Plan) -> list[str]:
         """Return what each party can learn, as the plan's protocol declares it."""
@@ -172,7 +228,14 @@ class VerticalDraft:
 
 
 def draft_vertical(
-    tables: Sequence[PartyTable], folder: Path, *, private: bool, codebook: Mapping[str, Any], text: Sequence[str]
+    tables: Sequence[PartyTable],
+    outlines: Sequence[Outline],
+    folder: Path,
+    *,
+    private: bool,
+    codebook: Mapping[str, Any],
+    text: Sequence[str],
+    model: str,
 ) -> VerticalDraft:
     """Draft a plan that is to be written into ``folder``. The guest's table comes first.
 
@@ -180,7 +243,8 @@ def draft_vertical(
         ConfigError: the tables cannot be matched or trained on, or an argument needs a horizontal plan.
     """
     (target,) = (table.target for table in tables if table.target is not None)
-    match = match_tables(tables, target.name)
+    match, outlined = _match_parties(tables, outlines, target.name)
+    tables = [identifier.table for identifier in match.identifiers]
     if private:
         raise ConfigError(
             "these tables need a vertical plan, whose parties learn who is shared, so it cannot protect a whole person as"
@@ -192,7 +256,8 @@ def draft_vertical(
         raise ConfigError(f"these tables need a vertical plan, but {option} serves only horizontal ones; omit it")
 
     task = find_stated_task(tables[0].file.modelling) or choose_task(target)
-    _check_overlap(match, target)
+    if not outlined:
+        _check_overlap(match, target)
     guest, *hosts = (_draft_party(identifier, tables, task) for identifier in match.identifiers)
 
     has_open_classes = task == "classification" and not guest.options.keys() & {"threshold", "positive_class"}
@@ -200,7 +265,31 @@ def draft_vertical(
     if event is not None:
         guest = guest._replace(options={**guest.options, "positive_class": event.name})
 
-    return VerticalDraft(target, task, [guest, *hosts], match, folder, event)
+    needs_trees = bool(guest.options.keys() & {"event", "exposure"})
+    if model == "linear" and needs_trees:
+        raise ConfigError("only boosted trees fit survival times and rates here; omit --model linear")
+
+    is_linear = model != "trees" and not needs_trees
+    return VerticalDraft(target, task, [guest, *hosts], match, folder, event, outlined, is_linear)
+
+
+def _match_parties(
+    tables: Sequence[PartyTable], outlines: Sequence[Outline], target: str
+) -> tuple[Match, list[HostColumns]]:
+    """Match the tables' rows. If some host has none to match, return only the guest's identifier, and the hosts' columns."""
+    guest, *hosts = tables
+    if not outlines:
+        are_ids_stated = all(table.file.modelling.get("ids") for table in tables)
+        has_few_rows = any(host.rows < MIN_EVIDENCE for host in hosts)
+        match = None if has_few_rows else match_tables(tables, target)
+        if match is not None and (len(match.rows) or not are_ids_stated):
+            return match, []
+
+        warnings.warn("the tables share too few IDs, so only the names of the hosts' columns are used", stacklevel=2)
+
+    guest_ids, outlined = choose_ids(guest, [*(host.to_outline() for host in hosts), *outlines])
+    identifier = Identifier(guest, [guest.columns[fold(name)] for name in guest_ids])
+    return Match([identifier], DEFAULT_RULE, np.zeros((0, 1), np.int64)), outlined
 
 
 def _check_overlap(match: Match, target: SiteColumn) -> None:
@@ -226,13 +315,12 @@ def _check_overlap(match: Match, target: SiteColumn) -> None:
             stacklevel=2,
         )
 
-    for identifier in match.identifiers:
+    for identifier in match.identifiers[1:]:
         duplicates = identifier.count_duplicates(match.rule)
         if duplicates:
-            warnings.warn(
-                f"'{identifier.name}' repeats in {identifier.table.file.path}, so the plan keeps the first row of each ID"
-                f" and leaves out {format_count(duplicates, 'row')}; to use them, combine each ID's rows into one",
-                stacklevel=2,
+            raise DataError(
+                f"'{identifier.name}' repeats in {format_count(duplicates, 'row')} of {identifier.table.file.path}, but only"
+                " the table with the target may have several rows for an ID; combine each ID's rows into one"
             )
 
 
@@ -268,6 +356,11 @@ def _draft_party(identifier: Identifier, tables: Sequence[PartyTable], task: str
         options["split_by"] = inputs.split_by
     for option in COLUMN_LISTS:
         options[option] = ",".join(name for name in inputs.preparation.get(option, ()) if "," not in name)
+
+    # With a list, a column that the party's real table has beyond these does not become a feature.
+    kept = [name for name, choice in inputs.choices.items() if choice.action != "drop"]
+    if 0 < len(kept) <= _MAX_LISTED_FEATURES and not any("," in name for name in inputs.choices):
+        options |= {"drop": "", "features": stated.get("features") or ",".join(kept)}
     return PartyDraft(table, inputs, {option: value for option, value in options.items() if value})
 
 

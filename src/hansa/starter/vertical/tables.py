@@ -23,6 +23,7 @@ from hansa.data.sources import read_table_source
 from hansa.deployment.identity.names import RESERVED
 from hansa.plan.role_options import ROLE_OPTIONS
 from hansa.starter.data_table import name_image_folders, name_sites, relate_path
+from hansa.starter.headers import read_header
 from hansa.starter.names import name_after
 from hansa.starter.site_columns import SiteColumn, read_columns
 
@@ -45,6 +46,14 @@ class TableFile(NamedTuple):
         query = "&".join(f"{key}={value.translate(escapes)}" for key, value in {**options, **self.reading}.items())
         location = self.start + relate_path(str(self.path), folder)
         return f"{location}?{query}" if query else location
+
+
+class Outline(NamedTuple):
+    """A host of which only the names of the columns are known."""
+
+    node: str
+    file: TableFile
+    columns: Sequence[str]
 
 
 @dataclass(frozen=True)
@@ -71,6 +80,10 @@ class PartyTable:
         """The number of rows."""
         return len(self.raw.origins)
 
+    def to_outline(self) -> Outline:
+        """Return the table without its rows."""
+        return Outline(self.node, self.file, [column.name for column in self.columns.values()])
+
     def read_ids(self, names: tuple[str, ...]) -> Array:
         """Return the IDs in some columns as the party's node will read them, such as with their leading zeros."""
         return read_ids(self.raw, replace(self.raw_options, ids=names), np.arange(self.rows))
@@ -83,8 +96,12 @@ class PartyTable:
         return columns
 
 
-def read_party_tables(given: Sequence[str], target: str) -> list[PartyTable]:
-    """Return the tables, with the guest's first, if exactly one of several has the target. Otherwise return none.
+def read_party_tables(
+    given: Sequence[str], target: str, published: Mapping[str, Sequence[str]] | None = None
+) -> tuple[list[PartyTable], list[Outline]]:
+    """Return the tables with the guest's first, and the hosts without rows, if exactly one of several has the target.
+
+    Otherwise both lists are empty. ``published`` has the columns that further nodes publish in the catalogue.
 
     Raises:
         DataError: a table cannot be read.
@@ -92,33 +109,41 @@ def read_party_tables(given: Sequence[str], target: str) -> list[PartyTable]:
     files = _list_files(given)
     stated_targets = [file.modelling["target"] for file in files if "target" in file.modelling]
     target = target or next(iter(stated_targets), "")
-    if len(files) < 2 or not target:
-        return []
+    headers = {file.path: header for file in files if (header := read_header(file.path)) is not None}
+    host_columns = [*headers.values(), *(published or {}).values()]
+    has_target = [fold(target) in map(fold, columns) for columns in host_columns]
+    if len(files) + len(published or ()) < 2 or not target or any(has_target):
+        return [], []
 
     labelled = []
-    cells = []
+    cells = {}
     for file in files:
-        raw, options = _read_cells(file, target)
-        cells.append((raw, options))
-        if fold(target) in map(fold, raw.columns):
-            labelled.append(file)
+        if file.path not in headers:
+            cells[file.path] = _read_cells(file, target)
+            if fold(target) in map(fold, cells[file.path][0].columns):
+                labelled.append(file)
         if len(labelled) > 1:
-            return []
-
-    if not labelled:
-        return []
+            return [], []
 
     # A mapping may supply the target, and a vertical plan cannot pass one to the nodes.
-    if any("columns" in file.reading for file in files):
-        return []
+    if not labelled or any("columns" in file.reading for file in files):
+        return [], []
 
     tables = []
-    for file, node, (raw, options) in zip(files, _name_nodes(files, labelled[0]), cells, strict=True):
+    outlines = [
+        Outline(node, TableFile(Path(f"{node}.csv"), "csv:", {}, {}, shares_options=False), columns)
+        for node, columns in (published or {}).items()
+    ]
+    for file, node in zip(files, _name_nodes(files, labelled[0]), strict=True):
+        if file.path in headers:
+            outlines.append(Outline(node, file, headers[file.path]))
+            continue
+
         with warnings.catch_warnings(action="ignore"):  # advice on features would be wrong for the ID column
             columns = read_columns({node: file.to_source({})}, target if file in labelled else "")
         target_column = columns.pop(fold(target), None)
-        tables.append(PartyTable(node, file, target_column, columns, raw, options))
-    return sorted(tables, key=lambda table: table.target is None)
+        tables.append(PartyTable(node, file, target_column, columns, *cells[file.path]))
+    return sorted(tables, key=lambda table: table.target is None), outlines
 
 
 def _list_files(given: Sequence[str]) -> list[TableFile]:

@@ -83,7 +83,8 @@ class FeatureBins(msgspec.Struct, frozen=True):
         rows, test_rows: the number of training and of held-out rows in each bin.
         class_weights: each bin's training weight of class 1 and of class 0, shape (bins, 2); NaN where the party has
             not learned it.
-        woe: each bin's WoE; NaN if the party has not learned it.
+        woe: each bin's WoE; NaN if the party has not learned it. For bands, it holds what else replaces a value: a row of
+            indicators, shape (bins, features), or the bin's term of the log odds.
     """
 
     name: str
@@ -114,10 +115,8 @@ def locate_all(features: Sequence[FeatureBins], x: Array) -> Array:
 
 def encode_woe(features: Sequence[FeatureBins], bins: Array) -> Array:
     """Return the WoE of the bins that :func:`locate_all` found."""
-    woe = np.zeros(bins.shape)
-    for index, feature in enumerate(features):
-        woe[:, index] = feature.woe.array[bins[:, index]]
-    return woe
+    encoded = [feature.woe.array[bins[:, index]] for index, feature in enumerate(features)]
+    return np.column_stack([np.zeros((len(bins), 0)), *encoded])
 
 
 def tabulate_bins(features: Sequence[FeatureBins]) -> dict[str, Array]:

@@ -51,7 +51,9 @@ HOST: Final[dict[type[Message], tuple[str, ...]]] = sent_by("host", kinds=(MaskK
 """The messages that a host receives in :func:`aggregate_scores`."""
 
 
-async def aggregate_scores(me: Party, local_scores: Array, round: int, seconds: float) -> Array | None:
+async def aggregate_scores(
+    me: Party, local_scores: Array, round: int, seconds: float, places: Array | None = None
+) -> Array | None:
     """Return the sum of all parties' scores at the guest, and None at a host.
 
     Args:
@@ -59,6 +61,7 @@ async def aggregate_scores(me: Party, local_scores: Array, round: int, seconds: 
         local_scores: this party's partial scores, float64 of shape (n,) or (n, classes).
         round: a number that is unique to this call within the run.
         seconds: the timeout for each message.
+        places: at the guest, the hosts' row to which each of its own refers, if several may refer to one.
 
     Raises:
         QuorumNotReached: a host timed out.
@@ -71,16 +74,17 @@ async def aggregate_scores(me: Party, local_scores: Array, round: int, seconds: 
         await me.send(guest, HostScores(round, Tensor(masked)))
         return None
 
+    shape = local_scores.shape if places is None else (int(places.max()) + 1, *local_scores.shape[1:])
     summands = [_to_fixed_point(local_scores)]
     messages = await expect_from_each(me, HostScores, hosts, seconds, round)
     for host, message in messages.items():
         scores = message.scores.array
-        if scores.dtype != np.uint64 or scores.shape != local_scores.shape:
+        if scores.dtype != np.uint64 or scores.shape != shape:
             raise MessageError(
-                f"malformed scores from '{host}': expected uint64 of shape {local_scores.shape}, "
+                f"malformed scores from '{host}': expected uint64 of shape {shape}, "
                 f"got {scores.dtype} of shape {scores.shape}"
             )
-        summands.append(scores)
+        summands.append(scores if places is None else scores[places])
 
     return unmask_sum(summands)
 

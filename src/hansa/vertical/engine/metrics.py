@@ -10,7 +10,9 @@ import numpy as np
 from hansa.config import registry
 from hansa.core.examples import Examples
 from hansa.core.party import Party
+from hansa.core.row_keys import number_groups
 from hansa.core.tensor import Array
+from hansa.data.readers.persons import hash_identifiers
 from hansa.learners.boosting.concordance import compute_c_index
 from hansa.learners.evaluation.metric_checks import check_metrics
 from hansa.learners.metrics import bind_weights, mae, measure, mse, r2, values
@@ -59,13 +61,22 @@ def check_guest_metrics(me: Party, metrics: Mapping[str, float], rows: Array, ta
 def select_rows(table: Examples, rows: Array, target: Array) -> Examples:
     """Return some rows of the guest's table with these targets, their weights and their persons, and without features."""
     weights = table.weights
-    persons = table.persons
+    persons = None if table.persons is None else table.persons[rows]
+    if persons is None:
+        persons = _number_repeated_ids(table.ids[rows])
+
     return Examples(
         x=np.zeros((len(rows), 0)),
         y=target,
         weights=None if weights is None else weights[rows],
-        persons=None if persons is None else persons[rows],
+        persons=persons,
     )
+
+
+def _number_repeated_ids(ids: Array) -> Array | None:
+    """Return a person for each ID; None if they all differ."""
+    persons = number_groups(hash_identifiers(ids)).astype(np.uint64)
+    return None if len(np.unique(persons)) == len(persons) else persons
 
 
 def measure_errors(target: Array, predicted: Array, weights: Array | None) -> dict[str, float]:

@@ -11,19 +11,20 @@ from hansa.core.tensor import Array
 from hansa.data.dataset import Dataset
 from hansa.data.readers.persons import hash_identifiers
 from hansa.data.train_test_split import get_split_column, read_times
+from hansa.vertical.engine.split import find_repeated_ids
 
 _VALIDATION_KEY = Key.root(0).child("validation rows")
 
 
 def find_group_keys(table: Dataset | None, rows: Array) -> Array | None:
-    """Return the key of the group or else of the person of some rows of a table; None if it names neither."""
+    """Return the key of the group or person of some rows of a table, or else of their IDs if those repeat; otherwise None."""
     if table is None:
         return None
     if table.split_by.startswith("group:"):
         return hash_identifiers(table.columns[get_split_column(table.split_by)][rows])
 
     persons = table.raw.person_hashes if table.has_table else None
-    return None if persons is None else persons[rows]
+    return find_repeated_ids(table, rows) if persons is None else persons[rows]
 
 
 def find_row_keys(shard: Shard, rows: Array) -> Array:

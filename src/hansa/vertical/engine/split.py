@@ -17,6 +17,7 @@ from hansa.core.disclosure.tallies import UNIDENTIFIED
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.data.dataset import Dataset, get_person_hashes
+from hansa.data.readers.persons import hash_identifiers
 from hansa.data.train_test_split import (
     assign_folds,
     assign_group_folds,
@@ -185,17 +186,29 @@ def choose_by_source(split: Split, table: Dataset, rows: Array) -> Array:
     return np.isin(rows, ordered_rows[n_train:])
 
 
+def find_repeated_ids(table: Dataset, rows: Array) -> Array | None:
+    """Return a hash of the ID of each of a table's ``rows``, which is then the row's person; None unless some ID repeats."""
+    if table.ids is None:
+        return None
+
+    hashes = hash_identifiers(table.ids[rows])
+    return None if len(np.unique(hashes)) == len(hashes) else hashes
+
+
 def find_repeated_persons(table: Dataset | None, rows: Array) -> Array | None:
     """Return a number for the person of each of a table's aligned ``rows``; None unless somebody has several.
 
     The other parties see the split, so the numbers come from the shared order and not from the hidden identifiers.
     """
     hashes = None if table is None else get_person_hashes(table)
-    if hashes is None:
+    row_hashes = None if hashes is None else hashes[rows]
+    if row_hashes is None and table is not None and table.split_by == "random":
+        row_hashes = find_repeated_ids(table, rows)
+    if row_hashes is None:
         return None
 
-    is_identified = hashes[rows] != UNIDENTIFIED
-    persons = name_by_first_row(hashes[rows]).astype(hashes.dtype) + 1
+    is_identified = row_hashes != UNIDENTIFIED
+    persons = name_by_first_row(row_hashes).astype(row_hashes.dtype) + 1
     persons[~is_identified] = UNIDENTIFIED
     return None if len(np.unique(persons)) == len(persons) else persons
 

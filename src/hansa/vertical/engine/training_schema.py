@@ -58,7 +58,7 @@ class TrainedOn(msgspec.Struct, frozen=True, omit_defaults=True):
         classes: the class names, if the party has class labels.
         target: in split learning, the center and scale of standardized real targets, shape (2, outputs).
         preprocessor: the fitted preprocessing of the party's table; None for non-tabular data, and in a part of 0.2.0.
-        bins: the WoE encoding of each of the model's features; empty if they have none.
+        bins: the WoE encoding or the bands of each of the model's columns; empty if they have none.
         test_predictions: at the guest of a finished regression or network, the joint predictions of the test rows.
     """
 
@@ -147,6 +147,10 @@ class TrainedOn(msgspec.Struct, frozen=True, omit_defaults=True):
             DataError: a column, a class or a fitted statistic differs.
         """
         current = TrainedOn.of(me)
+        if self.bins and not current.bins:  # the training has made bands of some columns itself
+            current = current.part(np.flatnonzero(np.isin(current.names, self.inputs)), self.bins)
+            current = msgspec.structs.replace(current, names=self.names, classes=list(me.data.classes))
+
         if self.names and current.names != self.names:
             changed = sorted(set(current.names) ^ set(self.names))
             reason = f"other columns ({_list_first(changed) or 'their order'})"

@@ -13,7 +13,8 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, final
+from itertools import pairwise
+from typing import Any, Final, NamedTuple, final
 
 import msgspec
 import numpy as np
@@ -287,7 +288,7 @@ async def _run_guest(protocol: JointPrediction, me: Party) -> Predictions:
 
     trained_on = get_schema(part)
     table = NewRows(me, trained_on, accepts_nan=isinstance(part, GuestTrees))
-    aligned = await table.align(protocol.align)
+    aligned, places = table.find_repeats(await table.align(protocol.align), protocol.align)
     x = table.encode(aligned.rows)
     positions = table.positions[aligned.rows]
     labels = None if isinstance(part, NetworkPart) else read_labels(me, trained_on, part.predicts, positions)
@@ -296,11 +297,11 @@ async def _run_guest(protocol: JointPrediction, me: Party) -> Predictions:
     scored = None
     if card is None:
         batch_outputs = []
-        for number, start in enumerate(range(0, len(x), BATCH), 1):
-            batch_outputs.append(await _predict_batch(protocol, me, part, x[start : start + BATCH], number))
+        for batch in _list_batches(places):
+            batch_outputs.append(await _predict_batch(protocol, me, part, x[batch.rows], batch))
         outputs = np.concatenate(batch_outputs) if batch_outputs else np.zeros(0)
     else:
-        outputs, scored = await _score_batches(protocol, me, card, x)
+        outputs, scored = await _score_batches(protocol, me, card, x, places)
 
     metrics: dict[str, float] = {}
     assessments: list[Assessment] = []
@@ -316,39 +317,63 @@ async def _run_guest(protocol: JointPrediction, me: Party) -> Predictions:
     return structs.replace(predictions, stability=card.compare(table.locate(aligned.rows), scored.points))
 
 
-async def _score_batches(protocol: JointPrediction, me: Party, card: ScorecardPart, x: Array) -> tuple[Array, Scored]:
+class _Batch(NamedTuple):
+    """The guest's rows that refer to one message of the hosts, and the index of each in that message."""
+
+    number: int
+    rows: slice
+    places: Array
+
+    @property
+    def n_host_rows(self) -> int:
+        return int(self.places[-1]) + 1
+
+
+def _list_batches(places: Array) -> list[_Batch]:
+    """Return the batches, given the ascending aligned row to which each of the guest's rows refers."""
+    starts = np.arange(0, places.max(initial=-1) + 1, BATCH)
+    bounds = [*np.searchsorted(places, starts).tolist(), len(places)]
+    return [
+        _Batch(index + 1, slice(first, last), places[first:last] - starts[index])
+        for index, (first, last) in enumerate(pairwise(bounds))
+    ]
+
+
+async def _score_batches(
+    protocol: JointPrediction, me: Party, card: ScorecardPart, x: Array, places: Array
+) -> tuple[Array, Scored]:
     """Return a scorecard's probabilities for the guest's rows, and their points and reasons."""
     log_odds = np.zeros(len(x))
     scored = Scored(points=np.zeros(len(x)), reasons=np.full((len(x), card.reasons), "", object))
-    for number, start in enumerate(range(0, len(x), BATCH), 1):
-        batch = slice(start, start + BATCH)
-        log_odds[batch] = await aggregate_scores(me, card.model.scores(x[batch]), number, protocol.deadline)
-        scored.points[batch], scored.reasons[batch] = await reasons.score_rows(
-            me, card, x[batch], log_odds[batch], protocol.share_reasons, protocol.deadline, number
+    for batch in _list_batches(places):
+        number, rows, _ = batch
+        log_odds[rows] = await aggregate_scores(me, card.model.scores(x[rows]), number, protocol.deadline, batch.places)
+        scored.points[rows], scored.reasons[rows] = await reasons.score_rows(
+            me, card, x[rows], log_odds[rows], protocol.share_reasons, protocol.deadline, number, batch.places
         )
 
     return predict_from_score(card.model, log_odds), scored
 
 
 async def _predict_batch(
-    protocol: JointPrediction, me: Party, part: GuestTrees | RegressionPart | NetworkPart, batch: Array, number: int
+    protocol: JointPrediction, me: Party, part: GuestTrees | RegressionPart | NetworkPart, x: Array, batch: _Batch
 ) -> Array:
-    """Return the predictions for one batch of the guest's rows, with the hosts' messages of that ``number``."""
+    """Return the predictions for the guest's features ``x`` of one batch."""
     if isinstance(part, RegressionPart):
-        score = await aggregate_scores(me, part.scores(batch), number, protocol.deadline)
+        score = await aggregate_scores(me, part.scores(x), batch.number, protocol.deadline, batch.places)
         assert score is not None
         return predict_from_score(part, score)
 
     if isinstance(part, NetworkPart):
-        joined = await Side(me, part.network).join_embeddings(part, part.standardized(batch), number)
+        joined = await Side(me, part.network).join_embeddings(part, part.standardized(x), batch.number, batch.places)
         return await me.compute(predict_top, part, joined)
 
     # ``part.owners`` numbers the party that owns each split: 0 for the guest, and k for the k-th host.
-    directions = [part.own.sides(batch)]
+    directions = [part.own.sides(x)]
     for owner, host in enumerate(part.own.trained_on.hosts, 1):
-        _, message = await expect(me, SplitSides, [host], protocol.deadline, number)
+        _, message = await expect(me, SplitSides, [host], protocol.deadline, batch.number)
         n_splits = int((part.owners.array == owner).sum())
-        directions.append(unpack_directions(message.left.array, n_splits, len(batch), host))
+        directions.append(unpack_directions(message.left.array, n_splits, batch.n_host_rows, host)[:, batch.places])
     return part.predict(directions)
 
 

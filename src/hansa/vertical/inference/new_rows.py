@@ -29,7 +29,7 @@ from hansa.core.examples import Examples
 from hansa.core.party import Party
 from hansa.core.study import Study, add_variables, find_exclusions, restrict_study
 from hansa.core.table import IN_COHORT
-from hansa.core.tensor import Array
+from hansa.core.tensor import Array, Tensor
 from hansa.data.dataset import Dataset
 from hansa.data.read_context import WITHOUT_DP
 from hansa.data.readers.cells.typed import NumberCells
@@ -51,6 +51,7 @@ from hansa.vertical.engine.preprocessing import PartyPreprocessor
 from hansa.vertical.engine.training_schema import TrainedOn, check_no_selection
 from hansa.vertical.psi.common_rows import common_rows
 from hansa.vertical.psi.protocol import PSI
+from hansa.vertical.psi.repeated_rows import find_all_rows
 
 _REQUEST: Final = "the request"
 
@@ -159,11 +160,28 @@ class NewRows:
         return self._parsed.describe_unknown(np.unique(self.positions[rows]), complete_columns)
 
     async def align(self, settings: PSI, known: Alignment | None = None) -> Aligned:
-        """Intersect these rows with the other parties'. The result has no features; see :meth:`encode`."""
+        """Intersect these rows with the other parties'. The result has no features; see :meth:`encode`.
+
+        The guest's rows may repeat an ID, and the result then has the first of each; see :meth:`find_repeats`.
+        """
+        if self._me.name in self._me.roster["guest"]:
+            settings = replace(settings, duplicates="first")
+        elif settings.duplicates == "guest":
+            settings = replace(settings, duplicates="refuse")
+
         rows = Examples(np.zeros((len(self.ids), 1), np.int8), ids=self.ids)
         return await common_rows(
             cast("Party", _PartyWithRows(self._me, rows)), settings, known, labelled=False, splits=False
         )
+
+    def find_repeats(self, aligned: Aligned, settings: PSI) -> tuple[Aligned, Array]:
+        """Return all of the guest's rows with an aligned ID, in the shared order, and the aligned row to which each refers."""
+        places = np.arange(len(aligned))
+        if settings.duplicates == "first" or "alignment" in self._me.inputs:  # that run has decided on duplicates
+            return aligned, places
+
+        rows, places = find_all_rows(self.ids, settings.key, aligned.rows)
+        return Aligned(structs.replace(aligned.alignment, common=len(rows), rows=Tensor(rows)), aligned.own), places
 
     def encode(self, rows: Array) -> Array:
         """Return the model's input for some of these rows, in any order.

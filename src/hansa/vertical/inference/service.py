@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, TypeVar, final
 
 import numpy as np
+from msgspec import UNSET, UnsetType
 from msgspec.structs import asdict, replace
 
 from hansa.config import validation
@@ -44,7 +45,8 @@ from hansa.core.protocol import (
     sent_by,
 )
 from hansa.core.tensor import Array, Tensor
-from hansa.core.terms import Terms
+from hansa.core.terms import DEFAULT_ROWS_PER_DAY, Terms
+from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError, DataError, DeadlineExpired, MessageError, QuorumNotReached
 from hansa.vertical.engine import masked_scores
 from hansa.vertical.engine.aligned_rows import Alignment
@@ -104,6 +106,8 @@ _QUOTA_HOURS: Final = 24
 """The window of a host's row quota, in hours."""
 _MAX_IDS_LISTED_AT_START: Final = 1_000_000
 """A larger host computes its list at the first lookup, because the guest's timeout at the start might not allow for it."""
+_MAX_DAYS: Final = 366
+_SECONDS_PER_DAY: Final = 86_400
 _Response = TypeVar("_Response", bound="ServedRows")
 
 
@@ -210,12 +214,22 @@ class ServiceState(_Checkpoint, frozen=True, kw_only=True):
     Args:
         aligned_ids: the digest of each aligned row's id, by which the party finds it after its table has changed.
         lists: at the guest, its copy of each host's list for lookups.
+        ends: when the period of a service with ``days`` ends, on the party's clock.
     """
 
     tag = "hansa.service-state/2"
 
     aligned_ids: Tensor
     lists: dict[str, TagList] = {}
+    ends: float | UnsetType = UNSET
+
+    def find_timeout(self, idle: float, now: float) -> float:
+        """Return the seconds for which the party waits for the next request or query."""
+        return idle if self.ends is UNSET else max(self.ends - now, 0.0)
+
+    def has_ended(self, now: float) -> bool:
+        """Return whether the service's period is over."""
+        return self.ends is not UNSET and now >= self.ends
 
 
 @final
@@ -271,10 +285,12 @@ class PredictionService(Protocol):
     Args:
         align: the PSI settings.
         deadline: seconds that the guest waits for the hosts' responses to a request.
-        idle: seconds without a request after which the service shuts down.
+        idle: seconds without a request after which a service without ``days`` shuts down.
         max_rows_per_day: the maximum number of rows that each host serves in 24 hours. The lookup of an id counts as a
             row too.
         share_reasons: as in :class:`~hansa.vertical.JointPrediction`.
+        days: the period for which the owners approve the service; 0 for none. It then survives quiet hours, and all parties
+            serve their sources' current rows, whatever ``on_change`` says. ``hansa predict RUN --serve`` asks for 90.
     """
 
     uses = frozenset()
@@ -283,13 +299,16 @@ class PredictionService(Protocol):
     align: PSI = field(default_factory=PSI)
     deadline: float = 10.0
     idle: float = 3600.0
-    max_rows_per_day: int = 10_000
+    max_rows_per_day: int = DEFAULT_ROWS_PER_DAY
     share_reasons: tuple[str, ...] = ()
+    days: float = field(default=0.0, repr=False)
 
     def __post_init__(self) -> None:
         coerce_fields(self)
         validation.positive("PredictionService.deadline", self.deadline)
         validation.count("PredictionService.max_rows_per_day", self.max_rows_per_day)
+        if not 0 <= self.days <= _MAX_DAYS:
+            raise ConfigError(f"PredictionService.days must be between 0 and {_MAX_DAYS}, not {self.days:g}")
         if self.align.output != "all":
             raise ConfigError(
                 f"PredictionService: every party must learn the intersection, but output is {self.align.output!r}; "
@@ -308,11 +327,15 @@ class PredictionService(Protocol):
         return Requirements(data_options=(*ALIGNMENT_OPTIONS, "weight", "event", "split_by", "inputs.model"))
 
     def terms(self) -> Terms:
+        if self.days:
+            timeout = max(self.deadline, self.align.deadline)
+            return Terms(1, timeout, rows_a_day=self.max_rows_per_day, period=self.days * _SECONDS_PER_DAY)
         return Terms(1, max(self.idle, self.align.deadline), rows_a_day=self.max_rows_per_day)
 
     def facts(self) -> ProtocolFacts:
         return ProtocolFacts(
             waits_for="nobody",
+            wire_features=frozenset([WireFeature.SERVICE_PERIOD] if self.days else []),
             reads_source=self.reads_source,
             vertical=VerticalFacts(
                 uses_labels=False,
@@ -373,7 +396,13 @@ class _Table:
 
         # An earlier run that the parties align by has already decided on duplicates.
         duplicates = "first" if me.inputs.keys() & {"alignment", "ids"} else settings.duplicates
-        self.index = IdIndex(self.id_digests, deduplicate(self.id_digests, duplicates))
+        may_repeat = duplicates != "first" and me.name in me.roster["guest"]
+        first_rows = deduplicate(self.id_digests, "first" if may_repeat else duplicates)
+        self.index = IdIndex(self.id_digests, first_rows)
+
+        # A request with only an ID would not say which of its rows it means.
+        later_rows = np.setdiff1d(np.arange(len(self.id_digests)), first_rows) if may_repeat else first_rows[:0]
+        self.repeated_rows = self.index.find(self.id_digests[later_rows])
 
 
 async def _start_service(protocol: PredictionService, me: Party, table: _Table) -> tuple[ServiceState, bool]:
@@ -392,7 +421,11 @@ async def _start_service(protocol: PredictionService, me: Party, table: _Table) 
     aligned_ids = Tensor(table.id_digests[aligned.rows])
     if not np.array_equal(table.index.find(aligned_ids.array), aligned.rows):
         raise DataError("align.key does not tell the aligned ids apart; use the key of the run in [inputs] alignment")
-    return ServiceState(me.agreement, aligned.alignment, round=0, served=served, aligned_ids=aligned_ids), True
+
+    ends = saved.ends if isinstance(saved, ServiceState) else UNSET
+    if protocol.days and ends is UNSET:
+        ends = me.now() + protocol.days * _SECONDS_PER_DAY
+    return ServiceState(me.agreement, aligned.alignment, 0, served=served, aligned_ids=aligned_ids, ends=ends), True
 
 
 async def _run_host(protocol: PredictionService, me: Party) -> None:
@@ -416,11 +449,11 @@ async def _run_host(protocol: PredictionService, me: Party) -> None:
     while True:
         try:
             query: ServiceQuestion | IdQuestion | IdLookup | ServiceClosed
-            _, query = await me.recv(kinds, within=protocol.idle, sender=guest)
+            _, query = await me.recv(kinds, within=state.find_timeout(protocol.idle, me.now()), sender=guest)
         except DeadlineExpired:
             return
 
-        if isinstance(query, ServiceClosed):
+        if isinstance(query, ServiceClosed) or state.has_ended(me.now()):
             return
         if query.round <= state.round:  # a duplicate; a mask must never be used twice
             continue
@@ -592,7 +625,8 @@ async def _run_guest(protocol: PredictionService, me: Party) -> None:
     while True:
         try:
             # Idle out before the hosts do, so that they are still up for a last-moment request.
-            _, request = await me.recv(PredictionRequest, within=protocol.idle - protocol.deadline, sender=OWNER)
+            timeout = max(guest.state.find_timeout(protocol.idle, me.now()) - protocol.deadline, 0.0)
+            _, request = await me.recv(PredictionRequest, within=timeout, sender=OWNER)
         except DeadlineExpired:
             await broadcast(me, me.roster["host"], ServiceClosed())
             return
@@ -625,6 +659,7 @@ class _Guest:
 
     def __post_init__(self) -> None:
         self._aligned = IdIndex(self.state.aligned_ids.array)
+        self._shard = self.me.data
 
     async def answer(self, request: PredictionRequest) -> PredictionAnswer:
         """Return the answer to a request, with the reason if it fails."""
@@ -633,6 +668,8 @@ class _Guest:
             ids = _validate_ids(request, self.protocol.align.key)
             if isinstance(request, RowRequest):
                 return await self._answer_rows(request, ids)
+            if self.protocol.days:
+                return await self._answer_current_rows(request, ids)
             return await self._answer_ids(request, ids)
         except (DataError, QuorumNotReached) as error:
             kind = RowAnswer if isinstance(request, RowRequest) else PredictionAnswer
@@ -646,6 +683,7 @@ class _Guest:
         id_digests = hash_ids(ids, self.protocol.align.key)
         aligned_rows = self._aligned.find(id_digests)
         own_rows = self.table.index.find(id_digests)
+        self._require_single_rows(request, own_rows)
         is_known = (aligned_rows >= 0) & (own_rows >= 0)
         problem = _describe_ids(request, ~is_known, "no row that all parties share")
         if not is_known.any():
@@ -660,6 +698,52 @@ class _Guest:
             return PredictionAnswer(request.round, results.values, problem)
         return ScorecardAnswer(request.round, results.values, problem, points=results.points, reasons=results.reasons)
 
+    def _require_single_rows(self, request: PredictionRequest, own_rows: Array) -> None:
+        problem = _describe_ids(request, np.isin(own_rows, self.table.repeated_rows) & (own_rows >= 0), "several rows")
+        if problem:
+            raise DataError(f"{problem}; give the values of the one that you mean")
+
+    async def _answer_current_rows(self, request: PredictionRequest, ids: Array) -> PredictionAnswer:
+        """Predict rows of the guest's current table, which the hosts may have added since the start."""
+        await self.me.reload_data()
+        if self.me.data is not self._shard:
+            self.table = _Table(self.me, self.part, self.protocol.align)
+            self._shard = self.me.data
+
+        id_digests = hash_ids(ids, self.protocol.align.key)
+        own_rows = self.table.index.find(id_digests)
+        self._require_single_rows(request, own_rows)
+
+        positions = np.flatnonzero(own_rows >= 0)
+        x = self.table.rows.encode(own_rows[positions])
+        results, is_missing = await self._predict_at_hosts(id_digests, own_rows >= 0, x, positions)
+
+        is_unshared = np.any([own_rows < 0, *is_missing.values()], axis=0)
+        problem = _describe_ids(request, is_unshared, "no row that all parties share")
+        if results.points is None:
+            return PredictionAnswer(request.round, results.values, problem)
+        return ScorecardAnswer(request.round, results.values, problem, points=results.points, reasons=results.reasons)
+
+    async def _predict_at_hosts(
+        self, id_digests: Array, is_wanted: Array, x: Array, positions: Array
+    ) -> tuple[_Results, dict[str, Array]]:
+        """Return the results for the wanted ids, and for each host a mask of those that it lacks.
+
+        ``x`` holds the guest's features of the ids at ``positions``.
+        """
+        is_missing = await self._look_up(id_digests, is_wanted)
+        is_known = is_wanted & ~np.any(list(is_missing.values()), axis=0)
+        queried = np.flatnonzero(is_known)
+        if not len(queried):
+            return _Results(Tensor(np.full(len(id_digests), np.nan)), None, []), is_missing
+
+        query = IdQuestion(self.state.round, Tensor(id_digests[queried]))
+        responses = await self._ask_hosts(dict.fromkeys(is_missing, query), ServedIds, len(queried))
+        for host, response in responses.items():
+            is_missing[host][queried] = ~validate_known(response.known, len(queried), host)
+            is_known &= ~is_missing[host]
+        return await self._combine(x[np.isin(positions, queried)], responses, queried, is_known), is_missing
+
     async def _answer_rows(self, request: RowRequest, ids: Array) -> RowAnswer:
         """Predict with the request's own values, for the ids that all hosts have."""
         if len(request.rows) != len(ids):
@@ -673,17 +757,7 @@ class _Guest:
         is_usable_id = is_usable(id_digests)
         is_selected = np.isin(np.arange(len(ids)), rows.positions)
 
-        is_missing = await self._look_up(id_digests, is_usable_id & is_selected)
-        is_known = is_usable_id & is_selected & ~np.any(list(is_missing.values()), axis=0)
-        queried = np.flatnonzero(is_known)
-        results = _Results(Tensor(np.full(len(ids), np.nan)), None, [])
-        if len(queried):
-            query = IdQuestion(self.state.round, Tensor(id_digests[queried]))
-            responses = await self._ask_hosts(dict.fromkeys(is_missing, query), ServedIds, len(queried))
-            for host, response in responses.items():
-                is_missing[host][queried] = ~validate_known(response.known, len(queried), host)
-                is_known &= ~is_missing[host]
-            results = await self._combine(x[np.isin(rows.positions, queried)], responses, queried, is_known)
+        results, is_missing = await self._predict_at_hosts(id_digests, is_usable_id & is_selected, x, rows.positions)
 
         problems = [
             _describe_ids(request, ~is_usable_id, "a placeholder or an invalid form"),

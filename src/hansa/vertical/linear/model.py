@@ -12,6 +12,7 @@ from hansa.core.tensor import Array, Tensor
 from hansa.errors import DataError
 from hansa.vertical.engine.aligned_rows import Aligned, Alignment
 from hansa.vertical.engine.checkpoint import Resumable
+from hansa.vertical.engine.feature_bins import tabulate_bins
 from hansa.vertical.engine.metrics import Targets
 from hansa.vertical.engine.training_schema import TrainedOn
 from hansa.vertical.linear.glm import TARGETS, Family
@@ -73,6 +74,26 @@ class Fit(msgspec.Struct, frozen=True):
     intercept: list[float]
 
 
+@final
+class PointTerms(msgspec.Struct, frozen=True):
+    """What makes a regression on bands a scorecard; see :mod:`hansa.vertical.scorecard.card`.
+
+    Args:
+        slope, base, reasons: as in :class:`~hansa.vertical.ScorecardPart`.
+        offset, best_host_points: at the guest, as in :class:`~hansa.vertical.scorecard.card.JointScore`.
+        cuts, rows, bad_rates: at the guest, the deciles of the held-out rows' points, and the rows and bad rate of each.
+    """
+
+    slope: float
+    base: float
+    reasons: int
+    offset: float = 0.0
+    best_host_points: float = 0.0
+    cuts: list[float] = []
+    rows: list[int] = []
+    bad_rates: Tensor | None = None
+
+
 class RegressionPart(Resumable, frozen=True):
     """A party's part of a vertical linear model, with the state needed to resume training.
 
@@ -103,6 +124,7 @@ class RegressionPart(Resumable, frozen=True):
             approximation of the loss.
         gradients: this party's shares of all gradients so far in BFGS on shares, shape (models, epochs, weights).
         history: the guest's state in that solver.
+        points: set if the model is a scorecard. Each bin then holds its term of the log odds, and has the weight 1.
     """
 
     tag = "hansa.regression-part/1"
@@ -132,6 +154,7 @@ class RegressionPart(Resumable, frozen=True):
     minimizes_log_loss: bool = False
     gradients: Tensor | None = None
     history: list[Tensor] = []
+    points: PointTerms | msgspec.UnsetType = msgspec.UNSET
 
     @property
     def predicts(self) -> Targets:
@@ -171,8 +194,11 @@ class RegressionPart(Resumable, frozen=True):
         ``coefficient`` is in the units of the source table and of the target, or of its log odds or log rate: the
         linear predictor is the intercept plus ``coefficient * value``, summed over the columns of all parties. A feature
         as the source encodes it adds ``weight * (value - center) / scale`` to the score, which for a linear model is the
-        standardized target. ``converged`` and the first row's ``note`` describe the fit.
+        standardized target. ``converged`` and the first row's ``note`` describe the fit. A scorecard has the points of each band instead.
         """
+        if self.points is not msgspec.UNSET:
+            return self._tabulate_points(self.points)
+
         weights = np.atleast_2d(self._calibrate_weights())
         n_features = len(self.center.array)
         n_intercepts = weights.shape[1] - n_features
@@ -199,6 +225,14 @@ class RegressionPart(Resumable, frozen=True):
         table["converged"] = np.full(len(row_names), self.fit.converged)
         table["note"] = np.array(notes, object)
         return table
+
+    def _tabulate_points(self, points: PointTerms) -> dict[str, Array]:
+        bins = tabulate_bins(self.trained_on.bins)
+        return {
+            **{name: bins[name] for name in ("feature", "bin", "rows")},
+            "log_odds": bins["woe"],
+            "points": points.base + points.slope * bins["woe"],
+        }
 
     def _convert_to_coefficients(self, weights: Array, fit: Fit) -> Array:
         """Convert calibrated weights of shape (models, weights) to the units of the source table and of the target."""

@@ -74,8 +74,10 @@ from hansa.vertical.engine.checkpoint import finalize_part, resume_checkpoint, s
 from hansa.vertical.engine.label_dp import list_label_claims
 from hansa.vertical.engine.receive import expect, needed
 from hansa.vertical.engine.split import check_split
+from hansa.vertical.engine.training_schema import TrainedOn
 from hansa.vertical.engine.valuation import ValuesHosts
 from hansa.vertical.linear import conclusion
+from hansa.vertical.linear.bands import add_bands, expand_rows, fit_bands
 from hansa.vertical.linear.class_count import ClassCount, agree_on_classes
 from hansa.vertical.linear.conclusion import Outcome, conclude, find_anchor_epoch
 from hansa.vertical.linear.design import (
@@ -83,7 +85,7 @@ from hansa.vertical.linear.design import (
     check_weighted_rows,
     compute_basis,
     encode_features,
-    init_part,
+    init_from_rows,
     needs_restart,
     split_batches,
     start_at_log_odds,
@@ -128,6 +130,8 @@ from hansa.vertical.linear.target_noise import draw_target_noise, measure_noise
 from hansa.vertical.psi import common_rows as alignment_messages
 from hansa.vertical.psi.common_rows import common_rows
 from hansa.vertical.psi.protocol import PSI
+from hansa.vertical.scorecard.from_bands import add_points
+from hansa.vertical.scorecard.protocol import PointScale, Scorecard
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties, all but one of which may collude; the dealer colludes with none. The dealer learns the"
@@ -159,6 +163,11 @@ THREAT_MODEL: Final = ThreatModel(
             when=lambda run: run.component.facts().vertical.test_fraction,
         ),
         Leak(f"{THE_GUEST} learns its own coefficients, which depend on the hosts' values", Harm.SITE),
+        Leak(
+            f"{EACH_HOST} learns roughly how frequent the outcome is",
+            Harm.SITE,
+            when=lambda run: run.component.scorecard is not None,
+        ),
         Leak(
             "a party that colludes with the dealer can unmask what the others send",
             Harm.SITE,
@@ -250,6 +259,10 @@ class MPCRegression(ValuesHosts):
             triples. None uses a dealer, which Poisson regression, ``l1`` and row weights require.
         align: the PSI protocol that aligns the rows, unless an earlier run did.
         deadline: the timeout for each message, in seconds.
+        bands: the most bands into which each party cuts each of its numbers, which makes the model additive; 0 keeps it
+            linear. A missing value then has a band too. See :mod:`hansa.vertical.linear.bands`.
+        scorecard: with ``bands`` and two classes, the scale of the points that each party gets for its own bands.
+            Predictions then have points and reason codes.
     """
 
     uses = frozenset()
@@ -271,6 +284,8 @@ class MPCRegression(ValuesHosts):
     offset: str | None = None
     ridge: float = 0.0
     infer_classes: bool = False
+    bands: int = field(default=0, repr=False)
+    scorecard: Scorecard | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -285,6 +300,13 @@ class MPCRegression(ValuesHosts):
             if self.l1 or self.family == "poisson":
                 setting = "l1" if self.l1 else 'family "poisson"'
                 raise ConfigError(f"MPCRegression: {setting} needs a dealer's correlated randomness; remove encryption")
+
+        if self.bands:
+            validation.count("MPCRegression.bands", self.bands, least=2)
+            if self.exposure is not None or self.offset is not None:
+                raise ConfigError("MPCRegression: an exposure or offset cannot be cut into bands; set bands = 0")
+        if self.scorecard is not None and not (self.bands and self.family == "logistic" and self.classes == 2):
+            raise ConfigError("MPCRegression.scorecard needs bands, and a logistic regression of two classes")
 
         self.descent()  # validates the settings that the two protocols share
 
@@ -312,6 +334,8 @@ class MPCRegression(ValuesHosts):
 
     def requirements(self) -> Requirements:
         data_options = [*ALIGNMENT_OPTIONS, "weight", "split_by"]
+        if self.bands:
+            data_options.remove("inputs.columns")  # a selection has its own bins
         return Requirements(data_options=data_options)
 
     def terms(self) -> Terms:
@@ -327,8 +351,8 @@ class MPCRegression(ValuesHosts):
         if self.family == "logistic":
             yield construction.SECURE_SIGMOID
         if self.encryption is not None:
-            alternative = "remove encryption, so that a dealer makes the triples"
-            yield structs.replace(construction.OKAMOTO_UCHIYAMA, alternative=alternative)
+            yield construction.ENCRYPTED_TRIPLES
+            yield structs.replace(construction.OKAMOTO_UCHIYAMA, alternative="ask the owner for allow_okamoto_uchiyama")
             if self._uses_gates:
                 yield construction.OT_EXTENSION
         if self.l1:
@@ -337,19 +361,21 @@ class MPCRegression(ValuesHosts):
             yield construction.SECURE_EXPONENTIAL
 
     def facts(self) -> ProtocolFacts:
+        is_needed = {WireFeature.RIDGE_REGRESSION: self.ridge or self.infer_classes, WireFeature.BANDS: self.bands}
         return ProtocolFacts(
+            handles_gaps=bool(self.bands),
             reads_float64=self.reads_float64,
             batches=BatchFacts(size=self.batch_size),
             is_obsolete=self.is_obsolete,
             constructions=tuple(self._list_constructions()),
-            wire_features=frozenset([WireFeature.RIDGE_REGRESSION] if self.ridge or self.infer_classes else []),
+            wire_features=frozenset(feature for feature, needed in is_needed.items() if needed),
             key_level=None if self.encryption is None else ("encryption", self.encryption),
             vertical=VerticalFacts(
                 label_epsilon=self.label_epsilon,
                 test_fraction=self.test,
                 alignment=self.align,
                 review_ids=self.align.review_ids,
-                own_model=OwnRegression(self, self.ridge, divides_by_mean_count=True),
+                own_model=OwnRegression(self, self.ridge, divides_by_mean_count=True, bands=self.bands),
             ),
         )
 
@@ -380,6 +406,8 @@ class MPCRegression(ValuesHosts):
         to_host |= sent_by("guest", "host", kinds=tuple(online_messages))
         if self.infer_classes:
             to_host |= sent_by("guest", kinds=(ClassCount,))
+        if self.scorecard is not None:
+            to_host |= sent_by("guest", kinds=(PointScale,))
 
         tasks: tuple[type[Message], ...] = (DealerTask,)
         dealt: tuple[type[Message], ...] = (DealtNumbers,)
@@ -426,18 +454,29 @@ async def _train(protocol: MPCRegression, me: Party) -> RegressionPart:
         )
 
     part = await resume_checkpoint(me, RegressionPart, protocol.deadline)
-    rows = await common_rows(me, protocol.align, None if part is None else part.alignment, test=protocol.test)
+    known = None if part is None else part.alignment
+    rows = await common_rows(me, protocol.align, known, missing=bool(protocol.bands), test=protocol.test)
     if protocol.family != "logistic":
         rows = decode_integer_targets(me, rows)
     elif protocol.infer_classes and protocol.classes == 2:
         protocol = replace(protocol, classes=await agree_on_classes(me, rows, part, protocol.deadline))
     rows = await randomize_aligned_labels(me, rows, protocol.label_epsilon, protocol.classes)
     train, test = rows.divided(protocol.test)
+    if protocol.scorecard is not None and protocol.classes > 2:
+        raise DataError(f"a scorecard needs two classes, but the target has {protocol.classes}; remove scorecard")
+
+    schema = TrainedOn.of(me, train) if part is None else part.trained_on
+    if protocol.bands:
+        if part is None:
+            schema = add_bands(schema, fit_bands(me.data, train, test, protocol.bands))
+        if part is None or part.fit is None:  # a finished scorecard no longer has its indicators
+            train, test = expand_rows(rows, schema.bins, me.data.features).divided(protocol.test)
 
     if part is None or needs_restart(protocol, part):
         # A class that the source names may be too rare to occur among the training rows.
         may_lack_classes = protocol.infer_classes and bool(me.data.classes)
-        part = init_part(protocol, me, train, discarded=part, may_lack_classes=may_lack_classes)
+        schema = schema if part is None else TrainedOn.of(me, train)
+        part = init_from_rows(protocol, me.data, schema, train, part, may_lack_classes=may_lack_classes)
         part = _init_solver(protocol, part, train)
     if part.fit is not None or part.epoch == protocol.epochs:
         return await finalize_part(me, part, protocol.deadline)
@@ -473,6 +512,8 @@ async def _train(protocol: MPCRegression, me: Party) -> RegressionPart:
         remedy += ", or unset learning_rate and batch_size"
     outcome = Outcome(drift, remedy, noise=noise_level, step=last_step, ridge=protocol.ridge)
     part, progress = await conclude(protocol, me, part, train, test, outcome)
+    if protocol.scorecard is not None:
+        part = await add_points(protocol.scorecard, me, part, train, test)
     if progress is not None:
         await me.send(OBSERVER, progress)
 

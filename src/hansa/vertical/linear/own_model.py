@@ -14,10 +14,13 @@ from typing import Any, Final, final
 import numpy as np
 from msgspec import structs
 
+from hansa.core.examples import Examples, Shard
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
+from hansa.vertical.engine.aligned_rows import Aligned
 from hansa.vertical.engine.own_model import OwnFit, OwnModel
 from hansa.vertical.engine.own_rows import OwnRows
+from hansa.vertical.linear.bands import expand_rows, fit_bands
 from hansa.vertical.linear.conclusion import predict_from_score
 from hansa.vertical.linear.design import Response, Settings, init_from_rows, standardize_features
 from hansa.vertical.linear.glm import TARGETS, Family, inverse_link
@@ -38,11 +41,13 @@ class OwnRegression(OwnModel):
     Args:
         ridge: the penalty that shrinks with the rows, here with all of the guest's training rows.
         divides_by_mean_count: whether the protocol divides the Poisson loss by the mean count.
+        bands: the protocol's setting of that name.
     """
 
     protocol: Settings
     ridge: float = 0.0
     divides_by_mean_count: bool = False
+    bands: int = 0
 
     @property
     def min_classes(self) -> int:
@@ -55,6 +60,9 @@ class OwnRegression(OwnModel):
             train, test = rows.with_shared_classes().divided()
         else:
             train, test = rows.with_numbers().divided()
+
+        if self.bands:
+            train, test = _make_own_bands(rows.shard, train, self.bands)
 
         part = init_from_rows(settings, rows.shard, rows.schema, train, may_lack_classes=True)
         if self.ridge:
@@ -77,6 +85,14 @@ class OwnRegression(OwnModel):
         ]
         part = structs.replace(part, weights=Tensor(np.reshape(fitted, part.weights.shape)))
         return OwnFit(part.predicts, train, test, predict_from_score(part, part.scores(test.x)))
+
+
+def _make_own_bands(shard: Shard, train: Aligned, max_bands: int) -> tuple[Aligned, Aligned]:
+    """Return the training and the test rows with bands of their own, since a scorecard's hold the joint model's weights."""
+    table = train.own
+    unexpanded = Examples(shard.train.x, table.y, ids=table.ids, weights=table.weights, persons=table.persons)
+    rows = Aligned(train.alignment, unexpanded)
+    return expand_rows(rows, fit_bands(shard, *rows.divided(), max_bands), shard.features).divided()
 
 
 @dataclass(frozen=True, eq=False)

@@ -224,7 +224,7 @@ def deduplicate(id_digests: Array, duplicates: str) -> Array:
     """Return the index of the first row of each distinct usable id, ascending.
 
     Raises:
-        DataError: an id is duplicated and ``duplicates`` is ``"refuse"``.
+        DataError: an id is duplicated and ``duplicates`` is not ``"first"``.
     """
     rows = np.flatnonzero(is_usable(id_digests))
     if len(rows) < len(id_digests):  # otherwise millions of ids need not be copied
@@ -234,11 +234,14 @@ def deduplicate(id_digests: Array, duplicates: str) -> Array:
 
     _, first = np.unique(as_byte_strings(id_digests), return_index=True)
     n_duplicates = len(rows) - len(first)
-    if n_duplicates and duplicates == "refuse":
+    if n_duplicates and duplicates != "first":
         row = np.setdiff1d(rows, rows[first])[0]
+        remedy = "remove them, set PSI.duplicates='first'"
+        if duplicates == "guest":
+            remedy = "only the guest may repeat an id, so combine each person's rows into one"
         raise DataError(
-            f"duplicate ids in {n_duplicates} of {len(rows)} rows, first in row {row}; "
-            "remove them, set PSI.duplicates='first', or list a placeholder in the source's na_values"
+            f"duplicate ids in {n_duplicates} of {len(rows)} rows, first in row {row}; {remedy}, or list a placeholder in"
+            " the source's na_values"
         )
 
     return rows[np.sort(first)]

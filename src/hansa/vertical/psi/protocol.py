@@ -33,7 +33,7 @@ from hansa.config.spellings import get_standard_value
 from hansa.core.capabilities import Requirements
 from hansa.core.learner import Learner
 from hansa.core.party import Party, broadcast
-from hansa.core.privacy.threat_model import THE_GUEST, Harm, Leak, ThreatModel
+from hansa.core.privacy.threat_model import EACH_HOST, THE_GUEST, Harm, Leak, ThreatModel
 from hansa.core.protocol import (
     OBSERVER,
     Aggregation,
@@ -67,6 +67,7 @@ from hansa.vertical.psi.id_review import ReviewsIds, warn_of_unmatched_spellings
 from hansa.vertical.psi.ids import check_key, deduplicate, hash_ids
 from hansa.vertical.psi.kkrt import Asked, Choices, Offer, Values, run_kkrt_receiver, run_kkrt_sender
 from hansa.vertical.psi.messages import Blinded, BlindedX25519, Common, ListSize, Places
+from hansa.vertical.psi.repeated_rows import RowCounts, repeat_rows
 from hansa.vertical.psi.unbalanced import AskedIds, IdKey, IdLists, answer_lookup, look_up
 
 THREAT_MODEL: Final = ThreatModel(
@@ -99,6 +100,11 @@ THREAT_MODEL: Final = ThreatModel(
             when=lambda run: run.component.output == "guest",
         ),
         Leak(
+            f"{EACH_HOST} learns how many rows the guest has of each shared person",
+            Harm.INFERENCE,
+            when=lambda run: run.component.duplicates == "guest",
+        ),
+        Leak(
             "every party learns how many people the others hold and how many are shared, which can reveal whether"
             " one person is",
             Harm.INFERENCE,
@@ -111,7 +117,7 @@ KKRT_THRESHOLD: Final = 1000
 GUEST: Final = sent_by("host", kinds=(ListSize, Blinded, BlindedX25519, Places, Choices, Values, AskedIds, Withdraw))
 """The messages that the guest receives during PSI, for :attr:`hansa.core.protocol.Role.receives`."""
 HOST: Final = sent_by("guest", "host", kinds=(Blinded, BlindedX25519, Places)) | sent_by(
-    "guest", kinds=(ListSize, Common, Offer, Asked, AskedIds)
+    "guest", kinds=(ListSize, Common, Offer, Asked, AskedIds, RowCounts)
 )
 """The messages that a host receives during PSI."""
 
@@ -159,7 +165,9 @@ class PSI(ReviewsIds, Protocol):
         min_intersection: the minimum size of the intersection. Below it the run fails before any host learns the
             members; with ECDH the guest does not learn them either. A node's policy can require a higher minimum
             (``min_intersection``).
-        duplicates: ``"refuse"`` rejects a table with duplicate ids; ``"first"`` uses the first row of each.
+        duplicates: ``"refuse"`` rejects a table with duplicate ids; ``"first"`` uses the first row of each. With
+            ``"guest"``, which ``defaults = "0.7"`` sets for a training, several rows of the guest refer to one row of a
+            host, who learns their number. A prediction accepts the guest's duplicates unless this is ``"first"``.
         deadline: the timeout for each message, in seconds.
         split: how the intersection is split into training and test rows; see :class:`~hansa.vertical.Split`. The default is
             the split of the earlier runs that the plan names, or else a random one.
@@ -175,7 +183,7 @@ class PSI(ReviewsIds, Protocol):
     method: Literal["ecdh", "kkrt"] | None = None
     output: Literal["all", "guest", "count"] = "all"
     min_intersection: int = 1
-    duplicates: Literal["refuse", "first"] = "refuse"
+    duplicates: Literal["refuse", "first", "guest"] = "refuse"
     deadline: float = 600.0
     split: Split | None = None
     split_key: Literal["auto", "none"] = field(default="none", repr=False)
@@ -196,7 +204,9 @@ class PSI(ReviewsIds, Protocol):
                 "PSI.output='count' needs ECDH: with method='kkrt' the guest learns the intersection; remove PSI.method"
             )
 
-        validation.choice("PSI.duplicates", self.duplicates, ("refuse", "first"))
+        validation.choice("PSI.duplicates", self.duplicates, ("refuse", "first", "guest"))
+        if self.duplicates == "guest" and self.output != "all":
+            raise ConfigError("PSI.duplicates = 'guest' needs every site to learn the intersection; remove PSI.output")
         if self.split is not None and self.output != "all":
             raise ConfigError("PSI.split needs every site to learn the intersection; remove PSI.output")
 
@@ -305,7 +315,10 @@ async def align(me: Party, settings: PSI) -> Alignment:
         await me.send(OBSERVER, Progress(0, {"common": float(count)}))
 
     warn_of_unmatched_spellings(me.data.train.ids, settings.key, rows)
-    return Alignment(count, Tensor(rows), order, fingerprint_ids(me.data.train.ids))
+    alignment = Alignment(count, Tensor(rows), order, fingerprint_ids(me.data.train.ids))
+    if settings.duplicates == "guest":
+        return await repeat_rows(me, alignment, settings.key, settings.deadline)
+    return alignment
 
 
 async def _should_use_kkrt(me: Party, settings: PSI, n_ids: int) -> bool:
@@ -420,7 +433,11 @@ async def _query_unbalanced_lists(me: Party, settings: PSI, setup: IdLists) -> t
 async def _hash_distinct_ids(me: Party, settings: PSI) -> tuple[Array, Array]:
     """Return the digests of the party's ids, and the row of each distinct id."""
     id_digests = await me.compute(hash_ids, me.data.train.ids, settings.key)
-    return id_digests, await me.compute(deduplicate, id_digests, settings.duplicates)
+
+    duplicates = settings.duplicates
+    if duplicates == "guest" and me.name in me.roster["guest"]:
+        duplicates = "first"  # the other rows are added after the intersection
+    return id_digests, await me.compute(deduplicate, id_digests, duplicates)
 
 
 async def _send_output(me: Party, settings: PSI, positions_by_host: Mapping[str, Array]) -> None:

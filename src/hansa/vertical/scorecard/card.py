@@ -26,7 +26,7 @@ from hansa.core.tensor import Array, Tensor
 from hansa.vertical.engine.checkpoint import Resumable
 from hansa.vertical.engine.feature_bins import FeatureBins, tabulate_bins
 from hansa.vertical.engine.frames import HasTables
-from hansa.vertical.linear.model import RegressionPart
+from hansa.vertical.linear.model import PointTerms, RegressionPart
 from hansa.vertical.scorecard.drift import Distribution, PopulationStability
 
 SCORE: Final = "(score)"
@@ -167,4 +167,32 @@ def open_model(me: Party) -> tuple[object, ScorecardPart | None]:
     part = me.inputs.get("model")
     if isinstance(part, ScorecardPart):
         return msgspec.structs.replace(part.model, digests=part.digests), part
+    if isinstance(part, RegressionPart) and part.points is not msgspec.UNSET:
+        return part, _make_card(part, part.points)
     return part, None
+
+
+def _make_card(model: RegressionPart, terms: PointTerms) -> ScorecardPart:
+    """Return the scorecard of a regression on bands. Its score was seen only for the held-out rows, so they are its reference."""
+    features = model.trained_on.bins
+    distributions = [
+        Distribution(feature.name, feature.labels, feature.rows, feature.test_rows) for feature in features
+    ]
+
+    joint = None
+    if terms.bad_rates is not None:
+        bands = ScoreBands(
+            terms.cuts, Tensor(np.array([terms.rows] * 2)), Tensor(np.stack([terms.bad_rates.array] * 2))
+        )
+        joint = JointScore(terms.offset, terms.best_host_points, bands)
+        distributions.insert(0, bands.compare(np.array(terms.rows)))
+
+    return ScorecardPart(
+        model=model,
+        slope=terms.slope,
+        base=terms.base,
+        coefficients=[1.0] * len(features),
+        reasons=terms.reasons,
+        held_out=PopulationStability(distributions),
+        joint=joint,
+    )

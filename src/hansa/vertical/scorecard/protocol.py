@@ -180,7 +180,7 @@ class Scorecard(Protocol):
         }
 
 
-class _Summary(NamedTuple):
+class Summary(NamedTuple):
     """A party's terms of the log odds, or their sums over several parties.
 
     Args:
@@ -210,7 +210,7 @@ class _Local(NamedTuple):
     rows: Aligned
     scores: Array
     coefficients: list[float]
-    summary: _Summary
+    summary: Summary
     distributions: list[Distribution]
 
 
@@ -276,7 +276,7 @@ def _compute_local_terms(me: Party, model: RegressionPart) -> _Local:
     (constant,) = model.scores(np.zeros((1, len(features)))).tolist()
     coefficients = (model.scores(np.eye(len(features))) - constant).tolist()
     terms = [coefficient * feature.woe.array for coefficient, feature in zip(coefficients, features, strict=True)]
-    summary = _Summary(
+    summary = Summary(
         features=float(len(features)),
         constant=constant,
         lowest=float(sum(term.min() for term in terms)),
@@ -302,15 +302,7 @@ def _count_by_sample(bins: Array, n_bins: int, model: RegressionPart, weights: A
 
 async def _scale_at_host(protocol: Scorecard, me: Party, local: _Local) -> ScorecardPart:
     """Contribute to the sums that the guest needs, and return this host's part with the guest's scale."""
-    (guest,) = me.roster["guest"]
-    await aggregate_scores(me, np.array(local.summary), _SUMMARY_ROUND, protocol.deadline)
-
-    _, scale = await expect(me, PointScale, [guest], protocol.deadline)
-    if scale.model != local.model.whole:
-        raise DataError(f"model mismatch between the guest and '{me.name}'; use the same run for all parties")
-    if not (math.isfinite(scale.slope) and math.isfinite(scale.base)):
-        raise MessageError(f"malformed scale from '{guest}': expected finite numbers")
-
+    scale = await receive_scale(me, local.summary, local.model.whole, _SUMMARY_ROUND, protocol.deadline)
     await aggregate_scores(me, local.scores, _SCORES_ROUND, protocol.deadline)
     return ScorecardPart(
         model=local.model,
@@ -324,19 +316,10 @@ async def _scale_at_host(protocol: Scorecard, me: Party, local: _Local) -> Score
 
 async def _scale_at_guest(protocol: Scorecard, me: Party, local: _Local) -> ScorecardPart:
     """Fix the scale, tell the hosts, and return the guest's part with the distribution of the score."""
-    bad_class = _find_bad_class(protocol, local)
-    host_sums = await aggregate_scores(me, np.zeros(len(local.summary)), _SUMMARY_ROUND, protocol.deadline)
-    assert host_sums is not None
-    hosts = _Summary(*host_sums.tolist())
-    if hosts.features < 1:
-        raise MessageError("malformed summary from the hosts: it counts no feature")
-
-    factor = protocol.pdo / math.log(2)
-    offset = protocol.points - factor * math.log(protocol.odds)
-    slope = -factor if bad_class == 1 else factor
-    intercept = local.summary.constant + hosts.constant
-    base = (offset + slope * intercept) / (local.summary.features + hosts.features)
-    await broadcast(me, me.roster["host"], PointScale(local.model.whole, slope, base))
+    bad_class = find_bad_class(protocol, local.model, local.rows)
+    slope, base, offset, best_host_points = await choose_scale(
+        protocol, me, local.summary, bad_class, local.model.whole, _SUMMARY_ROUND
+    )
 
     log_odds = await aggregate_scores(me, local.scores, _SCORES_ROUND, protocol.deadline)
     assert log_odds is not None
@@ -346,7 +329,6 @@ async def _scale_at_guest(protocol: Scorecard, me: Party, local: _Local) -> Scor
     metrics = {"score_stability_index": compute_stability_index(training_rows, test_rows)} if test_rows.any() else {}
     await me.send(OBSERVER, Progress(0, metrics))
 
-    best_host_points = base * hosts.features + max(slope * hosts.lowest, slope * hosts.highest)
     return ScorecardPart(
         model=local.model,
         slope=slope,
@@ -358,15 +340,49 @@ async def _scale_at_guest(protocol: Scorecard, me: Party, local: _Local) -> Scor
     )
 
 
-def _find_bad_class(protocol: Scorecard, local: _Local) -> int:
+async def receive_scale(me: Party, summary: Summary, model: bytes, round: int, seconds: float) -> PointScale:
+    """At a host, contribute to the sums that the guest needs, and return its scale for the model with this digest."""
+    (guest,) = me.roster["guest"]
+    await aggregate_scores(me, np.array(summary), round, seconds)
+
+    _, scale = await expect(me, PointScale, [guest], seconds)
+    if scale.model != model:
+        raise DataError(f"model mismatch between the guest and '{me.name}'; use the same run for all parties")
+    if not (math.isfinite(scale.slope) and math.isfinite(scale.base)):
+        raise MessageError(f"malformed scale from '{guest}': expected finite numbers")
+    return scale
+
+
+async def choose_scale(
+    protocol: Scorecard, me: Party, summary: Summary, bad_class: int, model: bytes, round: int
+) -> tuple[float, float, float, float]:
+    """At the guest, fix the scale and tell the hosts. Return the slope, the base, the offset and the hosts' best points."""
+    host_sums = await aggregate_scores(me, np.zeros(len(summary)), round, protocol.deadline)
+    assert host_sums is not None
+    hosts = Summary(*host_sums.tolist())
+    if hosts.features < 1:
+        raise MessageError("malformed summary from the hosts: it counts no feature")
+
+    factor = protocol.pdo / math.log(2)
+    offset = protocol.points - factor * math.log(protocol.odds)
+    slope = -factor if bad_class == 1 else factor
+    intercept = summary.constant + hosts.constant
+    base = (offset + slope * intercept) / (summary.features + hosts.features)
+    await broadcast(me, me.roster["host"], PointScale(model, slope, base))
+
+    best_host_points = base * hosts.features + max(slope * hosts.lowest, slope * hosts.highest)
+    return slope, base, offset, best_host_points
+
+
+def find_bad_class(protocol: Scorecard, model: RegressionPart, rows: Aligned) -> int:
     """Return the index of the class that lowers the score.
 
     Raises:
         DataError: the guest's table has other labels than in the training.
         ConfigError: the model has no class of that name, or it is unclear which class is bad.
     """
-    classes = local.model.trained_on.classes or ["0", "1"]
-    if not local.rows.labelled or not np.isin(local.rows.y, (0, 1)).all():
+    classes = model.trained_on.classes or ["0", "1"]
+    if not rows.labelled or not np.isin(rows.y, (0, 1)).all():
         raise DataError("a scorecard needs the labels of the training; name their column, as in target=default")
 
     if protocol.bad_class is not None:
@@ -376,22 +392,29 @@ def _find_bad_class(protocol: Scorecard, local: _Local) -> int:
         return classes.index(name)
 
     # Named classes are sorted, which puts "good" after "bad". Taking it for the bad class would invert every score.
-    if not has_integer_names(classes) and local.rows.y.mean() >= 0.5:
+    if not has_integer_names(classes) and rows.y.mean() >= 0.5:
         raise ConfigError(f"it is unclear whether '{classes[0]}' or '{classes[1]}' lowers the score; set bad_class")
     return 1
 
 
-def _divide_into_bands(protocol: Scorecard, local: _Local, points: Array, bad_class: int) -> ScoreBands:
-    """Cut the score at the rounded deciles of the training rows, and count the rows and the bad rate of each band."""
-    training_points = points[: local.model.train_rows]
+def cut_at_deciles(protocol: Scorecard, points: Array) -> Array:
+    """Return the rounded deciles of some scores, between any two of which there is a score."""
+    if not len(points):
+        return points
+
     decimals = -math.floor(math.log10(protocol.pdo / _CUTS_PER_PDO))
-    deciles = np.quantile(training_points, np.arange(1, _BANDS) / _BANDS)
+    deciles = np.quantile(points, np.arange(1, _BANDS) / _BANDS)
     cuts = np.unique(deciles.round(decimals))
 
-    # Equal scores can leave a band without training rows. It joins the band above it, or below it if it is the last.
-    occupied = np.unique(np.searchsorted(cuts, training_points, side="right"))
-    cuts = cuts[occupied[:-1]]
+    # Equal scores can leave a band without rows. It joins the band above it, or below it if it is the last.
+    occupied = np.unique(np.searchsorted(cuts, points, side="right"))
+    kept: Array = cuts[occupied[:-1]]
+    return kept
 
+
+def _divide_into_bands(protocol: Scorecard, local: _Local, points: Array, bad_class: int) -> ScoreBands:
+    """Cut the score at the rounded deciles of the training rows, and count the rows and the bad rate of each band."""
+    cuts = cut_at_deciles(protocol, points[: local.model.train_rows])
     bands = np.searchsorted(cuts, points, side="right")
     n_bands = len(cuts) + 1
     weights = np.ones(len(points)) if local.rows.weights is None else local.rows.weights

@@ -112,7 +112,14 @@ def describe_reasons(card: ScorecardPart, woe: Array, round: int, present: Array
 
 
 async def score_rows(
-    me: Party, card: ScorecardPart, woe: Array, log_odds: Array, sharing: Sequence[str], seconds: float, round: int
+    me: Party,
+    card: ScorecardPart,
+    woe: Array,
+    log_odds: Array,
+    sharing: Sequence[str],
+    seconds: float,
+    round: int,
+    places: Array | None = None,
 ) -> Scored:
     """At the guest, receive the reasons of the hosts in ``sharing``, and return the points and reasons of some rows.
 
@@ -122,14 +129,18 @@ async def score_rows(
         log_odds: the sum of all parties' scores.
         sharing: the plan's ``share_reasons``.
         seconds, round: the timeout, and the number of the hosts' messages.
+        places: the hosts' row to which each of the guest's refers, if several may refer to one.
 
     Raises:
         MessageError: a host's reasons are malformed.
     """
     hosts = me.roster["host"]
     messages = await expect_from_each(me, HostReasons, [host for host in hosts if host in sharing], seconds, round)
+    places = np.arange(len(woe)) if places is None else places
     for host, message in messages.items():
-        _check_reasons(message, host, len(woe), card.reasons)
+        _check_reasons(message, host, int(places.max(initial=-1)) + 1, card.reasons)
+        tables = (Tensor(table.array[places]) for table in (message.features, message.shortfalls, message.totals))
+        messages[host] = HostReasons(round, message.names, *tables)
 
     assert card.joint is not None
     points = card.joint.offset + card.slope * log_odds

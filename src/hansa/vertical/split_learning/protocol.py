@@ -738,9 +738,14 @@ class Side:
         )
         return [self._validate(message.values.array, host, rows) for host, message in messages.items()]
 
-    async def join_embeddings(self, part: NetworkPart, x: Array, number: int) -> Array:
-        """Return all parties' embeddings of the guest's rows in inference mode, shape (rows, parties * width)."""
-        host_embeddings = await self.gather_embeddings(part, len(x), number)
+    async def join_embeddings(self, part: NetworkPart, x: Array, number: int, places: Array | None = None) -> Array:
+        """Return all parties' embeddings of the guest's rows in inference mode, shape (rows, parties * width).
+
+        ``places`` gives the hosts' row to which each of the guest's refers, if several may refer to one.
+        """
+        places = np.arange(len(x)) if places is None else places
+        received = await self.gather_embeddings(part, int(places.max(initial=-1)) + 1, number)
+        host_embeddings = [embeddings[places] for embeddings in received]
         guest_embeddings = await self.me.compute(as_split_model(self.protocol.bottom).predict, part.bottom, x)
         return np.concatenate([guest_embeddings, *host_embeddings], axis=1)
 

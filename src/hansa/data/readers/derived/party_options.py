@@ -15,7 +15,7 @@ from typing import Any
 from hansa.core.study import Study
 from hansa.core.table.spelling import fold
 from hansa.data.readers.table_options import PlannedOptions, TableOptions
-from hansa.errors import DataError
+from hansa.errors import DataError, nearest
 from hansa.plan.preparation import list_names
 from hansa.plan.role_options import (
     COLUMN_LISTS,
@@ -53,6 +53,7 @@ def merge_party_options(own: Mapping[str, Any], study: Study, name: str) -> tupl
         encode=tuple(list_names(merged.pop("encode", ()))),
         missing_fallback="" if "missing" in merged else fallback,
         other_ids=tuple(other_ids),
+        features=tuple(list_names(merged.pop("features", ()))),
     )
 
     definitions = replace(study, options=()) if study else Study()
@@ -71,6 +72,12 @@ def _require_offered(option: str, value: Any, own: Mapping[str, Any], planned_ta
             f"{name}: the plan has person={value}, but the table is offered with person={own[option]}; name the same"
             " column in both"
         )
+
+    offered = set(map(fold, list_names(own.get("features", ()))))
+    read = list_names(value) if option == "features" else columns
+    unlisted = [column for column in read if offered and fold(column) not in offered | find_own_columns(*own)]
+    if unlisted:
+        raise DataError(f"{name}: the plan's {option} names the column '{unlisted[0]}', which the table does not offer")
 
     hidden = set(map(fold, list_names(own.get("drop", ()))))
     hidden |= find_own_columns("ids", "person", "party", "weight", "split_by")
@@ -113,8 +120,12 @@ def check_other_ids(options: TableOptions, columns: Sequence[str], name: str) ->
 
 
 def add_planned_columns(options: TableOptions, columns: Sequence[str]) -> TableOptions:
-    """Return the options with those of the plan's columns to drop or encode that a table has."""
-    dropped = set(map(fold, options.planned.drop))
+    """Return the options with those of the plan's columns to drop or encode that a table has.
+
+    Raises:
+        DataError: the table does not offer one of the listed features.
+    """
+    dropped = set(map(fold, options.planned.drop)) | _find_unlisted(options, columns)
     encoded = set(map(fold, options.planned.encode))
     visible = [column for column in columns if column not in options.drop]
     return replace(
@@ -122,3 +133,19 @@ def add_planned_columns(options: TableOptions, columns: Sequence[str]) -> TableO
         drop=(*options.drop, *(column for column in visible if fold(column) in dropped)),
         encode=(*options.encode, *(column for column in visible if fold(column) in encoded)),
     )
+
+
+def _find_unlisted(options: TableOptions, columns: Sequence[str]) -> set[str]:
+    """Return the folded names of the columns that are neither among the listed features nor have a role."""
+    listed = options.planned.features
+    if not listed:
+        return set()
+
+    visible = [column for column in columns if column not in options.drop]
+    for feature in listed:
+        if fold(feature) not in map(fold, visible):
+            raise DataError(f"features lists '{feature}', which the table does not offer; {nearest(feature, visible)}")
+
+    roles = (options.target, options.party, options.weight, options.event, options.exposure, *options.ids)
+    kept = (*listed, *roles, *list_option_columns("split_by", options.split_by))
+    return set(map(fold, visible)) - set(map(fold, kept))

@@ -264,7 +264,7 @@ def _check_method(policy: Policy, setting: str, name: str) -> Violations:
         if policy.approval != "manual":
             cause = " under automatic approval"
         elif is_vertical_model(setting, name):
-            cause = " without allow_vertical_models"
+            cause = " without " + ("allow_split_learning" if policy.allow_vertical_models else "allow_vertical_models")
         else:
             cause = ", which is not a stable built-in"
     yield setting, f"does not allow {name}{cause}; {_ASK_TO_ADD}"
@@ -475,6 +475,10 @@ def _check_workload(policy: Policy, plan: PlanSummary, data: str) -> Violations:
     if not _is_within(terms.timeout, policy.max_deadline):
         requested = f"a deadline of {_or_unlimited(terms.timeout)} seconds; shorten it"
         yield "max_deadline", f"= {policy.max_deadline:g} does not allow {requested}"
+
+    # A service follows new rows and outlasts max_run_time, to which only a person can consent.
+    if terms.period and policy.approval != "manual":
+        yield "approval", "is not manual, so it does not allow a service for a period; set protocol.days = 0"
 
 
 def _check_reason_codes(policy: Policy, plan: PlanSummary, party: str) -> Violations:

@@ -32,7 +32,7 @@ EDITIONS: Final[Mapping[str, Mapping[str, Any]]] = {
     "0.4": {**_SINCE_0_4, "disclosure": {}},  # an empty table switches on every rule of the output checker
     "0.5": _SINCE_0_5,
     "0.6": _SINCE_0_6,
-    "0.7": _SINCE_0_6,
+    "0.7": {**_SINCE_0_6, "allow_split_learning": False},
 }
 """The settings that each edition adds to a ``[policy]`` table that lacks them, as TOML would give them.
 

@@ -338,6 +338,8 @@ class Policy:
             need not be in ``allowed_models``. It has no effect under automatic approval, and is true from edition 0.6 on.
         allow_vertical_models: whether ``"stable"`` in ``protocols`` covers ``mpc_regression`` and ``split_learning``,
             whatever their maturity. It has no effect under automatic approval, and is true from edition 0.6 on.
+        allow_split_learning: whether that holds for ``split_learning``, whose gradients can reveal the labels better than
+            its model predicts them. It is false from edition 0.7 on.
         share_reasons: whether a scorecard's predictions may name this node's own features as reason codes.
 
             It does not hide the node's share of each score, from which a guest can often infer its bins.
@@ -350,8 +352,8 @@ class Policy:
             so in the run's events. The run then has that plan's digest, and may be slower or noisier. A plan that sets
             it to false is refused instead. The submitter must set it if the node has not connected since the hub
             started, or if only some of its rules require it.
-        allow_okamoto_uchiyama: whether SecureBoost may use Okamoto-Uchiyama encryption despite
-            ``published_constructions_only``. It is true from edition 0.6 on.
+        allow_okamoto_uchiyama: whether SecureBoost, and ``mpc_regression`` without a dealer, may use Okamoto-Uchiyama
+            encryption despite ``published_constructions_only``. It is true from edition 0.6 on.
 
             The scheme is several times as fast as textbook Paillier, but a host that deviates from the protocol may
             recover the guest's key. The hub selects it only if every invited node admits it under all of its rules.
@@ -416,6 +418,7 @@ class Policy:
     allow_evaluation: bool = setting(False, is_higher)
     allow_checkpoints: bool = setting(False, is_higher)
     allow_vertical_models: bool = setting(False, is_higher)
+    allow_split_learning: bool = setting(True, is_higher)
     allow_okamoto_uchiyama: bool = setting(False, is_higher)
     share_reasons: bool = setting(False, is_higher)
     published_constructions_only: bool = setting(
@@ -522,7 +525,9 @@ class Policy:
                 if not is_vertical_model(group, name):
                     names.append(registry.standard_name(group, name))
             if group == "protocols" and self.allow_vertical_models:
-                names += [registry.standard_name(group, name) for name in _VERTICAL_MODELS]
+                names.append("mpc_regression")
+                if self.allow_split_learning:
+                    names.append("split_learning")
         return names
 
     def covers(self, data: str, submitter: str, protocol: str) -> bool:

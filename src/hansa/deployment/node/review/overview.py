@@ -14,6 +14,7 @@ from typing import Final
 from hansa.core.escaping import printable, unmistakable
 from hansa.core.privacy.construction import OKAMOTO_UCHIYAMA, SECUREBOOST
 from hansa.core.privacy.threat_model import EACH_HOST, THE_GUEST, THE_SERVER
+from hansa.core.terms import DEFAULT_ROWS_PER_DAY
 from hansa.deployment.guard.run_facts import RoleFacts, RunFacts, reads_option
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.node.owner_messages import PendingRun
@@ -42,7 +43,7 @@ def split_review(request: PendingRun) -> tuple[list[Section], list[Section]]:
         return review_run(request), []
 
     sections = {section.key: section for section in review_run(request)}
-    worst, *others = _list_exposure(statement, facts)
+    worst, *others = (*_warn_of_dealing_hub(facts), *_list_exposure(statement, facts))
     risks = [Item("Also", points=tuple(others))] if others else []
     risks += [*_collect_warnings(sections), *_describe_protection(statement, facts, sections)]
     overview = [
@@ -78,6 +79,7 @@ def _summarize_request(section: Section, statement: Statement) -> Section:
         "Method",
         "Model",
         "Weights",
+        "Compared with",
         "Origin",
         "Pretrained models",
         "Builds on",
@@ -85,6 +87,12 @@ def _summarize_request(section: Section, statement: Statement) -> Section:
         "Waits for",
     )
     items = [item for item in section.items if item.label in labels and not item.tone]
+
+    protocol = statement.settings.get("protocol", {})
+    if protocol.get("days"):
+        quota = protocol.get("max_rows_per_day", DEFAULT_ROWS_PER_DAY)
+        text = f"{protocol['days']:g} days, for up to {quota:,} rows a day, always on this site's current rows"
+        items.insert(0, Item("Period", text))
 
     # The submitter names the analyses, so only their kinds say what they do.
     query = statement.settings.get("protocol", {}).get("query") or {}
@@ -144,6 +152,16 @@ def _collect_warnings(sections: Mapping[str, Section]) -> Iterator[Item]:
                 points.append(f"{item.label}: {item.text}")
             points += item.points
         yield Item(section.title, section.lead, tuple(points), tone=section.tone)
+
+
+def _warn_of_dealing_hub(facts: RunFacts) -> Iterator[str]:
+    """Yield the condition on which all else rests if the hub deals, since one of two companies often operates it."""
+    dealer = facts.roles.get("dealer")
+    if dealer is not None and HUB in dealer.machines:
+        yield (
+            "Approve only if the hub's operator is none of the companies in this run. The hub is the dealer, so a company"
+            " that operates it can unmask the other's data. Otherwise ask for encryption in the plan, which needs no dealer."
+        )
 
 
 def _list_exposure(statement: Statement, facts: RunFacts) -> list[str]:

@@ -185,7 +185,7 @@ def _may_change(binding: Binding, sources: _Sources, request: DataRequest) -> bo
     # The parties of a vertical training have agreed on their common rows once, and cannot do so again in mid-run.
     has_ids = isinstance(sources.own, Dataset) and sources.own.ids is not None
     trains_vertically = has_ids and not request.is_horizontal and request.form in ("features", "float64")
-    return binding.on_change == "continue" and not trains_vertically
+    return request.follows_source or (binding.on_change == "continue" and not trains_vertically)
 
 
 @contextmanager

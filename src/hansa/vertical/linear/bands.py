@@ -1,0 +1,141 @@
+"""Each party's expansion of its own columns into bands, which makes a linear model an additive one.
+
+A number is cut at its quantiles among the training rows, without labels, and becomes one indicator ``x >= cut`` for each cut.
+A weight is then the step between two neighbouring bands, so a ridge penalty smooths the steps instead of pulling each band
+to zero. That is the first-order P-spline of Eilers and Marx (Statistical Science 11, 1996), with constant pieces.
+
+A category, and a missing number, get an indicator of their own. The weight of an indicator that sets a few rows apart
+would reveal their labels, so a bin with fewer than :data:`MIN_ROWS` joins a usual one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import numpy as np
+from msgspec import structs
+
+from hansa.core.examples import Examples, Shard
+from hansa.core.tensor import Array, Tensor
+from hansa.errors import DataError
+from hansa.vertical.engine.aligned_rows import Aligned
+from hansa.vertical.engine.feature_bins import FeatureBins, encode_woe, locate_all
+from hansa.vertical.engine.training_schema import TrainedOn
+from hansa.vertical.feature_selection.binning import Binning
+from hansa.vertical.feature_selection.prebinning import Prebins, prebin_categories, prebin_numbers
+from hansa.vertical.feature_selection.source_columns import list_source_columns
+
+MIN_ROWS: Final = 10
+_ROWS_PER_BAND: Final = 60
+"""A small table gets fewer bands, because each is a further equation in the labels for its owner."""
+
+
+def fit_bands(shard: Shard, train: Aligned, test: Aligned, max_bands: int) -> list[FeatureBins]:
+    """Return the bands of each of a party's columns, with their indicators.
+
+    Raises:
+        DataError: no column varies enough for an indicator.
+    """
+    x = train.own.x[np.unique(train.rows)]  # a host's row counts once, however many of the guest's refer to it
+    n_bands = min(max(len(x) // _ROWS_PER_BAND, 2), max_bands)
+
+    features = []
+    for column in list_source_columns(shard):
+        if column.categories:
+            prebins = prebin_categories(column, x, Binning(), MIN_ROWS)
+        else:
+            prebins = prebin_numbers(column, x, Binning(), "none", n_bands)
+
+        indicators = _make_indicators(prebins, np.bincount(prebins.locate(x), minlength=len(prebins)))
+        if indicators.shape[1]:
+            unknown_counts = np.full((len(prebins), 2), np.nan)
+            features.append(prebins.merge(np.arange(len(prebins)), unknown_counts, indicators, train.x, test.x))
+
+    if not features:
+        raise DataError(f"no column has two values that each occur in {MIN_ROWS} shared training rows; set bands = 0")
+    return features
+
+
+def _make_indicators(prebins: Prebins, rows: Array) -> Array:
+    """Return the indicators of each bin, shape (bins, indicators), given each bin's rows."""
+    n_intervals = max(len(prebins.bounds) - 1, 0)
+
+    # A rare bin joins the median band or the largest category. Without any indicator, all others would set it apart.
+    places = np.arange(len(rows))
+    if n_intervals:
+        usual = np.searchsorted(np.cumsum(rows[:n_intervals]), rows[:n_intervals].sum() / 2)
+        positions = np.where(places < n_intervals, places, usual)
+    else:
+        usual = rows.argmax()
+        positions = places
+
+    steps = positions[:, None] >= _choose_steps(rows[:n_intervals])
+    is_rare = (rows < MIN_ROWS) & (places >= n_intervals)
+    own_indicators = np.eye(len(rows))[np.where(is_rare, usual, places), n_intervals:]
+
+    indicators = np.hstack([steps, own_indicators])
+    rows_with = rows @ indicators
+    is_common = np.minimum(rows_with, rows.sum() - rows_with) >= MIN_ROWS
+    kept: Array = indicators[:, is_common]
+    return kept
+
+
+def _choose_steps(rows: Array) -> list[int]:
+    """Return the intervals at which a step begins. Two steps differ by the rows between them, so those must be many too."""
+    steps = []
+    start = 0
+    for interval in range(1, len(rows)):
+        if min(rows[start:interval].sum(), rows[interval:].sum()) >= MIN_ROWS:
+            steps.append(interval)
+            start = interval
+    return steps
+
+
+def add_bands(schema: TrainedOn, features: Sequence[FeatureBins]) -> TrainedOn:
+    """Return the schema of a model that reads these bands, given that of the party's whole table."""
+    digests = dict(zip(schema.names, schema.columns, strict=True))
+    return structs.replace(
+        schema,
+        columns=[digests[name] for feature in features for name in feature.inputs if name in digests],
+        names=[name for feature in features for name in _name_indicators(feature)],
+        bins=list(features),
+    )
+
+
+def _name_indicators(feature: FeatureBins) -> list[str]:
+    """Name each indicator after the first bin in which it is set."""
+    names = []
+    for indicator in feature.woe.array.T:
+        label = feature.labels[int(indicator.argmax())]
+        is_step = label.startswith("[") and bool(feature.bin_map.cuts)
+        names.append(f"{feature.name} >= {label[1:].partition(',')[0]}" if is_step else f"{feature.name}={label}")
+    return names
+
+
+def expand_rows(rows: Aligned, features: Sequence[FeatureBins], inputs: Sequence[str]) -> Aligned:
+    """Return the same rows with the bands' indicators as their features; ``inputs`` are the names of the present ones."""
+    table = rows.own
+    positions = {name: index for index, name in enumerate(inputs or map(str, range(table.x.shape[1])))}
+    columns = [positions[name] for feature in features for name in feature.inputs]
+
+    # A host may have millions of other rows, so these stay zero, in the smallest type.
+    aligned = rows.alignment.rows.array
+    indicators = encode_woe(features, locate_all(features, table.x[aligned][:, columns]))
+    x = np.zeros((len(table), indicators.shape[1]), np.int8)
+    x[aligned] = indicators
+
+    y = table.y if table.labelled else None
+    return Aligned(
+        rows.alignment, Examples(x, y, ids=table.ids, weights=table.weights, persons=table.persons), rows.part
+    )
+
+
+def sum_by_band(features: Sequence[FeatureBins], weights: Array, centers: Array) -> list[FeatureBins]:
+    """Return the bands with their term of the score in place of their indicators, given each indicator's weight and mean."""
+    ends = np.cumsum([feature.woe.shape[1] for feature in features])[:-1]
+    by_column = zip(features, np.split(weights, ends), np.split(centers, ends), strict=True)
+    return [
+        structs.replace(feature, woe=Tensor((feature.woe.array - center) @ weight))
+        for feature, weight, center in by_column
+    ]
