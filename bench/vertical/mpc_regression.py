@@ -137,10 +137,13 @@ def _measure_triples(ends: tuple[int, ...], size: Size) -> Figure:
         EpochParams(dict.fromkeys(NAMES, COLUMNS), ends, "logistic", 0.5, epoch) for epoch in range(epochs)
     )
     epoch_params = first, *others
+    features = np.rint(np.random.default_rng(0).normal(size=(ends[-1], COLUMNS)) * 2**first.feature_bits).astype(
+        np.int64
+    )
 
     def encrypted() -> None:
         guest, host = (
-            TripleGenerator(epoch_params, name, seed, seed[::-1], "okamoto-uchiyama", level)
+            TripleGenerator(epoch_params, name, seed, seed[::-1], "okamoto-uchiyama", level, features)
             for name, seed in SEEDS.items()
         )
         requests = guest.request(), host.request()

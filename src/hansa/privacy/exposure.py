@@ -13,7 +13,7 @@ from typing import Any, Final
 from hansa.core.capabilities import get_learner_facts, get_stage_facts
 from hansa.core.pipeline import stages
 from hansa.core.privacy.claim import DPClaim
-from hansa.core.privacy.threat_model import THE_SERVER, Harm, Leak, Noise, SiteOutput, Situation
+from hansa.core.privacy.threat_model import EACH_HOST, THE_SERVER, Harm, Leak, Noise, SiteOutput, Situation
 from hansa.core.protocol import Aggregation, Protocol, get_protocol_facts
 from hansa.core.site import list_programs
 from hansa.plan import Plan
@@ -68,6 +68,8 @@ def describe_exposure(plan: Plan, claims: Sequence[DPClaim], cohort: int | None)
         leaks.append(Leak(_SURVEYS, Harm.LIMITED))
     if facts.vertical.alignment is not None:
         leaks.append(Leak("the parties can learn which of their people the others also hold", Harm.INFERENCE))
+        if facts.vertical.alignment.duplicates == "guest":
+            leaks.append(Leak(f"{EACH_HOST} learns how many rows the guest has of each shared person", Harm.INFERENCE))
     leaks += _list_gaps_of_noise(plan, claims)
     leaks.append(_describe_result(plan, claims))
 

@@ -16,6 +16,7 @@ from hansa.vertical.linear.he_beaver_triples import TripleGenerator
 from hansa.vertical.linear.mpc_epoch import EpochParams
 
 COLUMNS = {"guest": 3, "host": 2}
+MATRICES = {name: np.random.default_rng(size).integers(-(2**20), 2**20, (45, size)) for name, size in COLUMNS.items()}
 
 
 def make_generators(scheme: Any) -> tuple[TripleGenerator, TripleGenerator]:
@@ -23,7 +24,8 @@ def make_generators(scheme: Any) -> tuple[TripleGenerator, TripleGenerator]:
     descents = tuple(EpochParams(COLUMNS, (20, 45), "logistic", 0.5, epoch) for epoch in epochs)
     secrets = {name: name.encode().ljust(32) for name in COLUMNS}
     guest, host = (
-        TripleGenerator(descents, name, secret, secret[::-1], scheme, "toy") for name, secret in secrets.items()
+        TripleGenerator(descents, name, secret, secret[::-1], scheme, "toy", MATRICES[name])
+        for name, secret in secrets.items()
     )
     return guest, host
 
@@ -69,3 +71,12 @@ def test_wrong_triple_lengths_are_rejected() -> None:
     answer = host.respond(*guest.request())
     with pytest.raises(MessageError, match="expected 45 products from 'host', got 44"):
         guest.numbers(answer._replace(weights=answer.weights[1:]))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("level", ["112-bit", "128-bit"])
+def test_a_forged_product_passes_the_range_check_only_by_guessing_32_bits(level: Any) -> None:
+    key = secret_key("okamoto-uchiyama", bytes(32), level)
+    checked_bits = 8 * 27 * TripleGenerator.epochs_per_plaintext("okamoto-uchiyama", level) + 1
+
+    assert key.public.plaintext_bits - checked_bits >= 31

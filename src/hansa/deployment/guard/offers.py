@@ -453,21 +453,21 @@ class Offers:
         """Give the free run slots to the waiting runs, oldest first, and keep the data reviews of the pending ones going."""
         self._cancel_obsolete_reviews()
 
-        used_slots = Counter(map(self._needs_query_slot, self._list_slot_holders()))
+        used_slots = Counter(map(self._find_slot_kind, self._list_slot_holders()))
         for run in self._runs.all(("approved", "offered")):
             # A run on standby gets no slot until the hub asks for it again; see `stand_by`.
             if run.is_on_standby or run.run in self._reviews:
                 continue
 
-            is_query = self._needs_query_slot(run.run)
-            if used_slots[is_query] >= self._settings().limits.max_concurrent_runs:
+            kind = self._find_slot_kind(run.run)
+            if used_slots[kind] >= self._settings().limits.max_concurrent_runs:
                 self._report_busy(run)
                 self._examine_early(run)
                 continue
 
             self._advance(run)
             if self._runs.state(run.run) != "refused":
-                used_slots[is_query] += 1
+                used_slots[kind] += 1
 
         self._review_next_pending()
 
@@ -476,16 +476,16 @@ class Offers:
         under_way = self._runs.all(("examined", "accepted", "started"))
         return in_review + [run.run for run in under_way if not run.is_on_standby]
 
-    def _needs_query_slot(self, run: str) -> bool:
-        """Return whether a run takes one of the slots for queries. Until its plan is parsed, that is a guess."""
+    def _find_slot_kind(self, run: str) -> str:
+        """Return which of the node's slots a run takes. Until its plan is parsed, that is a guess."""
         # An older hub assumes that any two runs compete for a node, and would make one yield to the other over and over.
         if not self._runs.hub_supports(WireFeature.QUERY_SLOTS):
-            return False
+            return "other"
 
         described = self._runs.described(run)
         if described is None:
-            return looks_like_query(self._runs.offer(run).plan)
-        return described.is_code_free_query
+            return "query" if looks_like_query(self._runs.offer(run).plan) else "other"
+        return described.slot_kind
 
     def _advance(self, run: NodeRun) -> None:
         """Take the next step with a waiting run that has got a slot."""

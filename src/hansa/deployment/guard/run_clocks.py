@@ -126,8 +126,7 @@ class RunClocks:
             if state.has_workers or state.is_suspended or self._measure_time_left(run) <= 0:
                 continue
 
-            is_query = state.plan.is_code_free_query
-            competitors = [other for other in self._states.values() if other.plan.is_code_free_query == is_query]
+            competitors = [other for other in self._states.values() if other.plan.slot_kind == state.plan.slot_kind]
             if sum(other.has_workers for other in competitors) < self._get_limits().max_concurrent_runs:
                 self._set_workers(run, has_workers=True)
 

@@ -113,7 +113,7 @@ class NodeLimits:
             hides all of them.
         max_run_time: maximum duration of a run, in seconds.
         max_concurrent_runs: maximum number of concurrent runs; further ones are queued. Queries without code have as many
-            slots of their own.
+            slots of their own, and so have prediction services with a period.
         spool: capacity in bytes of the folder for in-flight messages and results.
         retention: retention period in seconds for finished runs and their results; 0 keeps them forever.
         inherit_env: patterns of the environment variables that workers and scripts inherit, besides the settings of
@@ -270,7 +270,7 @@ class HubLimits:
 
     Args:
         max_concurrent_runs: maximum number of concurrent runs; further ones are queued. Queries without code have as many
-            slots of their own.
+            slots of their own, and so have prediction services with a period.
         max_runs_per_submitter: maximum number of unfinished runs per submitter; further ones are rejected.
         max_message_size: maximum size in bytes of a message, and hence of a model.
         memory, max_cpu_time: limits per worker, as for a node.

@@ -82,7 +82,7 @@ class OwnerRequests:
                 future.set_exception(ConfigError(f"run {run} ended before it answered"))
 
     def _find_newest_service(self, name: str) -> list[str]:
-        """Return the active run with a name that began last, if any. A service's successor starts before it ends."""
+        """Return the active run with a name that began last, if any."""
         named = [run for run in self._active if self._runs.offer(run).name in (name, f"{name}-service")]
         return named[-1:]
 

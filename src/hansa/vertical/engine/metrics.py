@@ -75,7 +75,7 @@ def select_rows(table: Examples, rows: Array, target: Array) -> Examples:
 
 def _number_repeated_ids(ids: Array) -> Array | None:
     """Return a person for each ID; None if they all differ."""
-    persons = number_groups(hash_identifiers(ids)).astype(np.uint64)
+    persons = number_groups(hash_identifiers(ids))
     return None if len(np.unique(persons)) == len(persons) else persons
 
 

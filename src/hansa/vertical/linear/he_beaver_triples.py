@@ -1,13 +1,14 @@
 """Two-party generation of Beaver matrix triples with additively homomorphic encryption, without a dealer.
 
-Multiplying on shares needs a random matrix U at party A, a random vector v at party B, and additive shares of U v
+Multiplying on shares needs a matrix U at party A, a random vector v at party B, and additive shares of U v
 modulo 2^64. Under B's key:
 
     B -> A   Enc(v)
     A -> B   Enc(U v + r), rerandomized because B knows the randomness of Enc(v)
     shares   -r at A, U v + r at B
 
-The mask r is statistical. U is reused for several epochs, whose vectors v are packed into the slots of one plaintext.
+The mask r is statistical, so B learns nothing about U. In the paper U is random, and A sends X - U for its features X. Here
+U is X itself, whose entries are a quarter as long, so that the products take a quarter of the time. U is reused for several epochs, whose vectors v are packed into the slots of one plaintext.
 The products for two-party truncation are generated in the same way, one per ciphertext.
 
 Reference: Mohassel and Zhang, "SecureML: A System for Scalable Privacy-Preserving Machine Learning", IEEE S&P 2017
@@ -73,7 +74,7 @@ class TwoPartyTruncation:
 
 
 @final
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class TripleGenerator:
     """One party's side of triple generation for several epochs.
 
@@ -83,6 +84,7 @@ class TripleGenerator:
         secret: a 32-byte seed that is used for no other epochs.
         key: the 32-byte seed of this party's key pair, shared by all epochs.
         scheme, level: the scheme and security level of both keys. Only a key's owner sees what it decrypts.
+        matrix: this party's features in fixed point, int64 of shape (rows, features).
     """
 
     descents: tuple[EpochParams, ...]
@@ -91,6 +93,7 @@ class TripleGenerator:
     key: bytes
     scheme: Scheme
     level: Level
+    matrix: Array
 
     @staticmethod
     def epochs_per_plaintext(scheme: Scheme, level: Level) -> int:
@@ -114,11 +117,6 @@ class TripleGenerator:
     def _expand(self, label: str, *shape: int) -> Array:
         """Expand the seed into the random array for ``label``, with a leading epoch axis."""
         return expand_seed(self.secret, label, len(self.descents), *shape)
-
-    @property
-    def _matrix_mask(self) -> Array:
-        layout = self._layout
-        return expand_seed(self.secret, "matrix", layout.ends[-1], layout.columns[self.name])
 
     @property
     def _input_masks(self) -> TripleCiphertexts:
@@ -152,7 +150,7 @@ class TripleGenerator:
         return list(key.public.numbers), ciphertexts
 
     def respond(self, key: Sequence[bytes], vectors: TripleCiphertexts) -> TripleCiphertexts:
-        """Multiply the other party's encrypted vectors by this party's randomness, and mask the products.
+        """Multiply the other party's encrypted vectors by this party's matrix, and mask the products.
 
         Raises:
             MessageError: the vectors have the wrong lengths.
@@ -166,12 +164,11 @@ class TripleGenerator:
         if lengths != [batches * n_local, layout.ends[-1], n_truncations]:
             raise MessageError(f"triple request length mismatch: '{self._other}' sent {lengths} ciphertexts")
 
-        matrix = self._matrix_mask
         scores = []
         gradients = []
         for weights, rows in zip(np.split(vectors.weights, batches), layout.batches, strict=True):
-            scores.append(_encrypted_matvec(public, matrix[rows], weights))
-            gradients.append(_encrypted_matvec(public, matrix[rows].T, vectors.residuals[rows]))
+            scores.append(public.products(self.matrix[rows], weights))
+            gradients.append(public.products(self.matrix[rows].T, vectors.residuals[rows]))
 
         msb_products = vectors.cuts
         if n_truncations:
@@ -220,7 +217,7 @@ class TripleGenerator:
         msb_products = msb_products.reshape(masks.cuts.shape)
         return [
             EpochRandomness(
-                matrix=self._matrix_mask,
+                matrix=self.matrix.view(np.uint64),
                 residuals=masks.residuals[i],
                 weights={self._other: masks.weights[i]},
                 scores={self._other: scores[i]},
@@ -273,14 +270,3 @@ def _pack_slots(slots: Array) -> list[int]:
 def _reduce_slots(slots: Array) -> Array:
     """Reduce each slot modulo 2^64, shape (slots, count)."""
     return np.ascontiguousarray(slots[..., :8]).view(np.uint64)[..., 0].T
-
-
-def _encrypted_matvec(public: PublicKey, matrix: Array, ciphertexts: Array) -> Array:
-    """Return Enc(matrix @ v) from Enc(v). The ``uint64`` entries are split into 32-bit halves to fit int64."""
-    low_halves = matrix & np.uint64(2**32 - 1)
-    high_halves = matrix >> np.uint64(32)
-    halves = np.concatenate([low_halves, high_halves], axis=1).astype(np.int64)
-
-    # matrix @ v = low_halves @ v + high_halves @ (2^32 v)
-    shifted = public.scale(ciphertexts, [2**32] * len(ciphertexts))
-    return public.products(halves, np.concatenate([ciphertexts, shifted]))

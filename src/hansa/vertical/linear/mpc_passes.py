@@ -17,7 +17,7 @@ randomness separately, in :mod:`hansa.vertical.linear.gates`.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal, Protocol
 
@@ -102,7 +102,7 @@ class Session:
         return Exchange(self.me, self.protocol.deadline, self.randomness_id)
 
     async def prepare(
-        self, pass_number: int, columns: list[int], rate: float, *, accumulates: bool
+        self, pass_number: int, columns: list[int], rate: float, *, accumulates: bool, encode: Callable[[int], Array]
     ) -> tuple[EpochParams, EpochRandomness]:
         """Return the parameters and the correlated randomness of a pass.
 
@@ -111,6 +111,7 @@ class Session:
             columns: each party's number of columns, the guest first.
             rate: the learning rate.
             accumulates: whether the pass sums the gradients of its batches into one full-batch step.
+            encode: returns this party's features with some number of fractional bits.
         """
         task = DealerTask(pass_number, self.rows, columns, rate, accumulates, self.is_weighted)
         params = _make_pass_params(self.protocol, list_owners(self.me), task)
@@ -119,7 +120,8 @@ class Session:
             return params, await self._receive_from_dealer(task, params)
 
         if not self.unused_randomness:
-            self.unused_randomness = await _generate_randomness(self.protocol, self.me, params)
+            matrix = encode(params.feature_bits)
+            self.unused_randomness = await _generate_randomness(self.protocol, self.me, params, matrix)
         return params, self.unused_randomness.pop(0)
 
     async def _receive_from_dealer(self, task: DealerTask, params: EpochParams) -> EpochRandomness:
@@ -202,7 +204,9 @@ def split_by_party(shares: Array, columns: Sequence[int]) -> list[Array]:
     return np.split(shares, np.cumsum(columns)[:-1], axis=-1)
 
 
-async def _generate_randomness(protocol: PassSettings, me: Party, params: EpochParams) -> list[EpochRandomness]:
+async def _generate_randomness(
+    protocol: PassSettings, me: Party, params: EpochParams, matrix: Array
+) -> list[EpochRandomness]:
     """Generate randomness with the other owner, for this pass and as many later ones as fit in a plaintext."""
     assert protocol.encryption is not None
     (peer,) = (name for name in params.columns if name != me.name)
@@ -217,6 +221,7 @@ async def _generate_randomness(protocol: PassSettings, me: Party, params: EpochP
         key=me.secret("key"),
         scheme=SCHEME,
         level=protocol.encryption,
+        matrix=matrix,
     )
 
     # Both parties send their encrypted masks.
@@ -224,7 +229,7 @@ async def _generate_randomness(protocol: PassSettings, me: Party, params: EpochP
     await me.send(peer, EncryptedNumbers(first_pass, public_key, *(Tensor(part) for part in masks)))
     _, peer_masks = await expect(me, EncryptedNumbers, [peer], protocol.deadline, first_pass)
 
-    # Each multiplies the other's masks by its own randomness, and returns the products.
+    # Each multiplies the other's masks by its own features, and returns the products.
     products = await me.compute(generator.respond, peer_masks.key, _read_ciphertexts(peer_masks))
     await me.send(peer, ProductNumbers(first_pass, *(Tensor(part) for part in products)))
     _, peer_products = await expect(me, ProductNumbers, [peer], protocol.deadline, first_pass)

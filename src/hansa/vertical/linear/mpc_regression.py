@@ -33,6 +33,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cache, partial
 from typing import Annotated, Any, Final, Literal, NamedTuple, final, get_args
 
 import msgspec
@@ -623,7 +624,7 @@ async def _descend(
     rate_slot = _read_rate_slot(part)
     uses_bfgs = _uses_bfgs(protocol, part)
     step = None
-    matrix = None
+    encode = cache(partial(encode_features, part, x))  # all passes have the same precision
     effective_rate = rate_slot.rate
     weights, columns = _join_shares(part)
     velocity = np.zeros_like(weights) if part.velocity is None else part.velocity.array.copy()
@@ -639,11 +640,9 @@ async def _descend(
         for model in range(len(weights)):
             pass_number = (epoch - 1) * len(weights) + model + 1
             descent, randomness = await session.prepare(
-                pass_number, columns, rate_slot.rate, accumulates=part.basis is not None
+                pass_number, columns, rate_slot.rate, accumulates=part.basis is not None, encode=encode
             )
-            if matrix is None:  # all passes have the same precision
-                matrix = encode_features(part, x, descent.feature_bits)
-                effective_rate = descent.effective_rate
+            effective_rate = descent.effective_rate
 
             y = None
             offsets = None
@@ -662,7 +661,7 @@ async def _descend(
                 descent=descent,
                 name=me.name,
                 numbers=randomness,
-                matrix=matrix,
+                matrix=encode(descent.feature_bits),
                 targets=y,
                 weights=weights[model],
                 offsets=offsets,

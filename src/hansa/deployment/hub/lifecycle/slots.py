@@ -25,10 +25,10 @@ from hansa.deployment.wire.versions import Peer
 
 
 class Pool(NamedTuple):
-    """A node's slots for queries, or its other slots."""
+    """A node's slots for one kind of run."""
 
     node: str
-    for_queries: bool
+    kind: str
 
 
 def find_pools(record: Record, nodes: Iterable[str], peers: Mapping[str, Peer]) -> set[Pool]:
@@ -36,13 +36,13 @@ def find_pools(record: Record, nodes: Iterable[str], peers: Mapping[str, Peer]) 
     pools = set()
     for node in nodes:
         has_query_slots = node in peers and peers[node].supports(WireFeature.QUERY_SLOTS)
-        pools.add(Pool(node, has_query_slots and record.described.is_code_free_query))
+        pools.add(Pool(node, record.described.slot_kind if has_query_slots else "other"))
     return pools
 
 
 def select_competitors(record: Record, others: Iterable[Record]) -> list[Record]:
     """Return the runs that use the same pool at the hub as ``record``."""
-    return [other for other in others if other.described.is_code_free_query == record.described.is_code_free_query]
+    return [other for other in others if other.described.slot_kind == record.described.slot_kind]
 
 
 def is_on_standby(seat: Seat) -> bool:
