@@ -30,6 +30,7 @@ _TABLE = {
     "codebook": {"age": {"mean": 50.0, "std": 10.0}},
     "threshold": 2,
     "positive_class": "0",
+    "features": "age",
     "task": "regression",
     "standardize": "party",
     "split_by": "time:age",

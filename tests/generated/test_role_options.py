@@ -45,6 +45,7 @@ CASES = {
     "task": {"task": "regression"},
     "threshold": {"target": "cost", "threshold": 3},
     "positive_class": {"positive_class": 0},
+    "features": {"features": "region,cost"},
     "event": {"target": "cost", "event": "default"},
     "event_value": {"target": "cost", "event": "grade", "event_value": "2"},
     "exposure": {"target": "grade", "exposure": "cost"},

@@ -253,11 +253,11 @@ def draft_from_tables(
     codebook: Mapping[str, Any] | None = None,
     text: Sequence[str] = (),
     model: str = "",
-    published: Mapping[str, Sequence[str]] | None = None,
+    published: Mapping[str, DatasetEntry] | None = None,
 ) -> Draft | VerticalDraft:
     """Draft a plan that is to be written into ``folder``; see :func:`starter_plan`.
 
-    ``published`` has the columns of the hosts of a vertical plan, by node, as the catalogue lists them.
+    ``published`` has the catalogue's entry of each host of a vertical plan, by its node.
     """
     validation.choice("model", model or "trees", ("linear", "trees"))
     tables = list(data.values()) if isinstance(data, Mapping) else data if isinstance(data, list | tuple) else [data]

@@ -10,6 +10,7 @@ import numpy as np
 
 from hansa.core.table import Column
 from hansa.core.table.spelling import fold
+from hansa.errors import DataError
 from hansa.starter.site_columns import SiteColumn
 
 
@@ -18,18 +19,24 @@ def read_header(path: Path) -> list[str] | None:
     if path.suffix.lower() not in (".csv", ".tsv", ".txt") or not path.is_file():
         return None
 
-    with path.open(encoding="utf-8-sig", errors="replace", newline="") as file:
-        lines = list(islice(filter(str.strip, file), 2))
+    with path.open("rb") as file:
+        lines = list(islice(filter(bytes.strip, file), 2))
     if len(lines) != 1:
         return None
 
-    delimiter = max(",;\t|", key=lines[0].count)
-    (names,) = csv.reader(lines, delimiter=delimiter)
+    try:
+        text = lines[0].decode("utf-8-sig")
+    except UnicodeDecodeError:
+        raise DataError(f"the header row in {path} is not in UTF-8; save it in that encoding") from None
+
+    candidates = [next(csv.reader([text], delimiter=delimiter)) for delimiter in ",;\t|"]
+    without_quotes = [names for names in candidates if not any('"' in name for name in names)]
+    names = max(without_quotes or candidates, key=len)
     return [name.strip() for name in names if name.strip()]
 
 
 def list_header_columns(headers: dict[str, list[str]]) -> dict[str, SiteColumn]:
-    """Return the sites' columns by their folded names. Each counts as numbers, and a node reads its own as they are."""
+    """Return the sites' columns by their folded names. Their types are unknown, so the draft assumes numbers."""
     columns: dict[str, SiteColumn] = {}
     for site, names in headers.items():
         for name in names:

@@ -251,9 +251,11 @@ def _draft_plan(
     if not files:
         return draft_from_catalogue(nodes, names[0], target, private=private, text=text, model=model)
 
-    datasets = find_published(nodes, names[0])
-    columns = {node: [column.name for column in dataset.columns] for node, dataset in datasets.items()}
-    hosts = {node: listed for node, listed in columns.items() if fold(target) not in map(fold, listed)}
+    hosts = {
+        node: dataset
+        for node, dataset in find_published(nodes, names[0]).items()
+        if fold(target) not in (fold(column.name) for column in dataset.columns)
+    }
     if not hosts:
         raise ConfigError(
             f"every node has '{target}' in {names[0]}, so the plan is horizontal; pass only the name, or files"

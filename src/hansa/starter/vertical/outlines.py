@@ -1,6 +1,6 @@
 """Hosts of which only the names of the columns are known, from a header row, a few made-up rows or the catalogue.
 
-Without rows, nothing can be inferred. The ID is the column that the user names, or the only one that the guest has too,
+Without rows, nothing can be inferred. The ID is the column that the user names, or the only one that the guest and every host share,
 and every other column is a feature.
 """
 
@@ -30,12 +30,12 @@ class HostColumns(NamedTuple):
 
 
 def choose_ids(guest: PartyTable, outlines: Sequence[Outline]) -> tuple[list[str], list[HostColumns]]:
-    """Return the guest's ID columns, and what becomes of each host's columns.
+    """Return the guest's ID columns, and each host's ID and feature columns.
 
     Raises:
         DataError: the ID is unclear, or a host has no other column.
     """
-    guest_ids = list(parse_list(guest.file.modelling.get("ids", ""))) or _find_common_column(guest, outlines)
+    guest_ids = list(parse_list(guest.file.modelling.get("ids", ""))) or _infer_ids(guest, outlines)
     for name in guest_ids:
         if fold(name) not in guest.columns:
             raise DataError(f"{guest.file.path} has no column '{name}' for ids; {nearest(name, guest.raw.columns)}")
@@ -43,7 +43,7 @@ def choose_ids(guest: PartyTable, outlines: Sequence[Outline]) -> tuple[list[str
     return guest_ids, [_divide_columns(outline, guest_ids) for outline in outlines]
 
 
-def _find_common_column(guest: PartyTable, outlines: Sequence[Outline]) -> list[str]:
+def _infer_ids(guest: PartyTable, outlines: Sequence[Outline]) -> list[str]:
     for outline in outlines:
         stated = parse_list(outline.file.modelling.get("ids", ""))
         if stated and all(fold(name) in guest.columns for name in stated):
@@ -74,6 +74,11 @@ def _divide_columns(outline: Outline, guest_ids: Sequence[str]) -> HostColumns:
                 f"{outline.node} has no column '{name}'; name its ID column, as in '{outline.file.path}?ids=COLUMN'"
             )
         ids.append(spellings[fold(name)])
+
+    for option in ("drop", "features"):
+        for name in parse_list(options.get(option, "")):
+            if fold(name) not in spellings and not outline.file.shares_options:
+                raise DataError(f"{outline.node} has no column '{name}' for {option}; {nearest(name, outline.columns)}")
 
     excluded = set(map(fold, (*ids, *parse_list(options.get("drop", "")))))
     features = list(parse_list(options.get("features", ""))) or [

@@ -21,6 +21,7 @@ from hansa.data.readers.table import prepare, read_ids
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.sources import read_table_source
 from hansa.deployment.identity.names import RESERVED
+from hansa.deployment.wire.catalogue import DatasetEntry
 from hansa.plan.role_options import ROLE_OPTIONS
 from hansa.starter.data_table import name_image_folders, name_sites, relate_path
 from hansa.starter.headers import read_header
@@ -97,11 +98,11 @@ class PartyTable:
 
 
 def read_party_tables(
-    given: Sequence[str], target: str, published: Mapping[str, Sequence[str]] | None = None
+    given: Sequence[str], target: str, published: Mapping[str, DatasetEntry] | None = None
 ) -> tuple[list[PartyTable], list[Outline]]:
     """Return the tables with the guest's first, and the hosts without rows, if exactly one of several has the target.
 
-    Otherwise both lists are empty. ``published`` has the columns that further nodes publish in the catalogue.
+    Otherwise both lists are empty. ``published`` has the catalogue's entries of further nodes, which lack the target.
 
     Raises:
         DataError: a table cannot be read.
@@ -110,8 +111,7 @@ def read_party_tables(
     stated_targets = [file.modelling["target"] for file in files if "target" in file.modelling]
     target = target or next(iter(stated_targets), "")
     headers = {file.path: header for file in files if (header := read_header(file.path)) is not None}
-    host_columns = [*headers.values(), *(published or {}).values()]
-    has_target = [fold(target) in map(fold, columns) for columns in host_columns]
+    has_target = [fold(target) in map(fold, columns) for columns in headers.values()]
     if len(files) + len(published or ()) < 2 or not target or any(has_target):
         return [], []
 
@@ -130,10 +130,7 @@ def read_party_tables(
         return [], []
 
     tables = []
-    outlines = [
-        Outline(node, TableFile(Path(f"{node}.csv"), "csv:", {}, {}, shares_options=False), columns)
-        for node, columns in (published or {}).items()
-    ]
+    outlines = [_outline_dataset(node, dataset) for node, dataset in (published or {}).items()]
     for file, node in zip(files, _name_nodes(files, labelled[0]), strict=True):
         if file.path in headers:
             outlines.append(Outline(node, file, headers[file.path]))
@@ -144,6 +141,14 @@ def read_party_tables(
         target_column = columns.pop(fold(target), None)
         tables.append(PartyTable(node, file, target_column, columns, *cells[file.path]))
     return sorted(tables, key=lambda table: table.target is None), outlines
+
+
+def _outline_dataset(node: str, dataset: DatasetEntry) -> Outline:
+    """Return a host from the catalogue, with the IDs that its owner has bound, and without the owner's own outcomes."""
+    ids = [column.name for column in dataset.columns if column.role == "id"]
+    columns = [column.name for column in dataset.columns if column.role in ("id", "feature")]
+    options = {"ids": ",".join(ids)} if ids else {}
+    return Outline(node, TableFile(Path(f"{node}.csv"), "csv:", {}, options, shares_options=False), columns)
 
 
 def _list_files(given: Sequence[str]) -> list[TableFile]:

@@ -11,6 +11,7 @@ import numpy as np
 
 from hansa.core.examples import Examples
 from hansa.core.tensor import Array, Tensor
+from hansa.data.readers.persons import hash_identifiers
 from hansa.errors import DataError
 from hansa.vertical.engine.checkpoint import Resumable
 
@@ -195,6 +196,10 @@ class Aligned:
     def labelled(self) -> bool:
         """Whether this party has the labels."""
         return self.own.labelled
+
+    def count_ids(self) -> int:
+        """Return the number of distinct IDs, which is below that of the rows if the guest has several for one."""
+        return len(np.unique(hash_identifiers(self.own.ids[self.rows])))
 
     def divided(self, test: float = 0.0) -> tuple[Aligned, Aligned]:
         """Split into training and test rows, which are the same at all parties.

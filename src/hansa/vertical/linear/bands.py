@@ -1,11 +1,12 @@
 """Each party's expansion of its own columns into bands, which makes a linear model an additive one.
 
-A number is cut at its quantiles among the training rows, without labels, and becomes one indicator ``x >= cut`` for each cut.
+A numeric column is cut at its quantiles c_k among the training rows, without labels, and adds f(x) = sum_k w_k [x >= c_k].
 A weight is then the step between two neighbouring bands, so a ridge penalty smooths the steps instead of pulling each band
 to zero. That is the first-order P-spline of Eilers and Marx (Statistical Science 11, 1996), with constant pieces.
 
 A category, and a missing number, get an indicator of their own. The weight of an indicator that sets a few rows apart
-would reveal their labels, so a bin with fewer than :data:`MIN_ROWS` joins a usual one.
+would reveal their labels, so a bin with fewer than :data:`MIN_ROWS` is encoded like the median band or the largest
+category. That holds for each column by itself: two columns that differ in one row still set that row apart.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from hansa.vertical.feature_selection.source_columns import list_source_columns
 
 MIN_ROWS: Final = 10
 _ROWS_PER_BAND: Final = 60
-"""A small table gets fewer bands, because each is a further equation in the labels for its owner."""
+"""Each band's weight gives the column's owner one equation in the labels, so a small table gets fewer bands."""
 
 
 def fit_bands(shard: Shard, train: Aligned, test: Aligned, max_bands: int) -> list[FeatureBins]:
@@ -49,6 +50,7 @@ def fit_bands(shard: Shard, train: Aligned, test: Aligned, max_bands: int) -> li
 
         indicators = _make_indicators(prebins, np.bincount(prebins.locate(x), minlength=len(prebins)))
         if indicators.shape[1]:
+            # Every prebin stays a bin of its own, and holds its indicators where a feature selection has its WoE.
             unknown_counts = np.full((len(prebins), 2), np.nan)
             features.append(prebins.merge(np.arange(len(prebins)), unknown_counts, indicators, train.x, test.x))
 
@@ -57,26 +59,27 @@ def fit_bands(shard: Shard, train: Aligned, test: Aligned, max_bands: int) -> li
     return features
 
 
-def _make_indicators(prebins: Prebins, rows: Array) -> Array:
-    """Return the indicators of each bin, shape (bins, indicators), given each bin's rows."""
+def _make_indicators(prebins: Prebins, row_counts: Array) -> Array:
+    """Return the indicators of each bin, shape (bins, indicators), given the number of rows in each."""
     n_intervals = max(len(prebins.bounds) - 1, 0)
+    interval_counts = row_counts[:n_intervals]
+    bins = np.arange(len(row_counts))
+    is_interval = bins < n_intervals
 
-    # A rare bin joins the median band or the largest category. Without any indicator, all others would set it apart.
-    places = np.arange(len(rows))
+    usual_bin = row_counts.argmax()
     if n_intervals:
-        usual = np.searchsorted(np.cumsum(rows[:n_intervals]), rows[:n_intervals].sum() / 2)
-        positions = np.where(places < n_intervals, places, usual)
-    else:
-        usual = rows.argmax()
-        positions = places
+        usual_bin = np.searchsorted(np.cumsum(interval_counts), interval_counts.sum() / 2)
 
-    steps = positions[:, None] >= _choose_steps(rows[:n_intervals])
-    is_rare = (rows < MIN_ROWS) & (places >= n_intervals)
-    own_indicators = np.eye(len(rows))[np.where(is_rare, usual, places), n_intervals:]
+    # A missing number takes the steps of the median band.
+    steps = np.where(is_interval, bins, usual_bin)[:, None] >= _choose_steps(interval_counts)
+
+    # Without any indicator, a rare category would be the only one whose indicators are all 0.
+    is_rare = (row_counts < MIN_ROWS) & ~is_interval
+    own_indicators = np.eye(len(bins))[np.where(is_rare, usual_bin, bins), n_intervals:]
 
     indicators = np.hstack([steps, own_indicators])
-    rows_with = rows @ indicators
-    is_common = np.minimum(rows_with, rows.sum() - rows_with) >= MIN_ROWS
+    rows_with = row_counts @ indicators
+    is_common = np.minimum(rows_with, row_counts.sum() - rows_with) >= MIN_ROWS
     kept: Array = indicators[:, is_common]
     return kept
 
@@ -104,17 +107,20 @@ def add_bands(schema: TrainedOn, features: Sequence[FeatureBins]) -> TrainedOn:
 
 
 def _name_indicators(feature: FeatureBins) -> list[str]:
-    """Name each indicator after the first bin in which it is set."""
+    """Name each indicator after the first bin in which it is set, apart from the rare ones that have joined it."""
+    is_frequent = np.array(feature.rows) >= MIN_ROWS
+
     names = []
     for indicator in feature.woe.array.T:
-        label = feature.labels[int(indicator.argmax())]
+        frequent = np.flatnonzero((indicator > 0) & is_frequent)
+        label = feature.labels[frequent[0] if len(frequent) else indicator.argmax()]
         is_step = label.startswith("[") and bool(feature.bin_map.cuts)
         names.append(f"{feature.name} >= {label[1:].partition(',')[0]}" if is_step else f"{feature.name}={label}")
     return names
 
 
 def expand_rows(rows: Aligned, features: Sequence[FeatureBins], inputs: Sequence[str]) -> Aligned:
-    """Return the same rows with the bands' indicators as their features; ``inputs`` are the names of the present ones."""
+    """Return the same rows with the bands' indicators as their features; ``inputs`` names the features before that."""
     table = rows.own
     positions = {name: index for index, name in enumerate(inputs or map(str, range(table.x.shape[1])))}
     columns = [positions[name] for feature in features for name in feature.inputs]

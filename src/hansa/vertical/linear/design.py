@@ -68,11 +68,13 @@ class Response:
         y: the targets, as from :meth:`RegressionPart.targets`.
         weights: the row weights with mean 1, or None.
         offset: the offsets that ``y`` does not include yet.
+        distinct_share: the number of distinct IDs for each row. A host has only one row for each ID.
     """
 
     y: Array
     weights: Array | None
     offset: Array
+    distinct_share: float = 1.0
 
     @staticmethod
     def of(part: RegressionPart, train: Aligned) -> Response:
@@ -80,7 +82,9 @@ class Response:
         offset = np.zeros(len(train))
         if part.offset is not None and part.family != "linear":  # a linear model's targets include it
             offset = part.offset.read(train.x)
-        return Response(part.targets(train), normalize_weights(train, is_guest=True), offset)
+        return Response(
+            part.targets(train), normalize_weights(train, is_guest=True), offset, train.count_ids() / len(train)
+        )
 
     def average(self, values: Array) -> Array:
         """Return the weighted mean over the rows."""
@@ -91,7 +95,7 @@ class Response:
         weights = np.ones(len(self.y)) if self.weights is None else self.weights
         batch_weights = [weights[batch] for batch in batches if weights[batch].any()]
         sizes = [float(c.sum() ** 2 / (c @ c)) for c in batch_weights]
-        return round(min(sizes))
+        return max(round(min(sizes) * self.distinct_share), 1)
 
     def estimate_intercepts(self) -> Array:
         """Return each logistic model's intercept without features: the log odds of its labels, less the mean offset."""

@@ -132,7 +132,7 @@ from hansa.vertical.psi import common_rows as alignment_messages
 from hansa.vertical.psi.common_rows import common_rows
 from hansa.vertical.psi.protocol import PSI
 from hansa.vertical.scorecard.from_bands import add_points
-from hansa.vertical.scorecard.protocol import PointScale, Scorecard
+from hansa.vertical.scorecard.protocol import PointScale, Scorecard, find_bad_class
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties, all but one of which may collude; the dealer colludes with none. The dealer learns the"
@@ -487,9 +487,13 @@ async def _train(protocol: MPCRegression, me: Party) -> RegressionPart:
     is_penalty_secret = protocol.ridge > 0 and part.basis is not None and not protocol.l1
     protocol = replace(protocol, l2=0.0 if is_penalty_secret else penalty)
 
+    if protocol.scorecard is not None and train.labelled:
+        find_bad_class(protocol.scorecard, part, train)  # a wrong name must not fail only after the training
+
     response = Response.of(part, train) if train.labelled else None
     if not part.slots:
-        part = await _init_shares(me, protocol, part, encode_features(part, train.x, FEATURE_BITS), owners, response)
+        matrix = encode_features(part, train.x, FEATURE_BITS)
+        part = await _init_shares(me, protocol, part, matrix, owners, response, train.count_ids())
 
     targets = None
     noise_level = 0.0
@@ -727,6 +731,7 @@ async def _init_shares(
     matrix: Array,
     owners: Sequence[str],
     response: Response | None = None,
+    n_ids: int = 0,
 ) -> RegressionPart:
     """Agree on the learning rate, and fill the part's slots with each party's weight shares followed by that rate.
 
@@ -747,9 +752,10 @@ async def _init_shares(
     summaries = await _exchange_summaries(me, local, owners, protocol.deadline)
 
     count = sum(columns.count for columns in summaries.values())
-    if count >= len(matrix):
+    n_rows = n_ids or len(matrix)  # the rows of one ID give a host only one equation
+    if count >= n_rows:
         raise DataError(
-            f"too many features: with {count} features and {len(matrix)} aligned training rows, hosts could solve "
+            f"too many features: with {count} features and {n_rows} aligned training rows, hosts could solve "
             "their weights for the targets; select fewer columns"
         )
 

@@ -36,9 +36,9 @@ class RowCounts(Message, frozen=True):
 
 
 def find_all_rows(ids: Array, key: Sequence[str], aligned_rows: Array) -> tuple[Array, Array]:
-    """Return all rows with the ID of an aligned row, in the shared order, and the index in ``aligned_rows`` of each.
+    """Return every row whose ID is aligned, in the shared order, and that ID's position in ``aligned_rows``.
 
-    >>> [part.tolist() for part in find_all_rows(np.array(["b", "a", "B", "c"]), ["text"], np.array([1, 0]))]
+    >>> [part.tolist() for part in find_all_rows(np.array(["b", "a", "b", "c"]), ["text"], np.array([1, 0]))]
     [[1, 0, 2], [0, 1, 1]]
     """
     distinct, id_numbers = np.unique(as_byte_strings(hash_ids(ids, key)), return_inverse=True)
@@ -78,5 +78,6 @@ async def repeat_rows(me: Party, alignment: Alignment, key: Sequence[str], deadl
     if len(rows) == alignment.common:
         return alignment
 
+    # The parties compare this digest next, which shows if they have other counts.
     order = blake2b(alignment.order + counts.tobytes(), digest_size=32, person=b"hansa.order").digest()
     return structs.replace(alignment, common=len(rows), rows=Tensor(rows), order=order)

@@ -185,7 +185,7 @@ def _make_card(model: RegressionPart, terms: PointTerms) -> ScorecardPart:
             terms.cuts, Tensor(np.array([terms.rows] * 2)), Tensor(np.stack([terms.bad_rates.array] * 2))
         )
         joint = JointScore(terms.offset, terms.best_host_points, bands)
-        distributions.insert(0, bands.compare(np.array(terms.rows)))
+        distributions.insert(0, bands.compare(np.zeros(len(terms.rows), np.int64)))  # there is no second sample
 
     return ScorecardPart(
         model=model,

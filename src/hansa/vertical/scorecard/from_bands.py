@@ -1,6 +1,7 @@
-"""The last step of a regression on bands that has ``scorecard``: the parties agree on the points.
+"""The conversion of a trained regression on bands into a scorecard.
 
-It has the first two messages of :mod:`hansa.vertical.scorecard.protocol`. Unlike there, no host sends its score of the
+As in :mod:`hansa.vertical.scorecard.protocol`, the hosts send a masked summary of their terms, and the guest answers with the
+scale. Unlike there, no host sends its score of the
 training rows, from which the guest could solve for their bands. The distribution of the score is that of the held-out rows.
 """
 
@@ -37,7 +38,8 @@ async def add_points(
         highest=float(sum(term.max() for term in terms)),
     )
 
-    # The test rows' scores have used the number of the last epoch.
+    # A mask must not be used twice, and the test rows' scores have used the last epoch's number. The parties have just
+    # trained the model together, so they need not compare its digest.
     round = part.epoch + 1
     if not train.labelled:
         scale = await receive_scale(me, summary, b"", round, settings.deadline)
@@ -52,8 +54,10 @@ async def add_points(
     deciles = np.searchsorted(cuts, points, side="right")
 
     rows = np.bincount(deciles, minlength=len(cuts) + 1)
-    bad_rows = np.bincount(deciles, test.y == bad_class, minlength=len(rows))
-    bad_rates = Tensor(bad_rows / np.maximum(rows, 1))
+    weights = np.ones(len(test)) if test.weights is None else test.weights
+    decile_weights = np.bincount(deciles, weights, minlength=len(rows))
+    bad_weights = np.bincount(deciles, weights * (test.y == bad_class), minlength=len(rows))
+    bad_rates = Tensor(np.divide(bad_weights, decile_weights, out=np.full(len(rows), np.nan), where=decile_weights > 0))
 
     point_terms = PointTerms(
         slope, base, settings.reasons, offset, best_host_points, cuts.tolist(), rows.tolist(), bad_rates
