@@ -130,7 +130,7 @@ def test_nodes_make_the_examples_of_the_simulation(tmp_path, protocol, option):
                 np.testing.assert_equal(describe(bound), simulated)
 
 
-@pytest.mark.parametrize("option", sorted(CASES.keys() - {"ids", "target", "person"}))
+@pytest.mark.parametrize("option", sorted(CASES.keys() - {"ids", "target", "person", "features"}))
 def test_preparation_equals_the_option_in_the_source(tmp_path, option):
     preparation = dict(CASES[option])
     target = preparation.pop("target", "default")

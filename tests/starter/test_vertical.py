@@ -10,7 +10,7 @@ import pytest
 
 import hansa as hs
 from hansa.cli.local.init import init
-from hansa.errors import ConfigError
+from hansa.errors import ConfigError, DataError
 from hansa.starter.draft import draft_from_tables
 
 ROWS = 700
@@ -63,7 +63,7 @@ def test_init_reports_overlap_and_exposure_and_places_the_roles(capsys):
 
     output = " ".join("".join(capsys.readouterr()).split())
     assert f"on customer: {SHARED} rows in common" in output
-    assert "The guest (bank) can read" in output
+    assert "The guest (bank) sees the hosts' summed score" in output
     assert "Each host (partner)" in output
     roles = tomllib.loads(Path("plan.toml").read_text())["deployment"]["roles"]
     assert roles == {"guest": {"nodes": ["bank"]}, "host": {"nodes": ["partner"]}}
@@ -142,15 +142,14 @@ def test_useless_partner_is_rejected(partner, message):
 
 
 def test_repeated_ids_are_found_under_any_name():
-    with pytest.warns(UserWarning, match=r"'holder' repeats.*1,300 rows"):
-        drafted = draft(partner=pd.concat([PARTNER] * 3).rename(columns={"customer": "holder"}))
-    assert len(drafted.match.rows) == SHARED
+    with pytest.raises(DataError, match=r"'holder' repeats in 1,300 rows.*combine"):
+        draft(partner=pd.concat([PARTNER] * 3).rename(columns={"customer": "holder"}))
 
 
 def test_numbers_with_a_stray_word_are_left_out():
     with pytest.warns(UserWarning, match="leaves the column out"):
         drafted = draft(partner=PARTNER.assign(calls=["ask Bob", *PEOPLE.basket[:649]]))
-    assert drafted.parties[1].options["drop"] == "calls"
+    assert "calls" not in drafted.parties[1].options["features"]
 
 
 def test_small_overlap_gets_a_warning():

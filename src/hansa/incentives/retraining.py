@@ -20,7 +20,7 @@ from functools import partial
 from typing import Any, ClassVar, Final, TypeAlias, final
 
 import numpy as np
-from msgspec import structs
+from msgspec import Struct, structs
 
 from hansa.core.examples import attach_site
 from hansa.core.message import Message, decode, encode
@@ -65,13 +65,20 @@ class ValuationState(Message, frozen=True):
     scores: list[float] = []
 
 
+class _FormerEvidence(Struct, frozen=True):
+    """A coalition's metrics on the common test rows, and on its members' own."""
+
+    common: dict[str, float]
+    own: dict[str, float]
+
+
 class TruncatedValuationState(ValuationState, frozen=True):
     """The judge's state as release 0.6.0 saved it, with further metrics of each coalition. Nothing reads those."""
 
     tag = "hansa.truncated-valuation-state/1"
     discloses = "nothing: it stays with the party"
 
-    evidence: list[dict[str, dict[str, float]]] = []
+    evidence: list[_FormerEvidence] = []
 
 
 class NextCoalition(Message, frozen=True):

@@ -59,6 +59,7 @@ def test_node_template_shows_defaults() -> None:
         allow_evaluation=True,
         allow_checkpoints=True,
         allow_vertical_models=True,
+        allow_split_learning=False,
         allow_okamoto_uchiyama=True,
         disclosure=DisclosureRules(max_parameters_per_row=0.33, hide_empty_cells=False, check_implied_counts=False),
     )

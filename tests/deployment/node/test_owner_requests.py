@@ -43,7 +43,9 @@ def test_replies_are_matched_to_requests() -> None:
             "ac2": SimpleNamespace(spec=spec, discloses={}),
         }
         mailbox: Any = SimpleNamespace(frame=lambda body: body.inline)
-        requests = OwnerRequests("bank", active, supervisor, mailbox)
+        requests = OwnerRequests(
+            "bank", active, supervisor, mailbox, SimpleNamespace(offer=lambda run: SimpleNamespace(name="risk"))
+        )
 
         def answer(run: str, number: int) -> None:
             reply = encode(Withdraw(number, run))

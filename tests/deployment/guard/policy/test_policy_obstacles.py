@@ -59,7 +59,7 @@ def test_limits_of_a_dataset_are_hidden_without_its_grant():
 def test_stable_methods_count_only_under_manual_approval(group):
     stable = {name for evidence in load_evidence()[group] if evidence.maturity == "stable" for name in evidence.names}
     if group == "protocols":
-        stable |= {"mpc_regression", "split_learning"}
+        stable = (stable | {"mpc_regression"}) - {"split_learning"}
     named = set(getattr(NEW, group)) - {"stable"}
     assert set(NEW.list_methods(group)) == stable | named
     assert set(replace(NEW, approval="automatic").list_methods(group)) == named
@@ -115,9 +115,21 @@ def test_only_a_new_node_admits_okamoto_uchiyama():
         hs.vertical.SecureBoost(scheme="okamoto-uchiyama"),
         hs.vertical.JointCorrelation(scheme="okamoto-uchiyama", align=ECDH),
         hs.vertical.TransferLearning(scheme="okamoto-uchiyama", align=ECDH),
-        hs.vertical.MPCRegression(encryption="112-bit", align=ECDH),
+        hs.vertical.MPCRegression(encryption="112-bit"),
         hs.vertical.MPCRegression(l1=0.1, align=ECDH),
     ],
 )
 def test_new_node_admits_no_other_unreviewed_construction(protocol):
     assert list_vertical_settings(NEW, protocol) == ["published_constructions_only"]
+
+
+def test_new_node_admits_the_regression_without_a_dealer_and_split_learning_only_by_choice():
+    regression = hs.vertical.MPCRegression(encryption="112-bit", align=ECDH)
+    network = hs.vertical.SplitLearning(align=ECDH)
+
+    assert list_vertical_settings(NEW, regression) == []
+    assert list_vertical_settings(replace(NEW, allow_okamoto_uchiyama=False), regression) == [
+        "published_constructions_only"
+    ]
+    assert list_vertical_settings(NEW, network) == ["protocols"]
+    assert list_vertical_settings(replace(NEW, allow_split_learning=True), network) == []

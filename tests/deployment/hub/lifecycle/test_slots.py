@@ -246,7 +246,7 @@ def test_training_and_query_in_their_own_slots_share_one_privacy_budget(tmp_path
 
 def test_query_and_training_compete_only_at_a_node_of_0_4():
     peers = {"old": versions.Peer("0.4.0", 3), "new": versions.Peer("0.5.0", 4)}
-    query, training = (SimpleNamespace(described=SimpleNamespace(is_code_free_query=flag)) for flag in (True, False))
+    query, training = (SimpleNamespace(described=SimpleNamespace(slot_kind=kind)) for kind in ("query", "other"))
 
     contested = find_pools(query, peers, peers) & find_pools(training, peers, peers)
     assert [pool.node for pool in contested] == ["old"]
