@@ -45,7 +45,7 @@ CASES = [
     if option not in FILE_OPTIONS
 ]
 NEED_THE_OWNER = {
-    *("person", "codebook", "classes", "transform", "test_transform", "tokenizer", "options"),
+    *("person", "features", "codebook", "classes", "transform", "test_transform", "tokenizer", "options"),
     *("x", "y", "text", "label", "prompt", "response", "messages"),
 }
 """A node that refused everything would make no wrong example, so the test also says what it may refuse."""

@@ -164,7 +164,8 @@ def test_private_plan_is_refused_with_the_alternative():
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("default")
-def test_untidy_tables_train_and_put_no_value_into_the_plan():
+@pytest.mark.parametrize("model", ["linear", "trees"])
+def test_untidy_tables_train_and_put_no_value_into_the_plan(model):
     days = pd.date_range("2020-01-01", periods=650).strftime("%Y-%m-%d")
     notes = [f"secret remark {row}" for row in range(650)]
     bank = BANK.assign(opened=days, **{"notes, other": notes})
@@ -172,8 +173,8 @@ def test_untidy_tables_train_and_put_no_value_into_the_plan():
     partner = PARTNER.assign(since=days, region_id=ROW[:650] % 4, income=PEOPLE.basket, **{"Q&A + 5%": notes})
     partner.iloc[::30, 0] = None
 
-    with pytest.warns(UserWarning, match="leaves out 60 rows"):
-        drafted = draft(bank, pd.concat([partner, partner[:60]]))
+    bank.loc[590:, "customer"] = bank.customer[100:160].to_numpy()  # these take a second loan
+    drafted = draft(bank, partner, model=model)
 
     assert [party.options.get("split_by") for party in drafted.parties] == ["time:opened", None]
     assert "secret" not in drafted.to_toml()
@@ -209,7 +210,7 @@ def test_key_of_two_columns():
 def test_name_alone_selects_each_model(protocol, outcome):
     risk = PEOPLE.bill + 0.2 * PEOPLE.basket
     targets = {"binary": PEOPLE.default, "grades": np.sign(risk.round()) + 2, "amount": 900 + 100 * risk}
-    text = draft(BANK.assign(default=targets[outcome])).to_toml()
+    text = draft(BANK.assign(default=targets[outcome]), model="trees").to_toml()
 
     text = text.replace('name = "secureboost"', f'name = "{protocol}"')
     metrics = simulate(text)

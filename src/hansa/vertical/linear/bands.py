@@ -36,7 +36,7 @@ def fit_bands(shard: Shard, train: Aligned, test: Aligned, max_bands: int) -> li
     """Return the bands of each of a party's columns, with their indicators.
 
     Raises:
-        DataError: no column varies enough for an indicator.
+        DataError: the party has columns, but none varies enough for an indicator.
     """
     x = train.own.x[np.unique(train.rows)]  # a host's row counts once, however many of the guest's refer to it
     n_bands = min(max(len(x) // _ROWS_PER_BAND, 2), max_bands)
@@ -54,7 +54,7 @@ def fit_bands(shard: Shard, train: Aligned, test: Aligned, max_bands: int) -> li
             unknown_counts = np.full((len(prebins), 2), np.nan)
             features.append(prebins.merge(np.arange(len(prebins)), unknown_counts, indicators, train.x, test.x))
 
-    if not features:
+    if not features and x.shape[1]:  # a guest may have only labels
         raise DataError(f"no column has two values that each occur in {MIN_ROWS} shared training rows; set bands = 0")
     return features
 
@@ -139,6 +139,9 @@ def expand_rows(rows: Aligned, features: Sequence[FeatureBins], inputs: Sequence
 
 def sum_by_band(features: Sequence[FeatureBins], weights: Array, centers: Array) -> list[FeatureBins]:
     """Return the bands with their term of the score in place of their indicators, given each indicator's weight and mean."""
+    if not features:
+        return []
+
     ends = np.cumsum([feature.woe.shape[1] for feature in features])[:-1]
     by_column = zip(features, np.split(weights, ends), np.split(centers, ends), strict=True)
     return [
