@@ -173,7 +173,9 @@ def test_untidy_tables_train_and_put_no_value_into_the_plan(model):
     partner = PARTNER.assign(since=days, region_id=ROW[:650] % 4, income=PEOPLE.basket, **{"Q&A + 5%": notes})
     partner.iloc[::30, 0] = None
 
-    bank.loc[590:, "customer"] = bank.customer[100:160].to_numpy()  # these take a second loan
+    bank.loc[590:, ["customer", "default"]] = BANK[["customer", "default"]][
+        100:160
+    ].to_numpy()  # these take a second loan
     drafted = draft(bank, partner, model=model)
 
     assert [party.options.get("split_by") for party in drafted.parties] == ["time:opened", None]

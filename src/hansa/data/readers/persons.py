@@ -83,7 +83,7 @@ def list_markers(options: TableOptions, column: str = "") -> frozenset[str]:
 def hash_identifiers(identifiers: Array) -> Array:
     """Return a hash of each identifier that is the same for its other spellings. A composite one has several columns."""
     hashes = np.zeros(len(identifiers), np.uint64)
-    for column in identifiers.reshape(len(identifiers), -1).T:
+    for column in np.atleast_2d(identifiers.T):
         distinct, codes = np.unique(column, return_inverse=True)
         spellings = [normalize_identifier(str(identifier)) for identifier in distinct.tolist()]
         hashes = mix_bits(hashes ^ hash_names(b"identifier", spellings)[codes])
