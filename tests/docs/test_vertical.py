@@ -47,7 +47,7 @@ def test_only_the_guest_gets_useful_risks(tmp_path: Path, monkeypatch: pytest.Mo
     people = runpy.run_path("tables.py")["people"]
     risks = read_risks(Path("bank/runs/defaulted-prediction-1/result-guest.csv"))
     assert roc_auc_score(people["defaulted"][600:], risks) > 0.8
-    assert risks == pytest.approx(read_risks(Path("risks.csv")))
+    assert risks == pytest.approx(read_risks(Path("risks.csv")), abs=1e-3)  # secret shares are rounded at random
 
     for member in ("ada", "telecom"):
         assert Path(member, "runs/defaulted-prediction-1").is_dir()
