@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from hansa.core.capabilities import get_learner_facts, get_stage_facts
+from hansa.core.introspection import get_field_values
 from hansa.core.pipeline import stages
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.threat_model import EACH_HOST, THE_SERVER, Harm, Leak, Noise, SiteOutput, Situation
@@ -68,7 +69,7 @@ def describe_exposure(plan: Plan, claims: Sequence[DPClaim], cohort: int | None)
         leaks.append(Leak(_SURVEYS, Harm.LIMITED))
     if facts.vertical.alignment is not None:
         leaks.append(Leak("the parties can learn which of their people the others also hold", Harm.INFERENCE))
-        if facts.vertical.alignment.duplicates == "guest":
+        if get_field_values(facts.vertical.alignment).get("duplicates") == "guest":
             leaks.append(Leak(f"{EACH_HOST} learns how many rows the guest has of each shared person", Harm.INFERENCE))
     leaks += _list_gaps_of_noise(plan, claims)
     leaks.append(_describe_result(plan, claims))
