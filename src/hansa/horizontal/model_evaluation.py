@@ -206,6 +206,9 @@ class ModelEvaluation(Protocol):
         validation.in_unit("ModelEvaluation.quorum", self.quorum, zero=False)
         if self.other_name and not (self.signature and self.other_signature and self.other_weights):
             raise ConfigError("ModelEvaluation.other_name needs both models' signatures, and other_weights")
+        for name in ("other_weights", "other_signature", "other_learner"):
+            if getattr(self, name) and not self.other_name:
+                raise ConfigError(f"ModelEvaluation.{name} describes a second model, so it needs other_name")
         if uses_site(self.other_learner) or list_programs(self.other_learner):
             raise ConfigError("the second model's learner runs code of its own, which only the first may; swap the two")
 

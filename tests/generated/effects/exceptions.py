@@ -4,6 +4,10 @@ A case that matches an entry must have no effect, so an entry cannot outlive its
 """
 
 EXCEPTIONS = {
+    "protocols:align:split_key": "this PSI holds out no rows; tests/vertical/linear/test_bands.py has a split by ID",
+    "protocols:secureboost:trees.prefer_larger": (
+        "so few trees never overfit; tests/generated/months/test_stopping.py trains until they do"
+    ),
     "learners|torch|mlp:*:engine": "the engines compute the same update, and differ only in speed",
     "learners|torch:*:expected_fits": "it is accepted only so that stored plans still load",
     "learners|torch:*:evaluation_batch_size": "it bounds the memory of evaluation, whose result is a mean over all examples",
