@@ -204,11 +204,6 @@ class ModelEvaluation(Protocol):
         validation.choice("ModelEvaluation.rows", self.rows, ("auto", "held_out", "all"))
         validation.positive("ModelEvaluation.deadline", self.deadline)
         validation.in_unit("ModelEvaluation.quorum", self.quorum, zero=False)
-        if self.other_name and not (self.signature and self.other_signature and self.other_weights):
-            raise ConfigError("ModelEvaluation.other_name needs both models' signatures, and other_weights")
-        for name in ("other_weights", "other_signature", "other_learner"):
-            if getattr(self, name) and not self.other_name:
-                raise ConfigError(f"ModelEvaluation.{name} describes a second model, so it needs other_name")
         if uses_site(self.other_learner) or list_programs(self.other_learner):
             raise ConfigError("the second model's learner runs code of its own, which only the first may; swap the two")
 
@@ -249,11 +244,20 @@ class ModelEvaluation(Protocol):
             wire_features=frozenset(feature for feature, needed in is_needed.items() if needed),
         )
 
+    def _check_other_model(self) -> None:
+        if self.other_name and not (self.signature and self.other_signature and self.other_weights):
+            raise ConfigError("ModelEvaluation.other_name needs both models' signatures, and other_weights")
+        for name in ("other_weights", "other_signature", "other_learner"):
+            if getattr(self, name) and not self.other_name:
+                raise ConfigError(f"ModelEvaluation.{name} describes a second model, so it needs other_name")
+
     def holds_out(self, site: str) -> bool:
         """Return whether a site scores only its held-out rows."""
         return self.rows == "held_out" or (self.rows == "auto" and site in self.trained_sites)
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
+        self._check_other_model()
+
         names = [schema.display_name(type(stage)) for stage in stages(aggregation)]
         if names not in (["mean"], ["clip", "secure_sum"]):
             raise PlanError(["ModelEvaluation adds up exact counts, so its aggregation must be secure_sum or mean"])

@@ -24,6 +24,7 @@ from hansa.privacy.dp_sgd import ExampleBudget
 from hansa.simulation.engine.network import Crash, Device, Devices, FaultPlan
 from hansa.simulation.plan_data import load_role_data
 from hansa.vertical import Binning
+from hansa.vertical.linear.point_scale import PointSettings
 from tests.generated import small_driver, small_learners
 from tests.generated.pairwise_components import build, write_table
 from tests.generated.protocols.recipes import load_plan, simulate_recipe
@@ -396,7 +397,7 @@ VERTICAL = {
     "protocols:prediction_service:idle": Change(7200.0, "course"),
     "protocols:prediction_service:days": Change(0.5, "course"),
     "protocols:shared_regression:bands": Change(2),
-    "protocols:shared_regression:scorecard": Change(hs.vertical.Scorecard(bad_class="yes"), given={".bands": 2}),
+    "protocols:shared_regression:scorecard": Change(PointSettings(bad_class="yes"), given={".bands": 2}),
     "protocols:prediction_service:max_rows_per_day": Change(1, "answers"),
     "protocols:information_value:woe_encode": Change(given={".min_bin_share": 0.1}),
     "protocols:column_selection:min_information_value": Change(100.0),

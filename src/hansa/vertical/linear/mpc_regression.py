@@ -127,12 +127,12 @@ from hansa.vertical.linear.mpc_sgd import SharedSGD
 from hansa.vertical.linear.mpc_step_size import choose_learning_rate, choose_momentum, summarize_columns
 from hansa.vertical.linear.ot_gates import GateTransfers, TwoPartyGates
 from hansa.vertical.linear.own_model import OwnRegression
+from hansa.vertical.linear.point_scale import PointScale, PointSettings, find_bad_class
+from hansa.vertical.linear.points import add_points
 from hansa.vertical.linear.target_noise import draw_target_noise, measure_noise
 from hansa.vertical.psi import common_rows as alignment_messages
 from hansa.vertical.psi.common_rows import common_rows
 from hansa.vertical.psi.protocol import PSI
-from hansa.vertical.scorecard.from_bands import add_points
-from hansa.vertical.scorecard.protocol import PointScale, Scorecard, find_bad_class
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties, all but one of which may collude; the dealer colludes with none. The dealer learns the"
@@ -286,7 +286,7 @@ class MPCRegression(ValuesHosts):
     ridge: float = 0.0
     infer_classes: bool = False
     bands: int = field(default=0, repr=False)
-    scorecard: Scorecard | None = field(default=None, repr=False)
+    scorecard: PointSettings | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -518,7 +518,7 @@ async def _train(protocol: MPCRegression, me: Party) -> RegressionPart:
     outcome = Outcome(drift, remedy, noise=noise_level, step=last_step, ridge=protocol.ridge)
     part, progress = await conclude(protocol, me, part, train, test, outcome)
     if protocol.scorecard is not None:
-        part = await add_points(protocol.scorecard, me, part, train, test)
+        part = await add_points(protocol.scorecard, me, part, train, test, protocol.deadline)
     if progress is not None:
         await me.send(OBSERVER, progress)
 

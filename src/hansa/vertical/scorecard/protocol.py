@@ -10,7 +10,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, final
@@ -20,10 +19,8 @@ import numpy as np
 from hansa.config import validation
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Requirements
-from hansa.core.examples import has_integer_names
 from hansa.core.learner import Learner
-from hansa.core.message import Message
-from hansa.core.party import Party, broadcast
+from hansa.core.party import Party
 from hansa.core.privacy.threat_model import EACH_HOST, THE_GUEST, Harm, Leak, ThreatModel
 from hansa.core.protocol import (
     OBSERVER,
@@ -38,15 +35,24 @@ from hansa.core.protocol import (
 )
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import UNCOUNTED, Terms
-from hansa.errors import ConfigError, DataError, MessageError, nearest
+from hansa.errors import DataError
 from hansa.vertical.engine import checkpoint, masked_scores
 from hansa.vertical.engine.aligned_rows import Aligned, fingerprint_ids
 from hansa.vertical.engine.checkpoint import finalize_part, resume_checkpoint, save_checkpoint
 from hansa.vertical.engine.feature_bins import encode_woe, locate_all
 from hansa.vertical.engine.masked_scores import aggregate_scores
-from hansa.vertical.engine.receive import expect, needed
+from hansa.vertical.engine.receive import needed
 from hansa.vertical.engine.stability import compute_stability_index
 from hansa.vertical.linear.model import RegressionPart
+from hansa.vertical.linear.point_scale import (
+    PointScale,
+    PointSettings,
+    Summary,
+    choose_scale,
+    cut_at_deciles,
+    find_bad_class,
+    receive_scale,
+)
 from hansa.vertical.scorecard.card import JointScore, ScoreBands, ScorecardPart
 from hansa.vertical.scorecard.drift import Distribution, PopulationStability
 
@@ -67,27 +73,8 @@ THREAT_MODEL: Final = ThreatModel(
     ),
 )
 
-_BANDS: Final = 10
-_CUTS_PER_PDO: Final = 20
-"""The bands' bounds are rounded to a power of ten that divides ``pdo`` into at least this many steps."""
 _SUMMARY_ROUND: Final = 1
 _SCORES_ROUND: Final = 2
-
-
-class PointScale(Message, frozen=True):
-    """The fields of the guest's :class:`~hansa.vertical.ScorecardPart` that a host needs for its own points.
-
-    Args:
-        model: the digest of the regression that all parties have a part of.
-        slope, base: as in the part.
-    """
-
-    tag = "hansa.point-scale/1"
-    discloses = "which class is bad, and each feature's share of the intercept"
-
-    model: bytes
-    slope: float
-    base: float
 
 
 @final
@@ -136,12 +123,13 @@ class Scorecard(Protocol):
 
     def __post_init__(self) -> None:
         coerce_fields(self)
-        if not math.isfinite(self.points):
-            raise ConfigError(f"Scorecard.points must be finite, not {self.points:g}")
-        validation.positive("Scorecard.odds", self.odds)
-        validation.positive("Scorecard.pdo", self.pdo)
-        validation.count("Scorecard.reasons", self.reasons, least=0)
+        _ = self.scale  # it validates those settings
         validation.positive("Scorecard.deadline", self.deadline)
+
+    @property
+    def scale(self) -> PointSettings:
+        """The settings that a regression's ``scorecard`` has too."""
+        return PointSettings(self.points, self.odds, self.pdo, self.reasons, self.bad_class)
 
     def requirements(self) -> Requirements:
         return Requirements(data_options=("missing", "weight", "split_by", "inputs.model"))
@@ -178,21 +166,6 @@ class Scorecard(Protocol):
                 result=ScorecardPart,
             ),
         }
-
-
-class Summary(NamedTuple):
-    """A party's terms of the log odds, or their sums over several parties.
-
-    Args:
-        features: the number of features.
-        constant: the score where every WoE is 0.
-        lowest, highest: the least and the most that the features can add to it.
-    """
-
-    features: float
-    constant: float
-    lowest: float
-    highest: float
 
 
 class _Local(NamedTuple):
@@ -316,9 +289,9 @@ async def _scale_at_host(protocol: Scorecard, me: Party, local: _Local) -> Score
 
 async def _scale_at_guest(protocol: Scorecard, me: Party, local: _Local) -> ScorecardPart:
     """Fix the scale, tell the hosts, and return the guest's part with the distribution of the score."""
-    bad_class = find_bad_class(protocol, local.model, local.rows)
+    bad_class = find_bad_class(protocol.scale, local.model, local.rows)
     slope, base, offset, best_host_points = await choose_scale(
-        protocol, me, local.summary, bad_class, local.model.whole, _SUMMARY_ROUND
+        protocol.scale, me, protocol.deadline, local.summary, bad_class, local.model.whole, _SUMMARY_ROUND
     )
 
     log_odds = await aggregate_scores(me, local.scores, _SCORES_ROUND, protocol.deadline)
@@ -340,81 +313,9 @@ async def _scale_at_guest(protocol: Scorecard, me: Party, local: _Local) -> Scor
     )
 
 
-async def receive_scale(me: Party, summary: Summary, model: bytes, round: int, seconds: float) -> PointScale:
-    """At a host, contribute to the sums that the guest needs, and return its scale for the model with this digest."""
-    (guest,) = me.roster["guest"]
-    await aggregate_scores(me, np.array(summary), round, seconds)
-
-    _, scale = await expect(me, PointScale, [guest], seconds)
-    if scale.model != model:
-        raise DataError(f"model mismatch between the guest and '{me.name}'; use the same run for all parties")
-    if not (math.isfinite(scale.slope) and math.isfinite(scale.base)):
-        raise MessageError(f"malformed scale from '{guest}': expected finite numbers")
-    return scale
-
-
-async def choose_scale(
-    protocol: Scorecard, me: Party, summary: Summary, bad_class: int, model: bytes, round: int
-) -> tuple[float, float, float, float]:
-    """At the guest, fix the scale and tell the hosts. Return the slope, the base, the offset and the hosts' best points."""
-    host_sums = await aggregate_scores(me, np.zeros(len(summary)), round, protocol.deadline)
-    assert host_sums is not None
-    hosts = Summary(*host_sums.tolist())
-    if hosts.features < 1:
-        raise MessageError("malformed summary from the hosts: it counts no feature")
-
-    factor = protocol.pdo / math.log(2)
-    offset = protocol.points - factor * math.log(protocol.odds)
-    slope = -factor if bad_class == 1 else factor
-    intercept = summary.constant + hosts.constant
-    base = (offset + slope * intercept) / (summary.features + hosts.features)
-    await broadcast(me, me.roster["host"], PointScale(model, slope, base))
-
-    best_host_points = base * hosts.features + max(slope * hosts.lowest, slope * hosts.highest)
-    return slope, base, offset, best_host_points
-
-
-def find_bad_class(protocol: Scorecard, model: RegressionPart, rows: Aligned) -> int:
-    """Return the index of the class that lowers the score.
-
-    Raises:
-        DataError: the guest's table has other labels than in the training.
-        ConfigError: the model has no class of that name, or it is unclear which class is bad.
-    """
-    classes = model.trained_on.classes or ["0", "1"]
-    if not rows.labelled or not np.isin(rows.y, (0, 1)).all():
-        raise DataError("a scorecard needs the labels of the training; name their column, as in target=default")
-
-    if protocol.bad_class is not None:
-        name = str(protocol.bad_class)
-        if name not in classes:
-            raise ConfigError(f"Scorecard.bad_class: the model has no class '{name}'; {nearest(name, classes)}")
-        return classes.index(name)
-
-    # Named classes are sorted, which puts "good" after "bad". Taking it for the bad class would invert every score.
-    if not has_integer_names(classes) and rows.y.mean() >= 0.5:
-        raise ConfigError(f"it is unclear whether '{classes[0]}' or '{classes[1]}' lowers the score; set bad_class")
-    return 1
-
-
-def cut_at_deciles(protocol: Scorecard, points: Array) -> Array:
-    """Return the rounded deciles of some scores, between any two of which there is a score."""
-    if not len(points):
-        return points
-
-    decimals = -math.floor(math.log10(protocol.pdo / _CUTS_PER_PDO))
-    deciles = np.quantile(points, np.arange(1, _BANDS) / _BANDS)
-    cuts = np.unique(deciles.round(decimals))
-
-    # Equal scores can leave a band without rows. It joins the band above it, or below it if it is the last.
-    occupied = np.unique(np.searchsorted(cuts, points, side="right"))
-    kept: Array = cuts[occupied[:-1]]
-    return kept
-
-
 def _divide_into_bands(protocol: Scorecard, local: _Local, points: Array, bad_class: int) -> ScoreBands:
     """Cut the score at the rounded deciles of the training rows, and count the rows and the bad rate of each band."""
-    cuts = cut_at_deciles(protocol, points[: local.model.train_rows])
+    cuts = cut_at_deciles(protocol.scale, points[: local.model.train_rows])
     bands = np.searchsorted(cuts, points, side="right")
     n_bands = len(cuts) + 1
     weights = np.ones(len(points)) if local.rows.weights is None else local.rows.weights

@@ -15,8 +15,8 @@ from hansa.core.tensor import Array, Tensor
 from hansa.vertical.engine.aligned_rows import Aligned
 from hansa.vertical.linear.bands import sum_by_band
 from hansa.vertical.linear.model import PointTerms, RegressionPart
-from hansa.vertical.scorecard.protocol import (
-    Scorecard,
+from hansa.vertical.linear.point_scale import (
+    PointSettings,
     Summary,
     choose_scale,
     cut_at_deciles,
@@ -26,7 +26,7 @@ from hansa.vertical.scorecard.protocol import (
 
 
 async def add_points(
-    settings: Scorecard, me: Party, part: RegressionPart, train: Aligned, test: Aligned
+    settings: PointSettings, me: Party, part: RegressionPart, train: Aligned, test: Aligned, seconds: float
 ) -> RegressionPart:
     """Return a party's finished part of a logistic regression of two classes as its part of a scorecard."""
     part = _sum_indicators(part)
@@ -42,11 +42,11 @@ async def add_points(
     # trained the model together, so they need not compare its digest.
     round = part.epoch + 1
     if not train.labelled:
-        scale = await receive_scale(me, summary, b"", round, settings.deadline)
+        scale = await receive_scale(me, summary, b"", round, seconds)
         return structs.replace(part, points=PointTerms(scale.slope, scale.base, settings.reasons))
 
     bad_class = find_bad_class(settings, part, train)
-    slope, base, offset, best_host_points = await choose_scale(settings, me, summary, bad_class, b"", round)
+    slope, base, offset, best_host_points = await choose_scale(settings, me, seconds, summary, bad_class, b"", round)
 
     predictions = part.trained_on.test_predictions
     points = np.zeros(0) if predictions is None else offset + slope * _to_log_odds(predictions.array)
