@@ -29,7 +29,7 @@ from bench.figure import Disagreement, Figure, Size, Unavailable, as_json, as_ro
 from bench.fleet import check_ins, device_training
 from bench.fleet import gateway_rounds as fleet
 from bench.jobs import scale, trees
-from bench.jobs import secureboost as secureboost_jobs
+from bench.jobs import vertical as vertical_jobs
 from bench.learners import (
     boosting,
     dp_sgd,
@@ -171,8 +171,9 @@ SUITES: Final[dict[str, Callable[[Size], Iterable[Figure]]]] = {
     "jobs/trees": trees.measure_on_nodes,
     "jobs/rows": scale.measure_rows,
     "jobs/sites": scale.measure_sites,
-    "jobs/secureboost/release": secureboost_jobs.measure_against_release,
-    "jobs/secureboost/rows": secureboost_jobs.measure_rows,
+    "jobs/scorecard": vertical_jobs.measure_scorecard,
+    "jobs/secureboost/release": vertical_jobs.measure_against_release,
+    "jobs/secureboost/rows": vertical_jobs.measure_trees,
     "scaling/time": scaling.measure_time,
     "scaling/memory": scaling.measure_memory,
     "quality/heart": heart.measure,

@@ -12,9 +12,18 @@ from hansa.cli.privacy_audit.command import privacy_audit
 from hansa.errors import ConfigError
 from hansa.vertical import PSI, MPCRegression, SecureBoost, SplitLearning, VerticalRegression
 from hansa.vertical.linear import target_noise
+from hansa.vertical.linear.he_beaver_triples import TripleGenerator
+from hansa.vertical.linear.mpc_sgd import SharedSGD
 from hansa.vertical.secureboost import guest as secureboost_guest
 
 pytestmark = pytest.mark.slow
+
+receive_features = SharedSGD.receive
+expand_masks = TripleGenerator._expand
+
+
+def as_zeros(matrices):
+    return {name: np.zeros_like(matrix) for name, matrix in matrices.items()}
 
 
 def tables(rows=400, features=3, missing=0.0):
@@ -68,9 +77,41 @@ def test_metrics_of_true_test_labels_refute_label_epsilon(monkeypatch):
     assert audit_vertical(plan, tables()).refuted == ("label_epsilon covers the metrics",)
 
 
+def audit_scorecard(encryption):
+    plan = hs.Plan(MPCRegression(epochs=3, bands=4, encryption=encryption))
+    leak = audit_vertical(plan, tables(600, missing=0.1))
+    return leak, {attack.target: attack.score - attack.baseline for attack in leak.attacks}
+
+
+@pytest.mark.parametrize("encryption", [None, "toy"])
+def test_shares_reveal_neither_columns_nor_labels(encryption):
+    leak, gains = audit_scorecard(encryption)
+    assert gains.keys() == {"the columns of host", "the columns of the guest", "the labels"}
+    assert max(gains.values()) < 0.2 and not leak.refuted
+
+
+def test_unmasked_features_are_found(monkeypatch):
+    monkeypatch.setattr(SharedSGD, "mask_features", lambda sgd: sgd._features)
+    monkeypatch.setattr(SharedSGD, "receive", lambda sgd, sent: receive_features(sgd, as_zeros(sent)))
+    leak, gains = audit_scorecard("toy")
+    assert gains["the columns of host"] > 0.3 and gains["the columns of the guest"] > 0.3
+    assert len(leak.refuted) >= 2
+
+
+def test_unmasked_residuals_are_found(monkeypatch):
+    def expand_without_residual_masks(generator, label, *shape):
+        return expand_masks(generator, label, *shape) * np.uint64(label != "residuals")
+
+    monkeypatch.setattr(TripleGenerator, "_expand", expand_without_residual_masks)
+    leak, gains = audit_scorecard("toy")
+    assert gains["the labels"] > 0.3
+    assert any("the labels" in claim for claim in leak.refuted)
+
+
 def test_audit_names_the_attacks_that_it_cannot_run():
-    leak = audit_vertical(hs.Plan(MPCRegression(epochs=1)), tables())
-    assert not leak.attacks and "see no gradient" in str(leak) and leak.exact_metrics
+    plan = hs.Plan(VerticalRegression(epochs=1, batch_size=200, scheme="okamoto-uchiyama", level="toy"))
+    leak = audit_vertical(plan, tables())
+    assert not leak.attacks and "the lattice attack" in str(leak) and leak.exact_metrics
     with pytest.raises(ConfigError, match="not PSI"):
         audit_vertical(hs.Plan(PSI()), tables())
 

@@ -6,7 +6,8 @@ protocol                 attacks
 ``split_learning``       a host's norm, direction, unsigned direction and spectral attacks on its gradients
 ``vertical_regression``  the colluding hosts' lattice attack on their first gradient
 ``secureboost``          the guest's reconstruction of each host's binned table
-all, ``mpc_regression``  whether the metrics, which hosts can fetch, are those of the true test labels
+``mpc_regression``       each party's search of the masked values for the other's columns or labels
+all                      whether the metrics, which hosts can fetch, are those of the true test labels
 =======================  ===================================================================================
 
 The *guest* holds the labels, and the *hosts* hold further features of the same rows. Each party's result has an
@@ -28,6 +29,7 @@ from hansa.attacks.reconstruction.lattice_labels import lattice_attack
 from hansa.attacks.reconstruction.secureboost_bins import bin_reconstruction_attack, observed_histograms
 from hansa.attacks.split_learning import label_inference
 from hansa.attacks.split_learning.cut_layer import observed_gradients
+from hansa.auditing.masked_values import attack_masked_values, list_candidates
 from hansa.core.capabilities import get_learner_facts
 from hansa.core.examples import Examples
 from hansa.core.protocol import View
@@ -43,6 +45,7 @@ from hansa.vertical.inference.batch import JointPrediction
 from hansa.vertical.linear.design import encode_features
 from hansa.vertical.linear.glm import FEATURE_FRAC_BITS
 from hansa.vertical.linear.he_regression import VerticalRegression
+from hansa.vertical.linear.model import RegressionPart
 from hansa.vertical.linear.mpc_regression import MPCRegression
 from hansa.vertical.secureboost.protocol import SecureBoost
 from hansa.vertical.split_learning.batches import count_fitted_rows
@@ -53,7 +56,7 @@ _KNOWN_LABELS: Final = 100
 _MAX_LATTICE_ROWS: Final = 128
 """The largest batch that BKZ reduces in seconds."""
 _FALSE_ALARM: Final = 1e-6
-"""The probability with which the audit may wrongly refute that ``label_epsilon`` covers the metrics."""
+"""The probability with which the audit may wrongly refute a claim."""
 
 
 @final
@@ -187,6 +190,8 @@ def audit_vertical(plan: Plan, data: Mapping[str, Any]) -> VerticalLeak:
         findings = _attack_secureboost(protocol, training)
     elif isinstance(protocol, SplitLearning):
         findings = _attack_split_learning(protocol, training)
+    elif isinstance(protocol, MPCRegression):
+        findings = _attack_shares(protocol, training)
     else:
         findings = _attack_regression(protocol, training)
 
@@ -252,7 +257,7 @@ def _attack_split_learning(protocol: SplitLearning, training: _Training) -> _Fin
     return findings
 
 
-def _attack_regression(protocol: VerticalRegression | MPCRegression, training: _Training) -> _Findings:
+def _attack_regression(protocol: VerticalRegression, training: _Training) -> _Findings:
     """Let the hosts solve their first gradient for the labels of the first batch."""
     findings = _Findings(defence="target noise")
 
@@ -263,12 +268,53 @@ def _attack_regression(protocol: VerticalRegression | MPCRegression, training: _
         findings.unseen.append(f"the lattice attack: {obstacle}")
         return findings
 
-    assert isinstance(protocol, VerticalRegression)  # mpc_regression always has an obstacle
     attack = _attack_first_gradient(protocol, training, batch_size)
     findings.attacks.append(attack)
     if attack.score == 1:
         findings.refuted.append("hosts cannot solve their gradients for all labels")
     return findings
+
+
+def _attack_shares(protocol: MPCRegression, training: _Training) -> _Findings:
+    """Let the guest search its view for each host's columns, and each host for the guest's columns and labels."""
+    findings = _Findings(defence="secret shares, target noise")
+    findings.unseen.append("what the results reveal: the weights, the hosts' score of each test row, and the progress")
+    if protocol.encryption is None:
+        findings.unseen.append("a dealer who colludes with a party")
+
+    run = training.run
+    batch_size = _count_first_batch_rows(training.n_train, protocol.batch_size)
+    labels = training.y_train[:batch_size, None].astype(np.float64)
+    guest_columns = _read_first_batch(run.results["guest"], training.guest, batch_size)
+
+    for host, table in training.hosts.items():
+        host_columns = _read_first_batch(run.results[host], table, batch_size)
+        searches = [
+            ("guest", host, f"the columns of {host}", np.hstack([guest_columns, labels]), host_columns),
+            (host, "guest", "the columns of the guest", host_columns, guest_columns),
+            (host, "guest", "the labels", host_columns, labels),
+        ]
+        for attacker, victim, target, own_columns, secrets in searches:
+            if not secrets.size:  # a guest may have only labels
+                continue
+
+            candidates = list_candidates(run.view(attacker), run.view(victim), training.n_train, batch_size)
+            recovery = attack_masked_values(candidates, own_columns, secrets)
+            findings.attacks.append(
+                VerticalAttack("masked value", attacker, target, "correlation", recovery.score, recovery.baseline)
+            )
+            if recovery.p_value < _FALSE_ALARM:
+                findings.refuted.append(f"the values that {attacker} receives are independent of {target}")
+
+    return findings
+
+
+def _read_first_batch(part: RegressionPart, table: Examples, batch_size: int) -> Array:
+    """Return a party's features in the rows of the first batch, with a missing value as its column's median."""
+    x = table.x[part.alignment.sort_training_first()[:batch_size]].astype(np.float64)
+    is_missing = np.isnan(x)
+    medians = np.ma.median(np.ma.masked_array(x, is_missing), axis=0).filled(0.0)
+    return np.where(is_missing, medians, x)
 
 
 def _count_first_batch_rows(n_train: int, requested_size: int | None) -> int:
@@ -390,10 +436,8 @@ def _reconstruct_bins(run: Any, hosts: Mapping[str, Examples], n_train: int) -> 
         )
 
 
-def _explain_no_lattice(protocol: VerticalRegression | MPCRegression, batch_labels: Array) -> str:
+def _explain_no_lattice(protocol: VerticalRegression, batch_labels: Array) -> str:
     """Return why the lattice attack cannot be run, or an empty string if it can."""
-    if not isinstance(protocol, VerticalRegression):
-        return "hosts of mpc_regression see no gradient"
     if protocol.family not in ("logistic", "exponential") or protocol.classes != 2 or len(np.unique(batch_labels)) != 2:
         return "it needs a binary classifier, with both classes in the first batch"
     if len(batch_labels) > _MAX_LATTICE_ROWS:

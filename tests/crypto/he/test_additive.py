@@ -135,9 +135,11 @@ def test_okamoto_uchiyama_owner_randomizes_like_the_public_key() -> None:
     assert {pow(number % q, (q - 1) // 2, q) for number in (g, h, *result)} == {1}
 
 
+@pytest.mark.parametrize("bulk_rows", [2, 3])
 @pytest.mark.parametrize("scheme", ["paillier", "okamoto-uchiyama"])
-def test_hide_gives_circuit_privacy(scheme: Scheme, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hide_gives_circuit_privacy(scheme: Scheme, bulk_rows: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The key owner knows its randomizers and their logarithms modulo small primes; only a uniform one hides them."""
+    monkeypatch.setattr("hansa.crypto.he.additive._BULK_ROWS", bulk_rows)
     key, random, exponent_bits = toy_key(scheme), FixedBaseTable.random, list[int]()
 
     def spy(self: FixedBaseTable, count: int, bits: int, coins: bytes) -> Array:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import product
 from typing import Any
 
@@ -61,6 +62,20 @@ def test_products_are_rerandomized(scheme: Any, monkeypatch: pytest.MonkeyPatch)
     answer = host.respond(*requests)
     order = secret_key(scheme, guest.key, "toy").public.order_bits
     assert sum(count for count, bits in calls if bits >= order + 64) == sum(map(len, answer))
+
+
+def test_factors_give_the_same_triples_as_their_product():
+    rng = np.random.default_rng(0)
+    left = rng.integers(0, 2, (45, 6)).astype(np.int8)
+    right = rng.integers(-(2**16), 2**16, (6, COLUMNS["host"]))
+    guest, host = make_generators("okamoto-uchiyama")
+    dense_host = replace(host, matrix=left @ right)
+    factored_host = replace(dense_host, factors=(left, right))
+
+    (expected,) = guest.numbers(dense_host.respond(*guest.request()))
+    (actual,) = guest.numbers(factored_host.respond(*guest.request()))
+    assert np.array_equal(actual.scores["host"], expected.scores["host"])
+    assert np.array_equal(actual.gradients["host"], expected.gradients["host"])
 
 
 def test_wrong_triple_lengths_are_rejected() -> None:

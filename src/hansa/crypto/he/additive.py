@@ -47,6 +47,7 @@ from hansa.crypto.he.modular_arithmetic import (
 )
 from hansa.crypto.he.multi_exponentiation import multiexp_fixed_base, multiexp_horner, multiexp_pippenger
 from hansa.crypto.parallel import compute_in_forks
+from hansa.crypto.primitives.prg import subkey
 from hansa.errors import ConfigError, MessageError
 
 Level: TypeAlias = Literal["112-bit", "128-bit", "toy"]
@@ -62,6 +63,8 @@ OUT_OF_RANGE: Final = (
 """The error for every impossible plaintext. Its sender may read the text, which must not say which check failed."""
 _STATISTICAL_BITS: Final = 64
 """The extra bits of an exponent that must hide another one statistically."""
+_BULK_ROWS: Final = 4096
+"""From this many ciphertexts on, hiding them repays wider windows: 30 MB of tables for a 2048-bit Okamoto-Uchiyama key."""
 _MAX_UNALIGNED_SLOT_BITS: Final = 57
 """The widest packing slot that fits into 8 bytes wherever it starts within the first of them."""
 
@@ -220,6 +223,11 @@ class FixedBasePublicKey(PublicKey):
         """
         residues = read_residues(ciphertexts, self.modulus)
         table = self._randomizer_table
+        if len(residues) >= _BULK_ROWS:
+            # Other windows would read related exponents from the same coins.
+            table = self._bulk_randomizer_table
+            coins = subkey(coins, "bulk")
+
         exponents = table.random(len(residues), self.order_bits + _STATISTICAL_BITS, coins)
         windows = exponents.shape[1]
         table.prepare(windows)
@@ -232,6 +240,10 @@ class FixedBasePublicKey(PublicKey):
     @cached_property
     def _randomizer_table(self) -> FixedBaseTable:
         return FixedBaseTable(self.mask, self.modulus, digit=6)
+
+    @cached_property
+    def _bulk_randomizer_table(self) -> FixedBaseTable:
+        return FixedBaseTable(self.mask, self.modulus, digit=10)
 
 
 class SecretKey(ABC):

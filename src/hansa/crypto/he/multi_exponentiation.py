@@ -50,12 +50,12 @@ def multiexp_pippenger(bases: Sequence[int], weights: Array, modulus: int) -> in
     total = ONE
     for shift in reversed(range(0, exponent_bits, window)):
         digits = (weights >> shift) & (radix - 1)
-        buckets = multiply_by_bucket(bases, digits, radix, modulus)
+        buckets = multiply_by_bucket(bases, digits - 1, radix - 1, modulus)  # the digit 0 needs no bucket
 
-        # Bucket d is part of d running products, so the window's product is prod_d buckets[d] ** d.
+        # The bucket of digit d is part of d running products, so the window's product has it to the power d.
         running = ONE
         window_product = ONE
-        for bucket in reversed(buckets[1:]):
+        for bucket in reversed(buckets):
             running = running * bucket % modulus
             window_product = window_product * running % modulus
 

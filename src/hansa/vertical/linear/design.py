@@ -334,12 +334,17 @@ def compute_basis(part: RegressionPart, train: Aligned, ridge: float = 0.0) -> A
     return basis
 
 
-def encode_features(part: RegressionPart, x: Array, frac_bits: int = FEATURE_FRAC_BITS) -> Array:
-    """Return the design matrix in fixed point, int64: the standardized features, whitened if the part has a basis."""
+def whiten_features(part: RegressionPart, x: Array) -> Array:
+    """Return the design matrix: the standardized features, whitened if the part has a basis."""
     columns = standardize_features(part, x)
     if part.basis is not None:
         columns = columns @ part.basis.array
-    return np.rint(columns * 2**frac_bits).astype(np.int64)
+    return columns
+
+
+def encode_features(part: RegressionPart, x: Array, frac_bits: int = FEATURE_FRAC_BITS) -> Array:
+    """Return the design matrix in fixed point, int64."""
+    return np.rint(whiten_features(part, x) * 2**frac_bits).astype(np.int64)
 
 
 def split_batches(rows: int, size: int | None, columns: int) -> list[slice]:

@@ -85,6 +85,7 @@ class TripleGenerator:
         key: the 32-byte seed of this party's key pair, shared by all epochs.
         scheme, level: the scheme and security level of both keys. Only a key's owner sees what it decrypts.
         matrix: this party's features in fixed point, int64 of shape (rows, features).
+        factors: two matrices whose product that is; see :mod:`hansa.vertical.linear.mpc_features`.
     """
 
     descents: tuple[EpochParams, ...]
@@ -94,6 +95,7 @@ class TripleGenerator:
     scheme: Scheme
     level: Level
     matrix: Array
+    factors: tuple[Array, Array] | None = None
 
     @staticmethod
     def epochs_per_plaintext(scheme: Scheme, level: Level) -> int:
@@ -167,8 +169,14 @@ class TripleGenerator:
         scores = []
         gradients = []
         for weights, rows in zip(np.split(vectors.weights, batches), layout.batches, strict=True):
-            scores.append(public.products(self.matrix[rows], weights))
-            gradients.append(public.products(self.matrix[rows].T, vectors.residuals[rows]))
+            residuals = vectors.residuals[rows]
+            if self.factors is None:
+                scores.append(public.products(self.matrix[rows], weights))
+                gradients.append(public.products(self.matrix[rows].T, residuals))
+            else:
+                left, right = self.factors
+                scores.append(public.products(left[rows], public.products(right, weights)))
+                gradients.append(public.products(right.T, public.products(left[rows].T, residuals)))
 
         msb_products = vectors.cuts
         if n_truncations:

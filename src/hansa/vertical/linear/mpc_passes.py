@@ -41,6 +41,7 @@ from hansa.vertical.linear.mpc_epoch import (
     EpochRandomness,
 )
 from hansa.vertical.linear.mpc_exchange import Exchange, list_owners
+from hansa.vertical.linear.mpc_features import FixedPointFeatures
 from hansa.vertical.linear.mpc_messages import DealerTask, DealtNumbers, EncryptedNumbers, ProductNumbers, SharedNumbers
 from hansa.vertical.linear.mpc_sgd import SharedSGD
 
@@ -102,7 +103,13 @@ class Session:
         return Exchange(self.me, self.protocol.deadline, self.randomness_id)
 
     async def prepare(
-        self, pass_number: int, columns: list[int], rate: float, *, accumulates: bool, encode: Callable[[int], Array]
+        self,
+        pass_number: int,
+        columns: list[int],
+        rate: float,
+        *,
+        accumulates: bool,
+        encode: Callable[[int], FixedPointFeatures],
     ) -> tuple[EpochParams, EpochRandomness]:
         """Return the parameters and the correlated randomness of a pass.
 
@@ -120,8 +127,8 @@ class Session:
             return params, await self._receive_from_dealer(task, params)
 
         if not self.unused_randomness:
-            matrix = encode(params.feature_bits)
-            self.unused_randomness = await _generate_randomness(self.protocol, self.me, params, matrix)
+            features = encode(params.feature_bits)
+            self.unused_randomness = await _generate_randomness(self.protocol, self.me, params, features)
         return params, self.unused_randomness.pop(0)
 
     async def _receive_from_dealer(self, task: DealerTask, params: EpochParams) -> EpochRandomness:
@@ -205,7 +212,7 @@ def split_by_party(shares: Array, columns: Sequence[int]) -> list[Array]:
 
 
 async def _generate_randomness(
-    protocol: PassSettings, me: Party, params: EpochParams, matrix: Array
+    protocol: PassSettings, me: Party, params: EpochParams, features: FixedPointFeatures
 ) -> list[EpochRandomness]:
     """Generate randomness with the other owner, for this pass and as many later ones as fit in a plaintext."""
     assert protocol.encryption is not None
@@ -221,7 +228,8 @@ async def _generate_randomness(
         key=me.secret("key"),
         scheme=SCHEME,
         level=protocol.encryption,
-        matrix=matrix,
+        matrix=features.matrix,
+        factors=features.factors,
     )
 
     # Both parties send their encrypted masks.

@@ -103,6 +103,7 @@ from hansa.vertical.linear.mpc_epoch import (
     WEIGHT_BITS,
 )
 from hansa.vertical.linear.mpc_exchange import list_owners
+from hansa.vertical.linear.mpc_features import encode_indicators, encode_numbers
 from hansa.vertical.linear.mpc_messages import (
     ComparedWeights,
     ComparisonSums,
@@ -628,7 +629,8 @@ async def _descend(
     rate_slot = _read_rate_slot(part)
     uses_bfgs = _uses_bfgs(protocol, part)
     step = None
-    encode = cache(partial(encode_features, part, x))  # all passes have the same precision
+    encoder = encode_indicators if protocol.bands else encode_numbers
+    encode = cache(partial(encoder, part, x))  # all passes have the same precision
     effective_rate = rate_slot.rate
     weights, columns = _join_shares(part)
     velocity = np.zeros_like(weights) if part.velocity is None else part.velocity.array.copy()
@@ -665,7 +667,7 @@ async def _descend(
                 descent=descent,
                 name=me.name,
                 numbers=randomness,
-                matrix=encode(descent.feature_bits),
+                matrix=encode(descent.feature_bits).matrix,
                 targets=y,
                 weights=weights[model],
                 offsets=offsets,

@@ -1,4 +1,4 @@
-"""jobs/secureboost: the vertical starter on two new nodes, against release 0.5.0 and at two sizes.
+"""jobs/scorecard and jobs/secureboost: the vertical starters on two new nodes, at two sizes and against release 0.5.0.
 
 A bank and a partner have the same customers, and each has every second feature of a table. The plans name no scheme, so
 the hub selects what the nodes allow. Times are wall times on the hub's clock, from the start of the approved run.
@@ -25,7 +25,7 @@ from tests.releases.live import CURRENT, Release, extract_release
 _MIN_AUC: Final = 0.6
 _SAMPLE_INTERVAL: Final = 0.5
 """The seconds between samples of the memory, which take their time from the nodes' cores."""
-_PLAN: Final = """\
+_TREES_PLAN: Final = """\
 defaults = "{edition}"
 name = "credit"
 
@@ -33,13 +33,24 @@ name = "credit"
 name = "secureboost"
 trees = {{ rounds = {trees}{shape} }}
 """
+_SCORECARD_PLAN: Final = """\
+defaults = "0.7"
+name = "credit"
+
+[protocol]
+name = "mpc_regression"
+encryption = "112-bit"
+bands = 8
+scorecard = { points = 600, odds = 50, pdo = 20 }
+"""
+_SCORECARD_COLUMNS: Final = 20
 _FORMER_SHAPE: Final = ", max_depth = 6, max_bins = 64, validation_fraction = 0.0"
 
 
 class _Cost(NamedTuple):
     seconds: float
     psi_seconds: float
-    tree_seconds: float
+    round_seconds: float
     megabytes: float
     node_megabytes: float
 
@@ -52,9 +63,9 @@ def measure_against_release(size: Size) -> Iterator[Figure]:
     """
     table = pd.read_csv(find_data("ordinary-tables", "credit-data.csv.gz")).sample(frac=1, random_state=0)
     trees = size.of(8, 3)
-    former_plan = _PLAN.format(edition="0.5", trees=trees, shape="")
-    plan = _PLAN.format(edition="0.7", trees=trees, shape="")
-    plan_of_same_trees = _PLAN.format(edition="0.7", trees=trees, shape=_FORMER_SHAPE)
+    former_plan = _TREES_PLAN.format(edition="0.5", trees=trees, shape="")
+    plan = _TREES_PLAN.format(edition="0.7", trees=trees, shape="")
+    plan_of_same_trees = _TREES_PLAN.format(edition="0.7", trees=trees, shape=_FORMER_SHAPE)
 
     try:
         release = extract_release("0.5.0")
@@ -67,26 +78,42 @@ def measure_against_release(size: Size) -> Iterator[Figure]:
         starter, same_trees = _run_jobs(CURRENT, sample, "Status", [plan, plan_of_same_trees])
 
         name = f"jobs/secureboost/release/{rows}"
-        yield Figure(name, starter.tree_seconds, "s/tree", "Hansa 0.5.0", former.tree_seconds)
-        yield Figure(f"{name}/same_trees", same_trees.tree_seconds, "s/tree", "Hansa 0.5.0", former.tree_seconds)
+        yield Figure(name, starter.round_seconds, "s/tree", "Hansa 0.5.0", former.round_seconds)
+        yield Figure(f"{name}/same_trees", same_trees.round_seconds, "s/tree", "Hansa 0.5.0", former.round_seconds)
 
 
-def measure_rows(size: Size) -> Iterator[Figure]:
+def measure_trees(size: Size) -> Iterator[Figure]:
     """Measure PSI and ten trees on 100,000 shared rows, against 10,000."""
-    with tempfile.TemporaryDirectory() as folder:
-        write_table(Path(folder, "table.csv"), size.of(100_000, 5000))
-        table = pd.read_csv(Path(folder, "table.csv"))
-
-    plans = [_PLAN.format(edition="0.7", trees=size.of(10, 3), shape="")]
+    table = _generate_table(size.of(100_000, 5000))
+    plans = [_TREES_PLAN.format(edition="0.7", trees=size.of(10, 3), shape="")]
     (small,) = _run_jobs(CURRENT, table[: len(table) // 10], "ill", plans)
     (large,) = _run_jobs(CURRENT, table, "ill", plans)
 
     baseline = "a tenth of the rows"
     yield Figure("jobs/secureboost/rows", large.seconds, "s", baseline, small.seconds)
     yield Figure("jobs/secureboost/rows/psi", large.psi_seconds, "s", baseline, small.psi_seconds)
-    yield Figure("jobs/secureboost/rows/tree", large.tree_seconds, "s/tree", baseline, small.tree_seconds)
+    yield Figure("jobs/secureboost/rows/tree", large.round_seconds, "s/tree", baseline, small.round_seconds)
     yield Figure("jobs/secureboost/rows/traffic", large.megabytes, "MB", baseline, small.megabytes)
     yield Figure("jobs/secureboost/rows/memory", large.node_megabytes, "MB", baseline, small.node_megabytes)
+
+
+def measure_scorecard(size: Size) -> Iterator[Figure]:
+    """Measure PSI and the whole training of the default scorecard on 100,000 shared rows, against 10,000."""
+    table = _generate_table(size.of(100_000, 3000))
+    table = table[[*table.columns.drop("ill")[: size.of(_SCORECARD_COLUMNS, 4)], "ill"]]
+    (small,) = _run_jobs(CURRENT, table[: len(table) // 10], "ill", [_SCORECARD_PLAN])
+    (large,) = _run_jobs(CURRENT, table, "ill", [_SCORECARD_PLAN])
+
+    baseline = "a tenth of the rows"
+    yield Figure("jobs/scorecard", large.seconds, "s", baseline, small.seconds)
+    yield Figure("jobs/scorecard/traffic", large.megabytes, "MB", baseline, small.megabytes)
+    yield Figure("jobs/scorecard/memory", large.node_megabytes, "MB", baseline, small.node_megabytes)
+
+
+def _generate_table(rows: int) -> pd.DataFrame:
+    with tempfile.TemporaryDirectory() as folder:
+        write_table(Path(folder, "table.csv"), rows)
+        return pd.read_csv(Path(folder, "table.csv"))
 
 
 def _run_jobs(release: Release, table: pd.DataFrame, target: str, plans: list[str]) -> list[_Cost]:
@@ -118,11 +145,11 @@ def _measure_plan(services: Services, plan: str) -> _Cost:
 
     # The first tree also pays for the key and its tables, and the last one prepares no encryptions for another.
     ends = {record.round: record.time for record in run.history}
-    trees = max(ends)
+    rounds = max(ends)
     return _Cost(
-        seconds=ends[trees],
+        seconds=ends[rounds],
         psi_seconds=ends[0],
-        tree_seconds=(ends[trees - 1] - ends[1]) / (trees - 2),
+        round_seconds=(ends[rounds - 1] - ends[1]) / (rounds - 2),
         megabytes=sum(traffic.nbytes for traffic in run.traffic.values()) / 1e6,
         node_megabytes=max(bank.anonymous, partner.anonymous) / 1e6,
     )
