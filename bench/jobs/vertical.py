@@ -41,7 +41,7 @@ name = "credit"
 name = "mpc_regression"
 encryption = "112-bit"
 bands = 8
-scorecard = { points = 600, odds = 50, pdo = 20 }
+scorecard = { points = 600, odds = 50, pdo = 20, bad_class = "yes" }
 """
 _SCORECARD_COLUMNS: Final = 20
 _FORMER_SHAPE: Final = ", max_depth = 6, max_bins = 64, validation_fraction = 0.0"
