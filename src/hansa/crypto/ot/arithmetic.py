@@ -19,12 +19,14 @@ References:
 
 from __future__ import annotations
 
+import math
 from hashlib import shake_128
 from typing import Final
 
 import numpy as np
 
 from hansa.core.tensor import Array
+from hansa.crypto.ot.ggm_pprf import MaskPRF
 
 _KEY_BYTES: Final = 16
 
@@ -35,24 +37,28 @@ def split_bits(values: Array, count: int) -> Array:
     return (shifted & np.uint64(1)).astype(np.uint8)
 
 
-def mask_tables(keys: Array, tables: Array) -> Array:
-    """Return the sender's message for n lookups in ``tables``, unsigned integers of shape (n, 2^bits, width)."""
+def mask_tables(keys: Array, tables: Array, *, salt: bytes | None = None) -> Array:
+    """Return the sender's message for n lookups in ``tables``, unsigned integers of shape (n, 2^bits, width).
+
+    With a ``salt``, which is public and serves only this call, the pads come from fixed-key AES and not from SHAKE. That
+    is many times faster, and models AES as a random permutation, as the OT extension does.
+    """
     _, entries, _ = tables.shape
     index_bits = split_bits(np.arange(entries), keys.shape[1])
 
     masked = tables.copy()
     for bit, sides in enumerate(index_bits.T):
-        pads = _expand_pads(keys[:, bit], tables)
+        pads = _expand_pads(keys[:, bit], tables, salt, bit)
         masked += pads[:, sides, np.arange(entries)]
     return masked
 
 
-def read_tables(keys: Array, masked: Array, indices: Array) -> Array:
-    """Return the receiver's entry of each masked table, shape (n, width)."""
+def read_tables(keys: Array, masked: Array, indices: Array, *, salt: bytes | None = None) -> Array:
+    """Return the receiver's entry of each masked table, shape (n, width). ``salt`` is the sender's."""
     rows = np.arange(len(masked))
     entries: Array = masked[rows, indices]
     for bit in range(keys.shape[1]):
-        entries -= _expand_pads(keys[:, bit], masked)[rows, indices]
+        entries -= _expand_pads(keys[:, bit], masked, salt, bit)[rows, indices]
     return entries
 
 
@@ -71,10 +77,26 @@ def read_products(keys: Array, message: Array, factors: Array) -> Array:
     return shares
 
 
-def _expand_pads(keys: Array, tables: Array) -> Array:
-    """Expand each key into a pad with the shape and dtype of one of the ``tables``."""
-    data = keys.tobytes()
+def _expand_pads(keys: Array, tables: Array, salt: bytes | None, bit: int) -> Array:
+    """Expand each key for one bit of the indices into a pad with the shape and dtype of one of the ``tables``."""
     size = tables[0].nbytes
+    pads = _expand_by_shake(keys, size) if salt is None else _expand_by_aes(keys, size, salt, bit)
+    return pads.view(tables.dtype).reshape(*keys.shape[:-1], *tables.shape[1:])
+
+
+def _expand_by_shake(keys: Array, size: int) -> Array:
+    data = keys.tobytes()
     starts = range(0, len(data), _KEY_BYTES)
     pads = b"".join([shake_128(data[start : start + _KEY_BYTES]).digest(size) for start in starts])
-    return np.frombuffer(pads, tables.dtype).reshape(*keys.shape[:-1], *tables.shape[1:])
+    return np.frombuffer(pads, np.uint8)
+
+
+def _expand_by_aes(keys: Array, size: int, salt: bytes, bit: int) -> Array:
+    """Return ``size`` bytes for each key. Each block of the pads has a permutation of its own, which hashes all keys."""
+    flat_keys = np.ascontiguousarray(keys).reshape(-1, 2)
+    n_blocks = math.ceil(size / _KEY_BYTES)
+    blocks = [MaskPRF(salt, use=block, first_row=bit).derive(flat_keys) for block in range(n_blocks)]
+
+    # A complex number is as wide as a block, so each block moves in one step.
+    pads = np.concatenate([block.view(np.complex128) for block in blocks], axis=1).view(np.uint8)
+    return np.ascontiguousarray(pads[:, :size])

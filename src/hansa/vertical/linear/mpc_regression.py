@@ -530,7 +530,8 @@ async def _train(protocol: MPCRegression, me: Party) -> RegressionPart:
 def _make_gates(protocol: MPCRegression, me: Party) -> Gates:
     """Return this party's side of the gates, with or without a dealer."""
     if protocol.encryption is not None:
-        return TwoPartyGates(me, protocol.deadline)
+        # No party of 0.6.0 can join a regression on bands.
+        return TwoPartyGates(me, protocol.deadline, uses_aes_pads=bool(protocol.bands))
     return DealtGates(me, protocol.deadline, dealer=me.roster["dealer"][0])
 
 

@@ -68,12 +68,16 @@ class _BaseTransfers(NamedTuple):
 
 @final
 class TwoPartyGates(Gates):
-    """The gates without a third party. The guest is the leader, and has no masks: it passes zeros in their place."""
+    """The gates without a third party. The guest is the leader, and has no masks: it passes zeros in their place.
+
+    With ``uses_aes_pads``, the lookups are several times faster, but a party of 0.6.0 cannot read them.
+    """
 
     chunk_rows = 2**11
 
-    def __init__(self, me: Party, deadline: float) -> None:
+    def __init__(self, me: Party, deadline: float, *, uses_aes_pads: bool = False) -> None:
         super().__init__(me, deadline)
+        self._uses_aes_pads = uses_aes_pads
         (self._peer,) = self._others
         self._base: _BaseTransfers | None = None
 
@@ -160,12 +164,14 @@ class TwoPartyGates(Gates):
 
     async def _look_up(self, keys: Array, tables: Array, indices: Array) -> Array:
         """Return shares of the entries of the guest's ``tables``, shape (n, entries, width), at the host's ``indices``."""
+        assert self._base is not None
+        salt = subkey(self._base.salt, "pads", self._round) if self._uses_aes_pads else None
         if not self._is_leader:
-            return read_tables(keys, await self._receive(tables.shape, tables.dtype.type), indices)
+            return read_tables(keys, await self._receive(tables.shape, tables.dtype.type), indices, salt=salt)
 
         rows, _, width = tables.shape
         shares = expand_seed(self._me.secret("gate shares", self._round), "shares", rows, width).astype(tables.dtype)
-        await self._send(mask_tables(keys, tables - shares[:, None]))
+        await self._send(mask_tables(keys, tables - shares[:, None], salt=salt))
         return shares
 
     async def _multiply(self, keys: Array, factors: Array) -> Array:
