@@ -51,8 +51,10 @@ A plan is a TOML file, or the equal Python value. A table selects a component by
 | `[variables]` | [Derived columns](../analyse/cohorts.md#derive-and-recode-variables), as SQL expressions, recodings or bands | yes |
 | `[labels]` | The [labels and units](../analyse/study.md#label-the-variables) of columns and variables in the report of an analysis. Every machine of the run then needs 0.6.0 | yes |
 | `target`, `features` | [What a model predicts, and from what](../analyse/cohorts.md#train-on-a-study-cohort); by default as each site's source says | yes |
+| `targets` | In place of `target`, [several findings](../train/tables.md#predict-several-findings) with one output each. Every machine of the run then needs 0.7.0 | yes |
 | `optional_columns` | [Columns that some sites may lack](../analyse/cohorts.md#columns-that-some-sites-lack) | yes |
 | `[embeddings]` | The [frozen backbone](data-sources.md#embedded-columns) of each column of image paths or texts, as `"hf:NAME"` | yes |
+| `embed_whole` | Whether those backbones [read all of an image or a long text](data-sources.md#backbones), as with `defaults = "0.7"`. Every machine of the run then needs 0.7.0 | yes |
 | `[preparation]` | [How each site's rows become examples](components/sources.md#options-of-all-tables) | yes |
 | `[codebook]` | Categories, fill values and scales on which the parties' tables agree | yes |
 | `name` | A label for the run | yes |

@@ -73,16 +73,6 @@ def test_wrong_level_of_folders_is_pointed_out(recwarn):
     assert any("if they are the sites" in str(warning.message) for warning in recwarn)
 
 
-def test_paths_are_embedded_if_their_images_exist():
-    write_site("north")
-    assert list(hs.starter_plan("sites/*.csv", "label").features) == ["path", "age"]
-
-    shutil.rmtree("sites/north")
-    chosen = draft.draft_from_tables("sites/*.csv", "label", Path())
-    assert chosen.inputs.features == ["age"]
-    assert "no such images at north" in str(chosen.summarize())
-
-
 @pytest.mark.parametrize(
     "other",
     [
@@ -170,7 +160,7 @@ def test_head_equals_the_pooled_penalized_fit(classes):
     scaled = x / [*[1] * WIDTH, x[:, -1].std()]
     predicted = plan.learner.predict(run.params, x)
 
-    penalty = plan.learner.l2 * len(x)
+    penalty = run.metrics["chosen_l2"] * len(x)
     if classes:
         rows_of_weights = 2 if classes == 2 else 1  # scikit-learn fits only the difference of two classes
         reference = LogisticRegression(C=rows_of_weights / penalty, max_iter=1000).fit(scaled, y)

@@ -24,7 +24,7 @@ def describe_assessment(assessment: Assessment, classes: Sequence[object] = ()) 
 
     Args:
         assessment: the model's results.
-        classes: the names of the model's classes, if they are known.
+        classes: the names of the model's classes, or of a multi-label model's targets, if they are known.
     """
     return [state_headline(assessment), *list_remarks(assessment, classes)]
 
@@ -54,7 +54,7 @@ def format_headline(assessment: Assessment) -> str:
     if value is None:
         return ""
 
-    figure = f"{get_label(assessment.headline)} {value:.4f}"
+    figure = f"{'Mean ' if assessment.by_label else ''}{get_label(assessment.headline)} {value:.4f}"
     if assessment.interval is None:
         return figure
     return f"{figure} (95% CI {format_interval(assessment.interval)})"
@@ -86,6 +86,8 @@ def _select_other_figures(assessment: Assessment) -> Mapping[str, float]:
 def is_accuracy_misleading(assessment: Assessment) -> bool:
     """Return whether a classifier's accuracy mostly reflects the base rate, or may do so because a class is too small to show."""
     lacks_reference = "accuracy" not in assessment.constant and assessment.headline not in assessment.metrics
+    if assessment.by_label:  # most rows lack most findings
+        return True
     return lacks_reference or _matches_majority(assessment) or _find_rare_class(assessment) is not None
 
 
@@ -136,6 +138,7 @@ def list_remarks(assessment: Assessment, classes: Sequence[object] = ()) -> list
     names = name_classes(classes, len(assessment.class_shares))
 
     lines = [_state_within_sites(assessment), *_state_difference(assessment), _state_base_rate(assessment, names)]
+    lines += _state_labels(assessment, classes)
     lines += [printable(caveat[:1].upper() + caveat[1:], 400) for caveat in assessment.caveats]
     if assessment.is_noised and assessment.metrics:
         included = "" if assessment.interval is None else ", which the interval includes"
@@ -171,6 +174,33 @@ def _state_within_sites(assessment: Assessment) -> str:
     if within.sites < assessment.sites:
         line += f", at the {within.sites} sites that have the rows for it"
     return line
+
+
+def _state_labels(assessment: Assessment, targets: Sequence[object]) -> list[str]:
+    """Return a line for each target of a multi-label model. A reason that hides several targets' AUCs is given once."""
+    labels = assessment.by_label
+    names = name_classes(targets if len(targets) == len(labels) else range(1, len(labels) + 1), len(labels))
+
+    lines = []
+    unscored: dict[str, list[str]] = {}
+    for name, label in zip(names, labels, strict=True):
+        caveats = [printable(caveat, 400) for caveat in label.caveats]
+        if label.headline not in label.metrics:
+            unscored.setdefault("; ".join(caveats), []).append(repr(name))
+            continue
+
+        figures = [format_headline(label)]
+        if label.within_sites is not None:
+            figures.append(f"within sites {label.within_sites.value:.4f}")
+        if label.difference is not None:
+            figures.append(f"difference {label.difference.gain:+.4f}")
+        if len(label.class_shares) == 2 and label.class_shares[1] is not None:
+            figures.append(f"base rate {format_share(label.class_shares[1])}")
+        lines.append("; ".join([f"Target {name!r}: {', '.join(figures)}", *caveats]))
+
+    omission = ", so the mean leaves that out" if lines else ""
+    lines += [f"No AUC for {', '.join(hidden)}{omission}: {reason}" for reason, hidden in unscored.items()]
+    return lines
 
 
 def _state_difference(assessment: Assessment) -> list[str]:

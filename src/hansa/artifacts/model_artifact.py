@@ -106,7 +106,7 @@ class ModelArtifact(NotAnEstimator):
     def model(self) -> Any:
         """Return the native model (PyTorch module, scikit-learn estimator), or else its arrays by name.
 
-        It takes the features of :meth:`transform`, and its outputs follow ``signature.classes``.
+        It takes the features of :meth:`transform`, and its outputs follow ``signature.output_names``.
         """
         learner = self.learner
         if isinstance(learner, SupportsNativeModel):
@@ -150,7 +150,8 @@ class ModelArtifact(NotAnEstimator):
                 A model of images also takes one image or a folder, whose files :meth:`infer` names.
             strict: refuse an unknown category or a first empty cell. Otherwise it is treated as in training, with a
                 warning.
-            threshold: for two classes, predict ``signature.classes[1]`` where its probability is at least this.
+            threshold: for two classes, predict ``signature.classes[1]`` where its probability is at least this. A
+                multi-label model predicts each target whose probability is at least this, by default 0.5.
         """
         if self.signature.preparation:
             return self.infer(table, strict=strict, threshold=threshold).values
@@ -160,7 +161,7 @@ class ModelArtifact(NotAnEstimator):
         return values
 
     def predict_proba(self, table: Any, *, strict: bool = False) -> Mapping[str, list[float | None]]:
-        """Return each row's class probabilities, by class name."""
+        """Return each row's class probabilities by class name, or those of a multi-label model by target."""
         if self.signature.preparation:
             return self.infer(table, with_probabilities=True, strict=strict).probabilities
 

@@ -10,6 +10,7 @@ import json
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property, partial
+from itertools import compress
 from numbers import Real
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeAlias, final
@@ -19,11 +20,12 @@ import numpy as np
 
 from hansa.artifacts import formats
 from hansa.artifacts.strict_json import dumps
+from hansa.core.capabilities import get_learner_facts
 from hansa.core.examples import has_index_names
 from hansa.core.learner import Learner, Scale, SupportsOutputScale, SupportsPredict
 from hansa.core.params import Params
 from hansa.core.renames.interfaces import with_standard_names
-from hansa.core.tensor import Array, softmax
+from hansa.core.tensor import Array, sigmoid, softmax
 from hansa.data import FederatedData
 from hansa.data.readers import inference_rows
 from hansa.data.readers.raw_table import RawTable
@@ -39,7 +41,8 @@ _BATCH_TOLERANCE: Final = 1e-4
 """The relative difference up to which a row's outputs alone and in a batch differ only by rounding."""
 
 Prediction: TypeAlias = str | float | list[float] | None
-"""A class name, one or more regression values, or None for a row that lacks a required feature."""
+"""A class name, one or more regression values, or None for a row that lacks a required feature. For a multi-label model, it
+is the names of the targets whose probability reaches the threshold, joined by ``|``."""
 
 
 def described(data: FederatedData) -> dict[str, Any]:
@@ -77,7 +80,8 @@ class Predictions:
     Args:
         table: the input rows.
         values: the prediction for each row.
-        probabilities: the per-row probability of each class, keyed by class name; empty unless requested.
+        probabilities: the per-row probability of each class, keyed by class name; empty unless requested. A multi-label
+            model always has those of its targets.
     """
 
     table: RawTable
@@ -171,6 +175,15 @@ class Predictor:
         return bool(self._classes) and self._names_classes(self.compute_output(self._make_trial_row()))
 
     @cached_property
+    def is_multilabel(self) -> bool:
+        """Whether the model has a probability for each of several targets."""
+        return (
+            not self._classes
+            and get_learner_facts(self._learner).loss == "logistic"
+            and self.output_scale == "label_logits"
+        )
+
+    @cached_property
     def output_scale(self) -> Scale | None:
         """The scale of the model's outputs; None if the learner does not declare it."""
         if not isinstance(self._learner, SupportsOutputScale):
@@ -224,6 +237,9 @@ class Predictor:
         Raises:
             ConfigError: the model has no probabilities, or cannot use the threshold.
         """
+        if self.is_multilabel:
+            return self._predict_labels(rows, output, threshold)
+
         classes = self._classes
         if with_probabilities and not classes:
             raise ConfigError(f"{self._folder} is a regression model, so it has no class probabilities")
@@ -252,9 +268,29 @@ class Predictor:
 
         return _scatter(values, positions, n_rows), by_class
 
+    def _predict_labels(
+        self, rows: EncodedRows, output: Array | None, threshold: float | None
+    ) -> tuple[list[Prediction], dict[str, list[float | None]]]:
+        """Do as :meth:`predict` does for a multi-label model."""
+        if threshold is None:
+            threshold = 0.5
+        _require_probability(threshold)
+
+        x, positions, n_rows = rows
+        if output is None:
+            output = self.compute_output(x) if len(x) else self.compute_output(self._make_trial_row())[:0]
+        by_row = sigmoid(output.astype(np.float64))
+
+        # A model that was trained on arrays has no names for its outputs.
+        names = self._schema.get("targets") or [str(index) for index in range(by_row.shape[1])]
+        found = ["|".join(compress(names, is_found)) for is_found in (by_row >= threshold).tolist()]
+        columns = zip(names, by_row.T.tolist(), strict=True)
+        return _scatter(found, positions, n_rows), {
+            name: _scatter(column, positions, n_rows) for name, column in columns
+        }
+
     def _check_threshold(self, threshold: object) -> None:
-        if isinstance(threshold, bool) or not isinstance(threshold, Real) or not 0 <= float(threshold) <= 1:
-            raise ConfigError(f"the threshold must be a probability from 0 to 1, not {threshold!r}")
+        _require_probability(threshold)
         if not self.is_classifier:
             raise ConfigError(f"a threshold needs two classes, but {self._folder} is a regression model")
         if len(self._classes) != 2:
@@ -289,6 +325,11 @@ class Predictor:
 
         is_one_number_per_row = output.dtype.kind == "f" and output.size == len(output)
         return not (len(self._classes) > 2 and is_one_number_per_row and has_index_names(self._classes))
+
+
+def _require_probability(threshold: object) -> None:
+    if isinstance(threshold, bool) or not isinstance(threshold, Real) or not 0 <= float(threshold) <= 1:
+        raise ConfigError(f"the threshold must be a probability from 0 to 1, not {threshold!r}")
 
 
 def _select_schema(folder: Path, like: FederatedData | Mapping[str, Any] | None) -> Mapping[str, Any]:
@@ -392,6 +433,8 @@ def _to_probabilities(learner: Learner, scale: Scale, output: Array) -> Array:
         )
 
     output = output.reshape(len(output), -1).astype(np.float64)
+    if scale == "label_logits":
+        return sigmoid(output)
     if output.shape[1] == 1:
         # A single output belongs to the second class. For a logit z, sigmoid(z) = softmax([0, z])[1].
         first_class = np.zeros_like(output) if scale == "logits" else 1.0 - output

@@ -189,6 +189,8 @@ def _match_labels(classes: Sequence[str], labels: Iterable[Any]) -> dict[str, An
 
 def to_sklearn(model: ModelArtifact, labels: Iterable[Any] | None, strict: bool) -> Any:
     """Return a model's estimator; see :meth:`ModelArtifact.to_sklearn`."""
+    if model.predictor.is_multilabel:
+        raise ConfigError(f"{model.source} has several targets, for which there is no estimator; use its predict_proba")
     if not model.predictor.is_classifier:
         if labels is not None:
             raise ConfigError(f"{model.source} is a regression model, so it takes no labels")

@@ -168,6 +168,8 @@ class Explanation:
             lines += [f"  {variable.name} = {variable.expression.text}" for variable in self.study.variables]
         if self.study.target:
             lines += ["", f"target: {self.study.target}"]
+        if self.study.targets:
+            lines += ["", f"targets: {', '.join(self.study.targets)}"]
         if self.study.features:
             lines += ["", f"features: {', '.join(self.study.features)}"]
         if self.study.embeddings:

@@ -131,6 +131,8 @@ class Assessment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         within_sites: the headline without comparisons between the people of different sites; None unless at least two
             sites have the rows for it. See :mod:`hansa.learners.evaluation.within_sites`.
         difference: the comparison with a second model, if one was scored on the same rows.
+        by_label: for a multi-label model, the results of each output as a binary classifier, without curves and tables.
+            The other figures are then means over the labels that have an AUC.
     """
 
     source: Source
@@ -153,6 +155,7 @@ class Assessment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     caveats: list[str] = []
     within_sites: WithinSites | None = None
     difference: Difference | None = None
+    by_label: list[Assessment] = []
 
     def __post_init__(self) -> None:
         n_classes = len(self.class_shares)

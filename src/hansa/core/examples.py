@@ -10,7 +10,7 @@ import copy
 import dataclasses
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple, NoReturn, Self, final
+from typing import Any, Final, NamedTuple, NoReturn, Self, final
 
 import msgspec
 import numpy as np
@@ -25,6 +25,9 @@ from hansa.core.site import Site
 from hansa.core.table import Table
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError
+
+UNKNOWN_LABEL: Final = -100
+"""Stands for a label that is not known, among the 0 and 1 of multi-label targets. It is PyTorch's ``ignore_index``."""
 
 
 @keep_former_names(EXAMPLES)

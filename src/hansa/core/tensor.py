@@ -332,6 +332,16 @@ def rounded(array: Array, dtype: np.dtype[Any]) -> Array:
     return upcast(downcast(array, dtype))
 
 
+def sigmoid(logits: Array) -> Array:
+    """Return the probability of each logit, without overflow.
+
+    >>> sigmoid(np.array([0.0, -1000.0])).tolist()
+    [0.5, 0.0]
+    """
+    probabilities: Array = np.exp(-np.logaddexp(0.0, -logits))
+    return probabilities
+
+
 def softmax(logits: Array) -> Array:
     """Return the class probabilities, float64 of shape (n, classes).
 

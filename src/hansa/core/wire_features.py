@@ -76,9 +76,13 @@ class WireFeature(Enum):
     PROPOSED_TREES = 6, "boosting without propose_trees = false"
     SPLIT_KEYS = 6, 'a plan without split_key = "none"'
     POSITIVE_CLASS = 6, "a plan with positive_class"
+    DECLARED_DATES = 6, "a plan with [preparation] dates"
     REFIT = 6, "a split by time without refit = false"
     LARGER_MODELS = 6, "early stopping without prefer_larger = false"
+    SEVERAL_TARGETS = 6, "a plan with targets"
+    PENALTY_CHOICE = 6, "a learner with several values of l2"
     MODEL_COMPARISON = 6, "comparing two finished models"
+    WHOLE_EMBEDDINGS = 6, "a plan with [embeddings] and without embed_whole = false"
 
     # What a run uses if all of its machines have it, and otherwise does without.
     PLAN_IN_ENVELOPES = 2, "the plan's digest in encrypted envelopes"

@@ -71,7 +71,7 @@ def choose_form(plan: Plan) -> Form:
     if facts.reads_source:
         return "source"
 
-    names_table = plan.data is not None or plan.target
+    names_table = plan.data is not None or plan.study.predicted
     if names_table and plan.protocol.scaling_request.standardizes:  # float32 would round a column with a large offset
         return "float64"
 

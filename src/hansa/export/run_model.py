@@ -136,6 +136,8 @@ def _export_onnx(artifact: ModelArtifact, shape: Sequence[int]) -> bytes:
         "plan": artifact.plan_digest,
         "model": artifact.variant,
     }
+    if signature.targets:
+        metadata["targets"] = json.dumps(signature.targets)
     if "embeddings" in recipe:
         metadata["embeddings"] = json.dumps(recipe["embeddings"])
     shape = tuple(shape) or tuple(signature.shape)

@@ -10,7 +10,7 @@ regression  (n,) or (n, outputs)         predictions, in the same shape
 ==========  ===========================  ===========================================
 
 Per-class metrics are macro-averaged for multiclass and multilabel tasks. An undefined metric, such as the recall of an
-absent class, is NaN and is excluded from averages.
+absent class, is NaN and is excluded from averages. A multilabel target of -100 is unknown, and counts in no built-in metric.
 
 Across parties, a metric equals its value on the pooled examples wherever possible:
 
@@ -41,7 +41,7 @@ import numpy as np
 from hansa.config import registry, validation
 from hansa.config.schema import ASIDE
 from hansa.core.capabilities import get_learner_facts
-from hansa.core.examples import Examples, LocalData
+from hansa.core.examples import UNKNOWN_LABEL, Examples, LocalData
 from hansa.core.learner.script_reports import is_script_report
 from hansa.core.tensor import Array, softmax
 from hansa.errors import ConfigError, DataError, nearest
@@ -282,6 +282,20 @@ def _is_multilabel(target: Array, score: Array) -> bool:
     return target.ndim == 2 and score.ndim == 2
 
 
+def average_known_labels(per_label: Array, target: Array) -> Array:
+    """Return each example's mean of some values over its known labels, both of shape (n, labels); 0 if it has none."""
+    is_known = target != UNKNOWN_LABEL
+    means: Array = np.where(is_known, per_label, 0.0).sum(axis=1) / np.maximum(is_known.sum(axis=1), 1)
+    return means
+
+
+def _average_labels(per_label: Array, target: Array, weights: Array | None) -> float:
+    """Return the mean of values in the shape of ``target``, without those of the unknown labels of a multilabel task."""
+    if target.ndim == 2 and (target == UNKNOWN_LABEL).any():
+        return _mean(average_known_labels(per_label, target), weights)
+    return _mean(per_label, weights)
+
+
 def _count_classes(target: Array, score: Array) -> int:
     """Return the number of classes, from class probabilities, binary probabilities or predicted classes."""
     if score.ndim == 2:
@@ -299,8 +313,9 @@ def _class_counts(target: Array, score: Array) -> Array:
     if _is_multilabel(target, score):
         actual = target > 0.5
         predicted = score > 0.5
-        actual = np.hstack([actual, ~actual])
-        predicted = np.hstack([predicted, ~predicted])
+        is_known = np.tile(target != UNKNOWN_LABEL, 2)
+        actual = np.hstack([actual, ~actual]) & is_known
+        predicted = np.hstack([predicted, ~predicted]) & is_known
         return np.stack([(actual & predicted).sum(0), predicted.sum(0), actual.sum(0)]).astype(np.float64).ravel()
 
     target = target.astype(np.int64, copy=False)
@@ -332,7 +347,7 @@ def _mean_ratio(numerators: Array, denominators: Array, defined: Array) -> float
 def accuracy(target: Array, score: Array, *, weights: Array | None = None) -> float:
     """Return the fraction of correctly classified examples, or of correct labels in a multilabel task."""
     if _is_multilabel(target, score):
-        return _mean((score > 0.5) == (target > 0.5), weights)
+        return _average_labels((score > 0.5) == (target > 0.5), target, weights)
     return _mean(decided(score) == target, weights)
 
 
@@ -379,7 +394,9 @@ def f1(counts: Array) -> float:
 def _one_vs_rest(target: Array, score: Array) -> Iterator[tuple[Array, Array]]:
     """Yield the one-vs-rest positive mask and scores of each class or label; only class 1 for a binary task."""
     if _is_multilabel(target, score):
-        yield from zip((target > 0.5).T, score.T, strict=True)
+        for labels, column in zip(target.T, score.T, strict=True):
+            is_known = labels != UNKNOWN_LABEL
+            yield labels[is_known] > 0.5, column[is_known]
     elif score.ndim == 2 and score.shape[1] > 2:
         for label, column in enumerate(score.T):
             yield target == label, column
@@ -393,6 +410,11 @@ def _macro_average(
     target: Array, score: Array, binary_metric: Callable[[Array, Array], float], *, weights: Array | None = None
 ) -> float:
     """Macro-average a binary metric over the classes or labels that have both positive and negative examples."""
+    if weights is not None and _is_multilabel(target, score) and (target == UNKNOWN_LABEL).any():
+        raise DataError(
+            "ranking metrics do not support sample weights together with unknown labels; remove one of them"
+        )
+
     per_class = []
     for positive, column in _one_vs_rest(target, score):
         if _weigh(positive, weights).any() and _weigh(~positive, weights).any():
@@ -533,7 +555,7 @@ def log_loss(target: Array, score: Array, *, weights: Array | None = None) -> fl
         p_true = np.where(target > 0.5, score, 1.0 - score)
 
     eps = np.finfo(np.float64).eps
-    return -_mean(np.log(np.clip(p_true, eps, 1.0 - eps)), weights)
+    return -_average_labels(np.log(np.clip(p_true, eps, 1.0 - eps)), target, weights)
 
 
 @_metric("smaller", "probabilities", is_mean=True)
@@ -543,7 +565,7 @@ def brier(target: Array, score: Array) -> float:
     if score.ndim == 2 and target.ndim == 1:
         p_true = score[np.arange(len(target)), target.astype(np.int64, copy=False)]
         return float((np.square(score).sum(axis=1) - 2.0 * p_true + 1.0).mean())
-    return float(np.square(score - target).mean())
+    return _average_labels(np.square(score - target), target, None)
 
 
 # Regression metrics.

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from hansa.config import registry, schema
 from hansa.config.settings import shown
+from hansa.core.capabilities import get_learner_facts
 from hansa.core.initial_model import GRAPHS, OTHER_MODEL, SCHEME, UNTRAINED, files_of
 from hansa.core.learner import Learner, TreeLearner
 from hansa.core.pipeline import stages
@@ -27,6 +28,9 @@ _LEARNERS: Final = {
     "torch": "Torch(model=...)",
 }
 """The learner that wraps each library's models, for error hints."""
+
+_CHOOSE_PENALTIES: Final = ("fedavg", "fedavgm")
+"""The protocols that treat every parameter by itself, so that several models can train as one vector."""
 
 _STACKLEVEL_OF_CALLER: Final = 6
 """The distance from :func:`check_aggregation` to the code that constructs a plan."""
@@ -75,7 +79,14 @@ def check_learner(protocol: Protocol, learner: Learner) -> list[str]:
     if has_learner and not needs_learner:
         errors.append(f"{protocol_name} uses no learner: remove [learner]")
 
-    if needs_learner and isinstance(learner, TreeLearner) and get_protocol_facts(protocol).scored_model is None:
+    only_scores = get_protocol_facts(protocol).scored_model is not None
+    if get_learner_facts(learner).penalties and protocol_name not in _CHOOSE_PENALTIES and not only_scores:
+        errors.append(
+            f"{protocol_name} cannot choose among several values of l2; set l2 to one number, or use"
+            f" {' or '.join(_CHOOSE_PENALTIES)}"
+        )
+
+    if needs_learner and isinstance(learner, TreeLearner) and not only_scores:
         # Another package's protocol may know how to combine trees.
         built_in = (registry.standard_name("protocols", entry) for entry in registry.BUILT_IN["protocols"])
         required = learner.grown_by
@@ -144,7 +155,7 @@ def _check_vertical_study(study: Study) -> list[str]:
         f"the sites of a vertical protocol hold different columns, so none can apply {setting}; remove it, and use"
         " the options target and drop of each site's source"
         for setting in study.to_dict()
-        if setting not in ("cohort", "variables", "embeddings")
+        if setting not in ("cohort", "variables", "embeddings", "embed_whole")
     ]
     if study.embeddings:
         errors.append("[embeddings] needs a horizontal protocol; add the features to the site's table instead")

@@ -64,7 +64,8 @@ class Edition(NamedTuple):
     ``require_same_classes`` is the plan's setting of that name. ``compares_without_dp`` is whether ``hansa simulate``
     repeats a private job without DP. ``rehearses_sandbox`` is the plan's field of that name. ``pins_checkpoints`` is
     whether a pretrained base or tokenizer is pinned without being listed. ``horizontal_preparation`` adds to
-    ``preparation`` in a plan whose sites train on the rows of tables.
+    ``preparation`` in a plan whose sites train on the rows of tables. ``embed_whole`` is the setting of that name, for a
+    plan with ``[embeddings]``.
     """
 
     preparation: Mapping[str, Any]
@@ -75,11 +76,14 @@ class Edition(NamedTuple):
     pins_checkpoints: bool = False
     rehearses_sandbox: bool = False
     horizontal_preparation: Mapping[str, Any] = {}
+    embed_whole: bool = False
 
 
 def _reads_table(fields: Mapping[str, Any]) -> bool:
     """Return whether the plan names a table or one of its columns. Arrays and images keep their learner's defaults."""
-    return bool(fields.get("data") or fields.get("target")) and may_read_table(fields.get("data"))
+    return bool(fields.get("data") or fields.get("target") or fields.get("targets")) and may_read_table(
+        fields.get("data")
+    )
 
 
 def _is_evaluated(fields: Mapping[str, Any]) -> bool:
@@ -97,7 +101,8 @@ def _averages_tables(fields: Mapping[str, Any]) -> bool:
 
 
 def _classifies_tables(fields: Mapping[str, Any]) -> bool:
-    return _reads_table(fields) and fields["preparation"].get("task") == "classification"
+    has_classes = fields["preparation"].get("task") == "classification" or bool(fields.get("targets"))
+    return _reads_table(fields) and has_classes
 
 
 def _protects_rows(fields: Mapping[str, Any]) -> bool:
@@ -441,6 +446,8 @@ _EDITION_0_6: Final = Edition(
 _EDITION_0_7: Final = _EDITION_0_6._replace(
     # If its position decided whether a row is held out, next month's test rows would include rows that have trained.
     horizontal_preparation={"split_key": AUTO},
+    # A finding may lie at the edge of an image, and a report has its conclusion last.
+    embed_whole=True,
     components=(
         *_EDITION_0_6.components,
         Default("protocol", (), {"align.split_key": AUTO}, when=_splits_aligned_rows),
@@ -502,6 +509,9 @@ def apply_edition(name: str, fields: Mapping[str, Any], document: Mapping[str, A
     is_stated = document is not None and "require_same_classes" in fields
     if edition.require_same_classes and not is_stated and prepares_examples(fields["protocol"]):
         changes["require_same_classes"] = True
+
+    if edition.embed_whole and fields.get("embeddings") and fields.get("embed_whole") is None:
+        changes["embed_whole"] = True
 
     if edition.rehearses_sandbox:
         changes["rehearses_sandbox"] = True

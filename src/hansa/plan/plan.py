@@ -54,6 +54,7 @@ from hansa.plan.pretrained import expand_pretrained
 from hansa.plan.private_setup import respell_entries
 from hansa.plan.scaling import adapt_to_scaling
 from hansa.plan.study_outline import outline_study
+from hansa.plan.targets import adapt_to_targets, check_targets
 
 _ADAPTABLE_PARTS: Final = ("protocol", "learner", "aggregation", "privacy")
 _MAX_PURPOSE_CHARS: Final = 500  # a longer one would push the risks off an owner's screen
@@ -121,10 +122,15 @@ class Plan:
         labels: how an analysis's report names columns and variables, such as
             ``{"sex": "Sex", "sbp": {"label": "Blood pressure", "unit": "mmHg"}}``. An entry may also label ``levels``.
         target: the column or variable to predict, in place of the one that each party's source names.
+        targets: in place of ``target``, several columns or variables that each say whether a row has one finding. The
+            model then has a logistic output for each (multi-label classification). A cell holds 1 or 0, yes or no, or
+            true or false. An empty one is unknown, and leaves its row out of that finding's loss and AUC.
         features: the columns and variables from which a model predicts; empty for all that the target does not depend on.
         optional_columns: the columns that some sites may lack. Such a site reads them as missing in every row.
         embeddings: the frozen backbone that turns each column of image paths or texts into features, such as
             ``{"path": "hf:facebook/dinov2-small"}``. Such a plan reads a folder of classes as the table source ``images:``.
+        embed_whole: whether those backbones read the whole image, and the mean over a long text's windows. Otherwise most
+            crop an image to its centre, and all cut a long text. None means true with ``defaults = "0.7"``, and otherwise false.
         preparation: how each site turns its table's rows into examples, in a simulation and at a node alike. It takes
             the modelling options of a table source, such as ``{"drop": ["notes"], "missing": "drop"}``.
         checkpoints: the digest of each pretrained model that the run needs, by its name on the Hugging Face Hub or its
@@ -143,7 +149,8 @@ class Plan:
             They are added to ``codebook``, but not to the plan's text or digest.
 
     Attributes:
-        study: ``cohort``, ``variables``, ``target``, ``features``, ``optional_columns`` and ``embeddings``, parsed.
+        study: ``cohort``, ``variables``, ``target``, ``targets``, ``features``, ``optional_columns``, ``embeddings`` and
+            ``embed_whole``, parsed.
 
     Raises:
         PlanError: the parts are incompatible; the error lists every reason.
@@ -166,9 +173,11 @@ class Plan:
     variables: Mapping[str, str | Mapping[str, Any]] = field(default_factory=dict, kw_only=True)
     labels: Mapping[str, str | Mapping[str, Any]] = field(default_factory=dict, kw_only=True)
     target: str = field(default="", kw_only=True)
+    targets: Sequence[str] = field(default=(), kw_only=True)
     features: Sequence[str] = field(default=(), kw_only=True)
     optional_columns: Sequence[str] = field(default=(), kw_only=True)
     embeddings: Mapping[str, str] = field(default_factory=dict, kw_only=True)
+    embed_whole: bool | None = field(default=None, kw_only=True, compare=False)  # `study` compares its meaning
     preparation: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
     checkpoints: Mapping[str, str] = field(default_factory=dict, kw_only=True)
     defaults: str = field(default="", kw_only=True)
@@ -345,10 +354,10 @@ class Plan:
             study = replace(study, is_vertical=True)
 
         settings = study.to_dict()
-        self._set(study=study, features=study.features, optional_columns=study.optional_columns)
+        self._set(study=study, targets=study.targets, features=study.features, optional_columns=study.optional_columns)
         self._set(cohort=settings.get("cohort", {}), variables=settings.get("variables", {}))
         self._set(**attach_checkpoints(study, self.checkpoints))
-        return checks.check_study(self.protocol, study) or check_embeddings(self)
+        return checks.check_study(self.protocol, study) or check_embeddings(self) or check_targets(self)
 
     def _names_learner_code(self) -> bool:
         """Return whether the plan has a learner whose settings name the user's own code."""
@@ -359,6 +368,7 @@ class Plan:
     def _adapt_parts(self) -> None:
         """Change the protocol and the aggregation as the privacy budget, the constructions and the weights require."""
         self._set(**self.protocol.fill_defaults(self.aggregation, self.privacy), learner=adapt_to_outcome(self))
+        self._set(learner=adapt_to_targets(self))
 
         # A pretrained network's features have about the scale of standardized ones.
         base = get_learner_facts(self.learner).frozen_base

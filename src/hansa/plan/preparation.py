@@ -17,6 +17,7 @@ from hansa.core.capabilities import get_learner_facts
 from hansa.core.learner import Learner, TreeLearner
 from hansa.core.protocol import Protocol, get_protocol_facts
 from hansa.core.row_keys import NO_SPLIT_KEY
+from hansa.core.table.spelling import fold
 from hansa.errors import nearest
 from hansa.plan.data_spec import DataSpec
 
@@ -28,8 +29,8 @@ OUTCOME_OPTIONS: Final = ("task", "threshold", "positive_class", "event", "event
 """The options that describe the target."""
 OPTIONS: Final = tuple(dict.fromkeys((*ENCODING_OPTIONS, *OUTCOME_OPTIONS, "split_by", "weight")))
 """The options of a table source that a plan decides, besides its ``target``."""
-_SETTINGS: Final = (*OPTIONS, "split_key")
-"""The settings of ``[preparation]``. No source has the option ``split_key``."""
+_SETTINGS: Final = (*OPTIONS, "split_key", "dates")
+"""The settings of ``[preparation]``. No source has the options ``split_key`` and ``dates``."""
 _CHOICES: Final = {
     "missing": (AUTO, "error", "drop", "mean", "keep"),
     "standardize": (AUTO, "none", "global", "party"),
@@ -57,12 +58,18 @@ def check_preparation(protocol: Protocol, preparation: Mapping[str, Any]) -> lis
     """Return the errors in a ``[preparation]`` table that show without the data."""
     errors = []
     for key, value in preparation.items():
-        items = value if isinstance(value, list | tuple) and key in ("drop", "encode", "event_value") else [value]
+        items = (
+            value if isinstance(value, list | tuple) and key in ("drop", "encode", "dates", "event_value") else [value]
+        )
         if key not in _SETTINGS:
             errors.append(f"[preparation] has no setting '{key}'; {nearest(key, _SETTINGS)}")
         elif key == "split_key" and is_vertical(protocol):
             errors.append(
                 "[preparation] split_key is for horizontal plans; a vertical one has protocol.align.split_key"
+            )
+        elif key == "dates" and is_vertical(protocol):
+            errors.append(
+                "[preparation] dates makes sites agree on a column's type, which a vertical plan does not need"
             )
         elif key in _CHOICES and value not in _CHOICES[key]:
             errors.append(f"[preparation] {key} must be one of {', '.join(_CHOICES[key])}, not {value!r}")
@@ -89,7 +96,7 @@ def list_selecting_options(plan: PlanParts) -> dict[str, tuple[str, ...]]:
 
     selecting: dict[str, tuple[str, ...]] = {}
     for option, value in (get_stated_options(plan) | get_split_settings(plan)).items():
-        if option == "positive_class" or (option == "split_key" and value in (AUTO, NO_SPLIT_KEY)):
+        if option in ("positive_class", "dates") or (option == "split_key" and value in (AUTO, NO_SPLIT_KEY)):
             continue  # these set nobody apart
 
         column = str(value) if option in ("target", "weight", "event", "exposure", "split_key") else ""
@@ -127,7 +134,8 @@ def get_stated_options(plan: PlanParts) -> dict[str, Any]:
     stated |= {key: value for key, value in plan.preparation.items() if value != AUTO or key not in stated}
 
     # A source's own target is never a feature, so it must not become one at a node whose binding names none.
-    if is_replaced and plan.target and not plan.features:
+    is_among_targets = fold(former_target) in map(fold, plan.study.targets)
+    if is_replaced and plan.study.predicted and not plan.features and not is_among_targets:
         dropped.append(former_target)
     return stated | {"drop": dropped} if dropped else stated
 

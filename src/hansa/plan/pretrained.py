@@ -44,8 +44,8 @@ def expand_pretrained(fields: Mapping[str, Any]) -> dict[str, Any]:
         for option in _PROCESSOR_OPTIONS
         if option in stated
     ]
-    if base.device != "cpu":
-        errors.append("[learner] the features of image files and texts are computed on the CPU; remove device")
+    if base.device not in ("cpu", "auto"):
+        errors.append("[learner] a site embeds image files and texts on its GPU if it has one; remove device")
     if errors:
         raise PlanError(errors)
 
@@ -61,7 +61,7 @@ def expand_pretrained(fields: Mapping[str, Any]) -> dict[str, Any]:
     return {
         "learner": base.head,
         "embeddings": {column: base.checkpoint},
-        "target": fields.get("target") or target,
+        "target": fields.get("target") or ("" if fields.get("targets") else target),
         "features": fields.get("features") or [column],
         "data": replace(data, source=f"{scheme}:{location}", options=options),
     }

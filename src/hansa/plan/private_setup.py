@@ -21,7 +21,7 @@ def lacks_entries(fields: Mapping[str, Any]) -> bool:
     stated = fields.get("codebook", {}).keys() - (fields.get("learned_codebook") or {}).keys()
     stated |= set(fields.get("embeddings", ()))  # their features have a public scale
     names = list(fields["features"])
-    if "threshold" not in fields["preparation"]:
+    if "threshold" not in fields["preparation"] and not fields.get("targets"):
         names.append(fields.get("target", ""))
     return not set(map(fold, names)) <= set(map(fold, stated))
 
@@ -31,7 +31,8 @@ def explain_no_setup(fields: Mapping[str, Any]) -> str:
     protocol = fields["protocol"]
     if fields["privacy"].unit != "example":
         return 'it needs unit = "example"'
-    if not fields.get("target") or not fields["preparation"] or not may_read_table(fields.get("data")):
+    has_target = fields.get("target") or fields.get("targets")
+    if not has_target or not fields["preparation"] or not may_read_table(fields.get("data")):
         return "it needs tables, and a plan with a target and defaults"
     if not prepares_examples(protocol) or protocol.driver or protocol.terms().has_devices or fields.get("code"):
         return "it needs a built-in horizontal protocol among sites"

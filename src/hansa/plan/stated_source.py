@@ -88,7 +88,7 @@ def find_stated_source(plan: Plan) -> StatedSource | None:
     options = _read_written_options(spec)
     resolved = get_stated_options(plan) if trains else {}
     if trains and scheme in TABLE_SCHEMES:
-        options = _apply_resolved_options(options, resolved, has_target=bool(plan.target))
+        options = _apply_resolved_options(options, resolved, has_target=bool(plan.study.predicted))
 
     shared, by_site = _split_by_site(scheme, options, spec.sites)
     if code:

@@ -87,6 +87,7 @@ def _require_same_question(model: FinishedModel, other: FinishedModel, plan: Pla
             plan.variables[name] != other_plan.variables[name] for name in shared_variables
         ),
         "[embeddings]": plan.embeddings != other_plan.embeddings,
+        "values of embed_whole": plan.study.embed_whole != other_plan.study.embed_whole,
     }
     for subject, is_different in differs.items():
         if is_different:
@@ -95,7 +96,7 @@ def _require_same_question(model: FinishedModel, other: FinishedModel, plan: Pla
 
 def _get_target(plan: Plan) -> tuple[object, object]:
     options = get_stated_options(plan)
-    return plan.target or options.get("target"), options.get("threshold")
+    return plan.target or plan.targets or options.get("target"), options.get("threshold")
 
 
 def _join_trained_sites(first: ModelEvaluation, second: ModelEvaluation) -> dict[str, str]:

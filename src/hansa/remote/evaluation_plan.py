@@ -21,7 +21,7 @@ from hansa.core.initial_model import digest_weights
 from hansa.core.learner import Learner, uses_dp_sgd
 from hansa.core.protocol import get_protocol_facts
 from hansa.core.study import Study
-from hansa.core.study.embeddings import collapse_features
+from hansa.core.study.embeddings import collapse_features, is_embedded_whole
 from hansa.data.readers.derived.variables import get_recorded_study
 from hansa.data.signature.affine import list_columns
 from hansa.errors import ConfigError
@@ -163,11 +163,16 @@ def make_plan(model: FinishedModel, *, rows: Rows = "auto", target: str = "", si
     study = get_recorded_study(recipe) if training is None else training.study
     definitions = {"optional_columns": recipe.get("optional", ()), **study.to_dict()}
     definitions["embeddings"] = {column: entry["backbone"] for column, entry in recipe.get("embeddings", {}).items()}
+    definitions["embed_whole"] = is_embedded_whole(recipe)
     definitions["features"] = collapse_features(recipe["columns"], definitions["embeddings"])
     if training is not None and has_split_key(training) and training.features:
         definitions["features"] = training.features  # a row's key may depend on a feature that the model has dropped
+    if target and artifact.signature.targets:
+        raise ConfigError("the model has several targets, so --target cannot replace them; rename the table's columns")
     if target:
         definitions["target"] = target
+    if artifact.signature.targets:
+        definitions["targets"] = artifact.signature.targets
 
     return Plan(
         protocol,

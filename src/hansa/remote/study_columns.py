@@ -39,12 +39,13 @@ def apply_request(request: DataRequest, dataset: DatasetEntry) -> DatasetEntry:
     for variable in study.variables:
         columns[fold_name(variable.name)] = ColumnEntry(variable.name, "unknown", "feature")
 
-    target = fold_name(study.target or dataset.target or str(options.get("target", "")))
+    predicted = study.predicted or [dataset.target or str(options.get("target", ""))]
+    targets = set(map(fold_name, predicted))
     features = set(map(fold_name, study.features))
-    target_columns = set(map(fold_name, study.trace_columns([target])))
+    target_columns = set(map(fold_name, study.trace_columns(predicted)))
     for key, column in columns.items():
         is_feature = key in features if features else column.role == "feature" and key not in target_columns
-        if key == target:
+        if key in targets:
             columns[key] = structs.replace(column, role="target")
         elif column.role != "id":  # a query can read an outcome, but a model does not
             columns[key] = structs.replace(

@@ -31,6 +31,8 @@ def render_headline(run: SavedRun, assessments: Sequence[Assessment]) -> Markup:
 
     lines = list_remarks(first, quality.read_classes(run))
     lines += [line for other in others for line in quality.describe_further(other, first)]
+    if run.records:
+        lines += quality.state_penalty(run.records[-1])
     if run.records and quality.has_short_summary(run):
         lines += quality.state_unassessed(run.records[-1], assessments)
     return html + EMPTY.join(paragraph(f"{line}.") for line in lines)
@@ -44,6 +46,8 @@ def explain_headline(run: SavedRun, assessment: Assessment) -> list[str]:
     sentences = [_SCALES[assessment.headline]]
     if len(assessment.class_shares) > 2:
         sentences.append("It is the mean over the classes, each against the rest.")
+    if assessment.by_label:
+        sentences.append("It is the mean over the targets, and its interval errs on the wide side.")
     if assessment.interval is not None:
         sentences.append("The confidence interval (CI) is for new rows of the same kind.")
     if assessment.interval is not None and assessment.headline == "r2":

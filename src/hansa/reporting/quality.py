@@ -108,15 +108,15 @@ def warn_of_changed_data(run: SavedRun) -> list[str]:
 
 
 def read_classes(run: SavedRun) -> Sequence[object]:
-    """Return the names of the model's classes; none if the folder does not have them."""
+    """Return the names of the model's classes or targets; none if the folder does not have them."""
     # A run that only scores a model has that model's signature in its plan.
     scored = get_table(read_settings(run), "protocol")
     if isinstance(scored.get("signature"), str):
         with suppress(msgspec.DecodeError, RecursionError):
-            return msgspec.json.decode(scored["signature"], type=Signature).classes
+            return msgspec.json.decode(scored["signature"], type=Signature).output_names
 
     signature = read_signature(run)
-    return () if signature is None else signature.classes
+    return () if signature is None else signature.output_names
 
 
 def summarize_vertical(run: SavedRun) -> list[str]:
@@ -157,18 +157,30 @@ def summarize_quality(
         lines += describe_assessment(first, classes)
         lines += [line for other in others for line in describe_further(other, first)]
 
+    lines += state_penalty(record)
     if is_short:
         lines += state_unassessed(record, assessments)
         has_site_figures = record.parties or "party_count" in record.metrics
         if is_private and not has_site_figures and all(each.source == "central" for each in assessments):
             lines.append(_UNDER_DP)
-        if classes:
+        if classes and not any(assessment.by_label for assessment in assessments):
             lines.append(f"Classes: {join_names([printable(str(name), 60) for name in classes])}")
 
     # Every kind of run may report an AUC or R², but a prediction or a feature selection has no model to judge.
     if record.round and not assessments and (warning := _judge_unassessed(record)):
         lines.append(warning)
     return lines
+
+
+def state_penalty(record: RoundRecord) -> list[str]:
+    """Return the line on the penalty that a run has chosen among the learner's; nothing if the learner has just one."""
+    if "chosen_l2" not in record.metrics:
+        return []
+
+    penalty = f"Penalty: l2 = {record.metrics['chosen_l2']:g}"
+    if "chosen_l2_loss" in record.metrics:
+        return [f"{penalty}, which had the lowest loss on validation rows among the plan's values"]
+    return [f"{penalty}, the middle one of the plan's values, because no site could hold out validation rows"]
 
 
 def _is_needed(assessment: Assessment, record: RoundRecord) -> bool:

@@ -127,7 +127,7 @@ def _describe_own_options(plan: Plan, addresses: Mapping[str, Address], request:
         options -= get_stated_options(plan).keys() | dict(request.study.options).keys()
     if request.source is not None:
         options -= request.source.options.keys() & {"ids", "party"}
-    if plan.target:
+    if plan.study.predicted:
         options.discard("target")
 
     if not options:

@@ -149,7 +149,7 @@ def _list_scale_warnings(plan: Plan, data: FederatedData) -> list[str]:
         columns = {f"the column '{name}'": x for name, x in zip(data.features, data.x[sample].T, strict=False)}
 
     has_scaled_target = request.target != UNSCALED or (is_agreed and implements(plan.learner, SupportsTargetScaling))
-    if plan.preparation and is_table and not data.classes and not has_scaled_target:
+    if plan.preparation and is_table and not (data.classes or plan.targets) and not has_scaled_target:
         columns["the target"] = data.y[sample]
 
     magnitudes = {name: np.abs(np.nan_to_num(values)).mean(dtype=np.float64) for name, values in columns.items()}

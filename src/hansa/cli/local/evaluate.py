@@ -88,7 +88,7 @@ def evaluate(
         model, *others = models
         assessment = evaluate_file(model, local_table, rows=rows, target=target, other=others[0] if others else None)
 
-    classes = model.artifact.signature.classes
+    classes = model.artifact.signature.output_names
     if json:
         emit({"classes": classes, "assessments": [msgspec.to_builtins(assessment)]})
     else:

@@ -51,7 +51,7 @@ def evaluate_file(
         plan = make_comparison_plan(model, other, rows=rows, target=target)
 
     is_class_folder = bool(plan.embeddings) and file.is_dir() and inference_rows.holds_images(file)
-    if not plan.target and "target" not in get_stated_options(plan) and not is_class_folder:
+    if not plan.study.predicted and "target" not in get_stated_options(plan) and not is_class_folder:
         raise ConfigError("the model does not record the name of its target; name the column with --target")
 
     is_held_out = rows == "held_out"

@@ -85,7 +85,8 @@ def predict(
 ) -> None:
     """Predict the rows of a table with a run's model.
 
-    Prints the table as CSV with an added column 'prediction'.
+    Prints the table as CSV with an added column 'prediction'. For a model with several targets, that column lists those
+    whose probability is at least 0.5 or the --threshold, and a column 'probability_TARGET' follows for each.
 
     For a vertical model that a federation trained, omit TABLE and give --data: the parties then predict jointly the rows
     that the guest's node binds under that name, and only that node can fetch the predictions. With a simulated
@@ -133,7 +134,7 @@ def predict(
             "hansa predict", run, party=party, data=data, best=best, home=home, trust_code=trust_code
         )
         result = artifact.infer(table, with_probabilities=probabilities, strict=strict, threshold=threshold)
-        if threshold is not None and not quiet:
+        if threshold is not None and not quiet and not artifact.signature.targets:
             positive = (artifact.signature.classes or ["0", "1"])[1]
             share = f"{result.values.count(positive):,} of {format_count(len(result.values), 'row')}"
             hint(f"Predicted {positive!r} where its probability is at least {threshold}: {share}")
@@ -142,7 +143,9 @@ def predict(
         # The user has no table of a folder's files, so JSON must name them too.
         reads_files = artifact.signature.preparation or "embeddings" in artifact.signature.recipe
         with_paths = bool(reads_files) and holds_images(table)
-        _print_table(result, probabilities=probabilities, out=out, json=json, with_paths=with_paths)
+        _print_table(
+            result, probabilities=probabilities or bool(result.probabilities), out=out, json=json, with_paths=with_paths
+        )
     else:
         raise ConfigError(
             "hansa predict needs either a TABLE or --id, or --data alone for a vertical model; --out and --probabilities "

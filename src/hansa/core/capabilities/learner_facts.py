@@ -52,6 +52,7 @@ class LearnerFacts:
             training settings, with the meanings that they have for :class:`~hansa.learners.Torch`.
         has_dp_sgd: whether its setting ``dp_sgd`` is given.
         balances_classes: whether it weights the classes by their frequencies at each party.
+        penalties: the values of ``l2`` among which a run is to choose, in ascending order; none if it has just one.
     """
 
     loss: str | Mapping[str, Any] | Callable[..., Any] | None = None
@@ -83,3 +84,4 @@ class LearnerFacts:
     precision: str = "float32"
     has_dp_sgd: bool = False
     balances_classes: bool = False
+    penalties: tuple[float, ...] = ()

@@ -188,12 +188,12 @@ class SupportsPredict(Protocol):
         ...
 
 
-Scale: TypeAlias = Literal["logits", "probabilities", "scores", "numbers"]
+Scale: TypeAlias = Literal["logits", "probabilities", "scores", "numbers", "label_logits"]
 """The kind of a model's outputs.
 
 ``logits`` become probabilities by softmax, or by the sigmoid for a single binary output. ``probabilities`` need no
 conversion. ``scores`` only rank the classes, and are positive for the positive class. ``numbers`` are regression
-outputs, for example on 0/1 labels.
+outputs, for example on 0/1 labels. ``label_logits`` are those of a multi-label model, and each has its own sigmoid.
 """
 
 

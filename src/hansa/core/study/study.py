@@ -9,13 +9,23 @@ from hashlib import sha256
 from typing import Any, Final, final
 
 from hansa.core.study.definitions import Definition, Note, fold_name, parse_definitions
-from hansa.core.study.embeddings import parse_embeddings
+from hansa.core.study.embeddings import parse_embed_whole, parse_embeddings
 from hansa.errors import ConfigError, nearest
 
 MAX_CRITERIA: Final = 100
 MAX_VARIABLES: Final = 500
 MAX_OPTIONAL_COLUMNS: Final = 500
-STUDY_KEYS: Final = ("target", "features", "optional_columns", "cohort", "variables", "embeddings")
+MAX_TARGETS: Final = 100
+STUDY_KEYS: Final = (
+    "target",
+    "targets",
+    "features",
+    "optional_columns",
+    "cohort",
+    "variables",
+    "embeddings",
+    "embed_whole",
+)
 """The settings of a plan that make up its study."""
 
 
@@ -31,9 +41,11 @@ class Study:
         cohort: the criteria that a row must meet, in the order in which an attrition table lists them.
         variables: the derived columns.
         target: the column or variable to predict; empty for the one that each party's source names.
+        targets: in place of ``target``, several columns or variables of 0 and 1, for multi-label classification.
         features: the columns and variables from which a model predicts; empty for all that the target does not depend on.
         optional_columns: the columns that a party may lack. It then reads them as missing in every row.
         embeddings: (column, backbone) pairs. A backbone is ``hf:NAME``, followed by ``@`` and its digest once it is pinned.
+        embed_whole: whether the backbones read all of an image or a long text, and not only its centre or its beginning.
         options: the plan's modelling options as (name, value) pairs, in the study with which a site reads its table.
             They are no definitions, so neither the digest nor :meth:`to_dict` covers them.
         is_vertical: whether the parties hold different columns. Each then applies the definitions whose columns it holds.
@@ -43,13 +55,20 @@ class Study:
     variables: tuple[Definition, ...] = ()
     target: str = ""
     features: tuple[str, ...] = ()
+    targets: tuple[str, ...] = field(default=(), kw_only=True)
     optional_columns: tuple[str, ...] = field(default=(), kw_only=True)
     embeddings: tuple[tuple[str, str], ...] = field(default=(), kw_only=True)
+    embed_whole: bool = field(default=False, kw_only=True)
     options: tuple[tuple[str, Any], ...] = field(default=(), kw_only=True)
     is_vertical: bool = field(default=False, kw_only=True)
 
     def __bool__(self) -> bool:
-        return any((self.cohort, self.variables, self.target, self.features, self.optional_columns, self.embeddings))
+        return any((self.cohort, self.variables, self.predicted, self.features, self.optional_columns, self.embeddings))
+
+    @property
+    def predicted(self) -> tuple[str, ...]:
+        """The ``target`` or the ``targets``; empty if the study leaves the choice to each party's source."""
+        return (self.target,) if self.target else self.targets
 
     def with_options(self, options: Mapping[str, Any]) -> Study:
         """Return the study with further modelling options. A ``target`` among them applies if the study has none."""
@@ -58,7 +77,7 @@ class Study:
         # A vertical party's target is no definition that all parties share, so it stays an option.
         target = "" if self.is_vertical else str(merged.pop("target", ""))
         pairs = [(name, tuple(value) if isinstance(value, list) else value) for name, value in sorted(merged.items())]
-        return replace(self, target=self.target or target, options=tuple(pairs))
+        return replace(self, target=self.target if self.predicted else target, options=tuple(pairs))
 
     @property
     def digest(self) -> str:
@@ -66,11 +85,14 @@ class Study:
         criteria = [[criterion.name, criterion.expression.text] for criterion in self.cohort]
         variables = [[variable.name, variable.expression.text, variable.unit] for variable in self.variables]
         optional = [self.optional_columns] if self.optional_columns else []
-        embedded = [dict(self.embeddings)] if self.embeddings else []
+        embedded: list[object] = [dict(self.embeddings)] if self.embeddings else []
+        if self.embed_whole:
+            embedded.append("whole")
 
         # A vertical cohort shows who is in it, so an approval of the same definitions for sums must not cover it.
         domain = "hansa.vertical-study/1" if self.is_vertical else "hansa.study/1"
-        canonical = json.dumps([domain, criteria, variables, self.target, self.features, *optional, *embedded])
+        target = self.targets or self.target
+        canonical = json.dumps([domain, criteria, variables, target, self.features, *optional, *embedded])
         return sha256(canonical.encode()).hexdigest()
 
     @property
@@ -78,8 +100,7 @@ class Study:
         """The columns of a party's own table that any of the definitions reads, and the optional ones."""
         names = [name for criterion in self.cohort for name in criterion.expression.columns]
         names += [variable.name for variable in self.variables]
-        if self.target:
-            names.append(self.target)
+        names += self.predicted
 
         columns = self.trace_columns([*names, *self.features, *dict(self.embeddings)])
         keys = set(map(fold_name, columns))
@@ -99,7 +120,7 @@ class Study:
     def replaces_target(self, source_target: str) -> bool:
         """Return whether the study predicts something other than the column that a source names as its target."""
         is_other_name = bool(self.target) and fold_name(self.target) != fold_name(source_target)
-        return is_other_name or self.find_variable(source_target) is not None
+        return is_other_name or bool(self.targets) or self.find_variable(source_target) is not None
 
     def trace_columns(self, names: Iterable[str]) -> tuple[str, ...]:
         """Return the columns of a party's own table from which these columns and variables are computed."""
@@ -126,11 +147,13 @@ class Study:
         """Return the settings as plain data, without the empty ones. The inverse is :meth:`from_dict`."""
         settings = {
             "target": self.target,
+            "targets": list(self.targets),
             "features": list(self.features),
             "optional_columns": list(self.optional_columns),
             "cohort": {criterion.name: criterion.written for criterion in self.cohort},
             "variables": {variable.name: variable.written for variable in self.variables},
             "embeddings": dict(self.embeddings),
+            "embed_whole": self.embed_whole,
         }
         return {key: value for key, value in settings.items() if value}
 
@@ -167,15 +190,51 @@ def parse_study(settings: Mapping[str, Any], note: Note) -> Study:
 
     target = settings.get("target", "")
     if not isinstance(target, str):
-        note("target", f"expected the name of a column or variable, not {target!r}")
+        remedy = (
+            "; for one output for each of several findings, write targets" if isinstance(target, list | tuple) else ""
+        )
+        note("target", f"expected the name of a column or variable, not {target!r}{remedy}")
         target = ""
 
+    targets = _parse_targets(settings.get("targets", ()), target, note)
     features = _parse_features(settings.get("features", ()), target, note)
-    study = Study(
-        cohort, variables, target, features, embeddings=parse_embeddings(settings.get("embeddings", {}), note)
-    )
+    embeddings = parse_embeddings(settings.get("embeddings", {}), note)
+    embed_whole = parse_embed_whole(settings.get("embed_whole"), embeddings, note)
+    study = Study(cohort, variables, target, features, targets=targets, embeddings=embeddings, embed_whole=embed_whole)
     _check_embedded_columns(study, note)
+    _check_targets_are_no_features(study, note)
     return replace(study, optional_columns=_parse_optional_columns(settings.get("optional_columns", ()), study, note))
+
+
+def _parse_targets(names: object, target: str, note: Note) -> tuple[str, ...]:
+    if not isinstance(names, list | tuple) or not all(isinstance(name, str) and name.strip() for name in names):
+        note("targets", 'expected a list of columns and variables, such as ["effusion", "mass"]')
+        return ()
+
+    if names and target:
+        note("targets", "the plan also has a target; keep one of the two settings")
+    elif len(names) == 1:
+        note("targets", f"it lists a single name; write target = {json.dumps(names[0])}")
+    elif len(names) > MAX_TARGETS:
+        note("targets", f"it lists {len(names)} names; the limit is {MAX_TARGETS}")
+    elif len(set(map(fold_name, names))) < len(names):
+        note("targets", "a name occurs twice; list each target once")
+    return tuple(names)
+
+
+def _check_targets_are_no_features(study: Study, note: Note) -> None:
+    """Report each feature that is one of the ``targets``, or the only column from which one of them is computed."""
+    revealed: dict[str, str] = {}
+    for target in study.targets:
+        columns = study.trace_columns([target])
+        if len(columns) == 1:
+            revealed.setdefault(fold_name(columns[0]), target)
+        revealed[fold_name(target)] = target
+
+    for name in dict.fromkeys([*study.features, *dict(study.embeddings)]):
+        if fold_name(name) in revealed:
+            target = revealed[fold_name(name)]
+            note("targets", f"'{name}' gives the target '{target}' away, so it cannot be a feature; remove it there")
 
 
 def _check_embedded_columns(study: Study, note: Note) -> None:

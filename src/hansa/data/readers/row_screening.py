@@ -99,7 +99,7 @@ def find_valid_rows(table: RawTable, options: TableOptions, context: ReadContext
 
     invalid = _find_invalid(table, options, context)
     _log_skipped_rows(invalid, len(table.origins), lambda row: table.origins[row])
-    is_invalid: Mask = np.logical_or.reduce(list(invalid.values()))
+    is_invalid: Mask = np.logical_or.reduce([np.zeros(len(table.origins), bool), *invalid.values()])
     return ~is_invalid
 
 

@@ -28,7 +28,7 @@ from hansa.data.raw import RawData, keep_float64_targets
 from hansa.data.read_context import ReadContext
 from hansa.data.readers import column_types
 from hansa.data.readers.cells.decimals import Decimals
-from hansa.data.readers.cells.typed import DateCells, match_cells, to_string_array
+from hansa.data.readers.cells.typed import DateCells, NumberCells, match_cells, to_string_array
 from hansa.data.readers.column_source import Column
 from hansa.data.readers.encoding.codebook_mismatch import drop_unlisted_classes, replace_by_first_class
 from hansa.data.readers.encoding.columns import (
@@ -123,7 +123,7 @@ def _drop_target(table: RawTable, options: TableOptions) -> TableOptions:
 
 def _explain_unusable_target(table: RawTable, options: TableOptions, name: str, context: ReadContext) -> str:
     """Return why the target rules out training although a query could read the table, or an empty string."""
-    if options.ids or (context.allows_unlabelled and not options.target):
+    if options.ids or options.targets or (context.allows_unlabelled and not options.target):
         return ""
 
     if not options.target:
@@ -207,7 +207,7 @@ def list_feature_columns(table: RawTable, options: TableOptions) -> list[str]:
     """Return the columns that become features."""
     split_column = get_split_column(options.split_by)
     skipped = {options.target, options.party, split_column, options.weight, *options.ids, *options.drop}
-    skipped |= {options.event, options.exposure}
+    skipped |= {options.event, options.exposure, *options.targets}
 
     return [
         column
@@ -265,6 +265,7 @@ class _ParsedColumns:
         split: the column of ``split_by``.
         weight: the sample weights.
         outcome: the ``event`` or ``exposure`` column.
+        labels: the values of several ``targets``, with a column for each.
     """
 
     features: list[Column]
@@ -272,6 +273,7 @@ class _ParsedColumns:
     split: Column | None
     weight: Column | None
     outcome: Column | None
+    labels: Array | None
 
     @property
     def non_features(self) -> list[Column]:
@@ -404,7 +406,18 @@ def _parse_columns(table: RawTable, options: TableOptions) -> _ParsedColumns:
         raise DataError(f"column '{options.weight}' for weight holds strings; weights must be non-negative numbers")
 
     outcome = parse_outcome_column(table, options)
-    return _ParsedColumns(features=features, target=target, split=split, weight=weight, outcome=outcome)
+    labels = _stack_labels(table, options.targets) if options.targets else None
+    return _ParsedColumns(features=features, target=target, split=split, weight=weight, outcome=outcome, labels=labels)
+
+
+def _stack_labels(table: RawTable, targets: Sequence[str]) -> Array:
+    """Return the columns of a study table's ``targets``, which hold their encoded values already."""
+    columns = []
+    for name in targets:
+        cells = table.columns[name]
+        assert isinstance(cells, NumberCells)
+        columns.append(cells.values)
+    return np.column_stack(columns)
 
 
 def _encode_rows(
@@ -424,7 +437,7 @@ def _encode_rows(
     if parsed.outcome is not None:
         target, weights = combine_outcome(target, parsed.outcome.select(rows), weights, options)
 
-    y = None
+    y = None if parsed.labels is None else parsed.labels[rows]
     classes: tuple[str, ...] = ()
     if options.target:
         y, classes = encode_target(target, provenance.origins, options)

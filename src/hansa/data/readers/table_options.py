@@ -56,6 +56,7 @@ class TableOptions:
 
     Args:
         target: the column to predict.
+        targets: in a study table, the columns that hold a plan's ``targets``; see :mod:`hansa.data.readers.encoding.labels`.
         party: the column that names each row's party; if empty, a table from several files uses the file names.
         drop: columns to exclude.
         encode: columns to treat as categorical even if they are numeric.
@@ -105,6 +106,7 @@ class TableOptions:
     codebook_mismatch: str = field(default="error", kw_only=True)
     columns: tuple[Definition, ...] = field(default=(), kw_only=True, metadata={ASIDE: True})
     study: Study = field(default=Study(), kw_only=True, metadata={ASIDE: True})
+    targets: tuple[str, ...] = field(default=(), kw_only=True, metadata={ASIDE: True})
     inputs: tuple[str, ...] = field(default=(), kw_only=True, metadata={ASIDE: True})
     tables: tuple[Linkable, ...] = field(default=(), kw_only=True, repr=False, compare=False, metadata={ASIDE: True})
     planned: PlannedOptions = field(default=PlannedOptions(), kw_only=True, repr=False, metadata={ASIDE: True})

@@ -31,6 +31,7 @@ class Signature(msgspec.Struct, frozen=True, omit_defaults=True):
         digest: see :func:`hansa.data.signature.digests.digest_encoding`; empty if unknown.
         withheld: why the preprocessor is missing although the model needs one; otherwise empty.
         preparation: the scheme and the options with which a source turns an image or a text into an input; empty if unknown.
+        targets: for a multi-label model, the names of its outputs, which are the plan's ``targets``. It has no classes.
     """
 
     classes: list[Any]
@@ -42,6 +43,12 @@ class Signature(msgspec.Struct, frozen=True, omit_defaults=True):
     digest: str = ""
     withheld: str = ""
     preparation: dict[str, str] = {}
+    targets: list[str] = []
+
+    @property
+    def output_names(self) -> list[Any]:
+        """The names of a classifier's outputs: its classes, or the targets of a multi-label model."""
+        return self.targets or self.classes
 
     def to_dict(self) -> dict[str, Any]:
         """Return the signature as JSON-compatible data."""
@@ -89,6 +96,7 @@ def describe(data: FederatedData) -> Signature:
         dtype=dtype,
         codes=list(data.codes),
         digest=digest,
+        targets=list(data.origin.study.targets),
     )
 
 

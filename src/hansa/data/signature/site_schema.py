@@ -68,20 +68,21 @@ class Sharing:
 
 
 def has_schema(data: FederatedData) -> TypeGuard[Packed]:
-    """Return whether the data has named feature columns in memory, and one target or class per row."""
+    """Return whether the data has named feature columns in memory, and one target, one class or a plan's ``targets`` per row."""
     if not isinstance(data, Packed) or data.origin.raw.error or data.x.ndim != 2:
         return False
 
     columns = data.recipe.get("columns", ())
     has_names = bool(columns) and all(columns) and all(data.classes) and not has_index_names(data.features)
     has_plain_targets = data.y.dtype.kind == "f" or (data.y.ndim == 1 and bool(data.classes))
-    return has_names and has_plain_targets and data.x.dtype.kind == "f"
+    return has_names and (has_plain_targets or bool(data.origin.study.targets)) and data.x.dtype.kind == "f"
 
 
 def get_target(data: FederatedData) -> str:
-    """Return the name of the column or variable that the data's model predicts; empty if the data is no table."""
+    """Return the name of the column or variable that the data's model predicts; empty for no table, or several targets."""
     table = data.origin.raw.table
-    return "" if table is None else data.origin.study.target or table.target
+    study = data.origin.study
+    return "" if table is None or study.targets else study.target or table.target
 
 
 def describe_site(data: Packed, encoded: Packed, sharing: Sharing) -> RunSchema | None:
@@ -235,6 +236,8 @@ class _SiteDescriber:
         # Some features of a backbone are constant on any site's rows, and the value of others would describe a text.
         if self._is_embedded(column.name):
             return ""
+        if self._is_absent(column.name):  # its only value is the codebook's fill
+            return ""
 
         levels = column.categories
 
@@ -315,7 +318,7 @@ class _SiteDescriber:
             return None
 
         local_names = {fold(name): name for name in (*self._formats, *self.options.spelling.parse_dates)}
-        inputs = get_recorded_study(self._data.recipe).columns
+        inputs = get_recorded_study({"variables": recorded}).columns  # in the plan's spelling, which all sites share
         return Variables(
             definitions=tuple((name, sql) for name, sql in recorded["definitions"]),
             inputs={name: self._describe_format(local_names.get(fold(name), name)) for name in inputs},

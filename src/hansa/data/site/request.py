@@ -166,7 +166,7 @@ def _find_task(learner: Learner) -> str:
 
     if loss in ("mse", "l1", "huber", "squared_error", "absolute_error", "poisson"):
         return "regression"
-    return "classification" if loss in ("cross_entropy", "nll", "bce_with_logits") else "auto"
+    return "classification" if loss in ("cross_entropy", "nll", "bce_with_logits", "logistic") else "auto"
 
 
 AS_BOUND = DataRequest()

@@ -141,8 +141,8 @@ def _select_shared_names(binding: Binding, data: Packed, names: list[str], has_p
 
     # A plan's codebook could name a cell of the first row. Its target cannot, since a class also occurs in other rows.
     study = data.origin.study
-    plan_target = "" if study.find_variable(study.target) else study.target
-    options = {**binding.source_options, "target": [name for name in (table.target, plan_target) if name]}
+    plan_targets = [name for name in study.predicted if not study.find_variable(name)]
+    options = {**binding.source_options, "target": [name for name in (table.target, *plan_targets) if name]}
     if has_plan_codebook:
         del options["codebook"]
     return select_confirmed(names, table, True, options) or select_confirmed(

@@ -30,16 +30,17 @@ def learn_from_surveys(record: Record, schemas: Mapping[str, RunSchema]) -> dict
         raise DataError("the sites answered the private setup in an earlier attempt, and do so only once in a run")
 
     plan = tables_of(record.described.plan)
+    target = plan.get("target", "")  # a plan with several targets has none of them surveyed
     if plan.get("deployment", {}).get("require_same_classes"):
-        require_same_classes(surveys, plan["target"])
+        require_same_classes(surveys, target)
 
     for_trees = all(schema.is_float64 for schema in schemas.values())
-    codebook = learn_codebook(surveys.values(), plan["target"], for_trees=for_trees)
+    codebook = learn_codebook(surveys.values(), target, for_trees=for_trees)
 
     # The hub derives the run's classes from this entry, so it must have the order in which the sites number them.
     positive_class = str(plan.get("preparation", {}).get("positive_class", ""))
     for name, entry in codebook.items():
-        if positive_class and fold(name) == fold(plan["target"]):
+        if positive_class and fold(name) == fold(target):
             codebook[name] = structs.replace(entry, categories=order_classes(entry.categories, positive_class))
     return codebook
 

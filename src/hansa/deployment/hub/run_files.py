@@ -247,7 +247,8 @@ def _describe_signature(plan: Described, shape: DataShape, schema: RunSchema | N
         dtype = "float64"
 
     digest = digest_encoding(shape.names, shape.codes, shape.standardize)
-    return msgspec.structs.replace(signature, dtype=dtype, digest=digest).to_dict()
+    targets = [] if plan.summary.definitions is None else plan.summary.definitions.targets
+    return msgspec.structs.replace(signature, dtype=dtype, digest=digest, targets=targets).to_dict()
 
 
 def _traffic_by_class(plan: Described, traffic: Mapping[str, tuple[int, int]]) -> dict[str, dict[str, int]]:

@@ -361,7 +361,7 @@ def shape_of(data: FederatedData) -> DataShape:
         features=features,
         tokens=x.dtype.kind in "iu",
         targets=y.shape[1:],
-        classes=_count_classes(y, data.classes),
+        classes=0 if data.origin.study.targets else _count_classes(y, data.classes),
         names=names,
         standardize=data.standardize,
         codes=codes,

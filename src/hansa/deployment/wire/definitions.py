@@ -70,6 +70,11 @@ class Definitions(msgspec.Struct, frozen=True):
     encoded: str = ""
 
     @property
+    def targets(self) -> list[str]:
+        """The findings of a multi-label classification."""
+        return list(json.loads(self.encoded or "{}").get("targets", ()))
+
+    @property
     def optional_columns(self) -> list[str]:
         """The columns that a site may lack."""
         return list(json.loads(self.encoded or "{}").get("optional_columns", ()))
@@ -92,6 +97,8 @@ class Definitions(msgspec.Struct, frozen=True):
         lines = [f"{item.kind} {item.name}: {item.text}" for item in self.items]
         if self.target:
             lines.append(f"target: {self.target}")
+        if self.targets:
+            lines.append(f"targets: {', '.join(self.targets)}")
         if self.features:
             lines.append(f"features: {', '.join(self.features)}")
         if self.optional_columns:

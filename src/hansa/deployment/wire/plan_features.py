@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from hansa._compat.wire.changed_rules import list_changed_rules
-from hansa.core.capabilities import get_stage_facts
+from hansa.core.capabilities import get_learner_facts, get_stage_facts
 from hansa.core.introspection import get_field_values
 from hansa.core.pipeline import stages
 from hansa.core.protocol.lookup import get_protocol_facts
@@ -39,8 +39,11 @@ def _list_used_features(plan: Plan) -> Iterator[WireFeature]:
         WireFeature.DRIVERS: bool(protocol.driver),
         WireFeature.DEFINITIONS: bool(plan.study),
         WireFeature.QUERY_CRITERIA: bool(list_query_criteria(plan)),
+        WireFeature.SEVERAL_TARGETS: bool(plan.targets),
+        WireFeature.PENALTY_CHOICE: bool(get_learner_facts(plan.learner).penalties),
         WireFeature.LABELS: bool(plan.labels),
         WireFeature.EMBEDDINGS: bool(plan.embeddings),
+        WireFeature.WHOLE_EMBEDDINGS: plan.study.embed_whole,
         WireFeature.HELD_OUT_DATA: plan.held_out is not None,
         WireFeature.CALIBRATION: plan.sends_calibration,
         WireFeature.LINKED_TABLES: any(variable.link for variable in plan.study.variables),
@@ -50,6 +53,7 @@ def _list_used_features(plan: Plan) -> Iterator[WireFeature]:
         WireFeature.REPEATED_IDS: _get_psi_setting(plan, "duplicates") == "guest",
         WireFeature.ROLE_FEATURES: "features" in _list_role_options(plan),
         WireFeature.POSITIVE_CLASS: "positive_class" in {*get_stated_options(plan), *_list_role_options(plan)},
+        WireFeature.DECLARED_DATES: "dates" in plan.preparation,
         WireFeature.NOISED_EVALUATION: get_protocol_facts(protocol).noised_evaluation is not None,
         WireFeature.PRIVATE_SETUP: plan.private_setup is not None,
         WireFeature.COALITIONS: protocol.coalitions is not None,

@@ -134,6 +134,9 @@ def _decline(reason: str) -> OwnComparison:
 def _describe_calibration(scores: PairedScores, classes: Sequence[str]) -> list[str]:
     """Return the site's observed rate or mean beside the federated model's. No ranking shows that they differ."""
     layout = scores.layout
+    if layout.is_multilabel:
+        return []
+
     observed = float(np.average(scores.target.reshape(len(scores.weights), -1)[:, -1], weights=scores.weights))
     predicted = float(np.average(scores.federated[:, -1], weights=scores.weights))
 

@@ -51,6 +51,7 @@ class ClientRound(msgspec.Struct, metaclass=RenamedStruct, former_names=CLIENT_R
         party: the client's name.
         gradient: the mean gradient of the sent pass, 0 in personal layers, if it set ``LocalWork.reports_gradient``.
         extras: in :attr:`Algorithm.report`, the client's extra tensors as the server receives them, clipped and compressed.
+        validation: in a run that chooses among several penalties, the training examples that ``data`` then leaves out.
     """
 
     round: int
@@ -64,6 +65,7 @@ class ClientRound(msgspec.Struct, metaclass=RenamedStruct, former_names=CLIENT_R
     party: str = ""
     gradient: Array | None = None
     extras: Slots = {}
+    validation: Examples = _NO_EXAMPLES
 
     @property
     def rng(self) -> Key:

@@ -24,7 +24,7 @@ from hansa.aggregation.robust.unequal_work import read_agreed_steps
 from hansa.aggregation.statistics.agreed_scaling import MomentsTask, ScalingAgreement
 from hansa.aggregation.statistics.exact_sum import is_noisy
 from hansa.aggregation.weighted_mean import WeightedMean
-from hansa.core.capabilities import get_stage_facts
+from hansa.core.capabilities import get_learner_facts, get_stage_facts
 from hansa.core.examples import Examples
 from hansa.core.extra_tensors import Payload, SentExtra, WithExtras
 from hansa.core.learner import Learner, LocalWork, has_local_statistics, uses_dp_sgd
@@ -346,6 +346,11 @@ class _Client(CohortProgram):
         return needs_confirmation(self.algorithm, self.aggregation)
 
     @cached_property
+    def chooses_penalty(self) -> bool:
+        """Whether the run chooses among the learner's penalties, for which the client holds out validation rows."""
+        return bool(get_learner_facts(self.learner).penalties)
+
+    @cached_property
     def keeps_model(self) -> bool:
         """Whether the client stores the global model, because later invitations carry only its changes."""
         return self.broadcast is not None or not self.algorithm.sends_model
@@ -640,6 +645,11 @@ async def _train_and_contribute(client: _Client, me: Party, server: str, task: T
         return
 
     local = insert_carried(local)
+    if client.chooses_penalty:
+        from hansa.horizontal.engine.penalty_choice import hold_out_validation  # most runs have one penalty
+
+        local = hold_out_validation(me, local)
+
     if client.once:
         update, slots, extras = await _train_or_zero(client, me, local)
     else:

@@ -56,7 +56,7 @@ class _PassResult(msgspec.Struct, frozen=True, gc=False):
 
     def compute_model(self) -> Array:
         """Return the trained model. It is not stored, because a plain round never needs this vector."""
-        model: Array = self.start + self.update.delta.array
+        model: Array = self.start + self.update.delta.array[: len(self.start)]  # further vectors may follow
         return model
 
 

@@ -411,6 +411,11 @@ class Synchronous(ValuesClients):
 
         check_components(self, learner)  # a protocol that wraps this one may not pass its requirements on
         algorithm = add_local_tensors(self.algorithm(learner), learner)
+        if get_learner_facts(learner).penalties:
+            from hansa.horizontal.engine.penalty_choice import add_penalty_choice  # most runs have one penalty
+
+            algorithm = add_penalty_choice(algorithm, learner, aggregation)
+
         self._check_combination(algorithm, learner, aggregation)
         if not type(self).__module__.startswith("hansa."):  # tests verify the declarations of Hansa's own algorithms
             algorithm = guard_work(guard_hooks(algorithm), learner)

@@ -8,6 +8,7 @@ make the steps of a table larger, and never change the rows that a metric descri
   the AUCs to their mean. That mean covers all classes, and needs ``min_rows`` people outside the largest.
 - Between two steps of a curve or a table, each class has no row or those of ``min_rows`` people.
 - The confusion matrix has primary and complementary suppression.
+- Each label of a multi-label model is a binary classifier to which all of this applies.
 - The score within sites needs several sites that define it, since it would otherwise be one site's own.
 """
 
@@ -31,6 +32,7 @@ from hansa.learners.evaluation.intervals import (
     compute_placements,
     compute_r2_interval,
 )
+from hansa.learners.evaluation.label_means import average_labels
 from hansa.learners.evaluation.score_grid import list_tasks
 from hansa.learners.evaluation.score_totals import ScoreLayout, ScoreTotals, sum_scores
 from hansa.learners.evaluation.within_sites import WithinSums, assess_within_sites
@@ -70,7 +72,7 @@ def assess(
         headline="roc_auc" if totals.layout.classes else "r2",
         min_rows=min_rows if min_rows > 1 else 0,
     )
-    if not _is_consistent(totals):
+    if not all(map(_is_consistent, totals.split())):
         return replace(result, caveats=["the sums of the scores are not finite, or contradict each other"])
     if totals.people < result.min_rows:
         return replace(result, caveats=[f"the rows are those of fewer than {min_rows} people"])
@@ -78,6 +80,13 @@ def assess(
         return replace(result, caveats=["there are no rows to score"])
 
     result = replace(result, rows=totals.rows)
+    if totals.layout.is_multilabel:
+        by_label = [
+            assess(part, source, min_rows=min_rows, ranks=ranks[label : label + 1], min_sites=min_sites)
+            for label, part in enumerate(totals.split())
+        ]
+        return average_labels(result, by_label)
+
     result = _assess_classifier(totals, result, ranks) if totals.layout.classes else _assess_regression(totals, result)
 
     within = WithinSums(*totals.within_sums.tolist())

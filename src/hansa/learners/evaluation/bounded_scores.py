@@ -8,6 +8,9 @@ outcome lie in a narrow range that nobody knows in advance, so the grid must be 
 would add up to sqrt(B) standard deviations in a cumulative count. The vector therefore holds C h, where C C is the matrix
 of prefix sums (a matrix mechanism). A cumulative count then has at most 2.7 standard deviations, as with seven plain bins.
 
+*Labels.* A multi-label model with K labels has the vector of a binary classifier for each, divided by sqrt(K). An unknown
+label adds nothing to its part.
+
 *Regression.* The target and the prediction are clipped to the public range, which is mapped to [-1, 1]. With the target u
 and the error e, which is clipped to [-1, 1] too, a row adds a weighted (1, u, u^2, e^2, e^4).
 """
@@ -40,11 +43,15 @@ MOMENT_WEIGHTS: Final = np.sqrt([0.04, 0.16, 0.25, 0.5, 0.05])
 @final
 @dataclass(frozen=True)
 class BoundedLayout:
-    """What a vector holds: the scores of this many ``classes`` or, with 0, the errors within ``target_range``."""
+    """What a vector holds: the scores of this many ``classes`` or, with 0, the errors within ``target_range``.
+
+    A multi-label model has 2 classes for each of its ``n_labels``.
+    """
 
     scale: Scale
     classes: int
     target_range: tuple[float, float] = (-1.0, 1.0)
+    n_labels: int = 1
 
     @property
     def labels(self) -> range:
@@ -54,7 +61,7 @@ class BoundedLayout:
     @property
     def size(self) -> int:
         """The length of the vector."""
-        return len(self.labels) * 2 * BINS if self.classes else len(MOMENT_WEIGHTS)
+        return self.n_labels * len(self.labels) * 2 * BINS if self.classes else len(MOMENT_WEIGHTS)
 
     @property
     def side_weights(self) -> Array:
@@ -84,6 +91,8 @@ def find_layout(
 
     if n_outputs > (1 if scale == "numbers" else MAX_CLASSES):
         return f"a model with {n_outputs} outputs cannot be evaluated under differential privacy"
+    if scale == "label_logits":
+        return BoundedLayout(scale, classes=2, n_labels=n_outputs)
     if scale != "numbers":
         return BoundedLayout(scale, classes=max(2, n_outputs))
     if target_range is None:
@@ -93,7 +102,7 @@ def find_layout(
 
 def sum_bounded_scores(layout: BoundedLayout, learner: Any, params: Params, examples: Examples) -> Array:
     """Return the vector of some examples. The learner's prediction for a row must not depend on the other rows."""
-    if not len(examples) or examples.y.size != len(examples):
+    if not len(examples) or examples.y.size != len(examples) * layout.n_labels:
         return np.zeros(layout.size)
 
     shares = np.ones(len(examples))
@@ -102,6 +111,8 @@ def sum_bounded_scores(layout: BoundedLayout, learner: Any, params: Params, exam
 
     with np.errstate(all="ignore"):
         scores = _predict_rows(layout, learner, params, examples.x)
+        if layout.n_labels > 1:
+            return _bound_label_scores(layout, examples.y, scores, shares)
         return bound_scores(layout, examples.y.ravel().astype(np.float64), scores, shares)
 
 
@@ -111,7 +122,7 @@ def _predict_rows(layout: BoundedLayout, learner: Any, params: Params, x: Array)
         output = np.asarray(learner.predict(params, x), np.float64).reshape(len(x), -1)
     except Exception:
         if len(x) == 1:
-            return np.full((1, layout.classes or 1), np.nan)
+            return np.full((1, layout.n_labels if layout.n_labels > 1 else layout.classes or 1), np.nan)
 
         # One row must not decide whether the others count.
         return np.concatenate([_predict_rows(layout, learner, params, half) for half in np.array_split(x, 2)])
@@ -126,6 +137,16 @@ def bound_scores(layout: BoundedLayout, target: Array, scores: Array, shares: Ar
 
     add_up = _sum_histograms if layout.classes else _sum_moments
     return add_up(layout, target[is_valid], scores[is_valid], shares[is_valid])
+
+
+def _bound_label_scores(layout: BoundedLayout, target: Array, scores: Array, shares: Array) -> Array:
+    """Do as :func:`bound_scores` does for a multi-label model, whose ``target`` and ``scores`` have a column per label."""
+    binary_layout = BoundedLayout(layout.scale, classes=2)
+    parts = [
+        bound_scores(binary_layout, labels, np.column_stack([1 - probabilities, probabilities]), shares)
+        for labels, probabilities in zip(target.T, scores.T, strict=True)
+    ]
+    return np.concatenate(parts) / math.sqrt(layout.n_labels)
 
 
 def _sum_histograms(layout: BoundedLayout, target: Array, scores: Array, shares: Array) -> Array:

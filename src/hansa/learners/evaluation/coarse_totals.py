@@ -18,6 +18,8 @@ _PEOPLE_PER_SUM: Final = 2
 
 def coarsen(totals: ScoreTotals, min_rows: int) -> ScoreTotals | None:
     """Return totals whose bins hold ``min_rows`` people or none; None if all rows, or those of a class, are too few."""
+    if totals.layout.is_multilabel:
+        return _coarsen_labels(totals, min_rows)
     if totals.people < min_rows or find_small_cells(totals.people_by_class, min_rows).any():
         return None
 
@@ -29,6 +31,29 @@ def coarsen(totals: ScoreTotals, min_rows: int) -> ScoreTotals | None:
     return coarse
 
 
+def _coarsen_labels(totals: ScoreTotals, min_rows: int) -> ScoreTotals | None:
+    """Coarsen each label's totals. Those of a label that is too rare become zeros, so that the others are not lost."""
+    coarse = ScoreTotals.zeros(totals.layout)
+    for label, (exact_part, part) in enumerate(zip(totals.split(), coarse.split(), strict=True)):
+        released = coarsen(exact_part, min_rows)
+        if released is not None:
+            part.fill(released)
+            coarse.sites_by_label[label] = totals.sites_by_label[label]
+
+    if not coarse.sites_by_label.any():
+        return None
+
+    coarse.counts[-1] = totals.rows
+    _merge_sizes(totals, coarse)
+    return coarse
+
+
+def _merge_sizes(totals: ScoreTotals, coarse: ScoreTotals) -> None:
+    """Count all people of ``totals`` in the largest of their size classes, in ``coarse``."""
+    coarse.people_by_size[:] = 0
+    coarse.people_by_size[np.flatnonzero(totals.people_by_size).max(initial=0)] = totals.people
+
+
 def merge_scores(totals: ScoreTotals, min_count: int) -> ScoreTotals:
     """Return totals in which the rows of each class share their score in groups of ``min_count``.
 
@@ -38,8 +63,7 @@ def merge_scores(totals: ScoreTotals, min_count: int) -> ScoreTotals:
         return totals
 
     coarse = ScoreTotals(totals.layout, totals.counts.copy(), totals.weighted.copy(), totals.sums.copy())
-    coarse.people_by_size[:] = 0
-    coarse.people_by_size[np.flatnonzero(totals.people_by_size).max(initial=0)] = totals.people
+    _merge_sizes(totals, coarse)
     if not totals.layout.classes:
         return coarse
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from hansa.core.examples import UNKNOWN_LABEL
 from hansa.core.tensor import Array
 from hansa.learners.evaluation.score_grid import list_tasks
 
@@ -32,13 +33,22 @@ def rank_rows(is_positive: Array, scores: Array, weights: Array | None) -> tuple
 
 
 def count_ranks(classes: int, target: Array, scores: Array, weights: Array | None) -> list[Array]:
-    """Return the histogram of each one-vs-rest task; none for a regression, which has 0 ``classes``.
+    """Return the histogram of each one-vs-rest task or label; none for a regression, which has 0 ``classes``.
 
     The other arguments are as for :func:`~hansa.learners.evaluation.score_totals.sum_scores`.
     """
     scores = scores.reshape(len(target), -1)
 
     histograms = []
+    if classes and target.size > len(target):
+        for labels, label_scores in zip(target.T, scores.T, strict=True):
+            is_known = labels != UNKNOWN_LABEL
+            histogram, _ = rank_rows(
+                labels[is_known] == 1, label_scores[is_known], None if weights is None else weights[is_known]
+            )
+            histograms.append(histogram)
+        return histograms
+
     for label in list_tasks(classes):
         column = label if scores.shape[1] > 1 else 0
         histogram, _ = rank_rows(target.ravel() == label, scores[:, column], weights)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from statistics import fmean
 from typing import Final, TypeAlias
 
 import numpy as np
@@ -13,6 +14,7 @@ from hansa.core.learner import Learner
 from hansa.core.params import Params
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
+from hansa.learners.evaluation.label_means import average_intervals
 from hansa.learners.evaluation.model_scores import predict_scores
 from hansa.learners.evaluation.paired import MIN_MINORITY
 from hansa.learners.evaluation.score_totals import ScoreLayout, ScoreTotals, sum_scores
@@ -69,12 +71,26 @@ def sum_site_scores(
             raise ConfigError("the two models do not predict the same classes or numbers, so they cannot be compared")
 
         # Each model keeps its own numbering of the classes, on which an AUC does not depend.
-        rows = _select_rows(layout, examples, scores)
-        first = score_site(rows)
-        second = score_site(_select_rows(other_layout, other_examples, other_scores))
-        if first is not None and second is not None:
-            totals.difference_sums[:] = make_terms(subtract_scores(first, second), rows)
+        parts = zip(
+            totals.split(),
+            _split_labels(layout, _select_rows(layout, examples, scores)),
+            _split_labels(layout, _select_rows(other_layout, other_examples, other_scores)),
+            strict=True,
+        )
+        for part, rows, other_rows in parts:
+            if not part.rows:
+                continue
+
+            first = score_site(rows)
+            second = score_site(other_rows)
+            if first is not None and second is not None:
+                part.difference_sums[:] = make_terms(subtract_scores(first, second), rows)
     return totals
+
+
+def _split_labels(layout: ScoreLayout, rows: ScoredRows) -> list[ScoredRows]:
+    """Return the rows of each part of :meth:`ScoreTotals.split`."""
+    return [rows.select_label(label) for label in range(layout.outputs)] if layout.is_multilabel else [rows]
 
 
 def _select_rows(layout: ScoreLayout, examples: Examples, scores: Array) -> ScoredRows:
@@ -92,7 +108,10 @@ def _select_rows(layout: ScoreLayout, examples: Examples, scores: Array) -> Scor
 
 def add_difference(assessment: Assessment, totals: ScoreTotals, other_name: str, min_sites: int = 1) -> Assessment:
     """Return an assessment with the difference that its totals hold, or with the reason why that may not be reported."""
-    sums = WithinSums(*totals.difference_sums.tolist())
+    if assessment.by_label:
+        return _add_mean_difference(assessment, totals, other_name, min_sites)
+
+    sums = WithinSums(*totals.split()[0].difference_sums.tolist())
     is_reportable = sums.can_report(min_sites, max(assessment.min_rows, MIN_MINORITY))
     if assessment.headline not in assessment.metrics or not is_reportable:
         reason = f"too few people or sites have the rows for a comparison with {other_name}"
@@ -106,3 +125,21 @@ def add_difference(assessment: Assessment, totals: ScoreTotals, other_name: str,
 
     difference = Difference(other_name, sums.mean, (sums.mean - margin, sums.mean + margin))
     return structs.replace(assessment, difference=difference)
+
+
+def _add_mean_difference(assessment: Assessment, totals: ScoreTotals, other_name: str, min_sites: int) -> Assessment:
+    """Do as :func:`add_difference` does for each label that has an AUC, and add the mean if all have a difference."""
+    by_label = [
+        add_difference(label, part, other_name, min_sites) if label.headline in label.metrics else label
+        for label, part in zip(assessment.by_label, totals.split(), strict=True)
+    ]
+    assessment = structs.replace(assessment, by_label=by_label)
+
+    differences = [label.difference for label in by_label if label.difference is not None]
+    if not differences or len(differences) < sum(label.headline in label.metrics for label in by_label):
+        reason = f"some targets have too few people for a comparison of the mean with {other_name}"
+        return structs.replace(assessment, caveats=[*assessment.caveats, reason])
+
+    gain = fmean(difference.gain for difference in differences)
+    interval = average_intervals([difference.interval for difference in differences])
+    return structs.replace(assessment, difference=Difference(other_name, gain, interval))

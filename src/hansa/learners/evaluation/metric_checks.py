@@ -28,7 +28,7 @@ from hansa.core.disclosure import OutputChecker, Released, Subset
 from hansa.core.disclosure.microaggregation import merge_small_cells
 from hansa.core.disclosure.suppression import find_small_cells
 from hansa.core.disclosure.tallies import count_people
-from hansa.core.examples import Examples, LocalData
+from hansa.core.examples import UNKNOWN_LABEL, Examples, LocalData
 from hansa.core.protocol import Progress
 from hansa.core.tensor import Array
 from hansa.core.update import Update
@@ -194,12 +194,13 @@ def _has_small_class(examples: Examples, min_rows: int, is_survival: bool) -> bo
     examples = examples.subset(_select_weighted(examples))
     targets = examples.y > 0 if is_survival else examples.y  # a censored time is negative
     are_classes = targets.ndim == 1 and targets.dtype.kind in "biu"
-    if not (are_classes or np.isin(targets, (0, 1)).all()):
+    if not (are_classes or np.isin(targets, (0, 1, UNKNOWN_LABEL)).all()):
         return False
 
     persons = examples.persons
     for labels in targets.reshape(len(targets), math.prod(targets.shape[1:])).T:
-        if any(count_people(persons, labels == label) < min_rows for label in np.unique(labels)):
+        occurring = np.unique(labels if targets.ndim == 1 else labels[labels != UNKNOWN_LABEL])
+        if any(count_people(persons, labels == label) < min_rows for label in occurring):
             return True
     return False
 

@@ -7,12 +7,13 @@ from typing import Final, Protocol, runtime_checkable
 import numpy as np
 
 from hansa.core.capabilities import get_learner_facts
-from hansa.core.examples import Examples, LocalData
+from hansa.core.examples import UNKNOWN_LABEL, Examples, LocalData
 from hansa.core.introspection import implements
 from hansa.core.learner import Scale, SupportsOutputScale, SupportsPredict
 from hansa.core.params import Params
 from hansa.core.renames.interfaces import with_standard_names
-from hansa.core.tensor import Array, softmax
+from hansa.core.study.study import MAX_TARGETS
+from hansa.core.tensor import Array, sigmoid, softmax
 from hansa.learners.evaluation.score_totals import (
     MAX_CLASSES,
     MAX_OUTPUTS,
@@ -48,10 +49,10 @@ def score_model(learner: object, params: Params, examples: Examples, within_site
 
 
 def predict_scores(learner: object, params: Params, examples: Examples) -> tuple[ScoreLayout, Array] | None:
-    """Return a model's layout, and its probabilities of all classes or its predicted numbers, with a row per example.
+    """Return a model's layout, and its probabilities of all classes or labels or its predicted numbers, with a row per example.
 
     The result is None if the model has diverged, or if an example's target is not one class or a few numbers, as with
-    several labels, token sequences and survival times.
+    token sequences, survival times, and several labels for a learner that does not declare ``label_logits``.
     """
     if isinstance(examples, LocalData) or not len(examples) or not examples.labelled:
         return None
@@ -95,9 +96,8 @@ def convert_to_probabilities(output: Array, scale: Scale) -> Array:
         # A single output belongs to the second class. For a logit z, sigmoid(z) = softmax([0, z])[1].
         first_class = 1.0 - output if scale == "probabilities" else np.zeros_like(output)
         output = np.hstack([first_class, output])
-    elif scale == "scores":
-        sigmoids: Array = np.exp(-np.logaddexp(0.0, -output))
-        return sigmoids
+    elif scale in ("scores", "label_logits"):
+        return sigmoid(output)
 
     return output if scale == "probabilities" else softmax(output)
 
@@ -117,6 +117,10 @@ def find_layout(scale: Scale, output: Array, examples: Examples) -> ScoreLayout 
     if scale == "numbers":
         fits = target[0].size == n_outputs <= MAX_OUTPUTS and np.isfinite(target).all()
         return make_layout(0, outputs=n_outputs) if fits else None
+
+    if scale == "label_logits":
+        fits = 1 < target[0].size == n_outputs <= MAX_TARGETS and np.isin(target, (0, 1, UNKNOWN_LABEL)).all()
+        return make_layout(2, outputs=n_outputs, is_weighted=examples.weights is not None) if fits else None
 
     n_classes = max(2, n_outputs)
     if target[0].size != 1 or n_classes > MAX_CLASSES or not np.isin(target, np.arange(n_classes)).all():

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from hansa.core.assessment import Assessment, Curve, Threshold
 from hansa.core.tensor import Array
 from hansa.learners.evaluation.bounded_scores import BINS, EDGES, MOMENT_WEIGHTS, BoundedLayout, get_strategy
+from hansa.learners.evaluation.label_means import average_labels
 
 _Z: Final = 1.96
 _MIN_SIGNAL: Final = 3.0
@@ -31,6 +32,7 @@ _DROWNED: Final = (
     "the noise of differential privacy drowns the score; it needs more held-out people, a larger epsilon or a larger"
     " evaluation_share"
 )
+_TOO_LOW: Final = "private training clips large values and errors, so if the amounts have a long upper tail, their predictions are too low"
 _TIED: Final = "most scores are too close together for the histogram to rank them, which widens the interval"
 
 
@@ -40,6 +42,11 @@ def assess_noised(layout: BoundedLayout, total: Array, std: float) -> Assessment
     if not (np.abs(total) < _MAX_VALUE).all():
         return replace(result, caveats=["a site sent invalid sums"])
 
+    if layout.n_labels > 1:
+        binary_layout = BoundedLayout(layout.scale, classes=2)
+        factor = math.sqrt(layout.n_labels)
+        parts = np.split(total * factor, layout.n_labels)
+        return average_labels(result, [_assess_classifier(binary_layout, part, std * factor, result) for part in parts])
     if layout.classes:
         return _assess_classifier(layout, total, std, result)
     return _assess_regression(layout, total / MOMENT_WEIGHTS, std / MOMENT_WEIGHTS, result)
@@ -158,7 +165,7 @@ def _list_thresholds(histogram: Array, min_flagged: float) -> list[Threshold]:
 
 
 def _assess_regression(layout: BoundedLayout, sums: Array, stds: Array, result: Assessment) -> Assessment:
-    drowned = replace(result, caveats=[f"{_DROWNED}, or a narrower range for the target"])
+    drowned = replace(result, caveats=[f"{_DROWNED}, or a narrower range for the target", _TOO_LOW])
     people, total, sum_squares, rss, fourth_powers = sums.tolist()
     people_std, total_std, squares_std, rss_std, fourth_std = stds.tolist()
     if people <= max(_MIN_SIGNAL * people_std, 2):
@@ -190,7 +197,7 @@ def _assess_regression(layout: BoundedLayout, sums: Array, stds: Array, result: 
         metrics["mse"] = metrics["rmse"] * metrics["rmse"]
 
     clipping = f"the target and the predictions are clipped to {low:g} to {high:g}, and each error to {half_range:g}"
-    return replace(result, metrics=metrics, interval=interval, constant={"r2": 0.0}, caveats=[clipping])
+    return replace(result, metrics=metrics, interval=interval, constant={"r2": 0.0}, caveats=[clipping, _TOO_LOW])
 
 
 def _bound_ratio(a: float, variance_a: float, b: float, variance_b: float) -> tuple[float, float]:

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import reduce
 from operator import add
+from statistics import fmean
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -25,6 +26,7 @@ from hansa.core.tensor import Array
 from hansa.learners.evaluation.assessing import assess
 from hansa.learners.evaluation.exact_ranks import count_ranks
 from hansa.learners.evaluation.intervals import find_t_quantile
+from hansa.learners.evaluation.label_means import average_intervals, average_labels
 from hansa.learners.evaluation.model_scores import predict_scores
 from hansa.learners.evaluation.score_totals import ScoreLayout, ScoreTotals, sum_scores
 from hansa.learners.evaluation.within_sites import (
@@ -55,6 +57,12 @@ class PairedScores(NamedTuple):
     def select(self, scores: Array) -> ScoredRows:
         """Return the rows with the scores of one of the models."""
         return ScoredRows(self.layout.classes, self.target, scores, self.weights, self.persons)
+
+    def select_label(self, label: int) -> PairedScores:
+        """Return the scores for one label of multi-label models, on the rows in which it is known."""
+        rows = self.select(self.federated).select_label(label)
+        alone = self.select(self.alone).select_label(label).scores
+        return PairedScores(self.layout.for_one_label(), rows.target, rows.weights, rows.persons, rows.scores, alone)
 
     def measure_gain(self) -> SiteScore | None:
         """Return the first model's headline minus the second's; None if the rows have only one class or value."""
@@ -97,6 +105,9 @@ def compare_pairs(sites: Sequence[PairedScores], source: Source, *, within_sites
 
     With ``within_sites``, the gain is that within sites, provided that at least two have the rows for it.
     """
+    if sites[0].layout.is_multilabel:
+        return _compare_labels(sites, source, within_sites)
+
     rows = _join_sites(sites)
     layout = rows.layout.with_within_sites() if within_sites else rows.layout
 
@@ -145,6 +156,34 @@ def compare_pairs(sites: Sequence[PairedScores], source: Source, *, within_sites
         return add_verdict(result, federated_interval[0] - alone_interval[1], federated_interval[1] - alone_interval[0])
 
     return add_verdict(result, gain - margin, gain + margin)
+
+
+def _compare_labels(sites: Sequence[PairedScores], source: Source, within_sites: bool) -> Comparison:
+    """Return the comparison of multi-label models, which is the mean of those of their labels."""
+    unscored = Assessment(source=source, headline="roc_auc", caveats=["there are no rows to score"])
+    comparisons = []
+    for label in range(sites[0].layout.outputs):
+        selected = [pairs for site in sites if len((pairs := site.select_label(label)).target)]
+        if selected:
+            comparisons.append(compare_pairs(selected, source, within_sites=within_sites))
+        else:
+            comparisons.append(Comparison(federated=unscored, alone=unscored))
+
+    outline = replace(unscored, rows=sum(len(site.target) for site in sites), sites=len(sites))
+    federated = average_labels(outline, [comparison.federated for comparison in comparisons])
+    alone = average_labels(outline, [comparison.alone for comparison in comparisons])
+    if within_sites and federated.within_sites is None:  # the labels' gains must be of one kind
+        return _compare_labels(sites, source, within_sites=False)
+
+    gains = [comparison.gain for comparison in comparisons if comparison.gain is not None]
+    if not gains:
+        return Comparison(federated=federated, alone=alone, notes=["no target has rows of both kinds"])
+
+    result = Comparison(federated=federated, alone=alone, gain=fmean(gains))
+    intervals = [comparison.interval for comparison in comparisons if comparison.interval is not None]
+    if len(intervals) < len(gains):
+        return replace(result, notes=[f"a verdict needs {MIN_MINORITY} people with and without each finding"])
+    return add_verdict(result, *average_intervals(intervals))
 
 
 def _get_deciding_interval(assessment: Assessment) -> tuple[float, float] | None:

@@ -16,6 +16,7 @@ from msgspec.structs import astuple, replace
 from hansa.core.assessment import FROM_SCORES, Assessment, Source
 from hansa.learners.evaluation.calibration import sum_table
 from hansa.learners.evaluation.coarse_totals import coarsen, merge_scores
+from hansa.learners.evaluation.label_means import average_labels
 from hansa.learners.evaluation.metric_distribution import distribution
 from hansa.learners.evaluation.score_totals import ScoreLayout, ScoreTotals
 from hansa.learners.evaluation.site_evaluation import Offer, Reports, flatten_reports
@@ -123,25 +124,55 @@ def assess_sum(totals: ScoreTotals, offers: Mapping[str, Offer], n_evaluated: in
     min_sites = max(offer.min_parties for offer in offers.values())
     assessment = assess(totals, source, min_rows=min_rows, min_sites=min_sites)
 
+    if assessment.by_label:
+        by_label = [
+            _check_label_sites(label, int(n_sites), totals.layout, len(offers), min_sites)
+            for label, n_sites in zip(assessment.by_label, totals.sites_by_label, strict=True)
+        ]
+        assessment = average_labels(assessment, by_label)
+
     caveats = list(assessment.caveats)
-    has_pooled_auc = "roc_auc" in assessment.metrics and len(offers) > 1
-    if has_pooled_auc and totals.layout.within_sites and assessment.within_sites is None:
-        caveats.append(
-            "too few sites have several classes for an AUC within sites, so this one may only tell them apart"
-        )
+    if not assessment.by_label:
+        caveats += _warn_of_site_effects(assessment, totals.layout, len(offers))
     if len(offers) < n_evaluated:
         caveats.append(f"it covers {len(offers)} of {n_evaluated} sites, because the others withheld their scores")
     if any(offer.form == "coarse" for offer in offers.values()):
         caveats.append("it is approximate, because sites merged neighbouring scores before they sent them")
 
     # A site that coarsens its totals sends zeros for a matrix with a small cell.
-    if totals.layout.matrix_side and totals.get_tables(weighted=False)[1].sum() != totals.rows:
+    has_matrix = totals.layout.matrix_side and not totals.layout.is_multilabel
+    if has_matrix and totals.get_tables(weighted=False)[1].sum() != totals.rows:
         metrics = dict(assessment.metrics)
         if totals.layout.classes == 2:
             metrics.pop("accuracy", None)
         assessment = replace(assessment, confusion=[], metrics=metrics)
 
     return PooledScores(totals, offers, replace(assessment, sites=len(offers), caveats=caveats))
+
+
+def _warn_of_site_effects(assessment: Assessment, layout: ScoreLayout, n_sites: int) -> list[str]:
+    """Return the caveat of a pooled AUC that has no counterpart within sites, if it needs one."""
+    has_pooled_auc = "roc_auc" in assessment.metrics and n_sites > 1
+    if has_pooled_auc and layout.within_sites and assessment.within_sites is None:
+        return ["too few sites have several classes for an AUC within sites, so this one may only tell them apart"]
+    return []
+
+
+def _check_label_sites(
+    label: Assessment, n_sites: int, layout: ScoreLayout, n_offers: int, min_sites: int
+) -> Assessment:
+    """Return the results of a label that has rows at ``n_sites``, unless they would be those of too few sites."""
+    if n_sites < min(min_sites, n_offers):
+        reason = f"fewer than {min(min_sites, n_offers)} sites have enough values of it"
+        return Assessment(source=label.source, headline=label.headline, caveats=[reason])
+
+    caveats = [*label.caveats, *_warn_of_site_effects(label, layout, n_sites)]
+    if n_sites < n_offers:
+        caveats.append(f"it covers {n_sites} of {n_offers} sites, because the others have too few values of it")
+
+    # A site that coarsens its totals may have withheld the confusion matrix, from which the accuracy follows.
+    metrics = {name: value for name, value in label.metrics.items() if name != "accuracy"}
+    return replace(label, sites=n_sites, metrics=metrics, caveats=caveats)
 
 
 def pool_open_totals(reports: Reports, source: Source, min_sites: int) -> PooledScores | None:
@@ -188,6 +219,9 @@ def restore_accuracy(pooled: PooledScores, results: Mapping[str, Mapping[str, fl
 
 def list_fold_totals(pooled: PooledScores) -> list[float]:
     """Return a classifier's layout and coarsened cells for the owner of a cross-validation; empty if they are withheld."""
+    if pooled.totals.layout.is_multilabel:  # a report has no room for the histograms of all labels
+        return []
+
     totals = coarsen(pooled.totals, pooled.assessment.min_rows) if pooled.metrics else None
     if totals is None:
         return []

@@ -1,7 +1,8 @@
 """The additive statistics from which a model's quality on the rows of several sites follows.
 
 Ranks are not additive, but histograms are. For each one-vs-rest task, a site counts its negatives and its positives by
-score. For a regression, it sums targets and errors.
+score. For a regression, it sums targets and errors. A multi-label model has the totals of a binary classifier for each label,
+one after another, each on the rows where that label is known.
 
 *Disclosure*: a bin with one row shows that row's class and approximate score to whoever reads the totals. Only what
 :mod:`~hansa.learners.evaluation.assessing` makes of them is fit for a report.
@@ -15,6 +16,8 @@ from typing import Final, final
 import msgspec
 import numpy as np
 
+from hansa.core.examples import UNKNOWN_LABEL
+from hansa.core.study.study import MAX_TARGETS
 from hansa.core.tensor import Array
 from hansa.learners.evaluation.intervals import AUC_SUMS, R2_SUMS, sum_auc_design_effect, sum_r2_influences
 from hansa.learners.evaluation.score_grid import MIN_BINS, find_bins, list_tasks
@@ -27,6 +30,7 @@ MAX_TABULATED_CLASSES: Final = 40
 
 _MAX_BINS: Final = 4096
 _BINS_OF_ALL_TASKS: Final = 5632
+_BINS_OF_ALL_LABELS: Final = 16384
 _SIZE_CLASSES: Final = 32
 _MOMENTS: Final = 5
 _CORRECTION_SUMS: Final = 2
@@ -38,7 +42,7 @@ class ScoreLayout(msgspec.Struct, frozen=True):
     Args:
         classes: the number of classes; 0 for a regression.
         bins: the number of bins in a histogram.
-        outputs: the number of a regression's targets.
+        outputs: the number of a regression's targets, or of the labels of a multi-label model, which has 2 ``classes``.
         is_weighted: whether a classifier's tables are also summed with sample weights.
         has_probabilities: whether the scores are probabilities. Otherwise they are the sigmoid of a margin.
         within_sites: set if the totals have the sums for the score within sites, from protocol 6 on.
@@ -56,8 +60,18 @@ class ScoreLayout(msgspec.Struct, frozen=True):
     def __post_init__(self) -> None:
         is_regression = self.classes == 0 and 1 <= self.outputs <= MAX_OUTPUTS
         is_classifier = 2 <= self.classes <= MAX_CLASSES and 2 <= self.bins <= _choose_bins(self.classes)
-        if not (is_regression or is_classifier):
+        has_valid_labels = self.outputs == 1 or (self.classes == 2 and 2 <= self.outputs <= MAX_TARGETS)
+        if not (is_regression or (is_classifier and has_valid_labels)):
             raise ValueError(f"{self} is out of range")
+
+    @property
+    def is_multilabel(self) -> bool:
+        """Whether the totals consist of those of several binary classifiers; see :meth:`ScoreTotals.split`."""
+        return self.classes > 0 and self.outputs > 1
+
+    def for_one_label(self) -> ScoreLayout:
+        """Return the layout of each label's part of multi-label totals."""
+        return msgspec.structs.replace(self, outputs=1)
 
     def with_within_sites(self) -> ScoreLayout:
         """Return the layout of totals that also give the score within sites."""
@@ -104,13 +118,18 @@ def make_layout(
     """Return the finest layout for a model. The arguments are as for :class:`ScoreLayout`."""
     if not classes:
         return ScoreLayout(0, outputs=outputs)
-    return ScoreLayout(classes, _choose_bins(classes), is_weighted=is_weighted, has_probabilities=has_probabilities)
+
+    bins = min(_choose_bins(classes), max(_BINS_OF_ALL_LABELS // outputs, MIN_BINS))
+    return ScoreLayout(classes, bins, outputs, is_weighted=is_weighted, has_probabilities=has_probabilities)
 
 
 @final
 @dataclass(frozen=True, eq=False)
 class ScoreTotals:
     """The statistics of some rows, as three flat vectors. The properties that return arrays are views of them.
+
+    Multi-label totals hold each label's vectors in turn. Their ``counts`` end with :attr:`sites_by_label`, and with the
+    people and the rows that have any label. Their tables and sums are read through :meth:`split`.
 
     Args:
         layout: their shape.
@@ -128,6 +147,15 @@ class ScoreTotals:
     @staticmethod
     def zeros(layout: ScoreLayout) -> ScoreTotals:
         """Return the totals of no rows."""
+        if layout.is_multilabel:
+            part = ScoreTotals.zeros(layout.for_one_label())
+            return ScoreTotals(
+                layout,
+                counts=np.zeros(layout.outputs * (len(part.counts) + 1) + _SIZE_CLASSES + 1, np.int64),
+                weighted=np.zeros(layout.outputs * len(part.weighted)),
+                sums=np.zeros(layout.outputs * len(part.sums)),
+            )
+
         n_site_means = bool(layout.within_sites) + bool(layout.difference)
         return ScoreTotals(
             layout,
@@ -143,6 +171,27 @@ class ScoreTotals:
         return ScoreTotals(
             self.layout, self.counts + other.counts, self.weighted + other.weighted, self.sums + other.sums
         )
+
+    def split(self) -> list[ScoreTotals]:
+        """Return a view of each label's totals, or just these totals unless they are multi-label."""
+        if not self.layout.is_multilabel:
+            return [self]
+
+        n_labels = self.layout.outputs
+        vectors = (self.counts[: -(n_labels + _SIZE_CLASSES + 1)], self.weighted, self.sums)
+        parts = zip(*(np.split(vector, n_labels) for vector in vectors), strict=True)
+        return [ScoreTotals(self.layout.for_one_label(), *part) for part in parts]
+
+    def fill(self, other: ScoreTotals) -> None:
+        """Overwrite these totals, which may be a view, with others of the same layout."""
+        self.counts[:] = other.counts
+        self.weighted[:] = other.weighted
+        self.sums[:] = other.sums
+
+    @property
+    def sites_by_label(self) -> Array:
+        """In multi-label totals, the number of sites whose rows count for each label."""
+        return self.counts[: -_SIZE_CLASSES - 1][-self.layout.outputs :]
 
     def get_tables(self, *, weighted: bool) -> tuple[Array, Array]:
         """Return the histograms, whose negatives precede the positives, and the confusion matrix."""
@@ -203,8 +252,7 @@ class ScoreTotals:
     @property
     def has_merged_scores(self) -> bool:
         """Whether merging neighbouring scores has changed their order."""
-        lost, _ = self.correction
-        return bool(lost != 0)
+        return any(part.correction[0] != 0 for part in self.split())
 
     def find_min_count(self, min_people: int) -> int:
         """Return a number of rows that belong to at least ``min_people`` people, whichever rows they are."""
@@ -225,8 +273,8 @@ def sum_scores(
 
     Args:
         layout: their shape.
-        target: class indices, or a regression's targets.
-        scores: finite probabilities, of all classes or of the second of two; or predictions in the shape of ``target``.
+        target: class indices, a regression's targets, or a column for each label.
+        scores: finite probabilities, of all classes, of the second of two or of each label; or predictions in the shape of ``target``.
         weights: the sample weights. A row of weight 0 counts nowhere.
         persons: each row's person; None if each row is one.
     """
@@ -244,6 +292,13 @@ def sum_scores(
     size_classes = np.ceil(np.log2(np.bincount(persons))).astype(np.int64)
     totals.people_by_size[:] = np.bincount(size_classes, minlength=_SIZE_CLASSES)
     totals.counts[-1] = len(target)
+
+    if layout.is_multilabel:
+        for label, part in enumerate(totals.split()):
+            label_weights = np.where(target[:, label] == UNKNOWN_LABEL, 0.0, weights)
+            part.fill(sum_scores(part.layout, target[:, label], scores[:, label], label_weights, persons))
+            totals.sites_by_label[label] = part.rows > 0
+        return totals
 
     if layout.classes:
         if scores.shape[1] == 1:

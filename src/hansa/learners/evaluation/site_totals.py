@@ -174,5 +174,6 @@ def restore_cells(cells: Mapping[int, float], layout: ScoreLayout) -> ScoreTotal
 def match_weights(totals: ScoreTotals, layout: ScoreLayout) -> ScoreTotals:
     """Return totals in the sites' common layout. If only other sites have sample weights, each row here has the weight 1."""
     if layout.is_weighted and not totals.layout.is_weighted:
-        return ScoreTotals(layout, totals.counts, totals.counts[: layout.table_size].astype(np.float64), totals.sums)
+        tables = np.concatenate([part.counts[: layout.table_size] for part in totals.split()])
+        return ScoreTotals(layout, totals.counts, tables.astype(np.float64), totals.sums)
     return totals

@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from hansa.core.assessment import WithinSites
+from hansa.core.examples import UNKNOWN_LABEL
 from hansa.core.tensor import Array
 from hansa.learners.evaluation.exact_ranks import rank_rows
 from hansa.learners.evaluation.intervals import compute_placements, find_t_quantile
@@ -44,6 +45,14 @@ class ScoredRows(NamedTuple):
     scores: Array
     weights: Array
     persons: Array
+
+    def select_label(self, label: int) -> ScoredRows:
+        """Return the rows in which one label of a multi-label model is known, as those of a binary classifier."""
+        is_known = self.target[:, label] != UNKNOWN_LABEL
+        probabilities = self.scores[is_known, label]
+        _, persons = np.unique(self.persons[is_known], return_inverse=True)
+        scores = np.column_stack([1 - probabilities, probabilities])
+        return ScoredRows(2, self.target[is_known, label], scores, self.weights[is_known], persons)
 
 
 class SiteScore(NamedTuple):

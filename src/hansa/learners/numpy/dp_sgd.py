@@ -89,6 +89,8 @@ def _pool_valid_examples(name: str, network: Network, data: Examples) -> Pool:
 
     if network.loss == "mse":
         valid_targets = np.isfinite(y)
+    elif network.loss == "logistic":
+        valid_targets = inputs.are_labels(y)
     else:
         valid_targets = (y >= 0) & (y < network.widths[-1]) & (y == np.floor(y))
 

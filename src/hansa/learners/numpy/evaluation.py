@@ -14,9 +14,9 @@ import numpy as np
 from hansa.core.examples import Examples
 from hansa.core.learner import Metrics
 from hansa.core.params import Params
-from hansa.core.tensor import Array
+from hansa.core.tensor import Array, sigmoid
 from hansa.errors import ConfigError, DataError
-from hansa.learners.metrics import Metric, measure, probabilities
+from hansa.learners.metrics import Metric, average_known_labels, measure, probabilities
 from hansa.learners.numpy import inputs
 from hansa.learners.numpy.batches import Pool
 from hansa.learners.numpy.network import Network, backward, backward_from_features, forward, loss_and_grad
@@ -78,11 +78,10 @@ def _evaluate_examples(
 
     Returns:
         A float64 array of shape (2, examples), with each example's loss and its default metric (the absolute error, or
-        1 for a correct class); and the scores of each batch, as the metrics read them, or none without ``keep_scores``.
+        the share of correct labels); and the scores of each batch, as the metrics read them, or none without ``keep_scores``.
     """
     layers = network.layers(params.flat[None])
     all_rows = np.concatenate(pool.rows)
-    is_regression = network.loss == "mse"
 
     batches = []
     scores = []
@@ -96,10 +95,19 @@ def _evaluate_examples(
             # The scores come first, because computing the loss overwrites the output.
             output = forward(network, layers, x[None])[-1]
             if keep_scores:
-                scores.append(output[0].astype(np.float64) if is_regression else probabilities(output[0]))
+                scores.append(_convert_to_scores(network, output[0]))
             batches.append(_measure(network, output, pool.y[rows]))
 
     return np.concatenate(batches, axis=1), scores
+
+
+def _convert_to_scores(network: Network, output: Array) -> Array:
+    """Return a copy of the outputs in the form that the metrics read."""
+    if network.loss == "cross_entropy":
+        return probabilities(output)
+
+    numbers = output.astype(np.float64)
+    return sigmoid(numbers) if network.loss == "logistic" else numbers
 
 
 def _concatenate_sample_weights(datas: Sequence[Examples]) -> Array:
@@ -126,6 +134,8 @@ def _measure(network: Network, output: Array, target: Array) -> Array:
     """Return a batch's losses and default metrics, shape (2, n), and overwrite ``output``, of shape (1, n, outputs)."""
     if network.loss == "mse":
         default_metric = np.abs(output[0] - target).mean(axis=1)
+    elif network.loss == "logistic":
+        default_metric = average_known_labels((output[0] > 0) == (target == 1), target)
     else:
         default_metric = output[0].argmax(axis=1) == target
 

@@ -12,7 +12,7 @@ from typing import Final
 
 import numpy as np
 
-from hansa.core.examples import Examples
+from hansa.core.examples import UNKNOWN_LABEL, Examples
 from hansa.core.tensor import Array
 from hansa.errors import DataError
 from hansa.learners.numpy.batches import Pool
@@ -76,12 +76,14 @@ def class_factors(network: Network, labels: Array) -> Array:
 
 
 def targets(name: str, network: Network, y: Array, used: Array | None) -> Array:
-    """Return integer class indices, or regression targets of shape (n, outputs).
+    """Return integer class indices, or regression targets or labels of shape (n, outputs).
 
     ``used`` lists the rows of ``y`` that the parties hold, and None stands for all. Only their labels are validated.
     """
     if network.loss == "mse":
         return values(name, network.widths[-1], y)
+    if network.loss == "logistic":
+        return _check_multilabel(name, values(name, network.widths[-1], y), used)
 
     labels = y[:, 0] if y.ndim == 2 and y.shape[1] == 1 else y
     used_labels = labels if used is None else labels[used]
@@ -96,6 +98,21 @@ def targets(name: str, network: Network, y: Array, used: Array | None) -> Array:
     else:
         indices[used] = used_labels.astype(np.int64)
     return indices
+
+
+def are_labels(y: Array) -> Array:
+    """Return the mask of the values that multi-label targets may hold."""
+    return np.asarray((y == 0) | (y == 1) | (y == UNKNOWN_LABEL))
+
+
+def _check_multilabel(name: str, y: Array, used: Array | None) -> Array:
+    used_labels = y if used is None else y[used]
+    invalid = used_labels[~are_labels(used_labels)]
+    if len(invalid):
+        raise DataError(
+            f"{name} got the label {invalid[0]:g}, but the loss 'logistic' needs 0 or 1, or {UNKNOWN_LABEL} for an unknown one"
+        )
+    return y
 
 
 def values(name: str, outputs: int, y: Array) -> Array:

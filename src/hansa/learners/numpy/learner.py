@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import zip_longest
-from typing import Literal, TypeAlias
+from typing import Final, Literal, TypeAlias
 
 import numpy as np
 
@@ -41,7 +41,7 @@ from hansa.learners.metrics import AUTO_METRICS, Metric, MetricSpec, resolved
 from hansa.learners.numpy import dp_sgd, inputs, reference
 from hansa.learners.numpy.evaluation import backpropagate, evaluate_parties, mean_loss_and_grad, predict
 from hansa.learners.numpy.initializers import init_params
-from hansa.learners.numpy.network import Network
+from hansa.learners.numpy.network import Loss, Network
 from hansa.learners.numpy.rules import make_runners
 from hansa.learners.numpy.training import TrainConfig, gradients, train
 from hansa.learners.optimizers import SGD, Adam, AdamW, Optimizer
@@ -55,6 +55,10 @@ Precision: TypeAlias = Literal["float32", "float64"]
 _MAX_CLASSES_FOR_AUC = 15
 _CACHE_BYTES = 1 << 20
 _MAX_PARTIES_PER_CALL = 128
+_OUTPUT_TYPES: Final[Mapping[Loss, Scale]] = {"mse": "numbers", "cross_entropy": "logits", "logistic": "label_logits"}
+_CLASS_FEATURES: Final = frozenset({Feature.LOGIT_OFFSETS, Feature.SPLIT_TRAINING})
+"""The algorithms that ask for these take the outputs for the logits of one softmax, as FedLC and distillation do."""
+_CLASS_METRICS: Final = ("top5_accuracy", "calibration_error", "pooled_roc_auc")
 
 
 @keep_former_names(LEARNER)
@@ -91,13 +95,19 @@ class NetworkLearner(ABC):
     def capabilities(self) -> Capabilities:
         """Return what the learner supports with its current settings."""
         is_private = self.dp_sgd is not None
+        features = DP_SGD_FEATURES if is_private else self._list_features()
+        limited_by = "dp_sgd" if is_private else ""
+        if get_learner_facts(self).loss == "logistic":
+            features -= _CLASS_FEATURES
+            limited_by = limited_by or "several targets (loss 'logistic')"
+
         return Capabilities(
-            features=DP_SGD_FEATURES if is_private else self._list_features(),
+            features=features,
             optimizer=replace(self.optimizer.describe(), keeps_state=self.keep_optimizer),
             settings=read_settings(self, "optimizer", "batch_size", "epochs", "keep_optimizer"),
             data_options=("weight",),
             uses_dp_sgd=is_private,
-            limited_by="dp_sgd" if is_private else "",
+            limited_by=limited_by,
         )
 
     def facts(self) -> LearnerFacts:
@@ -218,7 +228,7 @@ class NetworkLearner(ABC):
 
     def output_type(self, params: Params, x: Array) -> Scale:
         """Return whether the outputs are regression values or logits."""
-        return "numbers" if self.network(params).loss == "mse" else "logits"
+        return _OUTPUT_TYPES[self.network(params).loss]
 
     def gradient(self, params: Params, data: Examples) -> Array:
         """Return the gradient of the mean loss over ``data``, penalties included."""
@@ -283,6 +293,10 @@ class NetworkLearner(ABC):
             return None
         specs = (self.metrics,) if isinstance(self.metrics, str) else self.metrics
         network = self.shaped(1, 1) if params is None else self.network(params)
+        for name in _CLASS_METRICS:
+            if network.loss == "logistic" and name in specs:
+                raise ConfigError(f"{self._name}.metrics {name!r} needs a single target with classes; use roc_auc")
+
         is_task_open = params is None and get_learner_facts(self).loss == "auto"
         return resolved(f"{self._name}.metrics", specs, numbers=None if is_task_open else network.loss == "mse")
 

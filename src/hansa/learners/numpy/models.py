@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field, replace
-from typing import Literal, final
+from statistics import median_high
+from typing import Final, Literal, final
 
 from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
@@ -23,6 +24,8 @@ from hansa.learners.numpy.network import Activation, ClassWeights, Loss, Network
 from hansa.learners.optimizers import SGD, Optimizer
 from hansa.learners.training.loss_checks import infer_class_count
 from hansa.privacy.dp_sgd import DPSGDConfig, refuse_private
+
+_MAX_PENALTIES: Final = 10
 
 
 @final
@@ -47,14 +50,19 @@ class Linear(NetworkLearner):
         optimizer: the local optimizer.
         batch_size: examples per step, at least 1.
         epochs: local epochs, at least 1.
-        l2: the coefficient of the penalty ``l2 / 2 * ||weight||^2``, which excludes the bias.
+        l2: the coefficient of the penalty ``l2 / 2 * ||weight||^2``, which excludes the bias. With a list of up to ten, FedAvg
+            or FedAvgM trains a model for each, and delivers the one that does best on validation rows. Outside such a run,
+            as when a site trains alone, the middle one applies.
         engine: ``batched``, or ``book`` for the reference implementation.
         dtype: the dtype of the parameters and of all arithmetic.
         metrics: names from ``hansa list metrics``, or functions ``(targets, predictions) -> number``; None for
             ``mse`` and ``mae``.
         dp_sgd: DP-SGD settings for example-level differential privacy; None disables it.
         keep_optimizer: whether each party keeps its optimizer's momentum or moments, and its step count, between rounds.
-        loss: ``mse``, or ``auto``, which fits the model of :class:`Softmax` if the targets are classes.
+        loss: ``mse``; ``auto``, which fits the model of :class:`Softmax` if the targets are classes; or ``logistic`` for
+            multi-label classification. That is a one-vs-rest logistic regression: the loss is the sum of the outputs'
+            binary cross-entropies, against labels of 0 and 1, and the label -100 is left out as unknown. A plan with
+            ``targets`` sets it in place of ``auto``.
 
     Raises:
         ConfigError: a setting is out of its range.
@@ -64,23 +72,23 @@ class Linear(NetworkLearner):
     optimizer: Optimizer = field(default_factory=lambda: SGD(0.01))
     batch_size: int = 32
     epochs: int = 1
-    l2: float = 0.0
+    l2: float | tuple[float, ...] = 0.0
     engine: Engine = "batched"
     dtype: Precision = "float32"
     metrics: tuple[MetricSpec, ...] | None = None
     dp_sgd: DPSGDConfig | None = None
     keep_optimizer: bool = field(default=False, kw_only=True)
-    loss: Literal["mse", "auto"] = field(default="mse", kw_only=True)
+    loss: Literal["mse", "auto", "logistic"] = field(default="mse", kw_only=True)
 
     def __post_init__(self) -> None:
         NetworkLearner.__post_init__(self)
-        validation.not_negative("Linear.l2", self.l2)
-        validation.choice("Linear.loss", self.loss, ("mse", "auto"))
+        _check_penalties(self)
+        validation.choice("Linear.loss", self.loss, ("mse", "auto", "logistic"))
         self._metrics()  # resolving the metrics validates them
 
     def facts(self) -> LearnerFacts:
         """Return the settings that others need to know."""
-        return replace(NetworkLearner.facts(self), loss=self.loss)
+        return replace(NetworkLearner.facts(self), loss=self.loss, penalties=_list_penalties(self.l2))
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return zeros, for the features and outputs of ``example``."""
@@ -88,7 +96,7 @@ class Linear(NetworkLearner):
 
     def shaped(self, features: int, last: int) -> Network:
         """Return the network for this many features and outputs."""
-        return Network((features, last), "relu", _resolve_loss(self.loss, last), self.l2)
+        return Network((features, last), "relu", _resolve_loss(self.loss, last), _get_single_penalty(self.l2))
 
 
 @final
@@ -115,7 +123,8 @@ class Softmax(NetworkLearner):
         optimizer: the local optimizer.
         batch_size: examples per step, at least 1.
         epochs: local epochs, at least 1.
-        l2: the coefficient of the penalty ``l2 / 2 * ||weight||^2``, which excludes the bias.
+        l2: the coefficient of the penalty ``l2 / 2 * ||weight||^2``, which excludes the bias; or a list to choose from, as for
+            :class:`Linear`.
         engine: ``batched``, or ``book`` for the reference implementation.
         dtype: the dtype of the parameters and of all arithmetic.
         metrics: names from ``hansa list metrics``, or functions ``(targets, predictions) -> number``; None for
@@ -132,7 +141,7 @@ class Softmax(NetworkLearner):
     optimizer: Optimizer = field(default_factory=lambda: SGD(0.1))
     batch_size: int = 32
     epochs: int = 1
-    l2: float = 0.0
+    l2: float | tuple[float, ...] = 0.0
     engine: Engine = "batched"
     dtype: Precision = "float32"
     metrics: tuple[MetricSpec, ...] | None = None
@@ -142,7 +151,7 @@ class Softmax(NetworkLearner):
 
     def __post_init__(self) -> None:
         NetworkLearner.__post_init__(self)
-        validation.not_negative("Softmax.l2", self.l2)
+        _check_penalties(self)
         self._metrics()  # resolving the metrics validates them
         _check_class_weights("Softmax", self.class_weights, self.dp_sgd)
         if self.classes is not None:
@@ -153,6 +162,7 @@ class Softmax(NetworkLearner):
         return replace(
             NetworkLearner.facts(self),
             expects_classes=True,
+            penalties=_list_penalties(self.l2),
             infers_classes=not self.classes,
             balances_classes=self.class_weights == "balanced",
         )
@@ -167,7 +177,7 @@ class Softmax(NetworkLearner):
             widths=(features, last),
             activation="relu",
             loss="cross_entropy",
-            l2=self.l2,
+            l2=_get_single_penalty(self.l2),
             class_weights=self.class_weights,
         )
 
@@ -192,7 +202,8 @@ class MLP(NetworkLearner):
     Args:
         hidden: the widths of the hidden layers, each at least 1.
         activation: ``relu`` or ``tanh``.
-        loss: ``cross_entropy`` for classification, ``mse`` for regression, or ``auto`` for the one that suits the targets.
+        loss: ``cross_entropy`` for classification, ``mse`` for regression, ``auto`` for the one of these that suits the
+            targets, or ``logistic`` for multi-label classification, as in :class:`Linear`.
         classes: as for :class:`Softmax`; only with ``cross_entropy``.
         class_weights: a loss weight per class, such as ``(1.0, 50.0)``; ``"balanced"`` weights by inverse local class
             frequency; None weights all classes by 1.
@@ -213,7 +224,7 @@ class MLP(NetworkLearner):
 
     hidden: tuple[int, ...] = (32,)
     activation: Activation = "relu"
-    loss: Literal["cross_entropy", "mse", "auto"] = "cross_entropy"
+    loss: Literal["cross_entropy", "mse", "auto", "logistic"] = "cross_entropy"
     classes: int | None = None
     optimizer: Optimizer = field(default_factory=lambda: SGD(0.1))
     batch_size: int = 32
@@ -236,22 +247,24 @@ class MLP(NetworkLearner):
             validation.count(f"MLP.hidden[{index}]", width)
 
         validation.choice("MLP.activation", self.activation, ("relu", "tanh"))
-        validation.choice("MLP.loss", self.loss, ("cross_entropy", "mse", "auto"))
+        validation.choice("MLP.loss", self.loss, ("cross_entropy", "mse", "auto", "logistic"))
         self._metrics()  # resolving the metrics validates them
         _check_class_weights("MLP", self.class_weights, self.dp_sgd)
         if self.classes is not None:
             validation.count("MLP.classes", self.classes, least=2)
 
-        if self.loss == "mse" and (self.classes is not None or self.class_weights is not None):
+        if self.loss in ("mse", "logistic") and (self.classes is not None or self.class_weights is not None):
             setting = "classes" if self.classes is not None else "class_weights"
-            raise ConfigError(f"MLP.{setting} does not apply with loss 'mse'; remove it or use loss 'cross_entropy'")
+            raise ConfigError(
+                f"MLP.{setting} does not apply with loss '{self.loss}'; remove it or use loss 'cross_entropy'"
+            )
 
     def facts(self) -> LearnerFacts:
         """Return the settings that others need to know."""
         return replace(
             NetworkLearner.facts(self),
             loss=self.loss,
-            infers_classes=not self.classes,
+            infers_classes=not self.classes and self.loss != "logistic",
             balances_classes=self.class_weights == "balanced",
         )
 
@@ -275,6 +288,31 @@ class MLP(NetworkLearner):
         """Backpropagate ``cotangent``, a gradient with respect to the output of :meth:`represent`, to the parameters."""
         refuse_private("MLP", self.dp_sgd)
         return backpropagate_features("MLP", self.network(params), params, x, cotangent)
+
+
+def _check_penalties(learner: Linear | Softmax) -> None:
+    """Check that ``l2`` is a non-negative number, or a list of several."""
+    setting = f"{type(learner).__name__}.l2"
+    if not isinstance(learner.l2, tuple):
+        validation.not_negative(setting, learner.l2)
+        return
+
+    for index, penalty in enumerate(learner.l2):
+        validation.not_negative(f"{setting}[{index}]", penalty)
+    if not 2 <= len(set(learner.l2)) == len(learner.l2) <= _MAX_PENALTIES:
+        raise ConfigError(
+            f"{setting} must be a number, or a list of 2 to {_MAX_PENALTIES} different ones, not {list(learner.l2)}"
+        )
+    if learner.keep_optimizer:
+        raise ConfigError(f"{setting} lists several penalties, which keep_optimizer does not support; keep one of them")
+
+
+def _list_penalties(l2: float | tuple[float, ...]) -> tuple[float, ...]:
+    return tuple(sorted(l2)) if isinstance(l2, tuple) else ()
+
+
+def _get_single_penalty(l2: float | tuple[float, ...]) -> float:
+    return median_high(l2) if isinstance(l2, tuple) else l2
 
 
 def _check_class_weights(name: str, class_weights: ClassWeights, dp_sgd: DPSGDConfig | None) -> None:
@@ -301,9 +339,17 @@ def _resolve_loss(loss: Loss | Literal["auto"], outputs: int) -> Loss:
 
 def _count_last_layer(name: str, loss: str, classes: int | None, example: Examples) -> int:
     """Return the number of outputs or classes."""
+    if loss == "logistic":
+        if _count_outputs(example) < 2:
+            raise ConfigError(
+                f"{name}: loss 'logistic' needs several labels for each example; list them as the plan's targets, or for"
+                " a single target, use Softmax"
+            )
+        return _count_outputs(example)
+
     is_open = loss == "auto" and classes is None
     if is_open and _count_outputs(example) > 1:
-        raise ConfigError(f"{name}: loss 'auto' needs a single target; for several, set loss = 'mse'")
+        raise ConfigError(f"{name}: loss 'auto' needs a single target; for several, set loss = 'mse' or 'logistic'")
 
     has_numbers = is_open and (not example.labelled or example.base[1].dtype.kind == "f")
     return _count_outputs(example) if loss == "mse" or has_numbers else _count_classes(name, classes, example)

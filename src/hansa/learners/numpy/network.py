@@ -9,11 +9,12 @@ from typing import Literal, NamedTuple, TypeAlias, final
 
 import numpy as np
 
+from hansa.core.examples import UNKNOWN_LABEL
 from hansa.core.params import Layout
-from hansa.core.tensor import Array
+from hansa.core.tensor import Array, sigmoid
 
 Activation: TypeAlias = Literal["relu", "tanh"]
-Loss: TypeAlias = Literal["cross_entropy", "mse"]
+Loss: TypeAlias = Literal["cross_entropy", "mse", "logistic"]
 ClassWeights: TypeAlias = tuple[float, ...] | Literal["balanced"] | None
 """A loss weight per class; ``"balanced"`` weights by inverse local class frequency."""
 
@@ -33,9 +34,11 @@ class Network:
     Args:
         widths: input, hidden and output widths.
         activation: the hidden layers' activation.
-        loss: ``cross_entropy``, or ``mse`` averaged over the outputs.
+        loss: ``cross_entropy``, ``mse`` averaged over the outputs, or ``logistic`` summed over the known labels.
         l2: the coefficient of ``l2 / 2 * ||weights||^2``, which excludes biases.
         class_weights: loss weights by class; None for 1.
+        penalties: if not empty, a single layer holds one model for each of these, which replace ``l2``. The models have
+            equal shares of the outputs, in this order, and each has its own loss; see :mod:`.penalties`.
     """
 
     widths: tuple[int, ...]
@@ -43,6 +46,7 @@ class Network:
     loss: Loss
     l2: float = 0.0
     class_weights: ClassWeights = None
+    penalties: tuple[float, ...] = ()
 
     def layout(self, dtype: str) -> Layout:
         """Return the parameters' layout; a single layer has the tensor names of PyTorch's ``Linear``."""
@@ -92,13 +96,19 @@ def loss_and_grad(loss: Loss, output: Array, target: Array) -> tuple[Array, Arra
     Args:
         loss: the network's loss.
         output: shape (parties, examples, outputs).
-        target: valid class indices, shape (parties, examples), or regression targets shaped like ``output``.
+        target: valid class indices, shape (parties, examples), or regression targets or labels shaped like ``output``.
     """
     if loss == "mse":
         output -= target
         grad_output = output * (2.0 / output.shape[-1])
         mean_squares: Array = np.einsum("pno,pno->pn", output, output) / output.shape[-1]
         return mean_squares, grad_output
+
+    if loss == "logistic":
+        is_known = target != UNKNOWN_LABEL
+        is_positive = target == 1
+        label_losses = np.logaddexp(0.0, np.where(is_positive, -output, output))
+        return (label_losses * is_known).sum(axis=-1), (sigmoid(output) - is_positive) * is_known
 
     # One number locates an element of `values`, which is several times faster than a row and a column.
     classes = output.shape[-1]
@@ -120,6 +130,17 @@ def loss_and_grad(loss: Loss, output: Array, target: Array) -> tuple[Array, Arra
 
     losses: Array = (np.log(exp_sums) - target_logits).reshape(target.shape)
     return losses, values.reshape(output.shape)
+
+
+def loss_and_grad_by_model(network: Network, output: Array, target: Array) -> tuple[Array, Array]:
+    """Do as :func:`loss_and_grad` does for a network with ``penalties``. The losses have a last axis for its models."""
+    parties, examples, width = output.shape
+    n_models = len(network.penalties)
+
+    # Each model's outputs for an example count as an example of their own.
+    by_model = output.reshape(parties, examples * n_models, width // n_models)
+    losses, grad_output = loss_and_grad(network.loss, by_model, np.repeat(target, n_models, axis=1))
+    return losses.reshape(parties, examples, n_models), grad_output.reshape(output.shape)
 
 
 @lru_cache(maxsize=8)
@@ -152,7 +173,12 @@ def gradient(
     if logit_offsets is not None:
         output += logit_offsets[:, None, :]
 
-    losses, grad_output = loss_and_grad(network.loss, output, target)
+    if network.penalties:
+        by_model, grad_output = loss_and_grad_by_model(network, output, target)
+        losses: Array = by_model.mean(axis=-1)
+    else:
+        losses, grad_output = loss_and_grad(network.loss, output, target)
+
     grad_output *= example_weights[:, :, None]
     backward(network, layers, grads, activations, grad_output)
     return losses
@@ -176,7 +202,10 @@ def backward(
         activation = activations[index]
         np.matmul(grad_output.swapaxes(1, 2), activation, out=weight_grad)
         np.add.reduce(grad_output, axis=1, out=bias_grad)
-        if network.l2:
+        if network.penalties:
+            by_output = np.repeat(network.penalties, weight.shape[1] // len(network.penalties))
+            weight_grad += by_output.astype(weight.dtype)[:, None] * weight
+        elif network.l2:
             weight_grad += network.l2 * weight
 
         if index > 0:

@@ -7,10 +7,11 @@ from dataclasses import replace
 
 import numpy as np
 
+from hansa.core.examples import UNKNOWN_LABEL
 from hansa.core.learner import LocalWork, make_frozen_mask
 from hansa.core.params import Params
 from hansa.core.rng import Key
-from hansa.core.tensor import Array
+from hansa.core.tensor import Array, sigmoid
 from hansa.learners.numpy import optimizer_step
 from hansa.learners.numpy.network import Network
 from hansa.learners.numpy.training import TrainConfig
@@ -35,7 +36,7 @@ def train(
         config: the learner's network and settings.
         params: the received model.
         x: features, shape (n, features).
-        y: class indices, shape (n,), or regression targets, shape (n, outputs).
+        y: class indices, shape (n,), or regression targets or labels, shape (n, outputs).
         work: the algorithm's settings.
         rng: the key that shuffles the minibatches.
         weights: per-example loss weights, shape (n,); None for 1.
@@ -152,6 +153,12 @@ def _loss(network: Network, z: Array, y: Array) -> tuple[Array, Array]:
     if network.loss == "mse":
         error = z - y
         return np.mean(error**2, axis=1), 2 * error / z.shape[1]
+
+    if network.loss == "logistic":
+        is_known = y != UNKNOWN_LABEL
+        labels = np.where(is_known, y, 0).astype(z.dtype)
+        label_losses = np.logaddexp(0, z) - labels * z
+        return np.where(is_known, label_losses, 0).sum(axis=1), np.where(is_known, sigmoid(z) - labels, 0)
 
     shifted = z - z.max(axis=1, keepdims=True)
     probabilities = np.exp(shifted) / np.exp(shifted).sum(axis=1, keepdims=True)

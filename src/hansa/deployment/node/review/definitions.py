@@ -13,6 +13,9 @@ from hansa.deployment.node.review.model import Item, Section, escape
 from hansa.deployment.wire.definitions import NOT_APPLIED, Definition, DefinitionFindings
 
 _MAX_PROBLEM_CHARS: Final = 2000
+_TARGET_OF_ONE_SITE: Final = (
+    "if only this site has values of a target, no sum hides what that output learns from its rows"
+)
 _MEMBERSHIP: Final = (
     "For each ID that it also holds, another party learns whether the person is in this site's table and meets the"
     " criteria that this site applies. With an earlier match, or a second cohort, that reveals a criterion's value for"
@@ -31,6 +34,8 @@ def describe_definitions(facts: DefinitionFacts | None, *, is_vertical: bool = F
         items.append(Item("What the match reveals", _MEMBERSHIP, tone="open"))
     if definitions.target:
         items.append(Item("Target", names=(escape(definitions.target),)))
+    if definitions.targets:
+        items.append(Item("Targets", names=tuple(map(escape, definitions.targets)), points=(_TARGET_OF_ONE_SITE,)))
     if definitions.features:
         items.append(Item("Features", names=tuple(map(escape, definitions.features))))
     for column, backbone in definitions.embeddings.items():

@@ -30,7 +30,7 @@ def add_survey(
     """
     min_rows = output_checks.read_min_rows(entries)
     survey = survey_party(site.divided, site.index, setup, min_people=min_rows, key=secrets.token_bytes(32))
-    if shared is None or not shared.names.is_complete or not shared.target:
+    if shared is None or not shared.names.is_complete or not (shared.target or site.request.study.targets):
         raise DataError(f"a private setup needs the columns' names; share and confirm them in the binding, {_REMEDY}")
 
     for name in survey.levels:
