@@ -1,107 +1,37 @@
-"""On an accelerator and in mixed precision, the learner trains as a plain PyTorch loop does."""
+"""In mixed precision, the learner trains as a plain PyTorch loop does."""
 
-import contextlib
 from functools import partial
 
 import numpy as np
 import pytest
 import torch
 from torch import nn
-from torch.utils.checkpoint import checkpoint
 
 import hansa as hs
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
 from hansa.learners import Torch
-from tests.learners.fake_accelerator import fake_accelerator
+from tests.learners.plain_loop import (
+    BATCHES,
+    OPTIMIZERS,
+    SEEN,
+    SETTINGS,
+    Mixed,
+    assert_equals_plain_loop,
+    assert_trains_to,
+    train_dense,
+    train_plainly,
+)
 
 pytestmark = pytest.mark.slow
-RANDOM = np.random.default_rng(0)
-BATCHES = [(torch.tensor(RANDOM.normal(size=(6, 3, 2, 2)).astype("float32")), torch.arange(6) % 2) for _ in range(5)]
-SEEN = []
-
-
-class Mixed(nn.Module):
-    """Has what a flat buffer or ``autograd.grad`` would spoil."""
-
-    def __init__(self):
-        super().__init__()
-        torch.manual_seed(0)
-        self.odd = nn.Parameter(torch.ones(1))
-        self.convolution = nn.Conv2d(3, 3, 2, bias=False)
-        self.convolution.weight.data = self.convolution.weight.data.contiguous(memory_format=torch.channels_last)
-        self.norm = nn.BatchNorm1d(3)
-        self.hidden = nn.Linear(3, 3)
-        self.shared = nn.Parameter(0.2 * torch.randn(2, 3))
-        self.offset = nn.Parameter(torch.zeros(2, 3))
-        self.unused = nn.Parameter(torch.ones(2))
-
-    def forward(self, x):
-        SEEN.append(self)
-        x = self.norm(self.convolution(x).flatten(1)) * self.odd
-        x = checkpoint(self.hidden, x, use_reentrant=True) if x.requires_grad else self.hidden(x)
-        return nn.functional.linear(x.tanh(), self.shared + self.offset)
-
-
-def train_plainly(batches, make_optimizer, dtype, *, scale=65536.0, clip=None, proximal=0.0, loss=None):
-    model = Mixed()
-    start = [parameter.detach().clone() for parameter in model.parameters()]
-    optimizer = make_optimizer(model.parameters())
-    scaler = torch.amp.GradScaler("cpu", scale, enabled=dtype == torch.float16)
-    for x, y in batches:
-        optimizer.zero_grad()
-        with torch.autocast("cpu", dtype, enabled=dtype is not None):
-            value = (loss or nn.functional.cross_entropy)(model(x).float(), y)
-        if proximal:
-            value = value + proximal / 2 * sum(
-                (p - s).square().sum() for p, s in zip(model.parameters(), start, strict=True)
-            )
-
-        scaler.scale(value).backward()
-        if clip:
-            scaler.unscale_(optimizer)
-            nn.utils.clip_grad_norm_(model.parameters(), clip)
-        scaler.step(optimizer)
-        scaler.update()
-    return model.state_dict(), scaler
-
-
-def assert_trains_to(expected, learner, batches=BATCHES, work=None, tolerance=1e-6):
-    data = LocalData(lambda: list(batches))
-    params = learner.init(Key.root(0), data)
-    SEEN.clear()
-    trained = params + learner.fit(params, data, work or LocalWork(), Key.root(0)).delta.array
-    for name in trained.layout.names:
-        np.testing.assert_allclose(trained[name], expected[name], atol=tolerance, err_msg=name)
-
-
-OPTIMIZERS = {
-    "nesterov": (
-        hs.SGD(0.1, momentum=0.9, nesterov=True, weight_decay=0.1),
-        partial(torch.optim.SGD, lr=0.1, momentum=0.9, nesterov=True, weight_decay=0.1),
-    ),
-    "adam": (hs.Adam(0.01, weight_decay=0.1), partial(torch.optim.Adam, lr=0.01, weight_decay=0.1)),
-    "adamw": (hs.AdamW(0.01), partial(torch.optim.AdamW, lr=0.01)),
-}
 PLAIN_SGD = partial(torch.optim.SGD, lr=0.1)
 
 
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
-@pytest.mark.parametrize("setting", ["float16", "bfloat16", "cuda", "mps"])
-def test_training_equals_a_plain_loop(setting, optimizer):
-    is_device = setting in ("cuda", "mps")
-    own, plain = OPTIMIZERS[optimizer]
-    expected, scaler = train_plainly(BATCHES, plain, None if is_device else getattr(torch, setting), clip=0.5)
-    assert setting != "float16" or scaler.get_scale() == 65536
-
-    settings = {"device": setting} if is_device else {"precision": setting}
-    with fake_accelerator(setting) if is_device else contextlib.nullcontext():
-        assert_trains_to(expected, Torch(model=Mixed, optimizer=own, max_grad_norm=0.5, **settings))
-
-    module = SEEN[-1]
-    assert module.convolution.weight.is_contiguous(memory_format=torch.channels_last)
-    assert not any(parameter.data_ptr() % 16 or parameter.grad is not None for parameter in module.parameters())
+@pytest.mark.parametrize("precision", ["float16", "bfloat16"])
+def test_training_equals_a_plain_loop(precision, optimizer):
+    assert_equals_plain_loop(optimizer, getattr(torch, precision), precision=precision)
 
 
 def test_proximal_term_equals_a_plain_loop():
@@ -146,30 +76,7 @@ def test_divergence_is_not_hidden_by_skipping_every_step():
     assert np.isnan(learner.fit(params, data, LocalWork(), Key.root(0)).delta.array[: params.layout.trained]).any()
 
 
-def dense():
-    return nn.Sequential(nn.Linear(4, 5), nn.Tanh(), nn.Linear(5, 2))
-
-
-@pytest.mark.parametrize(
-    ("protocol", "settings"),
-    [
-        (hs.FedAvg, {"optimizer": hs.Adam(0.01), "keep_optimizer": True, "unfreeze_at_round": {"0": 2}}),
-        (hs.FedAvg, {"optimizer": hs.SGD(0.1, momentum=0.9), "keep_optimizer": True}),
-        (hs.FedAvg, {"optimizer": hs.AdamW(0.01), "layer_lr_scales": {"0": 0.3}, "accumulate_grad_batches": 2}),
-        (hs.horizontal.Scaffold, {}),
-        (hs.horizontal.FedSAM, {}),
-        (hs.horizontal.MOON, {}),
-    ],
-)
-def test_settings_and_algorithms_act_as_on_the_cpu(protocol, settings):
-    x = np.random.default_rng(1).normal(size=(40, 4)).astype("float32")
-    data = hs.data.arrays(x, (x[:, 0] > 0).astype("int64")).partition(hs.data.IID(), parties=2)
-
-    def run(**choice):
-        plan = hs.Plan(protocol(rounds=3, cohort=2), Torch(model=dense, batch_size=4, **settings, **choice))
-        return hs.simulate(plan, data, workers=1, progress=False).raise_if_failed().params.flat
-
-    expected = run()
-    np.testing.assert_allclose(run(precision="float16"), expected, atol=5e-3)
-    with fake_accelerator("cuda"):
-        np.testing.assert_allclose(run(device="cuda"), expected, atol=1e-5)
+@pytest.mark.parametrize(("protocol", "settings"), SETTINGS)
+def test_settings_and_algorithms_act_as_in_full_precision(protocol, settings):
+    expected = train_dense(protocol, **settings)
+    np.testing.assert_allclose(train_dense(protocol, precision="float16", **settings), expected, atol=5e-3)

@@ -167,7 +167,7 @@ def _build_model(learner: Learner, params: Params) -> DifferentiableModel:
             f"the gradients of {type(learner).__name__} cannot be matched; use Linear, Softmax, MLP or Torch"
         )
 
-    module = learner.to_native(params).double()
+    module = learner.to_native(params).cpu().double()
     for layer in module.modules():
         if isinstance(layer, BATCH_NORM):
             layer.train()

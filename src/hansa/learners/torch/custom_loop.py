@@ -61,7 +61,7 @@ from hansa.learners.torch.losses.named import LossSpec
 from hansa.learners.torch.model.dataflow import find_batch_norm
 from hansa.learners.torch.model.device import resolve_device
 from hansa.learners.torch.model.exchange import UnsentBuffers, compute_delta, read_params
-from hansa.learners.torch.model.loading import ModelSpec, with_roles
+from hansa.learners.torch.model.loading import ModelSpec, for_device, with_roles
 from hansa.learners.torch.model.lora import LoRA
 from hansa.learners.torch.model.module import LRUCache, get_frozen_seed
 from hansa.learners.training.round_spec import add_dp_sgd
@@ -163,7 +163,7 @@ class TorchLoop(FreshModuleLearner, TrainsWithOpacus):
 
     @property
     def _spec(self) -> ModelSpec:
-        return with_roles(self.model, self.roles)
+        return for_device(with_roles(self.model, self.roles), self.device)
 
     def capabilities(self) -> Capabilities:
         """Return what the learner supports with its current settings."""
@@ -191,7 +191,7 @@ class TorchLoop(FreshModuleLearner, TrainsWithOpacus):
         require_noise(self.private)
         calls_model = self.test is None and not isinstance(example, LocalData)  # Hansa evaluates, so it tries the model
         if calls_model or isinstance(self.model, LoRA):
-            return self._on_cpu().init(rng, example)
+            return self.plain.init(rng, example)
         seed = seed_from(rng)
         return read_params(build_module(self._spec, _get_shape(example), seed), seed)
 

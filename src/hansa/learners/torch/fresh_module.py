@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import replace
 from typing import Any
 
 from hansa.core.examples import Examples
@@ -59,7 +58,7 @@ class FreshModuleLearner:
         """
         if params.layout.frozen and example.shape:
             with suppress(ConfigError):
-                return self._on_cpu().with_frozen(params, example)
+                return self.plain.with_frozen(params, example)
         return params
 
     def fit_many(
@@ -80,9 +79,5 @@ class FreshModuleLearner:
         """Return the tensors of a layer group; None if that needs a forward pass, and Hansa cannot call the model."""
         if example.shape or group == "head":
             with suppress(ConfigError, NotImplementedError):
-                return self._on_cpu().find_layers(group, params, example)
+                return self.plain.find_layers(group, params, example)
         return None
-
-    def _on_cpu(self) -> Torch:
-        """Return the managed learner for the server's tasks, which need no GPU."""
-        return replace(self.plain, device="cpu")

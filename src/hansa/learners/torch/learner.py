@@ -81,7 +81,7 @@ from hansa.learners.torch.model.dataflow import find_head, find_layers
 from hansa.learners.torch.model.device import resolve_device
 from hansa.learners.torch.model.exchange import read_state_dict
 from hansa.learners.torch.model.frozen_base import init_lora, select_factory, verify_frozen, warn_unverified
-from hansa.learners.torch.model.loading import ModelSpec, build, with_roles
+from hansa.learners.torch.model.loading import ModelSpec, build, for_device, with_roles
 from hansa.learners.torch.model.lora import LoRA
 from hansa.learners.torch.model.module import (
     CachedModule,
@@ -373,12 +373,11 @@ class Torch:
             require_noise(self.dp_sgd)
             return check_lora_roles(init_lora(self.model, rng), self.roles)
 
-        model = with_roles(self.model, self.roles)
         if isinstance(example, LocalData):  # only its batches tell how to call the model
-            return init_params(model, example.shape or None, rng, trial=False)
+            return init_params(self._spec, example.shape or None, rng)
 
         # Trial passes find the mistakes in the model and the loss before round 1.
-        params = init_params(model, example.shape, rng)
+        params = init_params(self._spec, example.shape, rng)
         cached = get_cached_module(self._make_config(), params, example.shape)
         check_class_weights(self.resolved_loss, cached.output_shape(example.shape))
         check_last_layer(self.resolved_loss, cached.traced_output(example.shape))
@@ -401,7 +400,7 @@ class Torch:
         >>> learner.to_native(params)
         Linear(in_features=2, out_features=2, bias=True)
         """
-        model = with_roles(self.model, self.roles)
+        model = self._spec
         module = build(select_factory(model, params.layout), None, get_frozen_seed(params.layout))
         verify_frozen(model, module, params.layout)
 
@@ -445,7 +444,7 @@ class Torch:
             return None
 
         if group == "head" and not example.shape:
-            return find_head(build(with_roles(self.model, self.roles), None, 0), params.layout)
+            return find_head(build(self._spec, None, 0), params.layout)
         return find_layers(self._load_module(params, example.shape), group, example.shape)
 
     def fit(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
@@ -640,11 +639,16 @@ class Torch:
 
     def loss_and_grad(self, output: Array, y: Array) -> tuple[float, Array]:
         """Return the mean loss of ``output`` against ``y``, and its gradient with respect to ``output``."""
-        leaf = tensor_of(output).detach().requires_grad_()
+        device = resolve_device("Torch", self.device, required=False)  # a custom loss may hold tensors there
+        leaf = tensor_of(output).to(device).detach().requires_grad_()
         target = prepare_target(self.resolved_loss, tensor_of(y), tuple(output.shape[1:]), leaf.dtype)
-        value = self.resolved_loss.mean(leaf, target)
+        value = self.resolved_loss.mean(leaf, target.to(device))
         (grad_output,) = torch.autograd.grad(value, leaf)
         return float(value.detach()), array_of(grad_output)
+
+    @property
+    def _spec(self) -> ModelSpec:
+        return for_device(with_roles(self.model, self.roles), self.device)
 
     @property
     def _names_fast_engine(self) -> bool:
@@ -707,7 +711,7 @@ class Torch:
         uses_views = self.precision == "float32" and (device.type == "cpu" or self._names_fast_engine)
 
         return TrainConfig(
-            model=with_roles(self.model, self.roles),
+            model=self._spec,
             device=device,
             loss=self.resolved_loss,
             optimizer=self.optimizer,

@@ -46,7 +46,7 @@ from hansa.learners.torch.losses.named import infer_scale
 from hansa.learners.torch.model.dataflow import find_batch_norm
 from hansa.learners.torch.model.device import resolve_device
 from hansa.learners.torch.model.exchange import compute_delta, read_params
-from hansa.learners.torch.model.loading import ModelSpec, build, import_object, name_of, with_roles
+from hansa.learners.torch.model.loading import ModelSpec, build, for_device, import_object, name_of, with_roles
 from hansa.learners.torch.model.module import CachedModule, get_frozen_seed
 from hansa.learners.torch.model.roles import list_module_tensors
 from hansa.learners.torch.trainers import duck_typed
@@ -61,7 +61,6 @@ from hansa.learners.torch.trainers.lightning_setup import (
 from hansa.learners.torch.trainers.party_data import call_with_options, make_array_loader, wrap_batch_list
 from hansa.learners.torch.trainers.tensors import checksum_unexchanged
 
-_CPU: Final = torch.device("cpu")
 _MUTED: Final = (
     "log",
     "log_dict",
@@ -138,11 +137,9 @@ class Lightning(FreshModuleLearner):
             raise ConfigError("Lightning.trainer must be a dict of Trainer arguments, or a function that returns one")
 
         check_roles("Lightning.roles", self.roles)
-        object.__setattr__(
-            self,
-            "plain",
-            Torch(model=with_roles(WithLateLayers(self.model, self.data), self.roles), batch_size=self.batch_size),
-        )
+
+        model = with_roles(WithLateLayers(for_device(self.model, self.device), self.data), self.roles)
+        object.__setattr__(self, "plain", Torch(model=model, batch_size=self.batch_size, device=self.device))
 
     def capabilities(self) -> Capabilities:
         """Return what the learner supports with its current settings."""
@@ -329,9 +326,10 @@ class Lightning(FreshModuleLearner):
     def output_type(self, params: Params, x: Array) -> Scale:
         """Return the outputs' scale: probabilities after a final softmax or sigmoid, else logits."""
         seed = get_frozen_seed(params.layout)
-        return infer_scale(
-            None, CachedModule(build(self.plain.model, x.shape[1:], seed), _CPU, seed).traced_output(x.shape[1:])
-        )
+        shape = x.shape[1:]
+        device = resolve_device("Lightning", self.device, required=False)
+        cached = CachedModule(build(self.plain.model, shape, seed), device, seed)
+        return infer_scale(None, cached.traced_output(shape))
 
     def _runs_without_trainer(self, module: nn.Module) -> bool:
         """Decide from the plan alone, so that parties with and without Lightning installed train alike."""

@@ -14,9 +14,9 @@ from functools import lru_cache
 from typing import Any, Literal, TypeAlias
 
 import torch
-from torch import nn
 
 from hansa.learners.torch.global_rng import forked
+from hansa.learners.torch.model.device import OnCPU
 
 Function: TypeAlias = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 
@@ -28,7 +28,7 @@ Outputs: TypeAlias = Literal["classes", "logits", "probabilities", "numbers"]
 def needs_shape_of_output(loss: Function, output: tuple[int, ...], target: tuple[int, ...], kind: torch.dtype) -> bool:
     """Return whether ``loss`` would broadcast across examples unless targets are reshaped like the outputs.
 
-    >>> needs_shape_of_output(nn.MSELoss(), (1,), (), torch.float32)
+    >>> needs_shape_of_output(torch.nn.MSELoss(), (1,), (), torch.float32)
     True
     >>> needs_shape_of_output(lambda output, target: (output.squeeze(1) - target).abs().mean(), (1,), (), torch.float32)
     False
@@ -64,6 +64,7 @@ def needs_shape_of_output(loss: Function, output: tuple[int, ...], target: tuple
 def infer_output_kind(loss: Function, output: tuple[int, ...], target: tuple[int, ...], kind: torch.dtype) -> Outputs:
     """Infer how ``loss`` interprets a model's outputs.
 
+    >>> from torch import nn
     >>> [infer_output_kind(loss, (1,), (1,), torch.float32) for loss in (nn.BCELoss(), nn.BCEWithLogitsLoss(), nn.MSELoss())]
     ['probabilities', 'logits', 'numbers']
 
@@ -108,6 +109,7 @@ def _applies_softmax(loss: Function, shape: tuple[int, ...], kind: torch.dtype) 
 def infer_classifier_output_kind(loss: Function, output: tuple[int, ...]) -> Outputs:
     """Infer how ``loss`` interprets a classifier's outputs, given class indices as targets.
 
+    >>> from torch import nn
     >>> infer_classifier_output_kind(nn.BCELoss(), (1,)), infer_classifier_output_kind(lambda output, target: nn.functional.cross_entropy(output, target), (3,))
     ('probabilities', 'classes')
 
@@ -126,11 +128,11 @@ def infer_classifier_output_kind(loss: Function, output: tuple[int, ...]) -> Out
 def _value(loss: Function, output: torch.Tensor, target: torch.Tensor) -> float:
     """Evaluate the loss without side effects; NaN if it rejects the inputs."""
     trial: Any = copy.deepcopy(loss)  # a trial must not change the tensors that a loss may keep
-    trial = trial.cpu() if isinstance(trial, nn.Module) else trial
     with warnings.catch_warnings(), torch.no_grad(), forked(torch.device("cpu"), user_code=True) as seed:
         seed(0)
         warnings.simplefilter("ignore")  # torch warns of the shapes that are tried here
         try:
-            return float(trial(output, target))
+            with OnCPU():
+                return float(trial(output, target))
         except (RuntimeError, ValueError, IndexError, TypeError):
             return math.nan

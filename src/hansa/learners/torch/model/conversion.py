@@ -23,3 +23,8 @@ def array_of(tensor: torch.Tensor) -> Array:
     tensor = tensor.detach().cpu()
     half = tensor.dtype.itemsize == 2 and tensor.is_floating_point()
     return (tensor.float() if half else tensor).numpy()
+
+
+def bytes_of(tensor: torch.Tensor) -> memoryview:
+    """Return the bytes of a tensor of any dtype and on any device, in row-major order, for a digest or a checksum."""
+    return tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data

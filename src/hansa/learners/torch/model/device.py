@@ -1,19 +1,25 @@
-"""A learner's ``device`` setting, and the rules of CUDA and MPS that do not apply on the CPU."""
+"""A learner's ``device`` setting, the rules of CUDA and MPS that do not apply on the CPU, and trials without a device."""
 
 from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache
-from typing import Final
+from typing import Any, Final, final
 
 import torch
 from torch import nn
+from torch.overrides import TorchFunctionMode
 
 from hansa.core.platforms import CPU_FALLBACK, has_nvidia_driver
 from hansa.errors import ConfigError
+
+WITHOUT_FLOAT64: Final = ("mps",)
+"""The types of device that have no float64."""
+WITH_CUDNN: Final = ("cuda",)
+"""The types of device whose recurrent layers run in cuDNN."""
 
 _CPU: Final = torch.device("cpu")
 _HIDDEN: Final = "CUDA_VISIBLE_DEVICES is empty and hides all GPUs; on a node, list them in [limits] gpus of node.toml"
@@ -78,16 +84,21 @@ def _explain_unavailable(device: torch.device) -> str:
     return ""
 
 
+def supports_float64(device: torch.device) -> bool:
+    """Return whether a device can hold float64 tensors."""
+    return device.type not in WITHOUT_FLOAT64
+
+
 def move_for_float64(tensor: torch.Tensor) -> torch.Tensor:
     """Return ``tensor``, in its own dtype, on a device that supports float64."""
-    return tensor.cpu() if tensor.device.type == "mps" else tensor
+    return tensor if supports_float64(tensor.device) else tensor.cpu()
 
 
 @contextmanager
 def allow_rnn_backward(module: nn.Module, device: torch.device) -> Iterator[None]:
     """Disable cuDNN if a recurrent layer is in evaluation mode, for which cuDNN has no backward pass."""
     enabled = torch.backends.cudnn.enabled
-    is_affected = device.type == "cuda" and any(
+    is_affected = device.type in WITH_CUDNN and any(
         isinstance(layer, nn.RNNBase) and not layer.training for layer in module.modules()
     )
     if not is_affected:
@@ -118,3 +129,29 @@ def disable_tf32() -> Iterator[None]:
         yield
     finally:
         torch.backends.cudnn.allow_tf32 = True
+
+
+@final
+class OnCPU(TorchFunctionMode):
+    """A context in which every operation takes and returns CPU tensors, whatever device the user's code names.
+
+    Some trials call the user's code on synthetic CPU tensors, although it may hold or create tensors on a GPU. They
+    would mistake the resulting error for a rejection of their inputs. A tensor that is already on a GPU is copied for
+    each operation, so the context is slow and drops writes to it. It is therefore only for trials.
+    """
+
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
+        cpu_args = [_move_to_cpu(value) for value in args]
+        cpu_kwargs = {name: _move_to_cpu(value) for name, value in (kwargs or {}).items()}
+        return _move_to_cpu(func(*cpu_args, **cpu_kwargs))
+
+
+def _move_to_cpu(value: Any) -> Any:
+    """Return a tensor, or a plain list or tuple of them, on the CPU, and anything else as it is."""
+    if type(value) in (list, tuple):
+        return type(value)(_move_to_cpu(item) for item in value)
+    if isinstance(value, torch.Tensor) and value.device.type not in ("cpu", "meta"):
+        return value.cpu()
+    return value

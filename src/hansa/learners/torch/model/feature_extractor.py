@@ -23,7 +23,7 @@ from hansa.data.lazy.views import is_indexed
 from hansa.errors import ConfigError, DataError
 from hansa.learners.torch.global_rng import forked
 from hansa.learners.torch.model.hf_checkpoint import Checkpoint, get_pad_token_id, hash_tensors
-from hansa.learners.torch.model.loading import ModelSpec, build, name_of
+from hansa.learners.torch.model.loading import ModelSpec, build, for_device, name_of
 from hansa.learners.torch.model.module import LRUCache, array_of, tensor_of
 from hansa.learners.torch.model.snapshot import Snapshot
 
@@ -55,7 +55,7 @@ class FrozenNetwork:
         if is_transformer:
             self.module, self.digest = _transformer(Checkpoint(str(base)))
         else:
-            self.module = build(base, shape, 0)
+            self.module = build(for_device(base, str(device)), shape, 0)
             state = sha256(f"{name_of(self.module)}\n".encode())
             hash_tensors(state, self.module.state_dict())
             self.digest = state.digest()
@@ -106,14 +106,16 @@ class FrozenNetwork:
 
         with forked(self.device, user_code=True) as seed:
             seed(0)
-            if not np.array_equal(read_batch(0)[0], read_batch(0)[0], equal_nan=True):
+            first_inputs, _ = read_batch(0)
+            repeated_inputs, _ = read_batch(0)
+            if not np.array_equal(array_of(first_inputs), array_of(repeated_inputs), equal_nan=True):
                 raise ConfigError("Pretrained computes each example's features once, so remove the random augmentation")
 
         targets = []
         for first in range(0, len(data), _ROWS):
             x, y = read_batch(first)
             features[first : first + _ROWS] = self.features(array_of(x))
-            targets.append(y.numpy())
+            targets.append(array_of(y))
         return Examples(features, np.concatenate(targets))
 
     def _block(self, x: Array) -> Array:

@@ -23,6 +23,7 @@ from hansa.config.checkpoints.manifest import hash_file
 from hansa.config.checkpoints.names import is_pinned, split_digest
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError, MissingExtra
+from hansa.learners.torch.model.conversion import bytes_of
 from hansa.learners.torch.model.hub_kernels import disable_hub_kernels
 
 DIGEST_BYTES: Final = 32
@@ -327,7 +328,7 @@ def hash_tensors(state: Any, tensors: dict[str, torch.Tensor]) -> None:
     """Add tensors to a hash, by name, with their names, dtypes and shapes."""
     for name, value in sorted(tensors.items()):
         state.update(f"{name} {value.dtype} {tuple(value.shape)}\n".encode())
-        state.update(value.detach().contiguous().reshape(-1).view(torch.uint8).numpy().data)
+        state.update(bytes_of(value))
 
 
 def get_pad_token_id(config: Any) -> int:

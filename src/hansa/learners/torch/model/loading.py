@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass
 from inspect import isfunction
 from typing import Any, TypeAlias, final
@@ -24,6 +25,7 @@ from hansa.core.model.roles import TensorRole
 from hansa.errors import ConfigError, MissingExtra, nearest
 from hansa.learners.torch.global_rng import forked
 from hansa.learners.torch.model.adapted import disable_cpu_repacking
+from hansa.learners.torch.model.device import OnCPU, resolve_device
 from hansa.learners.torch.model.lora import LoRA
 from hansa.learners.torch.model.roles import apply_roles
 
@@ -49,6 +51,29 @@ def with_roles(model: ModelSpec, roles: Mapping[str, TensorRole]) -> ModelSpec:
     return model
 
 
+@final
+@dataclass(frozen=True)
+class _ForDevice:
+    """A factory with its learner's ``device`` setting, whose generator :func:`build` seeds too."""
+
+    model: ModelSpec
+    device: str
+
+    def __call__(self) -> nn.Module:
+        return build(self, None, 0)
+
+
+def for_device(model: ModelSpec, device: str) -> ModelSpec:
+    """Return a hashable model specification whose factory may draw random values on ``device``.
+
+    A layer such as ``nn.Linear(2, 2, device="cuda")`` draws from that device's generator. To seed it would initialize
+    CUDA, after which a process cannot fork, so only a learner that uses the device does so.
+    """
+    if device == "cpu" or isinstance(model, LoRA | nn.Module):
+        return model
+    return _ForDevice(model, device)
+
+
 def build(
     model: ModelSpec, x_shape: tuple[int, ...] | None, seed: int, *, finish: Callable[[Any], None] | None = None
 ) -> nn.Module:
@@ -63,6 +88,11 @@ def build(
     """
     if isinstance(model, _WithRoles):
         return apply_roles(build(model.model, x_shape, seed, finish=finish), dict(model.roles))
+
+    if isinstance(model, _ForDevice):
+        with forked(resolve_device("Torch", model.device, required=False), user_code=False) as set_seed:
+            set_seed(seed)
+            return build(model.model, x_shape, seed, finish=finish)
 
     with forked(torch.device("cpu"), user_code=True) as set_seed:
         set_seed(seed)
@@ -208,12 +238,14 @@ def _materialize_lazy(module: nn.Module, x_shape: tuple[int, ...]) -> None:
     module.eval()  # training mode would update the running statistics
 
     # A forward pass initializes the lazy parameters. The model takes either floats or integers, such as token ids.
-    dtype = next(module.parameters()).dtype
+    # Its forward may name the learner's device, although the module has yet to be moved there.
+    first_parameter = next(module.parameters())
+    device = first_parameter.device
     errors = []
-    for kind in (dtype, torch.int64):
+    for kind in (first_parameter.dtype, torch.int64):
         try:
-            with torch.no_grad():
-                module(torch.zeros((2, *x_shape), dtype=kind))
+            with torch.no_grad(), OnCPU() if device.type == "cpu" else nullcontext():
+                module(torch.zeros((2, *x_shape), dtype=kind, device=device))
             break
         except (RuntimeError, ValueError, IndexError, TypeError) as error:
             errors.append(str(error).strip().partition("\n")[0])

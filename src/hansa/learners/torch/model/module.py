@@ -45,7 +45,9 @@ from hansa.learners.torch.losses.named import Loss, prepare_target
 from hansa.learners.torch.model.adapted import Adapted
 from hansa.learners.torch.model.attributes import Attributes
 from hansa.learners.torch.model.conversion import array_of as array_of  # noqa: PLC0414
+from hansa.learners.torch.model.conversion import bytes_of
 from hansa.learners.torch.model.conversion import tensor_of as tensor_of  # noqa: PLC0414
+from hansa.learners.torch.model.device import OnCPU, supports_float64
 from hansa.learners.torch.model.exchange import UnsentBuffers, has_same_values, read_params, write_changes
 from hansa.learners.torch.model.fingerprint import RTOL, compute_fingerprint, has_separate_base, require_same_frozen
 from hansa.learners.torch.model.loading import ModelSpec, build, find_hook, format_trailing_dims, name_of
@@ -97,8 +99,11 @@ class CachedModule:
     def __init__(
         self, module: nn.Module, device: torch.device, seed: int, *, isolated: bool = False, has_views: bool = True
     ) -> None:
-        if device.type == "mps" and any(t.dtype == torch.float64 for t in (*module.parameters(), *module.buffers())):
-            raise ConfigError(f"model {name_of(module)} has float64 tensors, which device 'mps' lacks; use float32")
+        has_float64 = any(tensor.dtype == torch.float64 for tensor in (*module.parameters(), *module.buffers()))
+        if has_float64 and not supports_float64(device):
+            raise ConfigError(
+                f"model {name_of(module)} has float64 tensors, which device {device.type!r} lacks; use float32"
+            )
 
         module = module.to(device)
         self.module = module
@@ -327,9 +332,7 @@ class CachedModule:
         """Return a checksum of each frozen parameter; none for a LoRA base, which only library code touches."""
         if isinstance(self.module, Adapted):
             return []
-        return [
-            crc32(p.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data) for _, p in self._frozen
-        ]
+        return [crc32(bytes_of(p)) for _, p in self._frozen]
 
     def extract_exchanged(self, params: Params) -> Params:
         """Return the part of ``params`` that belongs in the flat buffer, and load its other tensors until the next call.
@@ -677,15 +680,15 @@ def _describe_rejected_input(
     message += f" ({cause})"
     if "positional argument" in cause:
         message += "; forward receives a single tensor, so split multiple inputs inside it"
+    if "same device" in cause:
+        message += "; set the learner's device to the one that the model's code names"
     return message
 
 
-def init_params(model: ModelSpec, x_shape: tuple[int, ...] | None, rng: Key, *, trial: bool = True) -> Params:
-    """Return fresh parameters of ``model``, from ``rng`` alone."""
+def init_params(model: ModelSpec, x_shape: tuple[int, ...] | None, rng: Key) -> Params:
+    """Return fresh parameters of ``model``, from ``rng`` alone. It is not tried, since its ``forward`` may need a GPU."""
     seed = seed_from(rng)
     cached = CachedModule(build(model, x_shape, seed), torch.device("cpu"), seed)
-    if trial and x_shape is not None:
-        cached.output_shape(x_shape)
     if not cached.has_other_state:
         return Params(array_of(cached.flat).copy(), cached.layout)
 
@@ -711,7 +714,9 @@ def _needs_float_targets(loss: Loss, output: tuple[int, ...], target: tuple[int,
 
     def accepts(kind: torch.dtype) -> bool:
         try:
-            copy.deepcopy(loss.mean)(outputs, targets.to(kind))  # copied, because the loss may have state
+            trial = copy.deepcopy(loss.mean)  # the loss may have state
+            with OnCPU():
+                trial(outputs, targets.to(kind))
         except Exception:  # the loss is the user's code
             return False
         return True

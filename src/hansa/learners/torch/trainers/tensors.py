@@ -7,14 +7,12 @@ from zlib import crc32
 import torch
 from torch import nn
 
+from hansa.learners.torch.model.conversion import bytes_of
+
 
 def checksum_unexchanged(module: nn.Module, exchanged: frozenset[str]) -> dict[str, int]:
     """Return a checksum of each tensor that is not exchanged, such as a counter or the teacher of an EMA."""
     state = {name: value for name, value in module.state_dict(keep_vars=True).items() if torch.is_tensor(value)}
     aliases = {id(state[name]) for name in exchanged if name in state}
 
-    return {
-        name: crc32(tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data)
-        for name, tensor in state.items()
-        if id(tensor) not in aliases
-    }
+    return {name: crc32(bytes_of(tensor)) for name, tensor in state.items() if id(tensor) not in aliases}
