@@ -23,12 +23,16 @@ PRIVACY = 'privacy = { epsilon = 8, unit = "example" }'
 class Projection:
     def __init__(self):
         self.seen = 0
+        self.crops = False
 
     def prepare(self, cell):
         self.seen += 1
         if isinstance(cell, str):
             return Prepared(np.bincount([ord(letter) % 16 for letter in cell], minlength=16).astype(np.float32))
-        return Prepared(cell.ravel() - 0.5)
+        pixels = cell.ravel() - 0.5
+        if self.crops:
+            pixels[:4] = 0
+        return Prepared(pixels, is_truncated=self.crops)
 
     def get_batch_size(self, shape):
         return 1
@@ -73,10 +77,10 @@ def write_site(name, people=40, images_each=1, root="sites"):
     return table
 
 
-def make_plan(*settings, source="sites/*", embeddings=None, learner="softmax", protocol="fedavg"):
+def make_plan(*settings, source="sites/*", embeddings=None, learner="softmax", protocol="fedavg", edition="0.6"):
     embeddings = embeddings or {"path": "eye"}
     lines = [
-        'defaults = "0.6"',
+        f'defaults = "{edition}"',
         'name = "scans"',
         'target = "label"',
         f'protocol = {{ name = "{protocol}", rounds = 4 }}',

@@ -1,5 +1,6 @@
 """A plan's ``[embeddings]`` in the reader, in a simulation and in predictions."""
 
+import warnings
 from dataclasses import replace
 from pathlib import Path
 
@@ -9,13 +10,19 @@ import pytest
 from PIL import Image
 
 import hansa as hs
+from hansa.artifacts import model_file
 from hansa.cli.local.file_evaluation import evaluate_file
+from hansa.core.embedding_progress import watch_progress
+from hansa.data.embedding import features
 from hansa.data.site.binding import Binding
 from hansa.data.site.preparation import prepare_site
 from hansa.data.site.request import DataRequest
+from hansa.deployment.wire.plan_features import find_wire_needs
 from hansa.errors import DataError, HansaError, PlanError
 from hansa.export import export
+from hansa.plan.embeddings import list_embedding_warnings
 from hansa.remote import evaluation_plan
+from hansa.remote.plan_source import read_source
 from tests.data.embedded_sites import PRIVACY, SITES, WIDTH, install_backbones, list_leaks, make_plan, write_site
 
 BOTH = {"source": "sites/*.csv", "embeddings": {"path": "eye", "note": "ear"}}
@@ -42,6 +49,84 @@ def test_class_folder_equals_table_of_paths(encoder):
         np.testing.assert_allclose(data.x, expected, atol=1e-5)
         assert [data.classes[label] for label in data.y] == list(table.label)
     assert encoder.seen == len(table)
+
+
+def test_the_edition_embeds_whole_cells_unless_the_plan_declines():
+    old, new, declining = make_plan(), make_plan(edition="0.7"), make_plan("embed_whole = false", edition="0.7")
+
+    assert [plan.study.embed_whole for plan in (old, new, declining)] == [False, True, False]
+    assert ["WHOLE_EMBEDDINGS" in find_wire_needs(plan)[1] for plan in (old, new, declining)] == [False, True, False]
+    assert [len(list_embedding_warnings(plan)) for plan in (old, new, declining)] == [1, 0, 0]
+    assert "embed_whole" not in old.to_toml() + declining.to_toml()
+    assert hs.plan.parse(new.to_toml(), {})[0] == new != declining
+    assert replace(old, defaults="0.7").study.embed_whole
+
+    with pytest.raises(PlanError, match="this plan has none"):
+        replace(new, embeddings={})
+
+
+@pytest.mark.slow
+def test_a_model_keeps_the_features_on_which_it_was_trained(encoder, monkeypatch):
+    def load(ref, device, whole):
+        assert device == "auto"
+        encoder.crops = not whole
+        return encoder, WIDTH
+
+    monkeypatch.setattr(features, "_load", load)
+    for site in SITES:
+        write_site(site)
+    write_site("east", root="new")
+
+    with pytest.warns(UserWarning, match="crops each image.*embed_whole"):
+        cropped = hs.simulate(make_plan(), folder="cropped")
+    hs.simulate(make_plan(edition="0.7"), folder="whole")
+    export(hs.read_run("whole"), "whole.safetensors")
+
+    inputs = {}
+    for path, whole in {
+        "cropped/model.safetensors": False,
+        "whole/model.safetensors": True,
+        "whole.safetensors": True,
+    }.items():
+        inputs[whole] = hs.read_model(path).predictor.encode("new/east.csv").x
+        assert encoder.crops != whole
+        assert (model_file.read_metadata(Path(path))["hansa.format"] == "hansa.model/4") == whole
+
+        scoring = evaluation_plan.make_plan(evaluation_plan.read_finished_model(Path(path)), target="label")
+        with warnings.catch_warnings(action="ignore"):
+            np.testing.assert_allclose(read("new/east.csv", scoring).x, inputs[whole], atol=1e-6)
+    assert not np.allclose(inputs[False], inputs[True], atol=0.01)
+
+    with pytest.raises(HansaError, match="embed_whole = false"):
+        hs.simulate(replace(make_plan(edition="0.7"), inputs={"model": "run:cropped"}), inputs={"model": cropped})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("setting", "is_sent"), [("", True), ("embed_whole = true", True), ("embed_whole = false", False)]
+)
+@pytest.mark.parametrize(("source", "base"), [("folder:sites/*", "eye"), ("text:notes.csv", "ear")])
+def test_the_hub_reads_a_submitted_plan_alike(setting, is_sent, source, base):
+    lines = ['defaults = "0.7"', setting, 'protocol = "fedavg"', f'data.source = "{source}"']
+    lines.append(f'learner = {{ name = "pretrained", base = "hf:{base}" }}')
+    Path("plan.toml").write_text("\n".join(lines))
+
+    submitted = read_source(Path("plan.toml"), [], print)
+    assert hs.plan.parse(submitted.text, {})[0].digest == submitted.plan.digest
+    assert ("embed_whole" in submitted.text) == is_sent
+
+
+@pytest.mark.slow
+def test_progress_is_coarse_and_tells_nothing_of_the_cache():
+    write_site("north", people=23)
+    first, second = [], []
+    with watch_progress(first.append):
+        read("sites/north.csv", make_plan(**BOTH))
+
+    write_site("north", people=46)
+    with watch_progress(second.append):
+        read("sites/north.csv", make_plan(**BOTH))
+    assert first == second == list(range(0, 100, 10))
 
 
 def test_plan_keeps_its_digest_as_text_and_covers_the_checkpoint():

@@ -1,6 +1,7 @@
 """Nodes with a new policy embed their images and texts once their owners have approved, and disclose none of them."""
 
 import asyncio
+import re
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -10,7 +11,9 @@ import pytest
 
 import hansa as hs
 from hansa.config.checkpoints import locate
+from hansa.core.embedding_progress import report_progress, watch_progress
 from hansa.data.site.binding import Binding
+from hansa.deployment.guard import offers
 from hansa.deployment.machine.granting import _parse_binding
 from hansa.deployment.node import owner_socket
 from hansa.deployment.operations import load_checks
@@ -18,6 +21,7 @@ from hansa.deployment.outputs import own_comparison
 from hansa.deployment.wire import api, packets
 from hansa.deployment.wire.plan_features import find_wire_needs
 from hansa.deployment.worker import serve
+from hansa.deployment.worker.inline import InlineWorkers
 from hansa.remote import evaluation_plan
 from hansa.remote.download import download
 from tests.data.embedded_sites import PRIVACY, SECRET, SITES, install_backbones, list_leaks, make_plan, write_site
@@ -73,7 +77,7 @@ async def require_completion(fed, run):
 def test_training_comparison_and_evaluation(tmp_path, encoder, privacy, suffix, choices):
     bindings = bind_sites(suffix, people=120, images_each=1 if suffix else 2)
     min(Path("sites/north").rglob("*.png")).write_bytes(b"no image")
-    plan = make_plan(privacy, **choices)
+    plan = make_plan(privacy, f"embed_whole = {str(bool(suffix)).lower()}", **choices)
 
     async def scenario():
         async with start_sites(tmp_path, bindings, policy=POLICY) as fed:
@@ -140,6 +144,38 @@ def test_a_changed_image_voids_the_approval_and_a_run_resumes(tmp_path, suffix):
             await require_completion(fed, run)
 
     drive(scenario())
+
+
+def test_the_submitter_sees_the_progress_only_after_the_approval(tmp_path, monkeypatch):
+    bindings = bind_sites("/")
+    measure = InlineWorkers.measure
+
+    async def measure_slowly(self, data):
+        percents = []
+        with watch_progress(percents.append):
+            measured = await measure(self, data)
+        for percent in percents:
+            report_progress(percent / 100)
+            await asyncio.sleep(0.01)
+        return measured
+
+    monkeypatch.setattr(InlineWorkers, "measure", measure_slowly)
+    monkeypatch.setattr(offers, "READING_NOTICE", 0.001)
+
+    async def scenario():
+        async with start_sites(tmp_path, bindings, policy=POLICY) as fed:
+            run = await submit(fed, make_plan())
+            await wait_for_reviews(fed, run)
+            before = [event.text for event in await fed.events(run, "answer")]
+
+            await approve(fed, run)
+            await require_completion(fed, run)
+            return before, [event.text for event in await fed.events(run, "answer")]
+
+    before, after = drive(scenario())
+    assert not any("loading" in text for text in before)
+    percents = [int(percent) for percent in re.findall(r"north is busy .*embedding: (\d+)%", "\n".join(after))]
+    assert percents and percents == sorted(set(percents) & set(range(0, 100, 10)))
 
 
 def test_the_doctor_reads_a_bare_folder():

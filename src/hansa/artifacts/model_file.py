@@ -38,6 +38,7 @@ from hansa.core.learner import Learner, SupportsUnsharedTensors
 from hansa.core.params import Layout, Params
 from hansa.core.platforms import replacing
 from hansa.core.renames.interfaces import with_standard_names
+from hansa.core.study.embeddings import is_embedded_whole
 from hansa.core.tensor import BFLOAT16, Array, upcast
 from hansa.data.signature.signature import UNKNOWN, Signature
 from hansa.errors import ConfigError
@@ -194,7 +195,7 @@ def update_metadata(path: Path, entries: Mapping[str, str]) -> None:
     with replacing(path) as temporary:
         with path.open("rb") as source, temporary.open("wb") as target:
             header = json.loads(source.read(_read_header_size(source)))
-            text = model_digest.encode_header(header, {**header.get("__metadata__", {}), **entries})
+            text = model_digest.encode_header(header, _mark_whole({**header.get("__metadata__", {}), **entries}))
             text += b" " * (-len(text) % 8)  # keeps the tensors aligned
 
             target.write(len(text).to_bytes(_SIZE_BYTES, "little") + text)
@@ -207,6 +208,15 @@ def _serialize_format(layout: Layout) -> dict[str, str]:
     """Return the metadata entries that every model file has: its format's markers, and the layout."""
     version = formats.SCALED_MODEL if layout.scaling else formats.MODEL
     return {"format": "pt", TENSORS_KEY: version.marker, LAYOUT_KEY: json.dumps(serialize_layout(layout))}
+
+
+def _mark_whole(metadata: Mapping[str, str]) -> Mapping[str, str]:
+    """Return the metadata with the format that its signature needs, which may be added after the file was written."""
+    signature = metadata.get(_SIGNATURE, "")
+    may_be_whole = TENSORS_KEY in metadata and '"whole":true' in signature  # most files then need no parsing
+    if may_be_whole and is_embedded_whole(json.loads(signature)["recipe"]):
+        return {**metadata, TENSORS_KEY: formats.WHOLE_MODEL.marker}
+    return metadata
 
 
 def build_params(layout_json: Mapping[str, Any], tensors: Sequence[Array]) -> Params:
@@ -246,6 +256,7 @@ def copy(source: Path, target: Path, params: Params) -> None:
 
 def save(path: Path, tensors: Mapping[str, Array], metadata: Mapping[str, str], *, with_digest: bool = True) -> None:
     """Write tensors and metadata deterministically, replacing any existing file atomically."""
+    metadata = _mark_whole(metadata)
     with replacing(path) as temporary:
         arrays = {name: np.asarray(tensor, order="C") for name, tensor in tensors.items()}
 
@@ -309,7 +320,7 @@ def load_initial_model(path: Path, display_name: str = "") -> InitialModel:
     try:
         with safe_open(path, framework="np") as file:
             metadata = file.metadata() or {}
-            formats.SCALED_MODEL.check(metadata.get(TENSORS_KEY), source)
+            formats.WHOLE_MODEL.check(metadata.get(TENSORS_KEY), source)
             has_recorded_layout = LAYOUT_KEY in metadata
             if not has_recorded_layout:
                 tensors = _map_tensors(path, file)
@@ -392,7 +403,7 @@ def _read_unverified(path: Path) -> Params:
             metadata = file.metadata()
             if not metadata:  # Version 1 has no layout, so it is recovered from the run's folder.
                 return assemble(load_file(path), path.parent)
-            formats.SCALED_MODEL.check(metadata.get(TENSORS_KEY), path)
+            formats.WHOLE_MODEL.check(metadata.get(TENSORS_KEY), path)
             layout_json = json.loads(metadata[LAYOUT_KEY])
             tensors = _map_tensors(path, file)
         params = build_params(layout_json, [tensors[name] for name in layout_json["names"]])

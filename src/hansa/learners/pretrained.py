@@ -79,8 +79,9 @@ class Pretrained:
     (2, 8)
 
     With an ``"hf:"`` base and a ``folder:`` or ``text:`` source, this is another spelling of a plan's ``embeddings``: the
-    plan replaces this learner by its head, and the checkpoint's own processor prepares the images or texts. The rest of
-    this description applies to arrays, and to a module of your own, which also takes the images of ``folder:``.
+    plan replaces this learner by its head, the checkpoint's own processor prepares the images or texts, and a GPU is
+    used if there is one. The rest of this description applies to arrays, and to a module of your own, which also takes
+    the images of ``folder:``.
 
     *Guarantees*: training is bit-identical to training the head on :meth:`features`. Each row's features are computed
     once, cached while the party's data is in memory, and never written to disk. Only the head is trained and sent, with

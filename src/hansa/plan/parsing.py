@@ -142,7 +142,9 @@ def _parse_fields(document: Mapping[str, Any], folder: Path | None, note: schema
 
     separated = separate_labels(document, note)
     values["labels"] = separated["labels"]
-    values |= parse_study({**document, **separated}, note).to_dict()
+    values |= parse_study({**document, **separated, "embed_whole": None}, note).to_dict()
+    if "embed_whole" in document:  # the plan checks it, once the learner `pretrained` has added its [embeddings]
+        values["embed_whole"] = schema.read(bool, document["embed_whole"], "embed_whole", note)
     values["aggregation"] = _parse_aggregation(document, values.get("protocol"), note)
     if "data" in document:
         values["data"] = _parse_data_spec(document["data"], folder, note)

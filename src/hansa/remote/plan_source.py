@@ -42,8 +42,8 @@ Roles: TypeAlias = Mapping[str, str | Sequence[str] | Mapping[str, Any]]
 
 _FLEET_PROTOCOLS: Final = ("fleet", "fleet_statistics")
 _DRIVER_PROTOCOLS: Final = ("driver", "flower")
-_EDITION_TABLES: Final = ("protocol", "learner", "aggregation", "privacy", "preparation")
-"""The tables of a plan in which an edition sets values."""
+_EDITION_TABLES: Final = ("protocol", "learner", "aggregation", "privacy", "preparation", "embed_whole")
+"""The tables and settings of a plan in which an edition sets values."""
 
 
 @final
@@ -224,6 +224,8 @@ def read_source(given: Plan | Path, overrides: Sequence[str], notify: Notify) ->
     portable_table = {**portable_table, "checkpoints": checkpoints}
     if not checkpoints and (plan is not None or "checkpoints" not in table):
         del portable_table["checkpoints"]  # an earlier hub does not know this table
+    if plan is not None and not plan.embed_whole:
+        portable_table.pop("embed_whole", None)  # an earlier hub rejects the setting, whatever its value
     if portable_table != table:
         table = portable_table
         text = plans.to_toml(table)
@@ -288,6 +290,8 @@ def _replace_later_edition(table: dict[str, Any], plan: Plan | None) -> dict[str
     resolved = _to_tables(plan)
     portable = {key: value for key, value in table.items() if key != "defaults"}
     portable |= {key: resolved[key] for key in _EDITION_TABLES if key in resolved}
+    if plan.embeddings and "embeddings" not in table:  # the learner `pretrained` has become its head and these
+        portable |= {key: resolved[key] for key in ("embeddings", "target", "features", "data") if key in resolved}
 
     # A resolved table omits a value that equals its class's default, so an earlier hub need not know that setting. A
     # stated deadline or quorum must remain, however, because the hub adapts an unstated one.

@@ -15,7 +15,7 @@ from hansa.artifacts.saved_run import SavedRun
 from hansa.core.examples import has_index_names
 from hansa.core.initial_model import SCHEME
 from hansa.core.plurals import format_count
-from hansa.core.study.embeddings import collapse_features
+from hansa.core.study.embeddings import collapse_features, is_embedded_whole
 from hansa.data.signature.signature import Signature
 from hansa.errors import ConfigError, join_names
 from hansa.presentation.html_blocks import definition_list, paragraph
@@ -60,8 +60,9 @@ def describe_signature(signature: Signature) -> dict[str, str]:
     }
     definitions = signature.recipe.get("variables", {}).get("definitions", ())
     rows["Variables"] = "; ".join(f"{name} = {text}" for name, text in definitions)
+    extent = "" if is_embedded_whole(signature.recipe) else ", which may crop an image or cut a long text"
     rows["Embeddings"] = "; ".join(
-        f"{name}: {entry['width']} features from {entry['backbone']}" for name, entry in embeddings.items()
+        f"{name}: {entry['width']} features from {entry['backbone']}{extent}" for name, entry in embeddings.items()
     )
     if not columns:
         rows["Shape of one example"] = " x ".join(map(str, signature.shape))

@@ -2,6 +2,7 @@
 
 import json
 import sys
+from itertools import islice
 from pathlib import Path
 
 import numpy as np
@@ -21,23 +22,32 @@ from hansa.data.embedding.features import EMPTY, describe_backbone, embed
 from hansa.errors import ConfigError, MissingExtra
 from hansa.learners.torch.backbones.transformers_encoders import ImageEncoder
 from tests.data.embedding.tiny_backbones import WORDS, save_image_model, save_text_model, write_images
+from tests.learners.second_device import run_on_second_device
 
 pytestmark = pytest.mark.slow
 
 
-def run(folder, cells, cache=None, independent_rows=False):
+def run(folder, cells, cache=None, independent_rows=False, whole=False):
     ref = BackboneRef(str(folder), pin(str(folder)))
-    embedded = embed(ref, cells, cache=cache, independent_rows=independent_rows)
+    embedded = embed(ref, cells, cache=cache, independent_rows=independent_rows, whole=whole)
     assert embedded.features.shape == (len(cells), describe_backbone(ref).width)
     return embedded
 
 
+@pytest.mark.parametrize("whole", [False, True])
 @pytest.mark.parametrize("family", ["dinov2", "vit", "clip", "resnet"])
-def test_images_match_the_checkpoints_own_processor(tmp_path, family):
+def test_images_match_the_checkpoints_own_processor(tmp_path, family, whole):
     model, processor = save_image_model(tmp_path, family)
     paths = write_images(tmp_path / "images", 6)
 
-    inputs = processor([Image.open(path) for path in paths], return_tensors="pt")
+    images = [Image.open(path) for path in paths]
+    if whole:
+        resized = np.stack([image.resize((16, 16), processor.resample) for image in images])
+        normalized = (resized / 255 - processor.image_mean) / processor.image_std
+        inputs = {"pixel_values": torch.tensor(normalized).float().permute(0, 3, 1, 2)}
+    else:
+        inputs = processor(images, return_tensors="pt")
+
     with torch.no_grad():
         if family == "vit":
             expected = model.vit(**inputs).last_hidden_state[:, 0]
@@ -45,8 +55,10 @@ def test_images_match_the_checkpoints_own_processor(tmp_path, family):
             expected = (model.vision_model if family == "clip" else model)(**inputs).pooler_output.flatten(1)
 
     # The library rounds to bytes twice while it resizes, so the error is judged by how much the images differ.
-    error = np.abs(run(tmp_path, paths).features - expected.numpy()).mean()
+    embedded = run(tmp_path, paths, whole=whole)
+    error = np.abs(embedded.features - expected.numpy()).mean()
     assert error < 0.05 * expected.std(0).mean()
+    assert embedded.truncated == (0 if whole or family == "vit" else len(paths))
 
 
 @pytest.mark.parametrize("family", ["dinov2", "vit", "resnet"])
@@ -73,18 +85,35 @@ def test_texts_match_single_unpadded_texts_and_truncation_is_counted(tmp_path, u
     assert embedded.reasons == {6: EMPTY, 7: EMPTY}
 
 
+def test_a_long_text_is_the_mean_of_its_windows(tmp_path):
+    model, tokenizer = save_text_model(tmp_path)
+    words = np.random.default_rng(0).choice(WORDS, 600).tolist()
+
+    # A window holds 18 words beside its two special tokens.
+    window_lengths = {18: [18], 19: [10, 9], 50: [17, 17, 16], 576: [18] * 32, 600: [18] * 32}
+    embedded = run(tmp_path, [" ".join(words[:length]) for length in window_lengths], whole=True)
+
+    for lengths, features in zip(window_lengths.values(), embedded.features, strict=True):
+        remaining = iter(words)
+        windows = [" ".join(islice(remaining, length)) for length in lengths]
+        means = [model(**tokenizer(window, return_tensors="pt"))[0][0].detach().mean(0) for window in windows]
+        np.testing.assert_allclose(features, torch.stack(means).mean(0), atol=1e-5)
+    assert embedded.truncated == 1
+
+
 @pytest.mark.parametrize("kind", ["image", "text"])
 @pytest.mark.parametrize(("independent_rows", "tolerance"), [(False, 1e-6), (True, 0)])
-def test_features_do_not_depend_on_the_other_rows(tmp_path, kind, independent_rows, tolerance):
+@pytest.mark.parametrize("whole", [False, True])
+def test_features_do_not_depend_on_the_other_rows(tmp_path, kind, independent_rows, tolerance, whole):
     if kind == "image":
         save_image_model(tmp_path, "resnet")
         cells = write_images(tmp_path / "images", 11)
     else:
         save_text_model(tmp_path)
-        cells = [" ".join(np.resize(WORDS, length)) for length in range(1, 25, 2)]
+        cells = [" ".join(np.resize(WORDS, length)) for length in range(1, 45, 4)]
 
-    together = run(tmp_path, cells, independent_rows=independent_rows).features
-    alone = [run(tmp_path, [cell], independent_rows=independent_rows).features[0] for cell in cells]
+    together = run(tmp_path, cells, independent_rows=independent_rows, whole=whole).features
+    alone = [run(tmp_path, [cell], independent_rows=independent_rows, whole=whole).features[0] for cell in cells]
     assert np.abs(together - alone).max() <= tolerance
 
 
@@ -108,6 +137,8 @@ def test_backbone_sees_only_new_images(tmp_path, monkeypatch):
     Image.new("L", (20, 20), 7).save(paths[1])
     assert not np.array_equal(run(tmp_path, paths, cache).features[1], first[1])
     assert len(seen) == 4
+
+    assert run(tmp_path, paths, cache, whole=True).computed == 33
 
     save_image_model(tmp_path, "vit")
     assert run(tmp_path, paths, cache).computed == 33
@@ -153,7 +184,8 @@ def test_other_timm_architectures_name_their_extra(tmp_path, monkeypatch):
         run(tmp_path, [])
 
 
-def test_timm_resnet_matches_a_textbook_resnet(tmp_path):
+@pytest.mark.parametrize("whole", [False, True])
+def test_timm_resnet_matches_a_textbook_resnet(tmp_path, whole):
     file = try_to_load_from_cache("timm/resnet18.a1_in1k", "model.safetensors")
     if not isinstance(file, str):
         pytest.skip("make install downloads the model")
@@ -167,7 +199,14 @@ def test_timm_resnet_matches_a_textbook_resnet(tmp_path):
     # The checkpoint crops 224 of 235 pixels, so an image of this height is not resized.
     pixels = np.random.default_rng(0).integers(0, 256, (235, 300, 3), np.uint8)
     Image.fromarray(pixels).save(tmp_path / "image.png")
-    normalized = (pixels[6:230, 38:262] / 255 - [0.485, 0.456, 0.406]) / [0.229, 0.224, 0.225]
+    seen = pixels[6:230, 38:262]
+    if whole:
+        planes = [
+            Image.fromarray(plane).resize((224, 224), Image.Resampling.BICUBIC)
+            for plane in np.float32(pixels).transpose(2, 0, 1)
+        ]
+        seen = np.stack(planes, -1).clip(0, 255)
+    normalized = (seen / 255 - [0.485, 0.456, 0.406]) / [0.229, 0.224, 0.225]
 
     x = torch.tensor(normalized).float().permute(2, 0, 1)[None]
     x = F.max_pool2d(convolve(x, "conv1", "bn1", 2).relu(), 3, 2, 1)
@@ -177,5 +216,9 @@ def test_timm_resnet_matches_a_textbook_resnet(tmp_path):
         x = convolve(x, f"{block}.conv1", f"{block}.bn1", stride).relu()
         x = (convolve(x, f"{block}.conv2", f"{block}.bn2", 1) + shortcut).relu()
 
-    features = run(Path(file).parent, [tmp_path / "image.png"]).features
+    features = run(Path(file).parent, [tmp_path / "image.png"], whole=whole).features
     np.testing.assert_allclose(features, x.mean((2, 3)), atol=1e-4)
+
+
+def test_backbones_on_a_second_device():
+    run_on_second_device(Path(__file__).with_name("device_encoders.py"))

@@ -31,6 +31,19 @@ def path(tmp_path):
     return tmp_path / "image"
 
 
+@pytest.mark.parametrize("fault", ["hot pixel", "offset"])
+def test_a_deep_image_with_little_contrast_gets_a_warning(path, fault):
+    stored = RAMP[..., None].copy()
+    if fault == "offset":
+        stored += 32768
+    else:
+        stored[0, 0] = 65535
+
+    write_deep_png(path, stored)
+    with pytest.warns(UserWarning, match="under a tenth of its range"):
+        read_image(path)
+
+
 @pytest.mark.parametrize(("write", "channels"), DEEP_FORMS)
 def test_every_level_of_a_deep_image_survives(path, write, channels):
     for bits in (8, 10, 12, 14, 16):

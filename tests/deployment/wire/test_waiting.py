@@ -41,6 +41,14 @@ def test_nodes_are_grouped_by_reason_with_approvals_first():
     assert describe_wait(run) == "waiting for approval by the owners of b and c; and for a, which is offline"
 
 
+def test_the_progress_of_embedding_nodes_is_one_range():
+    nodes = {"a": ("pending", LoadingData(40), True), "b": ("pending", LoadingData(), True)}
+    run = view("joining", **nodes, c=("pending", LoadingData(90), False))
+    assert describe_wait(run) == (
+        "waiting for c, which is offline; and for a and b, which are loading their data (embedding: 0% to 40% done)"
+    )
+
+
 def test_a_role_is_named_by_its_node():
     run = RunView(
         "0" * 16, "boost", "ada", "joining", "", "", "", None, 5, 0.0, None, None, "",

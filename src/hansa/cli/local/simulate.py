@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 import msgspec
 import typer
@@ -27,6 +28,7 @@ from hansa.config import registry
 from hansa.config.extras import require
 from hansa.config.toml import inline
 from hansa.core.editions import LATEST_EDITION
+from hansa.core.embedding_progress import watch_progress
 from hansa.core.patterns.skipped_rounds import explain_untrained
 from hansa.core.plurals import format_count
 from hansa.data import ByColumn, FederatedData
@@ -51,6 +53,7 @@ from hansa.simulation.settings import TABLES, Simulation, build_settings
 from hansa.simulation.sites import set_launcher
 
 _EXIT_CODES = {"completed": 0, "stopped": 0, "interrupted": 130, "failed": 1}
+_PROGRESS_SECONDS: Final = 20.0
 
 
 def simulate(
@@ -113,7 +116,8 @@ def simulate(
 
     if plan.embeddings and not json:
         _announce("Computing the backbone's features; this can take minutes, and later runs reuse them")
-    data = load_role_data(plan)
+    with watch_progress((lambda _: None) if json else _make_progress_printer()):
+        data = load_role_data(plan)
     if isinstance(data, FederatedData):
         set_launcher(plan, settings, data)
         if not json:
@@ -168,6 +172,19 @@ def _announce(text: str) -> None:
     """Print a step on standard error, which keeps it out of an answer or JSON, unless ``--quiet`` is given."""
     if not VERBOSITY.quiet:
         hint(text)
+
+
+def _make_progress_printer() -> Callable[[int], None]:
+    """Return a function that announces the percentage of an embedding, unless its last line is recent."""
+    last_line = time.monotonic()
+
+    def announce(percent: int) -> None:
+        nonlocal last_line
+        if percent and time.monotonic() - last_line >= _PROGRESS_SECONDS:
+            last_line = time.monotonic()
+            _announce(f"  {percent}% of one table is embedded")
+
+    return announce
 
 
 def _count_owners(plan: Plan, data: FederatedData) -> str:

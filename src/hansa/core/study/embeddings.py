@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Mapping
-from typing import Final
+from typing import Any, Final
 
+from hansa.core.editions import LATEST_EDITION
 from hansa.core.study.definitions import Note, fold_name
 
 MAX_EMBEDDINGS: Final = 20
@@ -15,6 +16,8 @@ EMBEDDING_NORM: Final = 3.0
 If each feature had unit variance, hundreds of them would drown the other columns and a linear model's intercept: under
 a penalty, under DP's clipping, and at any learning rate that is stable. So sites centre these features, and do not scale them.
 """
+WHOLE_HINT: Final = f'a plan with defaults = "{LATEST_EDITION}" or embed_whole = true trains on all of it'
+"""The remedy for a backbone that reads only a part of an image or a text."""
 _FEATURE: Final = re.compile(r"(.+)\[\d+\]", re.DOTALL)
 
 
@@ -22,6 +25,9 @@ def parse_embeddings(table: object, note: Note) -> tuple[tuple[str, str], ...]:
     """Return the sorted (column, backbone) pairs of a plan's ``[embeddings]``, and report each mistake to ``note``."""
     if not isinstance(table, Mapping) or not all(isinstance(column, str) and column.strip() for column in table):
         note("embeddings", 'expected a backbone for each column, such as path = "hf:facebook/dinov2-small"')
+        return ()
+    if isinstance(table.get("embed_whole"), bool):
+        note("embeddings.embed_whole", "this is a setting of the whole plan; move it above the first table")
         return ()
     if len(table) > MAX_EMBEDDINGS:
         note("embeddings", f"it lists {len(table)} columns; the limit is {MAX_EMBEDDINGS}")
@@ -32,6 +38,20 @@ def parse_embeddings(table: object, note: Note) -> tuple[tuple[str, str], ...]:
         if not isinstance(backbone, str) or not re.fullmatch("hf:.+", backbone):
             note(f"embeddings.{column}", f'expected "hf:" and the name or folder of a checkpoint, not {backbone!r}')
     return tuple(sorted(table.items()))
+
+
+def parse_embed_whole(value: object, embeddings: Collection[object], note: Note) -> bool:
+    """Return a plan's ``embed_whole``, which is None if it is not stated, and report a mistake to ``note``."""
+    if value is not None and not isinstance(value, bool):
+        note("embed_whole", f"expected true or false, not {value!r}")
+    elif value and not embeddings:
+        note("embed_whole", "it says how the backbones of [embeddings] read, and this plan has none; remove it")
+    return value is True
+
+
+def is_embedded_whole(recipe: Mapping[str, Any]) -> bool:
+    """Return whether a model's recipe comes from a plan with ``embed_whole``."""
+    return any(entry.get("whole") for entry in recipe.get("embeddings", {}).values())
 
 
 def name_features(column: str, width: int) -> list[str]:

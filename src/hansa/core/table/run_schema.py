@@ -109,10 +109,12 @@ class Embedding(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     Args:
         backbone: the plan's checkpoint, as `hf:NAME@DIGEST`.
         width: the number of features.
+        whole: set if the backbone reads all of an image or a long text.
     """
 
     backbone: str
     width: Annotated[int, msgspec.Meta(gt=0)]
+    whole: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 @final

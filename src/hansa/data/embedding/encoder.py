@@ -26,7 +26,7 @@ _WIDTH_SETTINGS: Final = (
 
 
 class Prepared(NamedTuple):
-    """The input of a network for one row, and whether it lacks the end of a long text."""
+    """The input of a network for one row, and whether it lacks the edges of an image or the end of a long text."""
 
     values: Array
     is_truncated: bool = False
@@ -45,8 +45,10 @@ class Encoder(Protocol):
         """Return the features of stacked inputs: float32, of shape (rows, width)."""
 
 
-LOAD_ENCODER: Final[Service[Callable[[str, Path, str], Encoder]]] = Service("hansa.learners.torch.backbones.loading")
-"""Loads a checkpoint, given its name, its folder and a device."""
+LOAD_ENCODER: Final[Service[Callable[[str, Path, str, bool], Encoder]]] = Service(
+    "hansa.learners.torch.backbones.loading"
+)
+"""Loads a checkpoint, given its name, its folder, a device, and whether it is to read all of an image or a text."""
 
 
 def read_settings(path: Path) -> dict[str, Any]:

@@ -52,7 +52,7 @@ def describe_backbone(ref: BackboneRef) -> BackboneInfo:
     """
     folder = _locate(ref)
     kind = detect_kind(ref.name, folder)
-    return BackboneInfo(kind, read_width(folder) or _load(ref, "cpu")[1])
+    return BackboneInfo(kind, read_width(folder) or _load(ref, "cpu", False)[1])
 
 
 def embed(
@@ -61,7 +61,8 @@ def embed(
     *,
     cache: FeatureCache | None,
     independent_rows: bool,
-    device: str = "cpu",
+    whole: bool = False,
+    device: str = "auto",
 ) -> Embedded:
     """Return the features of a column. No cell causes an error.
 
@@ -71,7 +72,9 @@ def embed(
         cache: where features are kept between runs.
         independent_rows: whether each row goes through the backbone alone. DP needs that, since a row could otherwise
             affect how the features of its batch are rounded.
-        device: the PyTorch device that computes.
+        whole: whether the backbone reads all of an image or a long text, as with a plan's ``embed_whole``.
+        device: the PyTorch device that computes; ``"auto"`` is a GPU if this process sees one. Only PyTorch knows that, and
+            a run whose rows are all cached should not import it. So the cache's key has this setting, and not its result.
 
     Raises:
         ConfigError: the checkpoint cannot be loaded.
@@ -97,9 +100,9 @@ def embed(
 
     return embed_rows(
         Cells(count=len(cells), digest=digest, read=read),
-        lambda: _load(backbone, device)[0],
+        lambda: _load(backbone, device, whole)[0],
         width=width,
-        scope=f"{backbone.digest} {device} {_list_versions()}",
+        scope=f"{backbone.digest} {device} whole={whole} {_list_versions()}",
         cache=cache,
         independent_rows=independent_rows,
     )
@@ -110,11 +113,11 @@ def _locate(ref: BackboneRef) -> Path:
 
 
 @functools.lru_cache(maxsize=2)  # the sites of a simulation share one for images and one for texts
-def _load(ref: BackboneRef, device: str) -> tuple[Encoder, int]:
+def _load(ref: BackboneRef, device: str, whole: bool) -> tuple[Encoder, int]:
     """Return an encoder and its width. It is tried on an invented cell, so that its faults do not depend on any row."""
     extras.require(f"the backbone {ref.name!r}", [extras.BACKBONES])
     folder = _locate(ref)
-    encoder = LOAD_ENCODER.load()(ref.name, folder, device)
+    encoder = LOAD_ENCODER.load()(ref.name, folder, device, whole)
 
     is_image = detect_kind(ref.name, folder) == "image"
     trial = np.full((64, 64, 3), 0.5, np.float32) if is_image else "a text"

@@ -9,6 +9,7 @@ from typing import Any, Final, final
 
 import numpy as np
 
+from hansa.core.embedding_progress import report_progress
 from hansa.core.tensor import Array
 from hansa.data.embedding.cache import FeatureCache
 from hansa.data.embedding.encoder import Encoder, Prepared
@@ -28,7 +29,7 @@ class Embedded:
     Args:
         features: float32, of shape (rows, width). The row of an empty or damaged cell is NaN.
         reasons: why each of those rows has no features, by its index.
-        truncated: the number of texts of which the backbone read only the beginning.
+        truncated: the number of images that were cropped, or of texts of which the backbone read only the beginning.
         computed: the number of distinct cells that went through the backbone, since the cache did not have them.
     """
 
@@ -95,7 +96,10 @@ def embed_rows(
             reasons.update(dict.fromkeys(rows, "the backbone's features are not finite"))
 
     def prepare_pending(encoder: Encoder) -> Iterator[tuple[bytes, Prepared]]:
-        for digest, rows in list(pending.items()):
+        # The share counts only these cells, so that it does not tell how many the cache had.
+        missing = list(pending.items())
+        for index, (digest, rows) in enumerate(missing):
+            report_progress(index / len(missing))
             try:
                 yield digest, encoder.prepare(_read_unchanged(cells, rows[0], digest))
             except DataError as error:

@@ -6,6 +6,7 @@ that under DP one image changes no other. No error names a file or quotes its co
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import sys
@@ -30,6 +31,11 @@ _TRAILERS: Final = {"JPEG": b"\xff\xd9", "PNG": b"IEND"}
 """The marker near the end of a complete file, which a truncated one lacks."""
 _TRAILER_BYTES: Final = 64
 _BIT_DEPTHS: Final = (8, 10, 12, 14, 16)
+_CONTRAST_SAMPLE: Final = 10_000
+_LOW_CONTRAST: Final = (
+    "a 16-bit, float or DICOM image uses under a tenth of its range, as one hot pixel or an offset can cause, so a model"
+    " sees little contrast; export such images with the window in which you would view them"
+)
 _DEEP_COLOUR: Final = re.compile(r"(RGB[AX]?|LA);16[BLN]")
 """Pillow's raw modes with several channels of 16 bits, of which it keeps only the high bytes."""
 
@@ -56,6 +62,20 @@ def decode(path: str | Path, mode: str = "") -> Image.Image | Pixels:
         path: the file.
         mode: "L" or "RGB", to which an 8-bit image is converted; by default the nearer one.
     """
+    image = _decode(path, mode)
+    if isinstance(image, np.ndarray) and _has_low_contrast(image):
+        warnings.warn(_LOW_CONTRAST, stacklevel=1)
+    return image
+
+
+def _has_low_contrast(pixels: Pixels) -> bool:
+    """Return whether an image is not blank, and all but its extreme pixels lie within a tenth of the range."""
+    step = math.ceil(math.sqrt(pixels.size / _CONTRAST_SAMPLE))
+    low, high = np.quantile(pixels[::step, ::step], [0.001, 0.999])
+    return bool(0 < high - low < 0.1)
+
+
+def _decode(path: str | Path, mode: str) -> Image.Image | Pixels:
     with open_file(path) as file:
         if dicom.is_dicom(file):
             return np.atleast_3d(dicom.read_pixels(file))

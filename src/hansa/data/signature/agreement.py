@@ -134,7 +134,9 @@ class _Merger:
 
         for site, embeddings in by_site.items():
             if embeddings != expected:
-                self._exclude(site, f"it has other [embeddings] than {self._others}; use the same checkpoints")
+                self._exclude(
+                    site, f"it has other [embeddings] than {self._others}; use the same checkpoints and embed_whole"
+                )
 
     def _merge_names(self) -> Vocabulary:
         """Return the run's columns, and exclude the sites that have others."""

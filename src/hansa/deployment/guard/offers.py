@@ -39,12 +39,14 @@ import dataclasses
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple, final
 
 from msgspec import UNSET, structs
 
 from hansa.core.codes import Code
+from hansa.core.embedding_progress import watch_progress
 from hansa.core.table.run_schema import RunSchema
 from hansa.core.wire_features import WireFeature
 from hansa.deployment.audit_log.writer import AuditLog
@@ -55,6 +57,7 @@ from hansa.deployment.guard.data_review import DataReviewer
 from hansa.deployment.guard.definitions.approvals import DefinitionApprovals
 from hansa.deployment.guard.egress import NodeEgress
 from hansa.deployment.guard.examination import Examiner
+from hansa.deployment.guard.loading_notices import LoadingNotices
 from hansa.deployment.guard.offer_checks import find_data_owner, require_new, select_policy
 from hansa.deployment.guard.policy import Policy
 from hansa.deployment.guard.policy.profiles import has_open_sums
@@ -418,7 +421,7 @@ class Offers:
 
         self._runs.set_state(run, "approved")
         if run in self._reviews:  # the hub no longer waits for a person
-            self._report_loading(run)
+            self._report_loading(run, LoadingData())
         self.consider_next()
 
     def _policy_for(self, offer: Offer) -> Policy:
@@ -637,14 +640,15 @@ class Offers:
 
     async def _review(self, offer: Offer, is_approved: bool) -> None:
         """Fetch an approved run's checkpoints, review a run's data, and then move on with the waiting runs."""
-        notice = asyncio.get_running_loop().call_later(READING_NOTICE, self._report_loading, offer.run)
+        notices = LoadingNotices(partial(self._report_loading, offer.run), READING_NOTICE)
         is_covered = True
         try:
             refusal = await self._fetch_checkpoints(offer) if is_approved else ""
             if not refusal and self._uses_data(offer.run):
-                is_covered = await self._reviewer.review(offer, is_approved=is_approved)
+                with watch_progress(notices.advance):
+                    is_covered = await self._reviewer.review(offer, is_approved=is_approved)
         finally:
-            notice.cancel()
+            notices.cancel()
 
         del self._reviews[offer.run]
         if self._runs.state(offer.run) == "approved":
@@ -679,11 +683,11 @@ class Offers:
             if self._runs.state(run) not in ("pending", "approved"):
                 self._reviews.pop(run).task.cancel()
 
-    def _report_loading(self, run: str) -> None:
+    def _report_loading(self, run: str, notice: LoadingData) -> None:
         """Tell the hub that an approved run's data is still loading, or it would count this node as absent."""
         # Before approval, the notice would tell the hub that the data is slow to load for this plan.
         if self._runs.state(run) == "approved":
-            self._egress.send_to_hub(_make_pending_answer(self._runs.offer(run), LoadingData()))
+            self._egress.send_to_hub(_make_pending_answer(self._runs.offer(run), notice))
 
     # Answers.
 

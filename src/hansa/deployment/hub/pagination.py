@@ -88,7 +88,7 @@ def truncate_to_fit(view: RunView) -> RunView:
 
 
 def _drop_long_code(participant: Participant) -> Participant:
-    """Drop a participant's code, unless it is one that tells what the run waits for. Those have no fields."""
+    """Drop a participant's code, unless it is one that tells what the run waits for. Those are short."""
     if isinstance(participant.code, Busy | LoadingData | OnStandby | CalledUp):
         return participant
     return replace(participant, detail=b"")

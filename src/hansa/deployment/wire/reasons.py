@@ -7,7 +7,9 @@ an owner who refuses a run, has only its sentence.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Final, TypeAlias, final
+from typing import Annotated, Final, TypeAlias, final
+
+from msgspec import Meta
 
 from hansa.core.codes import Code
 from hansa.deployment.wire.events import join_names
@@ -35,11 +37,14 @@ class Busy(Code, frozen=True, tag="busy"):
 
 
 @final
-class LoadingData(Code, frozen=True, tag="loading-data"):
-    """The node is still loading the dataset."""
+class LoadingData(Code, frozen=True, omit_defaults=True, tag="loading-data"):
+    """The node is still loading the dataset. If it embeds a column, `percent` of that is done, in steps of ten."""
+
+    percent: Annotated[int, Meta(ge=0, le=100)] | None = None
 
     def __str__(self) -> str:
-        return "busy loading its data"
+        progress = "" if self.percent is None else f" (embedding: {self.percent}% done)"
+        return f"busy loading its data{progress}"
 
 
 @final

@@ -89,7 +89,24 @@ def describe_wait(view: RunView) -> str:
         (offline,) = waits
         verb = "is" if len(offline.nodes) == 1 else "are"
         return f"{join_names(offline.nodes)} {verb} offline"
-    return "waiting for " + "; and for ".join(map(str, waits))
+
+    clauses = [f"{wait}{_describe_embedding(view, wait.nodes)}" for wait in waits]
+    return "waiting for " + "; and for ".join(clauses)
+
+
+def _describe_embedding(view: RunView, nodes: Sequence[str]) -> str:
+    """Return the range of these nodes' progress as an aside; empty if none of them has begun to embed its data."""
+    codes = [
+        participant.code for participant in view.participants if participant.host in nodes and participant.connected
+    ]
+    percents = [code.percent for code in codes if isinstance(code, LoadingData)]
+    if all(percent is None for percent in percents):
+        return ""
+
+    lowest = min(percent or 0 for percent in percents)
+    highest = max(percent or 0 for percent in percents)
+    span = f"{lowest}%" if lowest == highest else f"{lowest}% to {highest}%"
+    return f" (embedding: {span} done)"
 
 
 def describe_pause(view: RunView) -> str:

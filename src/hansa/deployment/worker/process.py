@@ -29,6 +29,7 @@ from msgspec.structs import replace
 
 from hansa._installation import MACHINE_VARIABLE
 from hansa.core.assessment import OwnComparison
+from hansa.core.embedding_progress import report_progress
 from hansa.core.message import Message, decode
 from hansa.core.platforms import WINDOWS
 from hansa.deployment.process.background import spawn
@@ -40,6 +41,7 @@ from hansa.deployment.wire.worker_messages import (
     Delivery,
     Describe,
     Described,
+    EmbeddingProgress,
     Lost,
     Measure,
     Measured,
@@ -176,6 +178,16 @@ def select_environment(
         return any(fnmatchcase(name, pattern) for pattern in INHERITED_ENV)
 
     return {name: value for name, value in environment.items() if is_inherited(name, value)}
+
+
+async def _read_reply(child: _Child, reply_type: type[M]) -> Message | None:
+    """Return a child's reply, or None if it has closed the pipe. Its progress is reported as that of the calling task."""
+    while (frame := await pipe.read(child.reader)) is not None:
+        message: Message = decode(frame, (reply_type, Unusable, EmbeddingProgress))
+        if not isinstance(message, EmbeddingProgress):
+            return message
+        report_progress(message.percent / 100)
+    return None
 
 
 @final
@@ -337,8 +349,7 @@ class Workers:
         try:
             async with asyncio.timeout(seconds):
                 pipe.write(child.writer, request)
-                frame = await pipe.read(child.reader)
-            reply = None if frame is None else decode(frame, (reply_type, Unusable))
+                reply = await _read_reply(child, reply_type)
         except (TimeoutError, MessageError):
             reply = None
         except BaseException:

@@ -30,6 +30,7 @@ from typing import Any, Final, NoReturn, final
 from hansa._installation import MACHINE_VARIABLE, name_machine
 from hansa.config import registry
 from hansa.config.source_strings import provide_variables
+from hansa.core.embedding_progress import watch_progress
 from hansa.core.examples import Shard
 from hansa.core.message import Message
 from hansa.core.platforms import CPU_FALLBACK, WINDOWS
@@ -45,6 +46,7 @@ from hansa.deployment.wire.worker_messages import (
     Computing,
     Delivery,
     Describe,
+    EmbeddingProgress,
     Measure,
     Pause,
     Setup,
@@ -217,7 +219,8 @@ async def _answer_requests(reader: asyncio.StreamReader, report: Callable[[Messa
             report(describe(message.plan, message.code))
         elif isinstance(message, Measure):
             provide_variables(message.data.get(CONNECTIONS, {}))
-            report(measure_binding(message.data))
+            with watch_progress(lambda percent: report(EmbeddingProgress(percent))):
+                report(measure_binding(message.data))
             provide_variables({})
         elif isinstance(message, CompareAlone):
             report(_compare_alone(message))

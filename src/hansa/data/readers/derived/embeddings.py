@@ -1,7 +1,8 @@
 """Replaces a column of image paths or texts by a backbone's features, in training rows and in those of a prediction.
 
 Each row's features are scaled to the same L2 norm. That gives them a public scale, which DP needs, and depends on no
-other row. A recipe's entry ``embeddings`` has the pinned ``backbone`` and the ``width`` of each column.
+other row. A recipe's entry ``embeddings`` has the pinned ``backbone`` and the ``width`` of each column, and ``whole``
+if the plan has ``embed_whole``.
 """
 
 from __future__ import annotations
@@ -23,7 +24,13 @@ from hansa.core.backbone import BackboneRef
 from hansa.core.escaping import printable
 from hansa.core.plurals import format_count
 from hansa.core.study import Study
-from hansa.core.study.embeddings import EMBEDDING_NORM, find_embedded_column, name_features
+from hansa.core.study.embeddings import (
+    EMBEDDING_NORM,
+    WHOLE_HINT,
+    find_embedded_column,
+    is_embedded_whole,
+    name_features,
+)
 from hansa.core.study.selection import require_column
 from hansa.core.table import Table
 from hansa.core.table.spelling import fold
@@ -48,12 +55,16 @@ class EmbeddedColumn:
         name, backbone: the column as the plan spells it, and its pinned backbone.
         features: shape (rows, width); NaN in a row that is empty, damaged, or was not asked for.
         is_damaged: whether each row names a file that cannot be read.
+        whole: whether the backbone was to read all of each image or text.
+        is_partial: whether it has cropped an image, or cut a text.
     """
 
     name: str
     backbone: str
     features: Array
     is_damaged: Array
+    whole: bool
+    is_partial: bool = False
 
     @property
     def feature_names(self) -> list[str]:
@@ -103,11 +114,11 @@ def reads_images(backbone: str) -> bool:
 
 
 def embed_column(
-    name: str, backbone: str, cells: Sequence[str], folders: RowFolders, context: ReadContext
+    name: str, backbone: str, cells: Sequence[str], folders: RowFolders, context: ReadContext, *, whole: bool
 ) -> EmbeddedColumn:
     """Return the features of the result of :func:`read_cells`, and warn of the cells that cannot be read."""
     if context.uses_stand_ins:
-        return _make_stand_in(name, backbone, cells, folders)
+        return _make_stand_in(name, backbone, cells, folders, whole)
 
     from hansa.data.embedding.cache import open_user_cache  # these import Pillow and cryptography
     from hansa.data.embedding.features import EMPTY, embed
@@ -121,15 +132,26 @@ def embed_column(
 
     inputs = folders.resolve(cells) if has_images else cells
     cache = open_user_cache() if context.feature_cache == "user" else context.feature_cache
-    embedded = embed(BackboneRef(checkpoint, digest), inputs, cache=cache, independent_rows=context.is_private)
-    if embedded.truncated:
+    embedded = embed(
+        BackboneRef(checkpoint, digest), inputs, cache=cache, independent_rows=context.is_private, whole=whole
+    )
+    if embedded.truncated and not has_images:
         count = format_count(embedded.truncated, "long text")
         warnings.warn(f"the backbone of '{name}' reads only the beginning of {count}", stacklevel=2)
 
     reasons = {row: reason for row, reason in embedded.reasons.items() if reason != EMPTY}
     labels = {row: printable(str(inputs[row])) if has_images else f"row {row + 1}" for row in reasons}
     is_damaged = _report_damaged(name, reasons, labels, len(cells))
-    return EmbeddedColumn(name, backbone, _normalize(embedded.features), is_damaged)
+    return EmbeddedColumn(
+        name, backbone, _normalize(embedded.features), is_damaged, whole, is_partial=embedded.truncated > 0
+    )
+
+
+def warn_of_partial_cells(column: EmbeddedColumn) -> None:
+    """Tell the author of a plan without ``embed_whole`` what it loses. The text has no count, so all sites share it."""
+    if column.is_partial and not column.whole:
+        loss = "crops each image" if reads_images(column.backbone) else "cuts a long text"
+        warnings.warn(f"the backbone of '{column.name}' {loss}; {WHOLE_HINT}", stacklevel=2)
 
 
 def _normalize(features: Array) -> Array:
@@ -140,7 +162,7 @@ def _normalize(features: Array) -> Array:
     return features
 
 
-def _make_stand_in(name: str, backbone: str, cells: Sequence[str], folders: RowFolders) -> EmbeddedColumn:
+def _make_stand_in(name: str, backbone: str, cells: Sequence[str], folders: RowFolders, whole: bool) -> EmbeddedColumn:
     """Return one invented feature, so that an owner can review the rows before the node has the checkpoint."""
     # Only the checkpoint says whether the cells are paths, so they count as such if one of them names a file.
     paths = {row: path for row, path in enumerate(folders.resolve(cells)) if path}
@@ -151,7 +173,7 @@ def _make_stand_in(name: str, backbone: str, cells: Sequence[str], folders: RowF
     is_damaged = _report_damaged(name, dict.fromkeys(absent, "there is no such file"), absent, len(cells))
     has_features = np.array(list(map(bool, cells))) & ~is_damaged
     features = np.where(has_features, np.sin(np.arange(len(cells))), np.nan)
-    return EmbeddedColumn(name, backbone, features[:, None], is_damaged)
+    return EmbeddedColumn(name, backbone, features[:, None], is_damaged, whole)
 
 
 def _report_damaged(column: str, reasons: Mapping[int, str], labels: Mapping[int, str], size: int) -> Array:
@@ -247,7 +269,12 @@ def add_fills(options: TableOptions, embedded: Collection[EmbeddedColumn]) -> Ta
 
 def record_embeddings(embedded: Collection[EmbeddedColumn]) -> dict[str, Any]:
     """Return the recipe's entry for these columns; nothing if there are none."""
-    entries = {column.name: {"backbone": column.backbone, "width": column.features.shape[1]} for column in embedded}
+    entries = {}
+    for column in embedded:
+        entry: dict[str, Any] = {"backbone": column.backbone, "width": column.features.shape[1]}
+        if column.whole:  # otherwise the entry must equal that of a stored model
+            entry["whole"] = True
+        entries[column.name] = entry
     return {"embeddings": entries} if entries else {}
 
 
@@ -289,7 +316,11 @@ def embed_new_rows(
         stored = spellings.get(fold(column))
         if stored is None:
             raise DataError(f"{name} has no column '{column}', which the model needs: {nearest(column, table.columns)}")
-        embedded[stored] = embed_column(column, entry["backbone"], read_cells(table, stored, options), folders, context)
+
+        cells = read_cells(table, stored, options)
+        embedded[stored] = embed_column(
+            column, entry["backbone"], cells, folders, context, whole=is_embedded_whole(recipe)
+        )
 
     has_others = not all(find_embedded_column(column, recipe["embeddings"]) for column in recipe["columns"])
     is_usable = find_usable(embedded.values(), has_other_features=has_others, accepts_gaps=True)

@@ -19,6 +19,7 @@ from typing import Any
 import numpy as np
 
 from hansa.config import schema
+from hansa.core.embedding_progress import track_column
 from hansa.core.plurals import format_count
 from hansa.core.row_keys import NO_SPLIT_KEY
 from hansa.core.study import Study, add_variables, find_exclusions, restrict_study
@@ -128,9 +129,13 @@ def _build_dataset(
 
     # Under DP, the time that the backbone takes must not tell the size of the cohort.
     embedded = {}
-    for stored, (column, backbone) in to_embed.items():
+    for index, (stored, (column, backbone)) in enumerate(to_embed.items()):
         inputs = embeddings.read_cells(table, stored, source_options, None if context.is_private else in_cohort)
-        embedded[stored] = embeddings.embed_column(column, backbone, inputs, folders, context)
+        with track_column(index, count=len(to_embed)):
+            embedded[stored] = embeddings.embed_column(
+                column, backbone, inputs, folders, context, whole=study.embed_whole
+            )
+        embeddings.warn_of_partial_cells(embedded[stored])
 
     rows = embeddings.select_training_rows(
         embedded.values(), in_cohort, study_options, context, has_other_features=bool(features)

@@ -12,12 +12,14 @@ from hansa.data.embedding.encoder import LOAD_ENCODER, Encoder, detect_kind, rea
 from hansa.errors import ConfigError, HansaError
 from hansa.learners.torch.backbones.timm_encoder import TimmEncoder
 from hansa.learners.torch.backbones.transformers_encoders import ImageEncoder, TextEncoder
+from hansa.learners.torch.model.device import resolve_device
 from hansa.learners.torch.model.hf_checkpoint import first_line
 
 
-def load_encoder(name: str, folder: Path, device: str) -> Encoder:
+def load_encoder(name: str, folder: Path, device: str, whole: bool) -> Encoder:
     """Load the checkpoint ``name`` from its verified folder."""
     config = read_settings(folder / "config.json")
+    resolved = resolve_device("the backbone", device)
 
     logs = transformers.utils.logging
     level = logs.get_verbosity()
@@ -29,10 +31,10 @@ def load_encoder(name: str, folder: Path, device: str) -> Encoder:
         # Building a model draws random numbers, and a user's own must not depend on whether the cache had every row.
         with torch.random.fork_rng([]):
             if "pretrained_cfg" in config:
-                return TimmEncoder(name, folder, config, torch.device(device))
+                return TimmEncoder(name, folder, config, resolved, whole=whole)
             if detect_kind(name, folder) == "image":
-                return ImageEncoder(name, folder, torch.device(device))
-            return TextEncoder(name, folder, torch.device(device))
+                return ImageEncoder(name, folder, resolved, whole=whole)
+            return TextEncoder(name, folder, resolved, whole=whole)
     except HansaError:
         raise
     except (

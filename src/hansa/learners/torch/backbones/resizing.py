@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Final
 
 import numpy as np
@@ -54,3 +55,21 @@ def keep_grey_levels(processor: Any) -> Any:
     # In this order, a model's own resize method still comes first, and its call of super() reaches the one above.
     float_class = type(type(processor).__name__, (type(processor), FloatBackend), {})
     return float_class(**processor.to_dict())
+
+
+def find_crop_size(preprocess: Callable[[Array], Array], channels: int) -> tuple[int, int] | None:
+    """Return the height and width to which a processor crops; None if it keeps all of every image.
+
+    Processors state their crops in many ways, and some only in their code. So this tests whether the corner of an upright
+    and of a wide image reaches the result.
+    """
+    for shape in ((512, 256), (256, 512)):
+        black = np.zeros((channels, *shape), np.float32)
+        marked = black.copy()
+        marked[:, :4, :4] = WHITE  # nearest-neighbour resizing would skip a single pixel
+
+        result = preprocess(black)
+        if np.array_equal(result, preprocess(marked)):
+            height, width = result.shape[-2:]
+            return height, width
+    return None

@@ -23,6 +23,7 @@ from hansa.data.embedding.encoder import Prepared
 from hansa.errors import ConfigError, MissingExtra
 from hansa.learners.torch.backbones.resizing import WHITE, resize_planes, to_planes
 from hansa.learners.torch.backbones.transformers_encoders import IMAGES_PER_BATCH
+from hansa.learners.torch.model.device import disable_tf32
 
 Forward: TypeAlias = Callable[[torch.Tensor], torch.Tensor]
 
@@ -50,9 +51,14 @@ _STEM_LAYERS: Final = {"conv1": "embedder.embedder.convolution", "bn1": "embedde
 
 @final
 class TimmEncoder:
-    """Gives the input of a timm model's classifier, for images that are prepared as its ``pretrained_cfg`` says."""
+    """Gives the input of a timm model's classifier, for images that are prepared as its ``pretrained_cfg`` says.
 
-    def __init__(self, name: str, folder: Path, config: Mapping[str, Any], device: torch.device) -> None:
+    With ``whole``, an image is not cropped, but resized to the network's input, whatever its aspect ratio.
+    """
+
+    def __init__(
+        self, name: str, folder: Path, config: Mapping[str, Any], device: torch.device, *, whole: bool = False
+    ) -> None:
         settings = config["pretrained_cfg"]
         self._channels, self._height, self._width = settings["input_size"]
         self._crop_fraction = settings.get("crop_pct") or 0.875
@@ -61,6 +67,7 @@ class TimmEncoder:
         self._mean = WHITE * np.array(settings["mean"], np.float32).reshape(-1, 1, 1)
         self._std = WHITE * np.array(settings["std"], np.float32).reshape(-1, 1, 1)
         self._device = device
+        self._whole = whole
 
         weights = load_file(folder / "model.safetensors")
         is_unmodified = not config.get("model_args") and config.get("global_pool", "avg") == "avg"
@@ -83,7 +90,8 @@ class TimmEncoder:
 
         top = round((planes.shape[1] - self._height) / 2)
         left = round((planes.shape[2] - self._width) / 2)
-        return Prepared(planes[:, top : top + self._height, left : left + self._width].copy())
+        cropped = planes[:, top : top + self._height, left : left + self._width].copy()
+        return Prepared(cropped, is_truncated=height > self._height or width > self._width)
 
     def get_batch_size(self, shape: tuple[int, ...]) -> int:
         """Return the number of images in a batch."""
@@ -91,11 +99,14 @@ class TimmEncoder:
 
     def encode(self, batch: Array) -> Array:
         """Return the features of prepared images."""
-        with torch.inference_mode():
+        with torch.inference_mode(), disable_tf32():
             return self._forward(torch.from_numpy(batch).to(self._device)).cpu().numpy()
 
     def _choose_size(self, height: int, width: int) -> tuple[int, int]:
         """Return an image's size before the crop."""
+        if self._whole:
+            return self._height, self._width
+
         frame_height = math.floor(self._height / self._crop_fraction)
         frame_width = math.floor(self._width / self._crop_fraction)
         if self._crop_mode == "squash":

@@ -9,11 +9,13 @@ from typing import Any, Final, final
 import numpy as np
 import torch
 import transformers
+from PIL import Image
 
 from hansa.core.tensor import Array
 from hansa.data.embedding.encoder import Prepared, read_settings
 from hansa.errors import ConfigError, DataError
-from hansa.learners.torch.backbones.resizing import keep_grey_levels, to_planes
+from hansa.learners.torch.backbones.resizing import find_crop_size, keep_grey_levels, resize_planes, to_planes
+from hansa.learners.torch.model.device import disable_tf32
 from hansa.learners.torch.model.hf_checkpoint import get_pad_token_id
 from hansa.learners.torch.model.hub_kernels import disable_hub_kernels
 
@@ -25,16 +27,22 @@ _LENGTH_STEP: Final = 8
 _MAX_TOKENS: Final = 512
 """The limit for a checkpoint that states none, or a higher one. The cost of attention grows with its square."""
 _MAX_CHARACTERS: Final = 100 * _MAX_TOKENS
-"""A tokenizer reads a whole text before it truncates it."""
+"""The limit for each window, because a tokenizer reads a whole text before it truncates it."""
+_MAX_WINDOWS: Final = 32
+"""Bounds the time for one text. Stored models depend on it."""
 _PADDING: Final = -1
 _LOCAL: Final[dict[str, Any]] = {"local_files_only": True, "trust_remote_code": False}
 
 
 @final
 class ImageEncoder:
-    """Gives a vision model's pooled output, for images that its own processor prepares."""
+    """Gives a vision model's pooled output, for images that its own processor prepares.
 
-    def __init__(self, name: str, folder: Path, device: torch.device) -> None:
+    With ``whole``, an image that the processor would crop is resized to the crop's size instead, whatever its aspect
+    ratio, and the processor only normalizes it.
+    """
+
+    def __init__(self, name: str, folder: Path, device: torch.device, *, whole: bool = False) -> None:
         model, self._lacks_pooler = _load_model(name, folder)
         if "vision_config" in model.config.sub_configs:
             model = model.vision_model
@@ -45,12 +53,22 @@ class ImageEncoder:
         # The backend is fixed, so that sites with and without torchvision compute the same features.
         processor = transformers.AutoImageProcessor.from_pretrained(folder, backend="pil", **_LOCAL)
         self._processor = keep_grey_levels(processor)
+        self._crop_size = find_crop_size(self._preprocess, self._channels)
+        self._whole = whole
 
     def prepare(self, cell: Array) -> Prepared:
         """Resize, crop and normalize an image."""
         planes = to_planes(cell, self._channels)
-        inputs = self._processor([planes], do_convert_rgb=False, input_data_format="channels_first")
-        return Prepared(np.ascontiguousarray(inputs["pixel_values"][0], np.float32))
+        if self._crop_size is None or not self._whole:
+            return Prepared(self._preprocess(planes), is_truncated=self._crop_size is not None)
+
+        resample = self._processor.resample
+        resized = resize_planes(planes, *self._crop_size, Image.Resampling.BILINEAR if resample is None else resample)
+        return Prepared(self._preprocess(resized, do_resize=False, do_center_crop=False))
+
+    def _preprocess(self, planes: Array, **steps: bool) -> Array:
+        inputs = self._processor([planes], do_convert_rgb=False, input_data_format="channels_first", **steps)
+        return np.ascontiguousarray(inputs["pixel_values"][0], np.float32)
 
     def get_batch_size(self, shape: tuple[int, ...]) -> int:
         """Return the number of images in a batch."""
@@ -58,7 +76,7 @@ class ImageEncoder:
 
     def encode(self, batch: Array) -> Array:
         """Return the features of prepared images."""
-        with torch.inference_mode():
+        with torch.inference_mode(), disable_tf32():
             output = self._model(pixel_values=torch.from_numpy(batch).to(self._device))
 
         hidden = output.last_hidden_state
@@ -75,9 +93,13 @@ class ImageEncoder:
 
 @final
 class TextEncoder:
-    """Gives the mean of a text's hidden states, or the first or last if a Sentence Transformers checkpoint says so."""
+    """Gives the mean of a text's hidden states, or the first or last if a Sentence Transformers checkpoint says so.
 
-    def __init__(self, name: str, folder: Path, device: torch.device) -> None:
+    A text that exceeds the checkpoint's limit is cut there. With ``whole``, it is instead divided into the fewest windows
+    that fit. They have nearly equal lengths, so that every token has the same weight in the mean of their features.
+    """
+
+    def __init__(self, name: str, folder: Path, device: torch.device, *, whole: bool = False) -> None:
         model, _ = _load_model(name, folder)
         self._pad_token = get_pad_token_id(model.config)
         self._model = (model.get_encoder() if model.config.is_encoder_decoder else model).to(device)
@@ -97,31 +119,59 @@ class TextEncoder:
             read_settings(folder / "sentence_bert_config.json").get("max_seq_length"),
         ]
         self._max_tokens = int(min(limit for limit in limits if limit))
+        self._max_windows = _MAX_WINDOWS if whole else 1
 
     def prepare(self, cell: str) -> Prepared:
-        """Tokenize, truncate and pad a text."""
-        text = cell[:_MAX_CHARACTERS]
+        """Return a text's padded tokens, of shape (windows, length)."""
+        text = cell[: _MAX_CHARACTERS * self._max_windows]
         tokens = self._tokenizer(text, verbose=False)["input_ids"]
-        is_truncated = len(tokens) > self._max_tokens or len(text) < len(cell)
-        if is_truncated:  # the tokenizer knows which special tokens must stay at the end
-            tokens = self._tokenizer(text, truncation=True, max_length=self._max_tokens)["input_ids"]
-        if not tokens or max(tokens) >= self._model.config.vocab_size:
+        if len(tokens) <= self._max_tokens:
+            windows, is_truncated = [tokens], False
+        elif self._max_windows > 1:
+            windows, is_truncated = self._divide(text)
+        else:  # the tokenizer knows which special tokens must stay at the end
+            windows = [self._tokenizer(text, truncation=True, max_length=self._max_tokens)["input_ids"]]
+            is_truncated = True
+        if not tokens or max(map(max, windows)) >= self._model.config.vocab_size:
             raise DataError("the backbone's vocabulary does not cover the text")
 
-        length = min(math.ceil(len(tokens) / _LENGTH_STEP) * _LENGTH_STEP, self._max_tokens)
-        padded = np.full(length, _PADDING, np.int64)
-        padded[: len(tokens)] = tokens
-        return Prepared(padded, is_truncated)
+        longest = max(map(len, windows))
+        length = min(math.ceil(longest / _LENGTH_STEP) * _LENGTH_STEP, self._max_tokens)
+        padded = np.full((len(windows), length), _PADDING, np.int64)
+        for row, window in zip(padded, windows, strict=True):
+            row[: len(window)] = window
+        return Prepared(padded, is_truncated or len(text) < len(cell))
+
+    def _divide(self, text: str) -> tuple[list[list[int]], bool]:
+        """Return a long text's windows, each with the special tokens of a text, and whether they lack its end."""
+        encoding = self._tokenizer(text, return_special_tokens_mask=True, verbose=False)
+        tokens = encoding["input_ids"]
+        positions = np.flatnonzero(np.equal(encoding["special_tokens_mask"], 0))
+        start, end = positions[0], positions[-1] + 1
+        prefix, content, suffix = tokens[:start], tokens[start:end], tokens[end:]
+
+        capacity = self._max_tokens - len(prefix) - len(suffix)
+        kept = content[: capacity * self._max_windows]
+        parts = np.array_split(kept, math.ceil(len(kept) / capacity))
+        return [prefix + part.tolist() + suffix for part in parts], len(kept) < len(content)
 
     def get_batch_size(self, shape: tuple[int, ...]) -> int:
-        """Return the number of texts of this length in a batch."""
-        return math.ceil(_TOKENS_PER_BATCH / shape[0])
+        """Return the number of texts of this shape in a batch."""
+        return math.ceil(_TOKENS_PER_BATCH / math.prod(shape))
 
     def encode(self, batch: Array) -> Array:
         """Return the features of prepared texts."""
-        tokens = torch.from_numpy(batch).to(self._device)
+        n_texts, n_windows, length = batch.shape
+        windows = torch.from_numpy(batch).reshape(-1, length).to(self._device)
+
+        # One long text may have more windows than a batch should hold.
+        features = [self._encode_windows(part) for part in torch.split(windows, self.get_batch_size((length,)))]
+        means: Array = np.concatenate(features).reshape(n_texts, n_windows, -1).mean(1)
+        return means
+
+    def _encode_windows(self, tokens: torch.Tensor) -> Array:
         mask = tokens != _PADDING
-        with torch.inference_mode():
+        with torch.inference_mode(), disable_tf32():
             output = self._model(input_ids=tokens.where(mask, self._pad_token), attention_mask=mask.long())
 
         hidden = output.last_hidden_state
