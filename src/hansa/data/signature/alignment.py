@@ -21,6 +21,7 @@ from msgspec import structs
 
 from hansa.core.examples import Examples, has_index_names
 from hansa.core.study.embeddings import is_embedded_whole
+from hansa.core.table.spelling import fold
 from hansa.core.tensor import Array
 from hansa.data.federated import FederatedData, Packed
 from hansa.data.raw import RawData
