@@ -84,12 +84,16 @@ def test_measurements_are_no_keys_at_any_resolution(rows):
 
 
 @pytest.mark.slow
-def test_untidy_tables_train_and_no_value_but_the_event_enters_the_plan():
+def test_untidy_tables_train_and_no_value_but_the_classes_enters_the_plan():
     frames = write_sites(**{name: values for name, (values, _) in COLUMNS.items()})
     frames["west"].assign(extra=1.5).to_csv("sites/west.csv", index=False)
 
-    lines = (draft().to_toml() + draft(private=True).to_toml()).splitlines()
-    assert {line for line in lines if "secret" in line} == {'positive_class = "secret well"'}
+    def list_values(**settings):
+        return [line for line in draft(**settings).to_toml().splitlines() if "secret" in line]
+
+    event = 'positive_class = "secret well"'
+    assert list_values() == [event]
+    assert list_values(private=True) == [event, 'outcome = { categories = ["secret ill", "secret well"] }']
     plan = hs.starter_plan("sites/*.csv", "outcome")
     assert plan.preparation["split_by"] == "group:patient_id"
     assert "extra" not in plan.features
@@ -105,13 +109,14 @@ def test_untidy_tables_train_and_no_value_but_the_event_enters_the_plan():
         (DOSE, "regression"),
         (ROW // 10, "regression"),  # each site alone would see ten classes
         (RNG.poisson(5, ROWS), "regression"),
-        *((RNG.poisson(mean, ROWS), "regression") for mean in (0.2, 0.5, 1, 2)),
-        (RNG.geometric(0.6, ROWS), "regression"),
+        *((RNG.poisson(mean, ROWS), "classification") for mean in (0.2, 0.5, 1, 2)),  # a guess, which init states
+        (RNG.geometric(0.6, ROWS), "classification"),
         (ROW % 10, "classification"),
         (RNG.choice(3, ROWS, p=[0.6, 0.3, 0.1]), "classification"),
         (RNG.choice([0, 1, 9], ROWS, p=[0.6, 0.3, 0.1]), "classification"),
     ],
 )
+@pytest.mark.filterwarnings("ignore::UserWarning")  # the tail of a count has rare classes
 def test_task(values, task):
     write_sites(outcome=values)
     assert draft().preparation["task"] == task

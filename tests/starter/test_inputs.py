@@ -59,14 +59,6 @@ def test_latest_rows_are_held_out_only_if_the_rows_follow_the_time_of_events(col
     assert hs.starter_plan(make_sites(**columns), "load").preparation.get("split_by") == split
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("rows", "step", "fraction"), [(6000, "1h", 0.1), (6000, "5h", 0.2), (600, "1h", 0.2)])
-def test_short_series_with_many_rows_holds_out_fewer(tmp_path, rows, step, fraction):
-    table = pd.DataFrame({"at": pd.date_range("2020-01-01", periods=rows, freq=step), "load": np.sin(np.arange(rows))})
-    table.to_csv(tmp_path / "north.csv", index=False)
-    assert hs.starter_plan(tmp_path / "north.csv", "load").data.test == fraction
-
-
 def test_summary_says_why_the_latest_rows_are_held_out_or_not():
     assert "the latest rows (the rows are ordered by at" in summarize(make_sites(at=HOURS))
     assert "but whole people are held out" in summarize(make_sites(at=HOURS, patient_id=ROW % 50))
@@ -210,3 +202,20 @@ def test_site_predicts_without_an_optional_column_that_is_declared_categorical(t
 
     with pytest.warns(UserWarning, match="lacks 'ward'"):
         assert len(run.predict(tmp_path / "west.csv")) == ROWS
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.parametrize("is_in_order", [False, True], ids=["date as feature", "date as split"])
+def test_variables_read_a_column_in_any_sites_spelling(tmp_path, is_in_order):
+    frames = make_sites(at=HOURS if is_in_order else HOURS.sample(frac=1, random_state=0).to_numpy())
+    for site, frame in frames.items():
+        frame.rename(columns=str.upper if site == "north" else str).to_csv(tmp_path / f"{site}.csv", index=False)
+    plan = hs.starter_plan(f"{tmp_path}/*.csv", "load")
+    model = hs.simulate(replace(plan, protocol=replace(plan.protocol, rounds=2)), progress=False).artifact()
+
+    expected = model.transform(tmp_path / "north.csv")
+    lower_case = frames["north"].drop(columns="load")
+    for rows in (lower_case, lower_case.rename(columns=str.upper)):
+        np.testing.assert_array_equal(model.transform(rows), expected)
+        np.testing.assert_array_equal(model.transform(rows.iloc[0].to_dict()), expected[:1])

@@ -13,7 +13,7 @@ import numpy as np
 
 from hansa.core.expressions.scalars import DAY, HOUR
 from hansa.core.expressions.tree import Call, Name, Node
-from hansa.data.readers.derived.variables import get_recorded_study
+from hansa.data.readers.derived.variables import get_recorded_study, list_categorical_inputs
 from hansa.data.readers.inference_rows import parse_options
 from hansa.data.signature.affine import list_columns, list_features
 from hansa.export.onnx_graph import GraphPart, Value
@@ -44,7 +44,7 @@ def find_date_parts(recipe: Mapping[str, Any]) -> dict[str, DatePart]:
         return {}
 
     categorical = {column.name for column in list_columns(recipe) if column.categories}
-    categorical.update(recipe["variables"]["categorical"])
+    categorical.update(list_categorical_inputs(recipe))
     numeric_inputs = {name for name in study.columns if name not in categorical and study.find_variable(name) is None}
 
     parts = {}

@@ -399,7 +399,7 @@ def prepare_roles(plan: Plan, role_data: Mapping[str, FederatedData]) -> dict[st
 
 def _require_prepared_columns(plan: Plan, tables: Iterable[Table]) -> None:
     """Reject a name in ``[preparation]`` that no site has. One site may lack a column that the others drop."""
-    names = [name for option in ("drop", "encode") for name in list_names(plan.preparation.get(option, ()))]
+    names = [name for option in ("drop", "encode", "dates") for name in list_names(plan.preparation.get(option, ()))]
     if names:
         columns = {fold_name(column): column for table in tables for column in (*table.names, *table.omitted)}
         for name in names:

@@ -49,7 +49,7 @@ from hansa.core.learner import Learner, check_device, get_full_model
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.party import HasParams, SecureSumEmulation
-from hansa.core.patterns.progress import AssessedProgress, PooledProgress
+from hansa.core.patterns.progress import AssessedProgress, PooledProgress, list_assessments
 from hansa.core.patterns.skipped_rounds import explain_untrained
 from hansa.core.pipeline import needs_secret_cohorts
 from hansa.core.protocol import Progress, Role
@@ -83,6 +83,7 @@ from hansa.simulation.engine.scheduler import Failure, Scheduler
 from hansa.simulation.model_files import add_assessments, defer_signature, write_models
 from hansa.simulation.parties import Earlier, build_federation
 from hansa.simulation.plan_data import select_query_data
+from hansa.simulation.private_advice import list_private_advice
 from hansa.simulation.provenance import Provenance, fingerprint_data
 from hansa.simulation.recording.build import Determinants
 from hansa.simulation.rehearsal import Node, Rehearsal, list_losses
@@ -473,6 +474,8 @@ class Session:
         if follows_rules:
             losses = list_losses(self.history, result_table.read_answer({"answer": answer}), self.failures)
             losses += [f"changed: {change}" for change in self._describe_checks()]
+            assessments = () if self.pooled_report is None else list_assessments(self.pooled_report)
+            losses += list_private_advice(self.plan, self.data, final, assessments)
         parameters = 0 if final is None else final.size
         has_failed = status == "failed"
         rehearsal = Rehearsal(

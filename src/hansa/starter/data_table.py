@@ -72,7 +72,7 @@ def locate_tables(arguments: Sequence[str], folder: Path) -> Located:
         )
     DataSpec(source)  # rejects a password
 
-    options = {key: value for key, value in parse_qsl(query) if key in (*OPTIONS, "target")}
+    options = {key: value for key, value in parse_qsl(query) if key in (*OPTIONS, "target", "features")}
     reading = "&".join(entry for entry in query.split("&") if entry.partition("=")[0] not in options)
     suffix = f"?{reading}" if reading else ""
 

@@ -1,14 +1,15 @@
 """The text of a starter plan, and a summary of its choices.
 
 A plan is sent to every site, so it holds the names of columns but no range or rare value. Its only values of rows are the
-name of the event and the frequent codes of :mod:`hansa.starter.codes`. A private plan does not have those codes.
+name of the event and the frequent codes of :mod:`hansa.starter.codes`. A private plan has the frequent classes
+in place of those codes.
 """
 
 from __future__ import annotations
 
 import warnings
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
 
@@ -27,14 +28,19 @@ from hansa.data.signature.comparison import compare_sites
 from hansa.data.signature.site_values import SiteValues
 from hansa.errors import DataError, join_names, nearest
 from hansa.plan.plan import Plan, parse
+from hansa.plan.preparation import OUTCOME_OPTIONS
+from hansa.starter.choices import CONSTANT
+from hansa.starter.classes import list_common_classes
 from hansa.starter.data_table import STAND_IN_SITES, Located, locate_tables
 from hansa.starter.event import Event, choose_event
+from hansa.starter.findings import Findings, find_listed_findings, read_finding_columns, summarize_findings
+from hansa.starter.guesses import Guess, guess_findings, guess_site
 from hansa.starter.head import format_head
 from hansa.starter.headers import list_header_columns, read_header
 from hansa.starter.inputs import Inputs, choose_inputs
 from hansa.starter.names import name_after
 from hansa.starter.site_columns import SiteColumn, list_published_columns, read_columns, warn_of_other_spellings
-from hansa.starter.task import choose_task, find_stated_task, warn_of_rare_classes
+from hansa.starter.task import choose_task, find_stated_task, list_task_guesses, warn_of_rare_classes
 from hansa.starter.vertical.draft import VerticalDraft, draft_vertical
 from hansa.starter.vertical.tables import read_party_tables
 
@@ -47,6 +53,17 @@ name = "boosting"         # for a linear model or an MLP: "fedavg"
 
 [learner]
 name = "boosted_trees"    # with "fedavg": "{linear}" or "mlp"
+
+[[aggregation]]
+name = "secure_sum"       # hides each site's part of a sum, but not the total
+"""
+_PRIVATE_METHOD: Final = """\
+[protocol]
+name = "fedavg"           # for boosted trees: hansa init --model trees
+rounds = 30
+
+[learner]
+name = "{linear}"{padding}# each site trains it with DP-SGD
 
 [[aggregation]]
 name = "secure_sum"       # hides each site's part of a sum, but not the total
@@ -75,6 +92,9 @@ class Draft:
         are_class_folders: whether the tables list folders of images.
         event: the class that the plan chose as its ``positive_class``, if any.
         model: ``"linear"`` or ``"trees"``; empty if the features decide.
+        classes: the classes that a private plan lists; none if the run must learn them.
+        guesses: the choices that the data could not decide.
+        findings: the model's outputs, if it has several. ``target`` is then the first column that they come from.
     """
 
     target: SiteColumn
@@ -87,13 +107,18 @@ class Draft:
     are_class_folders: bool = False
     event: Event | None = None
     model: str = ""
+    classes: Sequence[str] = ()
+    guesses: Sequence[Guess] = ()
+    findings: Findings | None = None
 
     @property
     def is_linear(self) -> bool:
-        """Whether the model is linear, which suits a backbone's many correlated features. Only trees fit times and rates."""
-        if self.model:
-            return self.model == "linear"
-        return bool(self.inputs.embeddings) and not self.preparation.keys() & {"event", "exposure"}
+        """Whether the model is linear, which suits a backbone's many correlated features, and loses least to DP's noise."""
+        if self.model or self.findings:
+            return self.model != "trees"
+        if self.preparation.keys() & {"event", "exposure"}:  # only trees fit survival times and rates
+            return False
+        return bool(self.inputs.embeddings) or (self.private and self.preparation["task"] != "auto")
 
     @property
     def has_rows(self) -> bool:
@@ -103,7 +128,8 @@ class Draft:
     @property
     def has_classes(self) -> bool:
         """Whether the target's own values are the classes."""
-        return self.preparation["task"] == "classification" and "threshold" not in self.preparation
+        is_classification = self.preparation["task"] == "classification"
+        return is_classification and "threshold" not in self.preparation and self.findings is None
 
     @property
     def method(self) -> str:
@@ -118,6 +144,8 @@ class Draft:
             "features": self.inputs.features,
             "preparation": self.preparation,
         }
+        if self.findings:
+            chosen["targets"] = self.findings.names
         if self.inputs.embeddings:
             chosen["embeddings"] = self.inputs.embeddings
         return chosen
@@ -130,7 +158,14 @@ class Draft:
             name = "images"
             purpose = "Train a model that classifies images."
 
-        head = to_toml({"defaults": LATEST_EDITION, "name": name, "purpose": purpose, "target": self.target.name})
+        if self.findings:
+            name = "findings"
+            purpose = f"Train a model that predicts {format_count(len(self.findings.names), 'finding')}."
+
+        head = to_toml({"defaults": LATEST_EDITION, "name": name, "purpose": purpose})
+        head += (
+            _format_names("targets", self.findings.names) if self.findings else to_toml({"target": self.target.name})
+        )
         head += _format_names("features", self.inputs.features)
         if self.inputs.optional:
             head += _format_names("optional_columns", list(self.inputs.optional))
@@ -142,8 +177,9 @@ class Draft:
             blocks.append(to_toml({"checkpoints": self.checkpoints}))
 
         blocks += [self._format_method(), to_toml({"preparation": self.preparation})]
-        if self.inputs.variables:
-            blocks.append(to_toml({"variables": self.inputs.variables}))
+        variables = {**(self.findings.variables if self.findings else {}), **self.inputs.variables}
+        if variables:
+            blocks.append(to_toml({"variables": variables}))
         if self.data:
             place = "folder" if self.are_class_folders else "file"
             header = f"[data]                    # for hansa simulate; at a node, the owner names the {place}"
@@ -151,17 +187,19 @@ class Draft:
         if self.private:
             blocks.append(_PRIVACY)
 
-        codebook = {**self.inputs.codebook, **self.codebook}
+        listed_classes = {self.target.name: {"categories": list(self.classes)}} if self.classes else {}
+        codebook = {**listed_classes, **self.inputs.codebook, **self.codebook}
         if codebook:
             blocks.append(to_toml({"codebook": codebook}))
         return "\n".join(blocks)
 
     def _format_method(self) -> str:
         task = self.preparation["task"]
+        linear = "linear" if task == "regression" or self.findings else "softmax"
         if not self.is_linear:
-            return _METHOD.format(
-                linear="linear" if task == "regression" else "softmax",
-            )
+            return _METHOD.format(linear=linear)
+        if self.private and not self.inputs.embeddings:
+            return _PRIVATE_METHOD.format(linear=linear, padding=" " * (17 - len(linear)))
 
         classes = max(len(self.target.counts), 2) if self.has_classes else 2
         embeddings = len(self.inputs.embeddings)
@@ -171,6 +209,7 @@ class Draft:
             embeddings=embeddings,
             columns=len(self.inputs.features) - embeddings,
             private=self.private,
+            targets=len(self.findings.names) if self.findings else 1,
         )
 
     def summarize(self) -> list[str]:
@@ -186,10 +225,16 @@ class Draft:
         columns = format_count(len(self.inputs.features), "column")
         if self.are_class_folders:
             columns = "the images"
+        if self.findings:
+            return [read, f"Predicts from {columns}", summarize_findings(self.findings), *self.inputs.summarize()]
+
         lines = [read, f"Predicts {self.target.name} ({task}) from {columns}"]
         if self.has_classes and rows:
             classes = sort_categories(align_vocabularies(self.target.site_counts).values())
-            lines.append(f"Classes: {join_names(classes, _MAX_CLASSES)}")
+            line = f"Classes: {join_names(self.classes or classes, _MAX_CLASSES)}"
+            if self.classes:
+                line += " (the plan lists them outside epsilon, and leaves out the rows of any other class)"
+            lines.append(line)
         if self.event is not None:
             lines.append(self.event.summarize("in the plan"))
         return [*lines, *self.inputs.summarize()]
@@ -207,7 +252,7 @@ def _format_names(setting: str, names: Sequence[str]) -> str:
 
 def starter_plan(
     data: Any,
-    target: str = "",
+    target: str | Sequence[str] = "",
     *,
     private: bool = False,
     codebook: Mapping[str, Any] | None = None,
@@ -227,8 +272,9 @@ def starter_plan(
         data: the sites' tables, or just one of them: a source such as ``"sites/*.csv"``, a list of paths, a data frame,
             or a mapping from site names to frames. A plan cannot hold frames, so pass those to :func:`~hansa.simulate` too.
             A folder with one subfolder of images for each class counts as a table.
-        target: the column to predict; folders of images need none.
-        private: whether to protect each person by differential privacy, with an epsilon of 3.
+        target: the column to predict; folders of images need none. Several columns of 0 and 1, or one whose cells
+            list findings, give one output for each finding.
+        private: whether to protect each person by differential privacy, with an epsilon of 3. The model is then linear.
         codebook: the columns' public categories and ranges. A private plan spends a part of its budget on those that
             are not given.
         text: the columns of free text to predict from. By default, such text is used only if there is no other feature.
@@ -246,7 +292,7 @@ def starter_plan(
 
 def draft_from_tables(
     data: Any,
-    target: str,
+    target: str | Sequence[str],
     folder: Path,
     *,
     private: bool = False,
@@ -264,11 +310,15 @@ def draft_from_tables(
     if not tables:
         raise DataError("a starter plan needs at least one site's table, such as 'sites/*.csv'")
 
+    target, *further_targets = _list_targets(target)
+    options: dict[str, Any] = {"private": private, "codebook": codebook or {}, "text": text, "model": model}
+
     if isinstance(tables[0], str | Path):
         arguments = [str(table) for table in tables]
         parties, outlines = read_party_tables(arguments, target, published)
+        if parties and further_targets:
+            raise DataError("these tables need a vertical plan, which predicts one column; name only one target")
         if parties:
-            options: dict[str, Any] = {"private": private, "codebook": codebook or {}, "text": text, "model": model}
             return draft_vertical(parties, outlines, folder, **options)
         if published:
             raise DataError(
@@ -278,15 +328,7 @@ def draft_from_tables(
         headers = {Path(path).stem: header for path in arguments if (header := read_header(Path(path)))}
         if len(headers) == len(arguments):
             columns = list_header_columns(headers)
-            return _draft(
-                columns,
-                target,
-                Located(headers, {}, {}),
-                private=private,
-                codebook=codebook or {},
-                text=text,
-                model=model,
-            )
+            return _draft(columns, [target, *further_targets], Located(headers, {}, {}), **options)
         located = locate_tables(arguments, folder)
     else:
         names = map(str, data) if isinstance(data, Mapping) else (f"site-{index + 1}" for index in range(len(tables)))
@@ -299,7 +341,13 @@ def draft_from_tables(
         columns = _read_class_folders(located)
     else:
         columns = read_columns(located.sources, target)
-    return _draft(columns, target, located, private=private, codebook=codebook or {}, text=text, model=model)
+    return _draft(columns, [target, *further_targets], located, **options)
+
+
+def _list_targets(target: str | Sequence[str]) -> list[str]:
+    """Return the distinct names of the targets; one empty name if there is none."""
+    names = [target] if isinstance(target, str) else target
+    return list({fold(name): name for name in names}.values()) or [""]
 
 
 def _read_class_folders(located: Located) -> dict[str, SiteColumn]:
@@ -338,13 +386,14 @@ def _require_backbones(backbones: Collection[str]) -> None:
 def draft_from_catalogue(
     nodes: Sequence[NodeEntry],
     name: str,
-    target: str,
+    target: str | Sequence[str],
     *,
     private: bool = False,
     text: Sequence[str] = (),
     model: str = "",
 ) -> Draft:
     """Draft a plan from the names and types of the columns that the nodes publish of a dataset."""
+    target, *further_targets = _list_targets(target)
     datasets = find_published(nodes, name)
     columns = list_published_columns(datasets)
     located = Located(datasets, {}, {}, are_class_folders=columns.keys() == {PATH, LABEL, SUBFOLDER})
@@ -355,7 +404,7 @@ def draft_from_catalogue(
         raise DataError(
             f"only {labelled[0]} has '{target}'; for a vertical plan, pass its file too: --data {labelled[0]}.csv --data {name}"
         )
-    return _draft(columns, target, located, private=private, codebook={}, text=text, model=model)
+    return _draft(columns, [target, *further_targets], located, private=private, codebook={}, text=text, model=model)
 
 
 def find_published(nodes: Sequence[NodeEntry], name: str) -> dict[str, DatasetEntry]:
@@ -373,7 +422,7 @@ def find_published(nodes: Sequence[NodeEntry], name: str) -> dict[str, DatasetEn
 
 def _draft(
     columns: dict[str, SiteColumn],
-    target_name: str,
+    target_names: Sequence[str],
     located: Located,
     *,
     private: bool,
@@ -384,15 +433,20 @@ def _draft(
     """Make the choices that the options of the user's source leave open."""
     sites = len(located.sources)
     shared = [column.name for column in columns.values() if len(column.parts) >= sites]
-    if not target_name:
-        raise DataError(f"name the column to predict with --target; columns: {join_names(shared)}")
-    if fold(target_name) not in map(fold, shared):
-        raise DataError(f"the target '{target_name}' is not a column of every site; {nearest(target_name, shared)}")
+    for name in target_names:
+        if not name:
+            raise DataError(f"name the column to predict with --target; columns: {join_names(shared)}")
+        if fold(name) not in map(fold, shared):
+            raise DataError(f"the target '{name}' is not a column of every site; {nearest(name, shared)}")
 
-    target = columns.pop(fold(target_name))
+    taken = set(columns)
+    targets = [columns.pop(fold(name)) for name in target_names]
+    target = targets[0]
     stated = located.options
-    task = find_stated_task(stated) or choose_task(target)
-    if task == "classification" and "threshold" not in stated:
+    findings = _choose_findings(targets, stated, taken, model)
+
+    task = "classification" if findings else find_stated_task(stated) or choose_task(target)
+    if task == "classification" and "threshold" not in stated and not findings:
         warn_of_rare_classes(target)
     if task == "auto":
         warnings.warn(
@@ -412,9 +466,6 @@ def _draft(
         raise DataError(". ".join(["no column is left to predict from", *inputs.summarize()]))
 
     data = dict(located.data)
-    if data and inputs.test_fraction is not None:
-        data["test"] = inputs.test_fraction
-
     split, _, person = inputs.split_by.partition(":")
     if split == "group" and "partition" in data:  # a person's rows must also stay at one simulated party
         data["partition"] = {"name": "by_column", "column": person}
@@ -423,23 +474,60 @@ def _draft(
     _require_backbones(backbones)
     checkpoints = {name: pin(name) for name in dict.fromkeys(backbones)}
 
-    # Classes that the user's codebook lists are in the order that the user wants.
-    has_open_classes = task == "classification" and not stated.keys() & {"threshold", "positive_class"}
-    event = choose_event(target) if has_open_classes and fold(target.name) not in map(fold, codebook) else None
-
-    preparation = {"task": task, **stated, **inputs.preparation}
-    if event is not None:
-        preparation["positive_class"] = event.name
+    stated_preparation = {option: value for option, value in stated.items() if option != "features"}
+    preparation = {"task": task, **stated_preparation, **inputs.preparation}
+    guesses = [] if findings or find_stated_task(stated) else list_task_guesses(target, task)
+    if findings and len(targets) == 1:
+        guesses.append(guess_findings(target.name))
+    guesses += inputs.guesses
+    guesses += [guess_site(name) for name, choice in inputs.choices.items() if choice == CONSTANT]
 
     draft = Draft(
-        target, inputs, preparation, data, private, codebook, checkpoints, located.are_class_folders, event, model
+        target=target,
+        inputs=inputs,
+        preparation=preparation,
+        data=data,
+        private=private,
+        codebook=codebook,
+        checkpoints=checkpoints,
+        are_class_folders=located.are_class_folders,
+        model=model,
+        guesses=guesses,
+        findings=findings,
     )
-    _warn_of_differences(draft)
+    codes_outcome_alike = _warn_of_differences(draft)
+
+    # Classes that the user's codebook lists are in the order that the user wants.
+    if not draft.has_classes or fold(target.name) in map(fold, codebook):
+        return draft
+
+    # If the sites code the outcome differently, a list of all their codes would keep the run from refusing them.
+    if private and codes_outcome_alike:
+        draft = replace(draft, classes=list_common_classes(target, inputs.person))
+
+    event = None if "positive_class" in stated else choose_event(target, draft.classes)
+    if event is not None:
+        draft = replace(draft, event=event, preparation={**preparation, "positive_class": event.name})
     return draft
 
 
-def _warn_of_differences(draft: Draft) -> None:
-    """Warn where the sites seem to mean different things by the target or by a feature."""
+def _choose_findings(
+    targets: Sequence[SiteColumn], stated: Mapping[str, str], taken: Collection[str], model: str
+) -> Findings | None:
+    """Return the outputs of a model that has several; None if the plan has one target."""
+    outcome_options = stated.keys() & set(OUTCOME_OPTIONS)
+    if len(targets) == 1:
+        return None if outcome_options or model == "trees" else find_listed_findings(targets[0], taken)
+
+    if model == "trees":
+        raise DataError("boosted trees predict one target; omit --model trees, or name only one")
+    if outcome_options:
+        raise DataError(f"the option {min(outcome_options)} describes a single target; remove it, or name only one")
+    return read_finding_columns(targets)
+
+
+def _warn_of_differences(draft: Draft) -> bool:
+    """Warn where the sites seem to mean different things by a column, and return whether they agree on the target."""
     target = draft.target
     columns = [*draft.inputs.columns.values(), target]
     kept = {column.name for column in draft.inputs.kept} - draft.inputs.embeddings.keys()
@@ -459,3 +547,4 @@ def _warn_of_differences(draft: Draft) -> None:
     outcome = () if lists_classes else differences.outcome
     for text in (*outcome, *differences.columns):
         warnings.warn(text, stacklevel=2)
+    return not outcome

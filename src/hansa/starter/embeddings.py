@@ -1,20 +1,16 @@
-"""Recognizes the columns of image paths and of free text, and chooses a backbone for each."""
+"""Recognizes the columns of free text, and chooses a backbone for those and for images."""
 
 from __future__ import annotations
 
-import os
 import re
-from collections.abc import Mapping
-from pathlib import Path
-from statistics import fmean
 from typing import Final
 
 from hansa._installation import join_command
 from hansa.core.backbone import DEFAULT_IMAGE_BACKBONE, ENGLISH_BACKBONE, MULTILINGUAL_BACKBONE
 from hansa.core.table.column import Column
-from hansa.data.images.listing import IMAGE_SUFFIXES, is_image_file
+from hansa.data.images.listing import IMAGE_SUFFIXES
 from hansa.data.readers.detection.identifiers import CONTACT, KEY, PERSON_KEY, is_named
-from hansa.errors import DataError, join_names
+from hansa.errors import DataError
 from hansa.starter.choices import Choice
 from hansa.starter.codes import has_too_many_levels
 from hansa.starter.site_columns import SiteColumn
@@ -30,29 +26,10 @@ _ENGLISH_WORD: Final = re.compile(
     re.IGNORECASE,
 )
 """Frequent words of English. Those that are as frequent in another language, such as "in" and "is", would prove nothing."""
-_MIN_ENGLISH_SHARE: Final = 0.85
+_MIN_ENGLISH_SHARE: Final = 0.08
+"""These words make up about a seventh of English prose, and almost nothing of another language."""
 _MIN_PHRASE_WORDS: Final = 4
 _MIN_SENTENCE_WORDS: Final = 8
-
-
-def choose_for_paths(column: SiteColumn, folders: Mapping[str, Path]) -> Choice | None:
-    """Decide on a column whose cells name images, relative to each site's folder; None for any other column."""
-    if column.kinds != {"string"} or not column.values:
-        return None
-
-    without_files = []
-    for site, part in column.by_site.items():
-        paths = [folders.get(site, Path()) / cell for cell in _sample(part)]
-        images = [path for path in paths if is_image_file(path)]
-        if 2 * len(images) < len(paths):
-            return None
-        if paths and not any(map(os.path.isfile, images)):
-            without_files.append(site)
-
-    if without_files:
-        sites = join_names(without_files)
-        return Choice("drop", f"no such images at {sites}; a path starts at the folder of its table")
-    return IMAGES
 
 
 def is_free_text(column: SiteColumn) -> bool:
@@ -125,5 +102,7 @@ def _is_prose(cell: str) -> bool:
 
 
 def _is_english(texts: list[str]) -> bool:
-    sentences = [text for text in texts if len(_list_words(text)) >= _MIN_SENTENCE_WORDS]
-    return fmean(bool(_ENGLISH_WORD.search(text)) for text in sentences or texts) >= _MIN_ENGLISH_SHARE
+    """Return whether a site's texts are English. A single sentence says too little, so their words are pooled."""
+    n_words = sum(len(_list_words(text)) for text in texts)
+    n_english_words = sum(len(_ENGLISH_WORD.findall(text)) for text in texts)
+    return n_english_words >= _MIN_ENGLISH_SHARE * max(n_words, 1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Collection
 from typing import Final, NamedTuple
 
 from hansa.data.readers.categorical_columns import sort_categories
@@ -25,8 +26,11 @@ class Event(NamedTuple):
         return f"Event: {self.name} ({self.reason}; to change it, edit positive_class {place})"
 
 
-def choose_event(target: SiteColumn) -> Event | None:
-    """Return the rarer of a target's two classes; None if it does not have two, or if a plan may not name that one."""
+def choose_event(target: SiteColumn, listed: Collection[str] = ()) -> Event | None:
+    """Return the rarer of a target's two classes; None if it does not have two, or if a plan may not name that one.
+
+    ``listed`` are the classes that the plan names anyway.
+    """
     spellings = align_vocabularies(target.site_counts)
     rows_by_class = Counter[str]()
     for counts in target.site_counts:
@@ -44,7 +48,7 @@ def choose_event(target: SiteColumn) -> Event | None:
         for name, count in counts.items()
         if spellings[name] == rarer
     )
-    if is_rare_everywhere:  # every site reads the plan, so it holds no rare value
+    if is_rare_everywhere and rarer not in listed:  # every site reads the plan, so it holds no rare value
         return None
     if rows_by_class[rarer] < _MAX_RARE_SHARE * rows_by_class.total():
         return Event(rarer, "the rarer class")

@@ -12,12 +12,15 @@ from hansa.core.study.definitions import MAX_NAME_CHARS
 from hansa.core.study.study import MAX_OPTIONAL_COLUMNS, MAX_VARIABLES
 from hansa.core.table.spelling import fold
 from hansa.data.option_values import parse_list
+from hansa.data.readers.categorical_columns import FEW_CATEGORIES
 from hansa.data.readers.detection.identifiers import KEY, PERSON_KEY, is_named
 from hansa.data.readers.formats.class_folders import PATH
 from hansa.errors import DataError, join_names, nearest
 from hansa.starter.choices import IDENTIFIER, Choice, choose_use, find_person_keys
 from hansa.starter.data_table import Located
-from hansa.starter.embeddings import IMAGES, choose_for_paths, choose_for_text, is_free_text, leave_out_text
+from hansa.starter.embeddings import IMAGES, choose_for_text, is_free_text, leave_out_text
+from hansa.starter.guesses import Guess, guess_forecast, guess_no_person, guess_person
+from hansa.starter.image_columns import ImageColumns
 from hansa.starter.site_columns import SiteColumn
 from hansa.starter.times import PART_RANGES, Clock, find_clocks, find_row_order
 
@@ -35,9 +38,9 @@ class Inputs:
         split_by: the plan's option; empty for a random split.
         split_key: the identifier by which a random split holds rows out; empty if their content must serve.
         split_reason: why the latest rows are held out, or why they are not although the rows are in the order of time.
-        test_fraction: the share of the rows to hold out; None for the usual one.
         variables: the SQL of the derived features.
         codebook: the entries that the user need not supply.
+        guesses: the choices that the data could not decide.
     """
 
     sites: Sequence[str]
@@ -46,9 +49,16 @@ class Inputs:
     split_by: str = ""
     split_key: str = ""
     split_reason: str = ""
-    test_fraction: float | None = None
     variables: dict[str, str] = field(default_factory=dict)
     codebook: dict[str, Any] = field(default_factory=dict)
+    guesses: list[Guess] = field(default_factory=list)
+
+    @property
+    def person(self) -> SiteColumn | None:
+        """The column by whose groups the rows are split, if every site has it."""
+        kind, _, name = self.split_by.partition(":")
+        columns = [column for column in self.columns.values() if kind == "group" and fold(column.name) == fold(name)]
+        return next((column for column in columns if len(column.parts) == len(self.sites)), None)
 
     @property
     def kept(self) -> list[SiteColumn]:
@@ -81,6 +91,7 @@ class Inputs:
         options = {
             "drop": [name for name, choice in self.choices.items() if choice.action == "drop" and name not in partial],
             "encode": [name for name, choice in self.choices.items() if choice.action == "encode"],
+            "dates": [column.name for column in self.kept if column.kinds == {"date"}],
             "split_by": self.split_by,
             "split_key": self.split_key,
         }
@@ -136,18 +147,45 @@ def choose_inputs(
         inputs.choices[PATH] = IMAGES
         return inputs
 
-    _choose_uses(inputs, columns, target, stated)
+    # A vertical party's source keeps its list of features, and applies it itself.
+    listed = [] if is_vertical else parse_list(stated.get("features", ""))
+    requested = [_require_column(name, columns) for name in listed]
+
+    decided = [*parse_list(stated.get("drop", "")), *parse_list(stated.get("encode", "")), *described, *text]
+    undecided = [column for column in requested or columns.values() if fold(column.name) not in map(fold, decided)]
+    image_columns = ImageColumns(inputs.sites, located.folders)
+    images = image_columns.select(undecided)
+    if images and is_vertical:
+        name = images[0].name
+        raise DataError(
+            f"column '{name}' names images, which a vertical plan cannot read; add ?drop={name} to its table"
+        )
+
+    # A repeated image looks like a person's key, but a feature cannot also split the rows.
+    others = {key: column for key, column in columns.items() if all(column is not image for image in images)}
+    _choose_uses(inputs, others, target, stated)
+    inputs.choices |= {column.name: IMAGES for column in images}
     if not is_vertical:
-        _choose_embeddings(inputs, located, described, text)
-    _settle_codebook(inputs, set(map(fold, described)), private=private)
-    for name in list(inputs.optional)[MAX_OPTIONAL_COLUMNS:]:
-        inputs.choices[name] = Choice("drop", "not at every site")
+        _choose_texts(inputs, located, described, text)
+
+    has_fixed_split = "split_by" in stated
+    if images and not has_fixed_split:
+        has_fixed_split = _split_by_image_persons(inputs, image_columns, images[0])
 
     readable = [by_name[name] for name, choice in inputs.choices.items() if choice.action in ("keep", "time")]
     clocks = find_clocks([column for column in readable if len(column.parts) == len(inputs.sites)])
     order = find_row_order(clocks)
-    if order is not None and "split_by" not in stated:
+    if order is not None and not has_fixed_split:
         _hold_out_latest(inputs, order, private=private)
+
+    if requested or images:
+        wanted = {fold(name) for name in (*(column.name for column in requested or images), *text)}
+        _keep_only(inputs, wanted, beside_images=not requested)
+        clocks = [clock for clock in clocks if wanted.issuperset(map(fold, clock.columns))]
+
+    _settle_codebook(inputs, set(map(fold, described)), private=private)
+    for name in list(inputs.optional)[MAX_OPTIONAL_COLUMNS:]:
+        inputs.choices[name] = Choice("drop", "not at every site")
 
     if not is_vertical and inputs.split_by in ("", "random"):
         inputs.split_key = _find_row_identifier(inputs)
@@ -163,17 +201,57 @@ def choose_inputs(
     return inputs
 
 
+def _require_column(name: str, columns: Mapping[str, SiteColumn]) -> SiteColumn:
+    if fold(name) not in columns:
+        names = [column.name for column in columns.values()]
+        raise DataError(f"features names '{name}', which is the target or no column; {nearest(name, names)}")
+    return columns[fold(name)]
+
+
+def _split_by_image_persons(inputs: Inputs, image_columns: ImageColumns, column: SiteColumn) -> bool:
+    """Leave the split to the persons that the sites will find in the images, and return whether they will find any."""
+    key = inputs.person
+    if key is not None and is_named(PERSON_KEY, key.name):
+        return False
+
+    inputs.split_reason = image_columns.describe_persons(column)
+    if not inputs.split_reason:
+        return False
+
+    # A key of another name may be that of a study or a series, of which a patient has several.
+    if key is not None:
+        inputs.choices[key.name] = IDENTIFIER
+    inputs.split_by = ""
+    inputs.guesses = []
+    return True
+
+
+def _keep_only(inputs: Inputs, wanted: Collection[str], *, beside_images: bool) -> None:
+    """Leave out the features whose folded names are not ``wanted``.
+
+    The columns beside images are often further findings, which would give the target away.
+    """
+    others = [column.name for column in inputs.kept if fold(column.name) not in wanted]
+    reason = "not among the source's features"
+    if beside_images:
+        reason = f"to use one beside the images, add ?features={','.join(inputs.embeddings)},COLUMN to --data"
+
+    inputs.choices |= dict.fromkeys(others, Choice("drop", reason))
+
+
 def _choose_uses(
     inputs: Inputs, columns: Mapping[str, SiteColumn], target: SiteColumn, stated: Mapping[str, str]
 ) -> None:
     """Decide on each column, and split by the person if there is one."""
     split, _, split_name = inputs.split_by.partition(":")
     dropped = parse_list(stated.get("drop", ""))
+    encoded = parse_list(stated.get("encode", ""))
     roles = [stated.get(option, "") for option in ("weight", "event", "exposure")]
     reserved = set(map(fold, [split_name, *dropped, *roles]))
     undecided = [column for key, column in columns.items() if key not in reserved]
 
-    keys = find_person_keys(undecided, target)
+    candidates = [column for column in undecided if fold(column.name) not in map(fold, encoded)]
+    keys = find_person_keys(candidates, target)
     person = keys[0] if keys else None
     split_column = columns.get(fold(split_name))
     if split == "group" and split_column is not None and len(split_column.parts) == len(inputs.sites):
@@ -190,11 +268,20 @@ def _choose_uses(
         inputs.choices[person.name] = Choice("group", "a person's rows stay together")
         inputs.split_by = f"group:{person.name}"
 
+    inputs.guesses += [guess_person(key.name) for key in keys if not is_named(PERSON_KEY, key.name)]
+    if not inputs.split_by:
+        features = [column for column in candidates if inputs.choices[column.name].is_feature]
+        inputs.guesses += [guess_no_person(column.name) for column in features if _holds_many_keys(column)]
+
     spellings = {key: column.name for key, column in columns.items()}
-    for name in parse_list(stated.get("encode", "")):
+    for name in encoded:
         inputs.choices[spellings.get(fold(name), name)] = Choice("encode")
     for name in dropped:
         inputs.choices[spellings.get(fold(name), name)] = Choice("drop")
+
+
+def _holds_many_keys(column: SiteColumn) -> bool:
+    return is_named(KEY, column.name) and len(column.counts) > FEW_CATEGORIES
 
 
 def _find_row_identifier(inputs: Inputs) -> str:
@@ -216,8 +303,8 @@ def _find_row_identifier(inputs: Inputs) -> str:
     return ""
 
 
-def _choose_embeddings(inputs: Inputs, located: Located, described: Collection[str], text: Sequence[str]) -> None:
-    """Embed the columns of images, and free text if the user asks for it or nothing else is left.
+def _choose_texts(inputs: Inputs, located: Located, described: Collection[str], text: Sequence[str]) -> None:
+    """Embed free text if the user asks for it or nothing else is left.
 
     Notes are often written once the outcome is known, so using them unasked would overrate many a model.
     """
@@ -229,14 +316,11 @@ def _choose_embeddings(inputs: Inputs, located: Located, described: Collection[s
         if is_open and len(column.parts) == len(inputs.sites):
             candidates[fold(name)] = column
 
-    free_texts = {}
-    for column in candidates.values():
-        choice = choose_for_paths(column, located.folders)
-        if choice is not None:
-            inputs.choices[column.name] = choice
-        elif is_free_text(column):
-            free_texts[column.name] = column
-
+    free_texts = {
+        column.name: column
+        for column in candidates.values()
+        if column.name not in inputs.embeddings and is_free_text(column)
+    }
     if not text and all(column.name in free_texts for column in inputs.kept):
         text = list(free_texts)
     for name, column in free_texts.items():
@@ -250,10 +334,11 @@ def _choose_embeddings(inputs: Inputs, located: Located, described: Collection[s
         column = candidates[fold(name)]
         inputs.choices[column.name] = choose_for_text(column)
 
-    # Repeated texts or images look like a person's key, but a feature cannot also split the rows.
+    # Repeated texts look like a person's key, but a feature cannot also split the rows.
+    inputs.guesses = [guess for guess in inputs.guesses if guess.value.removeprefix("group:") not in inputs.embeddings]
     if inputs.split_by.partition(":")[2] in inputs.embeddings:
         inputs.split_by = ""
-        inputs.split_reason = "Split at random: the same image or text is in several rows, so new ones may score worse"
+        inputs.split_reason = "Split at random: the same text is in several rows, so new ones may score worse"
 
 
 def _settle_codebook(inputs: Inputs, described: Collection[str], *, private: bool) -> None:
@@ -294,7 +379,7 @@ def _hold_out_latest(inputs: Inputs, order: Clock, *, private: bool) -> None:
         return
 
     inputs.split_by = split_by
-    inputs.test_fraction = order.choose_test_fraction()
+    inputs.guesses.append(guess_forecast())
     inputs.split_reason = f"Held out: the latest rows ({finding}, so a random split would overrate the model)"
     if len(order.columns) == 1:
         inputs.choices[order.columns[0]] = Choice("time")

@@ -5,12 +5,11 @@ from __future__ import annotations
 import warnings
 from collections.abc import Mapping
 
-import numpy as np
-
 from hansa.core.plurals import format_count
 from hansa.data.readers.encoding.target import MAX_INFERRED_CLASSES
 from hansa.errors import DataError
 from hansa.starter.codes import MIN_PEOPLE, has_too_many_levels
+from hansa.starter.guesses import Guess, guess_task
 from hansa.starter.site_columns import SiteColumn
 
 
@@ -45,29 +44,13 @@ def choose_task(target: SiteColumn) -> str:
 
     # Many values with a thin tail are counts or scores.
     has_tail = len(counts) > MAX_INFERRED_CLASSES // 2 and min(counts.values()) < MIN_PEOPLE
-    return "regression" if has_tail or _is_count(target) else "classification"
+    return "regression" if has_tail else "classification"
 
 
-def _is_count(target: SiteColumn) -> bool:
-    """Return whether a few integers are distributed as a count is: from 0 or 1 upwards, with one peak and a thin tail."""
-    # Two outcomes that the sites number differently also give three or four values.
-    if max(map(len, target.site_counts)) < 3:
-        return False
-
-    values, rows = np.unique(np.concatenate(target.values), return_counts=True)
-    if values[:3].tolist() not in ([0, 1, 2], [1, 2, 3]):
-        return False
-
-    # Grades and numbered classes mostly start at 1, so such values must be more to pass for a count.
-    if values[0] == 1 and len(values) < 5:
-        return False
-
-    # A difference of two Poisson frequencies has their sum as its variance.
-    changes = np.diff(rows) / np.sqrt(rows[1:] + rows[:-1])
-    peak = int(rows.argmax())
-    has_one_peak = (changes[:peak] > -2).all() and (changes[peak:] < 2).all()
-    tail_share = 0.1 if len(values) > 3 else 0.05
-    return bool(has_one_peak and rows[-1] < tail_share * rows[peak])
+def list_task_guesses(target: SiteColumn, task: str) -> list[Guess]:
+    """Return the guess behind the result of :func:`choose_task`, if the target's values would suit both tasks."""
+    is_ambiguous = target.kinds == {"integer"} and 2 < len(target.counts) <= MAX_INFERRED_CLASSES
+    return [guess_task(target.name, task)] if is_ambiguous else []
 
 
 def warn_of_rare_classes(target: SiteColumn) -> None:

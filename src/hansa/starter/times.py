@@ -28,9 +28,6 @@ _MIN_STEPS: Final = 10
 """The number of changes of the time from which their order is no longer taken for chance."""
 _MIN_ORDER: Final = 0.9
 """An export may have late entries, or join several series, so its order need not be perfect."""
-_SHORT_SERIES_DAYS: Final = 2 * 365
-_SHORT_TEST_FRACTION: Final = 0.1
-_MIN_TEST_ROWS: Final = 500
 
 
 @dataclass(frozen=True)
@@ -66,17 +63,6 @@ class Clock:
         # A split by a column needs a time in each row. Without one, the position in the file must stand for it.
         is_oldest_first = all(_correlate_with_position(days) >= _MIN_ORDER for days in self.known_days)
         return "time" if is_oldest_first else ""
-
-    def choose_test_fraction(self) -> float | None:
-        """Return the share of the latest rows to hold out, or None for the usual one.
-
-        The model never learns from those rows. In under two years, they are much or all that the table knows of their
-        season, so fewer are held out if enough remain for a score.
-        """
-        days = np.concatenate(self.known_days)
-        is_short = np.ptp(days) < _SHORT_SERIES_DAYS
-        has_enough_rows = _SHORT_TEST_FRACTION * len(days) >= _MIN_TEST_ROWS
-        return _SHORT_TEST_FRACTION if is_short and has_enough_rows else None
 
     def derive_parts(self, *, with_year: bool) -> dict[str, str]:
         """Return the SQL of each part of the calendar that varies, and that is not a column already."""

@@ -93,6 +93,12 @@ def test_discloses_only_declared_messages(model: hs.Run) -> None:
     assert kinds == {ServiceQuestion, ServiceClosed}
 
 
+def test_an_approved_period_outlasts_quiet_hours(model: hs.Run) -> None:
+    for_a_week = replace(SERVICE, protocol=PredictionService(days=7))
+    assert serve(model, request(1, 4), plan=for_a_week).time == pytest.approx(7 * 86_400, rel=0.01)
+    assert serve(model, request(1, 4)).time == pytest.approx(3600, rel=0.1)
+
+
 def test_host_enforces_daily_quota(model: hs.Run) -> None:
     plan = replace(SERVICE, protocol=PredictionService(max_rows_per_day=3))
     run = serve(model, request(1, 4, 5), request(2, 4, 5), request(3, 6), request(4, 6), plan=plan, record=("guest",))

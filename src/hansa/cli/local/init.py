@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import os
 import re
+import sys
+import warnings
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -17,6 +21,7 @@ from hansa.errors import ConfigError
 
 if TYPE_CHECKING:
     from hansa.starter.draft import Draft
+    from hansa.starter.guesses import Guess
     from hansa.starter.vertical.draft import VerticalDraft
 
 PROJECTS = Path(__file__).with_name("templates")
@@ -114,7 +119,10 @@ def init(
             help="The sites' tables ('sites/*.csv') or image folders ('sites/*'), one of them, or a published dataset.",
         ),
     ] = None,
-    target: Annotated[str, typer.Option("--target", metavar="COLUMN", help="The column to predict.")] = "",
+    target: Annotated[
+        list[str] | None,
+        typer.Option("--target", metavar="COLUMN", help="The column to predict. Repeat it for several findings."),
+    ] = None,
     text: Annotated[
         list[str] | None,
         typer.Option("--text", metavar="COLUMN", help="Also predict from this column of free text."),
@@ -132,11 +140,13 @@ def init(
     """Create a starter plan, for your own data or an example.
 
     With --data, the plan trains boosted trees at all sites, behind a secure sum. It holds no rare value of any row.
+    It states each guess, such as which column is a person, and asks at a terminal. With --private, the model is linear.
     For images and free text, it trains a linear model on the features of a pretrained network, which it downloads.
     If the tables share an identifier and only one has the target, the plan is vertical, and trains a scorecard on secret
     shares. A partner's table may be just its header row, or a published dataset.
     """
     tables = data or []
+    targets = [target] if isinstance(target, str) else target or []  # a program may pass one name
     if data or target or text or expanded or model:
         file, tables = _separate_arguments([file, *(expanded or [])], tables)
     if template is not None and (private or tables):
@@ -147,8 +157,20 @@ def init(
         file = file / _PLAN_NAME
 
     draft = None
+    confirmed: set[Guess] = set()
     if tables:
-        draft = _draft_plan(tables, target, file.parent, home, private=private, text=text or [], model=model or "")
+        make_draft = partial(
+            _draft_plan,
+            targets=targets,
+            folder=file.parent,
+            home=home,
+            private=private,
+            text=text or [],
+            model=model or "",
+        )
+        if sys.stdin.isatty() and sys.stderr.isatty() and not (json or quiet or file.exists()):
+            tables, confirmed = _ask_about_guesses(make_draft, tables)
+        draft = make_draft(tables)
 
     if draft is not None:
         files = {file: draft.to_toml()}
@@ -170,12 +192,17 @@ def init(
     names = [str(path) for path in files]
     if json:
         chosen = {} if draft is None else draft.to_json()
+        if draft is not None and draft.guesses:
+            chosen["guesses"] = [guess.summarize(tables) for guess in draft.guesses]
         emit({"plan": str(file), "files": names, **chosen})
     elif draft is None:
         show(f"Wrote {', '.join(names)}")
         show_step(f"Next: hansa simulate {file}")
     else:
         show_step("\n".join(draft.summarize()))
+        for guess in draft.guesses:
+            if guess not in confirmed:
+                show(guess.summarize(tables))
         show(f"Wrote {file}: {draft.method}, {'with' if private else 'without'} differential privacy")
         for sentence in _summarize_exposure(file, draft):
             show_step(sentence)
@@ -184,6 +211,30 @@ def init(
         else:
             dataset = next(filter(lambda table: _is_dataset_name(table, home), tables), "NAME")
             show_step(f"Next: hansa submit {file} --data {dataset} --fetch{same_home(home)}")
+
+
+def _ask_about_guesses(
+    make_draft: Callable[[list[str]], Draft | VerticalDraft], tables: list[str]
+) -> tuple[list[str], set[Guess]]:
+    """Ask whether each guess is right. Return the tables with the options that reverse the others, and those that are."""
+    confirmed: set[Guess] = set()
+    asked = set()
+    while True:
+        with warnings.catch_warnings(action="ignore"):  # only those of the final draft apply
+            guesses = make_draft(tables).guesses
+
+        # A reversal can lead to other guesses, such as a split by time once a column is no longer a person.
+        for guess in guesses:
+            if guess in asked:
+                continue
+
+            asked.add(guess)
+            if not typer.confirm(f"Guess: {guess.statement}. Is that right?", default=True, err=True):
+                tables = guess.reverse(tables)
+                break
+            confirmed.add(guess)
+        else:
+            return tables, confirmed
 
 
 def _summarize_exposure(file: Path, draft: Draft | VerticalDraft) -> list[str]:
@@ -234,14 +285,21 @@ def _is_dataset_name(table: str, home: Path | None) -> bool:
 
 
 def _draft_plan(
-    tables: list[str], target: str, folder: Path, home: Path | None, *, private: bool, text: list[str], model: str
+    tables: list[str],
+    targets: list[str],
+    folder: Path,
+    home: Path | None,
+    *,
+    private: bool,
+    text: list[str],
+    model: str,
 ) -> Draft | VerticalDraft:
     """Draft a plan from files, from the catalogue, or from the guest's file and the hosts' columns in the catalogue."""
     from hansa.starter.draft import draft_from_catalogue, draft_from_tables, find_published
 
     names = [table for table in tables if _is_dataset_name(table, home)]
     if not names:
-        return draft_from_tables(tables, target, folder, private=private, text=text, model=model)
+        return draft_from_tables(tables, targets, folder, private=private, text=text, model=model)
 
     home_dir = home_of(home, "hansa init --data NAME")
     from hansa.deployment import client
@@ -249,8 +307,9 @@ def _draft_plan(
     nodes = client.list_nodes(client.credentials_at(home_dir))
     files = [table for table in tables if table not in names]
     if not files:
-        return draft_from_catalogue(nodes, names[0], target, private=private, text=text, model=model)
+        return draft_from_catalogue(nodes, names[0], targets, private=private, text=text, model=model)
 
+    target = targets[0] if targets else ""
     hosts = {
         node: dataset
         for node, dataset in find_published(nodes, names[0]).items()
@@ -260,7 +319,7 @@ def _draft_plan(
         raise ConfigError(
             f"every node has '{target}' in {names[0]}, so the plan is horizontal; pass only the name, or files"
         )
-    return draft_from_tables(files, target, folder, private=private, text=text, model=model, published=hosts)
+    return draft_from_tables(files, targets, folder, private=private, text=text, model=model, published=hosts)
 
 
 def _read_project(template: str, plan: Path) -> dict[Path, str]:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import final
 
@@ -61,6 +62,22 @@ class Expression:
     def is_condition(self) -> bool:
         """Whether its value is true, false or NULL, whatever the columns hold."""
         return self.tree.type == "boolean"
+
+    def rename_columns(self, names: Mapping[str, str]) -> Expression:
+        """Return the expression with other names for some of its columns.
+
+        >>> parse_expression("age + weight").rename_columns({"age": "AGE"}).text
+        'AGE + weight'
+        """
+
+        def rename(node: Node) -> Node:
+            if isinstance(node, Name):
+                return replace(node, name=names.get(node.name, node.name))
+            if isinstance(node, Call):
+                return replace(node, operands=tuple(map(rename, node.operands)))
+            return node
+
+        return Expression.from_tree(rename(self.tree))
 
     def suggest_quotes(self, name: str) -> str:
         """Return a hint for an unknown column that stands where text is usual, and an empty string for any other.

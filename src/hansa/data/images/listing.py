@@ -15,7 +15,7 @@ from hansa.core.escaping import printable
 from hansa.core.plurals import format_count
 from hansa.data.images.dicom import is_dicom
 from hansa.data.images.limits import VOLUME
-from hansa.data.images.persons import find_persons
+from hansa.data.images.persons import find_person_folder, find_persons
 from hansa.errors import DataError
 
 PILLOW_SUFFIXES: Final = (
@@ -100,6 +100,23 @@ class Layout(NamedTuple):
     has_test: bool
 
 
+class Header(NamedTuple):
+    """What a file's header shows: its patient ID if it has one, or else why the image cannot be read."""
+
+    patient: str = ""
+    fault: str = ""
+
+
+def inspect_file(path: str | Path) -> Header:
+    """Read an image's header, without decoding it where the format allows that."""
+    from hansa.data.images.decoding import inspect_image  # a reader of tables should not import Pillow
+
+    try:
+        return Header(patient=inspect_image(path))
+    except DataError as error:
+        return Header(fault=str(error))
+
+
 def list_images(
     folder: str | Path, *, test: str | Path = "", labelled: bool = True, is_private: bool = False
 ) -> ImageListing:
@@ -114,8 +131,6 @@ def list_images(
     Raises:
         DataError: a folder does not exist, or only one of the two sets has class folders.
     """
-    from hansa.data.images.decoding import inspect_image  # a reader of tables should not import Pillow
-
     folder = Path(folder)
     layout = find_files(folder, test, labelled=labelled)
     is_image = {file: is_image_file(folder / file.path) for file in layout.files}
@@ -131,10 +146,11 @@ def list_images(
         elif has_labels and not file.label:
             skipped.append(SkippedFile(file.path, "the image is outside the class subfolders"))
         else:
-            try:
-                patients[file] = inspect_image(folder / file.path)
-            except DataError as error:
-                skipped.append(SkippedFile(file.path, str(error), file.label, is_unreadable=True))
+            header = inspect_file(folder / file.path)
+            if header.fault:
+                skipped.append(SkippedFile(file.path, header.fault, file.label, is_unreadable=True))
+            else:
+                patients[file] = header.patient
 
     if labelled:
         skipped += _list_outside_sets(folder, test)
@@ -154,6 +170,21 @@ def list_images(
         classes=layout.classes if has_labels else (),
         skipped=tuple(skipped),
     )
+
+
+def find_listed_persons(paths: Sequence[str], folder: Path, *, is_private: bool) -> list[str]:
+    """Return the person of each file that a table in ``folder`` names; an empty string if it has none, or is no image."""
+    rows = [row for row, path in enumerate(paths) if os.path.isfile(path) and is_image_file(Path(path))]
+    patients = [inspect_file(paths[row]).patient for row in rows]
+    subfolders = [find_person_folder(Path(paths[row]).parts[len(folder.parts) : -1]) for row in rows]
+
+    # The table has the classes, so for the rules on class folders, each image is a class of its own.
+    found = find_persons(list(map(str, rows)), subfolders, patients, is_private=is_private)
+
+    persons = [""] * len(paths)
+    for row, person in zip(rows, found, strict=True):
+        persons[row] = person
+    return persons
 
 
 def report_listing(listing: ImageListing, *, is_private: bool) -> None:

@@ -16,6 +16,10 @@ _CONTAINER: Final = re.compile(
 """The names of folders that say what the files are, and not whose. With a number, as in ``scan_7``, most may be a person."""
 _PLACEHOLDER: Final = re.compile(r"anon|anonymous|anonymi[sz]ed|de-?identified|removed|unknown|none|n/a|no ?id|\W*")
 """What anonymizers write in place of every patient's ID."""
+_PERSON_FOLDER: Final = re.compile(
+    r"(patient|subject|person|case)(?!s)[\w -]*\d[\w-]*|(sub|pat|pt|pid|id|p)[ _-]?\d[\w-]*"
+)
+"""The names of folders that say by themselves that they hold one person's files."""
 _MAX_CATEGORIES: Final = 4
 
 
@@ -51,6 +55,17 @@ def find_persons(
     folders = _get_outermost(levels)
     owners = {folder: min(ids) for folder, ids in _collect(folders, patients).items() if len(ids) == 1}
     return [patient or owners.get(folder, folder) for patient, folder in zip(patients, folders, strict=True)]
+
+
+def find_person_folder(folders: Sequence[str]) -> str:
+    """Return the innermost of a file's folders that is named after a person; empty if none is.
+
+    Below a table of labels, a folder may as well be a class or a part of an archive, so only its name can tell.
+
+    >>> find_person_folder(["train", "patient00017", "study2"]), find_person_folder(["images_001", "cats"])
+    ('patient00017', '')
+    """
+    return next((name for name in reversed(folders) if _PERSON_FOLDER.fullmatch(name.lower())), "")
 
 
 def _list_levels(subfolder: str, label: str) -> list[str]:

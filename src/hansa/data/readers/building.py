@@ -53,6 +53,11 @@ def build_dataset(raw: RawSource, context: ReadContext) -> Loaded[Dataset]:
 
         raw = _transform_tables(raw, partial(add_absent_columns, options=raw.options))
 
+    if raw.options.study.embeddings and not context.for_query:
+        from hansa.data.readers.derived.image_persons import add_image_persons  # few plans need it
+
+        raw = add_image_persons(raw, is_private=context.is_private)
+
     *preferred, last_resort = _list_encodings(raw.options, context)
     for encoding in preferred:
         loaded = _try_encoding(raw, encoding)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -86,4 +85,7 @@ class RowFolders(NamedTuple):
 
     def resolve(self, cells: Sequence[str]) -> list[str]:
         """Return the file that each cell of a column names; an empty cell stays empty."""
-        return [os.path.join(folder, cell) if cell else "" for folder, cell in zip(self.by_row, cells, strict=True)]
+        from hansa.data.images.lookup import FileFinder  # few plans need it
+
+        finders = {folder: FileFinder(folder) for folder in set(self.by_row)}
+        return [finders[folder].find(cell) if cell else "" for folder, cell in zip(self.by_row, cells, strict=True)]

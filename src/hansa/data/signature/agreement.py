@@ -221,10 +221,13 @@ class _Merger:
 
         for site in by_site:
             if kinds[site] != kind:
+                other_remedy = "if numbers stand for categories, list these in the plan's codebook"
+                if {kinds[site], kind} == {"numbers", "dates"}:
+                    other_remedy = "if it is empty at some site, list it in dates under [preparation]"
                 self._exclude(
                     site,
                     f"its {subject} holds {kinds[site]}, but that of {self._others} holds {kind}; convert it in the node's"
-                    " column mapping, or if numbers stand for categories, list these in the plan's codebook",
+                    f" column mapping, or {other_remedy}",
                 )
 
         columns = {site: column for site, column in by_site.items() if kinds[site] == kind}

@@ -38,7 +38,7 @@ _ALTERNATIVES: Final = {
 }
 _ONLY_FOR_TRAINING: Final = frozenset(
     (
-        *("missing", "standardize", "drop_first", "split_by", "split_key", "positive_class"),
+        *("missing", "standardize", "drop_first", "split_by", "split_key", "positive_class", "dates"),
         *("event", "event_value", "exposure", "party", "shape"),
     )
 )
@@ -69,6 +69,10 @@ def list_source_obstacles(policy: Policy, binding: Binding, plan: Described, sit
             yield "the plan's [embeddings] need a table or a folder of classes; ask the node's owner to bind one"
             return
 
+    if binding.is_read_as_text(stated):
+        yield from _check_table_as_text(policy, binding, stated, plan, site)
+        return
+
     options = {**binding.options, "classes": binding.classes} if binding.classes else binding.options
     own = Address(binding.source, options)
 
@@ -95,6 +99,26 @@ def names_persons(binding: Binding, plan: Described) -> bool:
     scheme, _, _ = split_source(binding.source)
     is_class_folder = scheme == "images" or (scheme == "folder" and has_embeddings(plan))
     return is_class_folder or bool(binding.source_options.get("person"))
+
+
+def _check_table_as_text(
+    policy: Policy, binding: Binding, stated: StatedSource, plan: Described, site: str
+) -> Iterator[str]:
+    """Examine a table that the plan reads as text. Its source then chooses the inputs and the labels among the columns."""
+    if not follows_plan_source(policy):
+        yield (
+            "the dataset is a table, and the node's policy does not let a plan's source read it as text; ask the node's"
+            " owner to bind a text: source"
+        )
+        return
+
+    try:
+        text_binding = binding.as_text(stated)
+    except DataError as error:
+        yield str(error)
+        return
+
+    yield from list_source_obstacles(policy, text_binding, plan, site)
 
 
 def _quote(option: str, value: Any) -> str:

@@ -28,10 +28,11 @@ from hansa.privacy.statement import statement
 from hansa.starter.choices import CONSTANT, Choice
 from hansa.starter.data_table import Located
 from hansa.starter.event import Event, choose_event
+from hansa.starter.guesses import Guess
 from hansa.starter.inputs import Inputs, choose_inputs
 from hansa.starter.names import name_after
 from hansa.starter.site_columns import SiteColumn
-from hansa.starter.task import choose_task, find_stated_task
+from hansa.starter.task import choose_task, find_stated_task, list_task_guesses
 from hansa.starter.vertical.matching import DEFAULT_RULE, MIN_SHARED, Identifier, Match, match_tables
 from hansa.starter.vertical.outlines import HostColumns, choose_ids
 from hansa.starter.vertical.tables import Outline, PartyTable
@@ -112,6 +113,16 @@ class VerticalDraft:
         return sources | {
             host.outline.node: host.outline.file.to_source(host.options, self.folder) for host in self.outlined
         }
+
+    @property
+    def guesses(self) -> list[Guess]:
+        """The choices that the data could not decide, each with the table that it concerns."""
+        guest = self.parties[0].table
+        guesses = [] if find_stated_task(guest.file.modelling) else list_task_guesses(self.target, self.task)
+        guesses = [guess._replace(file=guest.file.path) for guess in guesses]
+        for table, inputs, _ in self.parties:
+            guesses += [guess._replace(file=table.file.path) for guess in inputs.guesses]
+        return guesses
 
     @property
     def features(self) -> list[str]:
@@ -334,7 +345,7 @@ def _draft_party(identifier: Identifier, tables: Sequence[PartyTable], task: str
     # Only one party can choose the test rows. That is the guest, unless the user has named another.
     is_split_stated = any(other.file.modelling.keys() & {"split_by", "person"} for other in tables)
     fixed = {"split_by": "random"} if table.target is None or is_split_stated else {}
-    located = Located({table.node: table.file.path}, {}, fixed | stated)
+    located = Located({table.node: table.file.path}, {}, fixed | stated, {table.node: table.file.path.parent})
     outcome = table.target or identifier.columns[0]
     inputs = choose_inputs(
         columns, outcome, located, private=False, described=(), text=(), is_vertical=True, foreign=elsewhere

@@ -166,11 +166,14 @@ def _make_stand_in(name: str, backbone: str, cells: Sequence[str], folders: RowF
     """Return one invented feature, so that an owner can review the rows before the node has the checkpoint."""
     # Only the checkpoint says whether the cells are paths, so they count as such if one of them names a file.
     paths = {row: path for row, path in enumerate(folders.resolve(cells)) if path}
-    absent = {row: printable(path) for row, path in paths.items() if not os.path.isfile(path)}
-    if len(absent) == len(paths):
-        absent = {}
+    faults = {}
+    if any(map(os.path.isfile, paths.values())):
+        from hansa.data.images.listing import inspect_file  # few plans need it
 
-    is_damaged = _report_damaged(name, dict.fromkeys(absent, "there is no such file"), absent, len(cells))
+        faults = {row: fault for row, path in paths.items() if (fault := inspect_file(path).fault)}
+
+    labels = {row: printable(paths[row]) for row in faults}
+    is_damaged = _report_damaged(name, faults, labels, len(cells))
     has_features = np.array(list(map(bool, cells))) & ~is_damaged
     features = np.where(has_features, np.sin(np.arange(len(cells))), np.nan)
     return EmbeddedColumn(name, backbone, features[:, None], is_damaged, whole)

@@ -11,9 +11,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
+from hansa.core.study import Study
 from hansa.core.study.selection import require_column
 from hansa.core.table import Table
 from hansa.core.table.spelling import fold
+from hansa.data.option_values import parse_list
 from hansa.data.readers.shared_options import parse_table_options
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.train_test_split import get_split_column
@@ -31,7 +33,8 @@ def apply_plan_options(options: TableOptions, table: Table) -> TableOptions:
     """
     study = options.study
     stated = dict(study.options)
-    stated.pop("split_key", None)  # it changes no cell, so it applies once the table is encoded
+    for option in ("split_key", "dates"):  # these change no cell, so they apply once the table is encoded
+        stated.pop(option, None)
     parsed = parse_table_options(**stated)
 
     changes = {option: getattr(parsed, option) for option in stated}
@@ -58,6 +61,28 @@ def apply_plan_options(options: TableOptions, table: Table) -> TableOptions:
             options, threshold=None, task="auto", event="", event_value=(), exposure="", positive_class=""
         )
     return replace(options, ids=options.ids if study.is_vertical else (), **changes)
+
+
+def list_empty_dates(study: Study, table: Table, features: Sequence[str], *, is_private: bool) -> list[str]:
+    """Return the features that the plan declares to hold dates, but that have none here, and so would pass for numbers.
+
+    Raises:
+        DataError: such a column holds other values. Under DP, no single row may decide that, so most of the rows must.
+    """
+    declared = dict(study.options).get("dates", ())
+    names = [table.resolve(name) for name in (parse_list(declared) if isinstance(declared, str) else declared)]
+    columns = [
+        name for name in names if name in features and name not in table.variables and table[name].kind != "date"
+    ]
+
+    for name in columns:
+        has_value = table[name].valid
+        if has_value.sum() > (len(has_value) / 2 if is_private else 0):
+            raise DataError(
+                f"the plan lists '{name}' under dates, but the column holds other values; name it in the source's"
+                " parse_dates, or correct the plan"
+            )
+    return columns
 
 
 def _find_stored_column(option: str, name: str, table: Table, reserved: Sequence[str]) -> str:

@@ -68,7 +68,7 @@ def settle_types(
     Raises:
         DataError: the target also weights or splits the rows.
     """
-    if options.target in (options.weight, get_split_column(options.split_by)):
+    if options.target and options.target in (options.weight, get_split_column(options.split_by)):
         raise DataError(
             f"under differential privacy, the target '{options.target}' cannot also weight or split the rows"
         )

@@ -37,7 +37,7 @@ def list_undeclared(
         DataError: the source has a codebook of its own, which would replace the learned one.
     """
     has_known_classes = bool(context.classes) or options.threshold is not None
-    names = features if has_known_classes else [*features, options.target]
+    names = features if has_known_classes or not options.target else [*features, options.target]
     undeclared = [name for name in names if name not in options.codebook]
 
     has_own_codebook = source_options.codebook and source_options.codebook_mismatch != "adjust"

@@ -31,13 +31,14 @@ from hansa.data.codebook import CodebookEntry
 from hansa.data.dataset import Dataset
 from hansa.data.raw import RawData
 from hansa.data.read_context import ReadContext
-from hansa.data.readers.cells.typed import take_cells
+from hansa.data.readers.cells.typed import NumberCells, take_cells
 from hansa.data.readers.column_source import Column
 from hansa.data.readers.derived import embeddings, private_cohort, row_keys, stand_ins
 from hansa.data.readers.derived.cells import restrict_format, to_cells
-from hansa.data.readers.derived.plan_options import apply_plan_options, warn_of_misspelled_drops
+from hansa.data.readers.derived.plan_options import apply_plan_options, list_empty_dates, warn_of_misspelled_drops
 from hansa.data.readers.derived.variables import record_variables
 from hansa.data.readers.encoding.columns import MISSING_CATEGORY, parse_column
+from hansa.data.readers.encoding.labels import encode_labels, select_labelled
 from hansa.data.readers.encoding.provenance import Provenance
 from hansa.data.readers.raw_source import RowFolders
 from hansa.data.readers.raw_table import RawTable
@@ -99,11 +100,12 @@ def _build_dataset(
     study = options.study
     extended = add_variables(study.variables, source.hide_auxiliary())
     target = _find_target(study, extended, options, context)
+    targets = _find_targets(study, extended, context)
     options = apply_plan_options(options, extended)
 
     # The other columns of a class folder say whose image it is, so they are features only if the plan lists them.
     source_features = ["path"] if folders.are_class_folders else list_feature_columns(table, source_options)
-    offered = _list_features(study, extended, source_features, target)
+    offered = _list_features(study, extended, source_features, targets or [target])
     all_features = [name for name in offered if name not in (*options.drop, *_list_other_roles(options))]
     warn_of_misspelled_drops(options.drop, all_features, [*extended.names, *extended.omitted])
 
@@ -111,13 +113,13 @@ def _build_dataset(
     to_embed = embeddings.find_embedded(study, extended, all_features)
     features = [name for name in all_features if name not in to_embed]
 
-    study_table = _assemble_columns(table, extended, [*features, target] if target else features, options)
+    parsed_columns = [*features, target] if target else features
+    study_table = _assemble_columns(table, extended, parsed_columns, options)
     study_options = _adapt_options(options, study_table, extended, target)
-    study_options = private_cohort.settle_task(study_options, extended, context.task)
+    if target:
+        study_options = private_cohort.settle_task(study_options, extended, context.task)
     if context.is_private:
-        study_table, study_options = private_cohort.settle_types(
-            study_table, study_options, extended, [*features, target]
-        )
+        study_table, study_options = private_cohort.settle_types(study_table, study_options, extended, parsed_columns)
 
     undeclared = stand_ins.list_undeclared(features, study_options, source_options, context) if context.surveys else []
     study_options = stand_ins.add_entries(study_options, undeclared)
@@ -126,6 +128,9 @@ def _build_dataset(
 
     in_cohort = np.flatnonzero(find_exclusions(study.cohort, extended) == IN_COHORT)
     provenance = Provenance.of(table, source_options, held_out)
+
+    # An invalid label must show before the backbone has run.
+    labels = encode_labels(extended, targets, in_cohort, table.origins, context) if targets else np.zeros(0)
 
     # Under DP, the time that the backbone takes must not tell the size of the cohort.
     embedded = {}
@@ -143,6 +148,8 @@ def _build_dataset(
     rows = _screen(study_table, study_options, extended, rows, provenance, context)
     if target and study.options and not context.is_private:
         rows = _select_labelled(study_table, study_options, rows, name)
+    if targets:
+        rows = select_labelled(labels, rows, name, context)
     train_rows = rows[~provenance.is_test[rows]]
 
     # Under differential privacy, an error would tell whether anyone meets the criteria.
@@ -150,7 +157,7 @@ def _build_dataset(
     if is_placeholder:
         rows = train_rows = np.zeros(1, np.intp)
         cohort_table = private_cohort.make_placeholder(
-            study_table, study_options, extended, [*features, target], context.classes
+            study_table, study_options, extended, parsed_columns, context.classes
         )
     else:
         _require_rows(train_rows, provenance, study)
@@ -159,6 +166,12 @@ def _build_dataset(
     if embedded:
         cohort_table = embeddings.add_features(cohort_table, all_features, embedded, None if is_placeholder else rows)
         study_options = embeddings.add_fills(study_options, embedded.values())
+
+    if targets:
+        cohort_labels = np.zeros((1, len(targets)), np.int64) if is_placeholder else labels[rows]
+        label_cells = dict(zip(targets, map(NumberCells, cohort_labels.T), strict=True))
+        cohort_table = replace(cohort_table, columns={**cohort_table.columns, **label_cells})
+        study_options = replace(study_options, targets=tuple(targets))
 
     cohort_table, study_options = attach_evidence(mark_screened(cohort_table, context), study_options)
     cohort_table, cells = stand_ins.take_cells_out(cohort_table, study_options, undeclared)
@@ -177,12 +190,13 @@ def _build_dataset(
             train_rows if dataset.raw.kept is None else train_rows[dataset.raw.kept],
             source_options,
             key_column=row_keys.find_key_column(split_key, extended, source_options),
-            parsed_columns=[*features, target] if target else features,
+            parsed_columns=[*parsed_columns, *targets],
             embedded_columns=list(embedded),
         )
         dataset = replace(dataset, raw=replace(dataset.raw, row_keys=keys))
 
-    recipe = _extend_recipe(dataset, table, extended, study, features, source_options)
+    empty_dates = list_empty_dates(study, extended, features, is_private=context.is_private)
+    recipe = _extend_recipe(dataset, table, extended, study, features, source_options, empty_dates)
     recipe |= embeddings.record_embeddings(embedded.values())
     dataset = replace(dataset, recipe=recipe, raw=_link_to_source(dataset, source, train_rows, provenance))
     if dataset.raw.source is None:
@@ -196,7 +210,7 @@ def _build_dataset(
 
 def _find_target(study: Study, table: Table, options: TableOptions, context: ReadContext) -> str:
     target = study.target or options.target
-    if not target and study.is_vertical:
+    if study.targets or (not target and study.is_vertical):
         return ""
     if context.allows_unlabelled and (not target or table.resolve(target) not in table):
         return ""
@@ -205,20 +219,28 @@ def _find_target(study: Study, table: Table, options: TableOptions, context: Rea
     return require_column(target, table, "the target is")
 
 
-def _list_features(study: Study, table: Table, source_features: Sequence[str], target: str) -> list[str]:
-    """Return the plan's features, or else every column and variable that cannot give the target away.
+def _find_targets(study: Study, table: Table, context: ReadContext) -> list[str]:
+    """Return the table's spelling of the study's ``targets``; none for a public table that has no labels."""
+    if context.allows_unlabelled and not any(table.resolve(name) in table for name in study.targets):
+        return []
+    return [require_column(name, table, "one of the targets is") for name in study.targets]
+
+
+def _list_features(study: Study, table: Table, source_features: Sequence[str], targets: Sequence[str]) -> list[str]:
+    """Return the plan's features, or else every column and variable that cannot give a target away.
 
     Raises:
         DataError: a listed feature is absent, or it is ambiguous whether a variable is one.
     """
     if study.features:
         features = [require_column(name, table, "one of the features is") for name in study.features]
-        if target in features:
-            raise DataError(f"'{target}' is the target, so it cannot also be one of the features")
+        for target in targets:
+            if target in features:
+                raise DataError(f"'{target}' is the target, so it cannot also be one of the features")
         return features
 
-    target_columns = {table.resolve(name) for name in study.trace_columns([target])}
-    target_variables = {table.resolve(variable.name) for variable in study.trace_variables([target])}
+    target_columns = {table.resolve(name) for name in study.trace_columns(targets)}
+    target_variables = {table.resolve(variable.name) for variable in study.trace_variables(targets)}
     variables = [table.resolve(variable.name) for variable in study.variables]
 
     outcomes = target_columns | {table.target}
@@ -352,6 +374,7 @@ def _extend_recipe(
     study: Study,
     features: Sequence[str],
     source_options: TableOptions,
+    empty_dates: Sequence[str],
 ) -> dict[str, Any]:
     """Return the recipe with the study's variables, and the formats of the source's columns that it reads."""
     read_columns = set(map(extended.resolve, [*study.trace_columns(features), *study.columns]))
@@ -364,7 +387,8 @@ def _extend_recipe(
     # New rows are written as the source's are, so the recipe needs its value format, and not that of the study table.
     if "reading" in recipe:
         reading = {key: value for key, value in recipe["reading"].items() if key != "spelling"}
-        spelling = schema.write(source_options.spelling)
+        date_columns = dict.fromkeys([*source_options.spelling.parse_dates, *empty_dates])
+        spelling = schema.write(replace(source_options.spelling, parse_dates=tuple(date_columns)))
         recipe["reading"] = {**reading, "spelling": spelling} if spelling else reading
 
     return recipe | detection | record_variables(study, features, source_options)

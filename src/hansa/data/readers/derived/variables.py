@@ -8,7 +8,9 @@ from typing import Any
 
 from hansa.core.study import Study, add_variables
 from hansa.core.study.embeddings import collapse_features
+from hansa.core.table.spelling import fold
 from hansa.data.readers.derived.cells import restrict_format, to_cells
+from hansa.data.readers.detection.record import get_formats
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table_evidence import attach_evidence, require_recorded_units
 from hansa.data.readers.table_options import TableOptions
@@ -44,7 +46,12 @@ def record_variables(study: Study, features: Collection[str], source_options: Ta
         return {}
 
     inputs = study.trace_columns(variable.name for variable in variables)
-    categorical = sorted(name for name in inputs if source_options.is_categorical(name))
+    categorical_columns = {
+        fold(name) for _, name in source_options.named_columns if source_options.is_categorical(name)
+    }
+    categorical = sorted(
+        name for name in inputs if source_options.is_categorical(name) or fold(name) in categorical_columns
+    )
 
     # Recipes are stored with sorted keys, so the variables are a list, and each is its canonical SQL.
     definitions = [[variable.name, variable.expression.text] for variable in variables]
@@ -52,9 +59,43 @@ def record_variables(study: Study, features: Collection[str], source_options: Ta
 
 
 def get_recorded_study(recipe: Mapping[str, Any]) -> Study:
-    """Return the variables that a recipe computes, as a study; it is empty if the recipe has none."""
+    """Return the variables that a recipe computes, as a study; it is empty if the recipe has none.
+
+    A variable spells its columns as the plan does, and the rest of the recipe as some site does. So that every reader of
+    the recipe sees one name for each column, the study has the recipe's spelling.
+    """
     definitions = recipe.get("variables", {}).get("definitions", ())
-    return Study.from_dict({"variables": dict(definitions)})
+    study = Study.from_dict({"variables": dict(definitions)})
+
+    spellings = _spell_as_recipe(study.columns, recipe)
+    if all(name == spelling for name, spelling in spellings.items()):
+        return study
+
+    respelled = {variable.name: variable.expression.rename_columns(spellings).text for variable in study.variables}
+    return Study.from_dict({"variables": respelled})
+
+
+def list_categorical_inputs(recipe: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the columns that a recipe's variables read as categories, spelled as in :func:`get_recorded_study`."""
+    return tuple(_spell_as_recipe(recipe["variables"]["categorical"], recipe).values())
+
+
+def _spell_as_recipe(names: Collection[str], recipe: Mapping[str, Any]) -> dict[str, str]:
+    """Return, for each name, its spelling among the recipe's features and formats, or else the name itself."""
+    if not names:
+        return {}
+
+    value_format = recipe.get("reading", {}).get("spelling", {})
+    na_values = value_format.get("na_values", ())
+    recorded = [
+        *(na_values if isinstance(na_values, Mapping) else ()),
+        *value_format.get("parse_dates", ()),
+        *get_formats(recipe),
+        *recipe.get("columns", ()),
+    ]
+
+    spellings = {fold(name): name for name in recorded}
+    return {name: name if name in recorded else spellings.get(fold(name), name) for name in names}
 
 
 def list_input_columns(recipe: Mapping[str, Any]) -> tuple[str, ...]:
@@ -67,7 +108,7 @@ def list_input_columns(recipe: Mapping[str, Any]) -> tuple[str, ...]:
 
 def get_input_options(recipe: Mapping[str, Any], study: Study, options: TableOptions) -> TableOptions:
     """Return the options that parse the columns from which a recipe's variables, its ``study``, are computed."""
-    categorical = tuple(recipe["variables"]["categorical"])
+    categorical = list_categorical_inputs(recipe)
     return TableOptions(target="", encode=categorical, spelling=options.spelling, inputs=study.columns)
 
 
