@@ -198,6 +198,45 @@ def test_refusal_names_the_option_and_nothing_of_the_binding(stated, bound, word
     assert "secret" not in refusal
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "content", "bound", "fields"),
+    [
+        ("chats.jsonl", '{"messages": [{"role": "assistant", "content": "1 2"}]}\n' * 10, "", {}),
+        ("pairs.json", str([{"prompt": "1", "response": str(row)} for row in range(10)]).replace("'", '"'), "", {}),
+        ("notes.tab", "note;mood\n" + "1 2;good\n3;bad\n" * 5, "?delimiter=;", {"text": "note", "label": "mood"}),
+    ],
+    ids=["chats", "pairs", "notes"],
+)
+def test_a_plan_reads_a_bare_table_as_text(folder, get_source, name, content, bound, fields):
+    _, owners = get_source("text")
+    (folder / name).write_text(content)
+    parsing = {"format": "csv", "delimiter": ";"} if bound else {}
+    options = {**owners, **parsing, **fields, "tokenizer": str(folder / "sorted")}
+    plan = pin_checkpoints(make_plan(f"text:{folder / name}", options, LATEST_EDITION))
+    binding = Binding(f"{folder / name}{bound}")
+
+    assert not examine(plan, binding)
+    assert_same_examples(plan, binding)
+
+
+@pytest.mark.parametrize(
+    ("binding", "policy", "words"),
+    [
+        (Binding("secret.csv?drop=secret"), ANYTHING, "would ignore the options"),
+        (Binding("secret.jsonl", person="secret"), ANYTHING, "would ignore the options"),
+        (Binding("secret.csv", columns={"text": "secret"}), ANYTHING, "would ignore the options"),
+        (Binding("secret.parquet"), ANYTHING, "reads only txt"),
+        (Binding("csv:."), ANYTHING, "reads only txt"),
+        (Binding("secret.csv"), replace(ANYTHING, expressions="none"), "policy does not let"),
+    ],
+)
+def test_text_uncovers_nothing_that_a_table_hides(binding, policy, words):
+    refusal = examine(make_plan("text:a?tokenizer=lab/bert", {}), binding, policy)
+    assert words in refusal
+    assert "secret" not in refusal
+
+
 def test_a_source_that_no_owner_reads_cannot_choose_the_weights():
     plan = make_plan("csv:a.csv?weight=rare&delimiter=;", {})
     assert not examine(plan, Binding("parquet:b"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal, final
@@ -24,9 +25,16 @@ from hansa.data.site.request import DataRequest
 from hansa.data.site.stand_in_tokenizer import StandInTokenizer
 from hansa.errors import DataError
 from hansa.plan.preparation import list_names
+from hansa.plan.stated_source import StatedSource
 
 RESTRICTED_FOLDER: Final = "restricted folder"
 """What a refusal calls the source of a binding with :attr:`Binding.restricts_folder`."""
+
+_TEXT_FORMATS: Final = ("csv", "jsonl")
+"""The schemes of tables whose files the source ``text:`` reads too."""
+_SHARED_WITH_TEXT: Final = frozenset({"encoding", "delimiter", "skiprows", "test", "codebook", "codebook_mismatch"})
+"""The options of those schemes that mean the same for ``text:``."""
+_TEXT_FIELDS: Final = ("text", "label", "prompt", "response", "messages")
 
 
 @final
@@ -248,6 +256,8 @@ class Binding:
         """Return the binding as a run with this request reads it."""
         if request.study.embeddings and self.source.startswith("folder:"):
             return self.as_table().for_request(request)
+        if request.source is not None and self.is_read_as_text(request.source):
+            return self.as_text(request.source).for_request(request)
         if self.passes_folder(request):
             return replace(self, classes=(), study=request.study)  # the program numbers the labels itself
 
@@ -294,6 +304,37 @@ class Binding:
         }
         classes = self.classes or parse_list(own.get("classes", ()))
         return replace(self, source=f"images:{location}", options={**options, "target": "label"}, classes=classes)
+
+    def is_read_as_text(self, stated: StatedSource) -> bool:
+        """Return whether this is a table, although the plan trains on the tokens of a ``text:`` source."""
+        needs_tokens = stated.trains and stated.scheme == "text" and "tokenizer" in stated.options
+        return needs_tokens and self.source.partition(":")[0] in TABLE_SCHEMES
+
+    def as_text(self, stated: StatedSource) -> Binding:
+        """Return the binding of a table as a plan with a ``text:`` source reads it.
+
+        The owner has offered every field of the file, so the plan may choose among them.
+
+        Raises:
+            DataError: ``text:`` cannot read the file, or would ignore an option on which the owner may rely, such as
+                one that hides a column or names the persons.
+        """
+        scheme, location, _ = split_source(self.source)
+        if scheme not in _TEXT_FORMATS or os.path.isdir(location):
+            raise DataError(
+                "the plan's source text: reads only txt, jsonl, json and csv files; the owner can offer one with:"
+                " hansa node --data NAME=text:FILE"
+            )
+
+        own = self.source_options
+        if not own.keys() <= _SHARED_WITH_TEXT:
+            raise DataError(
+                "the plan's source text: would ignore the options of the dataset's table; the owner can offer the whole"
+                " file with: hansa node --data NAME=text:FILE"
+            )
+
+        fields = {option: stated.options[option] for option in _TEXT_FIELDS if option in stated.options}
+        return replace(self, source=f"text:{location}", options={**own, **fields, "format": scheme})
 
     def for_study(self, study: Study) -> Binding:
         """Return the binding with a study among its source's options."""

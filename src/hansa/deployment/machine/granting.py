@@ -81,7 +81,8 @@ def _parse_binding(entry: str) -> tuple[str, Binding]:
     scheme, colon, _ = source.partition(":")
     if not colon or scheme not in registry.names("sources"):
         raise ConfigError(
-            f"--data {name}: the format of {redact(source)!r} is unknown; name it, as in {name}=csv:FILE (see: hansa list sources)"
+            f"--data {name}: the format of {redact(source)!r} is unknown; name it, as in {name}=csv:FILE or"
+            f" {name}=text:FILE (see: hansa list sources)"
         )
     return name, resolve_paths(Binding(source), Path.cwd())
 
