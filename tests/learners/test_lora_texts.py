@@ -54,10 +54,12 @@ def save_language_model(folder: Path, texts: list[str]) -> None:
 
     splitter = tokenizers.pre_tokenizers.Whitespace()
     words = {word for text in texts for word, _ in splitter.pre_tokenize_str(text)}
-    vocabulary = {word: index for index, word in enumerate(["[PAD]", "[UNK]", *sorted(words)])}
+    vocabulary = {word: index for index, word in enumerate(["[PAD]", "[UNK]", "[EOS]", *sorted(words)])}
     tokenizer = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, "[UNK]"))
     tokenizer.pre_tokenizer = splitter
-    wrapper = transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer, pad_token="[PAD]", unk_token="[UNK]")
+    wrapper = transformers.PreTrainedTokenizerFast(
+        tokenizer_object=tokenizer, pad_token="[PAD]", unk_token="[UNK]", eos_token="[EOS]"
+    )
     wrapper.save_pretrained(folder)
 
     config = transformers.GPTNeoXConfig(
@@ -93,6 +95,28 @@ def test_pretrained_classifier_learns_from_updates_under_one_percent() -> None:
     updates = run.traffic["Masked"]
     model_bytes = sum(parameter.nbytes for parameter in run.model().parameters())
     assert 0 < updates.nbytes / updates.messages < 0.01 * model_bytes
+
+
+@pytest.mark.parametrize(
+    ("text", "labels"),
+    [
+        ("a b", "b [EOS]"),
+        ("a b [EOS]", "b [EOS]"),
+        ("a b c", "b c [EOS]"),
+        ("a b c d", "b c d"),
+        ("a b c d a", "b c d"),
+        ("", ""),
+    ],
+)
+def test_only_the_true_end_of_a_text_is_labelled_as_its_end(tmp_path: Path, text: str, labels: str) -> None:
+    save_language_model(tmp_path, ["a b c d"])
+    vocabulary = ["[PAD]", "[UNK]", "[EOS]", "a", "b", "c", "d"]
+
+    (x,), (y,) = hs.learners.LoRA(base=f"hf:{tmp_path}").next_tokens([text], length=3)
+
+    labelled = y != -100
+    assert [vocabulary[token] for token in y[labelled]] == labels.split()
+    assert [vocabulary[token] for token in x[labelled]] == text.split()[: labelled.sum()]
 
 
 def test_language_model_lowers_test_perplexity(tmp_path: Path) -> None:

@@ -36,6 +36,18 @@ def load_tokenizer(name: str) -> Any:
         raise DataError(f"the tokenizer {name} cannot be loaded: {str(error).splitlines()[0]}") from error
 
 
+def encode_with_end(tokenizer: Any, text: str) -> list[int]:
+    """Return all tokens of a text, and then the end-of-sequence token, from which a language model learns to stop.
+
+    That token is not added if it is already the last one, or if the tokenizer has none.
+    """
+    ids: list[int] = tokenizer(text, verbose=False)["input_ids"]
+    eos = tokenizer.eos_token_id
+    if eos is not None and ids[-1:] != [eos]:
+        return [*ids, eos]
+    return ids
+
+
 @final
 @dataclass(frozen=True)
 class PadBatch:
@@ -112,10 +124,7 @@ class TextDataset(Dataset[dict[str, Any]]):
 
     def _encode_text(self, text: str) -> tuple[list[int], list[int]]:
         """Return a plain text's tokens, ending in the end-of-sequence token, and their labels, which equal them."""
-        ids = self.tokenizer(text, verbose=False)["input_ids"]
-        eos = self.tokenizer.eos_token_id
-        if eos is not None and ids[-1:] != [eos]:
-            ids = [*ids, eos]
+        ids = encode_with_end(self.tokenizer, text)
         return ids, list(ids)
 
     def _encode_chat(self, turns: Turns) -> tuple[list[int], list[int]]:

@@ -22,6 +22,7 @@ from hansa.config.checkpoints import locate
 from hansa.config.checkpoints.manifest import hash_file
 from hansa.config.checkpoints.names import is_pinned, split_digest
 from hansa.core.tensor import Array
+from hansa.data.lazy.tokens import IGNORED, encode_with_end
 from hansa.errors import ConfigError, DataError, MissingExtra
 from hansa.learners.torch.model.conversion import bytes_of
 from hansa.learners.torch.model.hub_kernels import disable_hub_kernels
@@ -237,22 +238,31 @@ class Checkpoint:
 
     def tokens(self, texts: Sequence[str], length: int) -> Array:
         """Return the first ``length`` tokens of each text: shape (n, length), int64, filled with padding on the right."""
-        rows, padding = self.encode(texts, length)
+        _check_texts(texts, length)
+        padding = get_pad_token_id(self.config())
+        rows = self.load_tokenizer()(list(texts), truncation=True, max_length=length)["input_ids"]
+
         token_ids = np.full((len(rows), length), padding, np.int64)
         for row, tokens in zip(token_ids, rows, strict=True):
             row[: len(tokens)] = tokens
         return token_ids
 
-    def encode(self, texts: Sequence[str], length: int) -> tuple[list[list[int]], int]:
-        """Return the tokens of each text, at most ``length``, and the token for padding."""
-        validation.count("length", length)
-        if isinstance(texts, str):
-            raise DataError("texts must be a list of strings, not a single string")
+    def next_tokens(self, texts: Sequence[str], length: int) -> tuple[Array, Array]:
+        """Return a language model's inputs and labels, as :meth:`hansa.learners.LoRA.next_tokens` describes them."""
+        _check_texts(texts, length)
+        x = np.full((len(texts), length), get_pad_token_id(self.config()), np.int64)
+        y = np.full((len(texts), length), IGNORED, np.int64)
 
-        config = self.config()
         tokenizer = self.load_tokenizer()
-        rows: list[list[int]] = tokenizer(list(texts), truncation=True, max_length=length)["input_ids"]
-        return rows, get_pad_token_id(config)
+        for row, text in enumerate(texts):
+            # The text is cut after the end-of-text token is added, so that no model learns to stop in mid-sentence.
+            tokens = encode_with_end(tokenizer, text)
+            inputs = tokens[:length]
+            labels = tokens[1 : length + 1]
+            x[row, : len(inputs)] = inputs
+            y[row, : len(labels)] = labels
+
+        return x, y
 
     def load_tokenizer(self) -> Any:
         """Return the checkpoint's tokenizer."""
@@ -316,6 +326,12 @@ class Checkpoint:
             logs.set_verbosity(level)
             if had_progress_bars:
                 logs.enable_progress_bar()
+
+
+def _check_texts(texts: Sequence[str], length: int) -> None:
+    validation.count("length", length)
+    if isinstance(texts, str):
+        raise DataError("texts must be a list of strings, not a single string")
 
 
 def _import_hub() -> Any:

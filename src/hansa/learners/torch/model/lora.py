@@ -16,9 +16,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
 from importlib.util import find_spec
-from typing import Any, Final, Literal, final
+from typing import Any, Literal, final
 
-import numpy as np
 import torch
 
 from hansa.config import registry, validation
@@ -36,9 +35,6 @@ from hansa.learners.torch.model.adapted import (
     unfreeze_base_layers,
 )
 from hansa.learners.torch.model.hf_checkpoint import Checkpoint, first_line, get_pad_token_id
-
-_IGNORE_INDEX: Final = -100
-"""PyTorch's default ``ignore_index``."""
 
 
 @final
@@ -228,6 +224,10 @@ class LoRA:
                 f"the weights of {self.base!r} do not match its config.json: {unloaded[0]!r} is missing or has another shape"
             )
 
+        # transformers infers a model's loss from its class name, and warns if that is as old as GPT2LMHeadModel.
+        if not self.classes and getattr(model, "loss_type", None) is None:
+            model.loss_type = "ForCausalLM"
+
         if self.gradient_checkpointing:
             _enable_gradient_checkpointing(model)
 
@@ -282,16 +282,11 @@ class LoRA:
     def next_tokens(self, texts: Sequence[str], length: int) -> tuple[Array, Array]:
         """Return language-modelling inputs and their next-token labels, each of shape (n, length).
 
-        Positions after the end of a text have the label -100, which losses ignore.
+        Each text gets the tokenizer's end-of-text token, unless it already ends with it, so that the model learns to
+        stop. A text of more than ``length`` tokens is cut, and loses that token too. Positions after the end of a text
+        have the label -100, which losses ignore.
         """
-        rows, padding = Checkpoint(self.base).encode(texts, length + 1)
-        x = np.full((len(rows), length), padding, np.int64)
-        y = np.full((len(rows), length), _IGNORE_INDEX, np.int64)
-        for row, tokens in enumerate(rows):
-            x[row, : min(len(tokens), length)] = tokens[:length]
-            y[row, : max(len(tokens) - 1, 0)] = tokens[1:]
-
-        return x, y
+        return Checkpoint(self.base).next_tokens(texts, length)
 
 
 def import_peft() -> Any:
