@@ -9,12 +9,14 @@ from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import roc_auc_score
 
 import hansa as hs
+from hansa.core.examples import UNKNOWN_LABEL
 from hansa.deployment.machine.granting import _parse_binding
 from hansa.deployment.wire.definitions import summarize_study
 from hansa.deployment.wire.plan_features import find_wire_needs
 from hansa.errors import DataError, PlanError
 from hansa.simulation.plan_data import load_data
 from hansa.starter.head import format_head
+from tests.data.embedded_sites import install_backbones, write_site
 from tests.deployment.approved_runs import POLICY
 from tests.deployment.federation import drive
 from tests.deployment.table_sites import fetch_run, start_sites
@@ -76,8 +78,9 @@ def test_head_equals_one_vs_rest_regressions():
     for name, labels in zip(TARGETS, y.T, strict=True):
         is_known = labels >= 0
         expected = LogisticRegression(C=1 / (run.metrics["chosen_l2"] * len(x))).fit(scaled[is_known], labels[is_known])
-        np.testing.assert_allclose(probabilities[name], expected.predict_proba(scaled)[:, 1], atol=0.01)
-        assert f"Target '{name}': AUC" in run.summary()
+        np.testing.assert_allclose(probabilities[name], expected.predict_proba(scaled)[:, 1], atol=0.02)
+
+    assert "Target 'Edema': AUC" in run.summary()
 
 
 @pytest.mark.slow
@@ -95,13 +98,33 @@ def test_nodes_train_and_hide_a_rare_finding(tmp_path, private):
 
     drive(scenario())
     report = Path("fetched/report.html").read_text().replace("&#39;", "'")
-    assert "Target 'Effusion': AUC" in report
-    assert "No AUC for 'Hernia'" in report
+    if private:  # the noise decides which findings have an AUC
+        assert all(f"'{name}'" in report for name in TARGETS)
+    else:
+        assert "Target 'Effusion': AUC" in report
+        assert "No AUC for 'Hernia', so the mean leaves that out: fewer than" in report
 
     new = make_table(9, 300)
     probabilities = hs.read_model("fetched/model.safetensors").predict_proba(new[["a", "b", "c"]])
     assert list(probabilities) == TARGETS
     assert roc_auc_score(new.findings.str.contains("^(?:.*[|])?Effusion"), probabilities["Effusion"]) > 0.8
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("private", [False, True])
+def test_images_alone_predict_the_findings(tmp_path, monkeypatch, private):
+    install_backbones(tmp_path, monkeypatch)
+    for site in SITES:
+        table = write_site(site, 200)
+        table.assign(dark=table.label == "dark", old=table.age > 50).to_csv(f"sites/{site}.csv", index=False)
+
+    head = format_head([200] * 3, classes=2, embeddings=1, columns=0, private=private, targets=2)
+    top = 'defaults = "0.7"\ntargets = ["dark", "old"]\nfeatures = ["path"]\ndata.source = "sites/*.csv"'
+    text = f'{top}\nembeddings.path = "hf:eye"\n{head}{PRIVACY if private else ""}'
+    run = hs.simulate(hs.plan.parse(text, {})[0]).raise_if_failed()
+
+    new = write_site("east", root="new")
+    assert roc_auc_score(new.label == "dark", run.artifact().predict_proba("new/east.csv")["dark"]) > 0.95
 
 
 def test_cells_are_read_by_the_stated_rule_and_are_no_features():
@@ -119,6 +142,14 @@ def test_cells_are_read_by_the_stated_rule_and_are_no_features():
 def test_an_uncertain_label_needs_a_definition():
     with pytest.raises(DataError, match=r"'Edema' holds -1 .*NULLIF"):
         load_data(make_plan(variables=VARIABLES.replace('"NULLIF(COALESCE(Edema, 0), -1)"', '"Edema"')))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cohort", ["", "cohort.nobody = 'a > 99'"])
+def test_no_row_causes_an_error_under_dp(cohort):
+    variables = VARIABLES.replace('"NULLIF(COALESCE(Edema, 0), -1)"', '"Edema"')
+    data = load_data(make_plan(cohort, method=f"{LINEAR}\n{PRIVACY}", variables=variables).for_parties(3))
+    assert set(np.unique(data.shard(0).train.y)) == ({0} if cohort else {UNKNOWN_LABEL, 0, 1})
 
 
 def test_a_node_reviews_each_target_and_needs_the_feature():

@@ -15,7 +15,7 @@ from hansa.core.backbone import DEFAULT_IMAGE_BACKBONE, ENGLISH_BACKBONE, MULTIL
 from hansa.errors import DataError, MissingExtra
 from hansa.simulation.plan_data import load_data
 from hansa.starter import draft
-from tests.data.embedded_sites import SECRET, SITES, WIDTH, install_backbones, write_site
+from tests.data.embedded_sites import SECRET, SITES, install_backbones, write_site
 
 ENGLISH = "The patient came in with a cough on day {}"
 GERMAN = "Was man in Zimmer {} sah, war also kein Husten"
@@ -157,17 +157,16 @@ def test_head_equals_the_pooled_penalized_fit(classes):
     data = load_data(plan)
     x = np.concatenate([data.shard(site).train.x for site in range(3)])
     y = np.concatenate([data.shard(site).train.y for site in range(3)])
-    scaled = x / [*[1] * WIDTH, x[:, -1].std()]
     predicted = plan.learner.predict(run.params, x)
 
     penalty = run.metrics["chosen_l2"] * len(x)
     if classes:
         rows_of_weights = 2 if classes == 2 else 1  # scikit-learn fits only the difference of two classes
-        reference = LogisticRegression(C=rows_of_weights / penalty, max_iter=1000).fit(scaled, y)
-        expected = reference.predict_proba(scaled)
+        reference = LogisticRegression(C=rows_of_weights / penalty, max_iter=1000).fit(x, y)
+        expected = reference.predict_proba(x)
         predicted = softmax(predicted, axis=1)
     else:
-        expected = Ridge(penalty / 2).fit(scaled, y).predict(scaled)
+        expected = Ridge(penalty / 2).fit(x, y).predict(x)
     np.testing.assert_allclose(predicted.reshape(expected.shape), expected, atol=0.02)
     assert "rounding" not in run.summary()
 

@@ -21,7 +21,6 @@ from msgspec import structs
 
 from hansa.core.examples import Examples, has_index_names
 from hansa.core.study.embeddings import is_embedded_whole
-from hansa.core.table.spelling import fold
 from hansa.core.tensor import Array
 from hansa.data.federated import FederatedData, Packed
 from hansa.data.raw import RawData
@@ -59,10 +58,7 @@ def align(data: FederatedData, earlier: Signature, *, is_own: bool = False) -> F
     if earlier.recipe and earlier.recipe.get("embeddings") != data.recipe.get("embeddings"):
         raise DataError("the model was trained with other [embeddings]; use the same columns and checkpoints")
 
-    # Outputs are matched by position, so another order would train each of them on another finding.
-    if earlier.targets and list(map(fold, earlier.targets)) != list(map(fold, data.origin.study.targets)):
-        raise DataError(f"the model has the targets {_list_names(earlier.targets)}; list the same ones, in that order")
-
+    earlier.require_targets(data.origin.study.targets)
     earlier = _adopt_case(earlier, data)
     classes = _merge_classes(data.classes, [str(name) for name in earlier.classes])
     by_name = not (has_index_names(earlier.features) or has_index_names(data.features))

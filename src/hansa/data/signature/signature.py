@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, final
 
@@ -11,9 +11,10 @@ import numpy as np
 from msgspec import structs
 
 from hansa.core.examples import LocalData
+from hansa.core.table.spelling import fold
 from hansa.data.federated import FederatedData
 from hansa.data.signature.digests import digest_codes, digest_encoding, digest_names
-from hansa.errors import DataError
+from hansa.errors import DataError, join_names
 
 
 @final
@@ -49,6 +50,16 @@ class Signature(msgspec.Struct, frozen=True, omit_defaults=True):
     def output_names(self) -> list[Any]:
         """The names of a classifier's outputs: its classes, or the targets of a multi-label model."""
         return self.targets or self.classes
+
+    def require_targets(self, targets: Sequence[str]) -> None:
+        """Check that a multi-label model has a plan's ``targets``. Its outputs are matched by position.
+
+        Raises:
+            DataError: it has other ones, or the same ones in another order.
+        """
+        if self.targets and list(map(fold, self.targets)) != list(map(fold, targets)):
+            listed = join_names(map(repr, self.targets))
+            raise DataError(f"the model has the targets {listed}; list the same ones in the plan, in that order")
 
     def to_dict(self) -> dict[str, Any]:
         """Return the signature as JSON-compatible data."""

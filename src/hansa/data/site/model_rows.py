@@ -22,7 +22,6 @@ from hansa.core.examples import RowProblems
 from hansa.core.study import add_variables, find_exclusions
 from hansa.core.study.embeddings import find_embedded_column
 from hansa.core.table import IN_COHORT, Table
-from hansa.core.table.spelling import fold
 from hansa.core.tensor import Array
 from hansa.data.federated import FederatedData, Packed
 from hansa.data.readers import inference_rows
@@ -91,8 +90,7 @@ def _encode(labelled: Table, data: Packed, signature_json: str) -> _Encoded:
 
     x, is_readable, has_unknown_value = _encode_features(labelled, data, signature)
     classes = tuple(map(str, signature.classes))
-    if list(map(fold, signature.targets)) != list(map(fold, data.origin.study.targets)):
-        raise DataError("the model was trained with other targets than the plan has; list the same ones, in that order")
+    signature.require_targets(data.origin.study.targets)
     y, has_known_class = _encode_targets(data, classes)
 
     # The sites have nothing to agree on, so the recipe has no columns that they would name to the hub.

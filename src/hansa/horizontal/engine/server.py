@@ -403,6 +403,23 @@ class Synchronous(ValuesClients):
             if getattr(self, setting):
                 raise ConfigError(f"{type(self).__name__} trains no global model, which {setting} needs; remove it")
 
+    def _reject_single_model_settings(self) -> None:
+        """Reject the settings that act on the global model alone, in a run whose clients train one for each penalty."""
+        attribution = self.attribution
+        is_set = {
+            "broadcast": self.broadcast is not None,
+            "init_seed": self.init_seed is not None,
+            "retrain": self.retrain,
+            "an attribution of single rounds": not (
+                attribution is None or attribution.retrains or attribution.is_automatic
+            ),
+        }
+        for setting, is_used in is_set.items():
+            if is_used:
+                raise ConfigError(
+                    f"{type(self).__name__}: {setting} cannot be combined with several values of l2; set l2 to one number"
+                )
+
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         if self.refit:
             return add_refit(self, learner, aggregation, Synchronous.roles)
@@ -414,6 +431,7 @@ class Synchronous(ValuesClients):
         if get_learner_facts(learner).penalties:
             from hansa.horizontal.engine.penalty_choice import add_penalty_choice  # most runs have one penalty
 
+            self._reject_single_model_settings()
             algorithm = add_penalty_choice(algorithm, learner, aggregation)
 
         self._check_combination(algorithm, learner, aggregation)

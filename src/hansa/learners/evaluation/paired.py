@@ -160,14 +160,16 @@ def compare_pairs(sites: Sequence[PairedScores], source: Source, *, within_sites
 
 def _compare_labels(sites: Sequence[PairedScores], source: Source, within_sites: bool) -> Comparison:
     """Return the comparison of multi-label models, which is the mean of those of their labels."""
-    unscored = Assessment(source=source, headline="roc_auc", caveats=["there are no rows to score"])
+    # A label without a verdict of its own is left out, since its few people would decide the interval of the mean.
+    reason = f"a verdict needs {MIN_MINORITY} people with and without the finding"
+    unscored = Assessment(source=source, headline="roc_auc", caveats=[reason])
     comparisons = []
     for label in range(sites[0].layout.outputs):
         selected = [pairs for site in sites if len((pairs := site.select_label(label)).target)]
-        if selected:
-            comparisons.append(compare_pairs(selected, source, within_sites=within_sites))
-        else:
-            comparisons.append(Comparison(federated=unscored, alone=unscored))
+        comparison = compare_pairs(selected, source, within_sites=within_sites) if selected else None
+        if comparison is None or comparison.interval is None:
+            comparison = Comparison(federated=unscored, alone=unscored)
+        comparisons.append(comparison)
 
     outline = replace(unscored, rows=sum(len(site.target) for site in sites), sites=len(sites))
     federated = average_labels(outline, [comparison.federated for comparison in comparisons])
@@ -177,12 +179,14 @@ def _compare_labels(sites: Sequence[PairedScores], source: Source, within_sites:
 
     gains = [comparison.gain for comparison in comparisons if comparison.gain is not None]
     if not gains:
-        return Comparison(federated=federated, alone=alone, notes=["no target has rows of both kinds"])
+        return Comparison(federated=federated, alone=alone, notes=[reason])
 
-    result = Comparison(federated=federated, alone=alone, gain=fmean(gains))
+    note = f"these are means over {len(gains)} of {len(comparisons)} targets"
+    if len(gains) < len(comparisons):
+        note += f", because {reason}"
+
+    result = Comparison(federated=federated, alone=alone, gain=fmean(gains), notes=[note])
     intervals = [comparison.interval for comparison in comparisons if comparison.interval is not None]
-    if len(intervals) < len(gains):
-        return replace(result, notes=[f"a verdict needs {MIN_MINORITY} people with and without each finding"])
     return add_verdict(result, *average_intervals(intervals))
 
 

@@ -302,6 +302,8 @@ def _adopt_headline(comparison: Comparison, assessments: Sequence[Assessment]) -
     reported = next((each for each in assessments if each.source == "parties" and each.rows == exact.rows), None)
     if reported is None or reported.is_noised or "roc_auc" not in reported.metrics.keys() & exact.metrics.keys():
         return comparison
+    if exact.by_label:  # the run's mean may be over other targets
+        return comparison
 
     notes = list(comparison.notes)
     if exact.within_sites is None and abs(reported.metrics["roc_auc"] - exact.metrics["roc_auc"]) > _AUC_ROUNDING:

@@ -132,7 +132,7 @@ def _summarize_contribution(statement: Statement, facts: RunFacts) -> str:
     elif not statement.sends_model:
         contribution = "The tensors listed below, which this site computes from its data"
     elif statement.sends_extras:
-        contribution = "This site's model updates and the extra tensors listed below"
+        contribution = "This site's model updates and the method's extra tensors"
     else:
         contribution = "This site's model updates"
 
