@@ -116,7 +116,7 @@ def simulate(
 
     if plan.embeddings and not json:
         _announce("Computing the backbone's features; this can take minutes, and later runs reuse them")
-    with watch_progress((lambda _: None) if json else _make_progress_printer()):
+    with watch_progress(_make_progress_printer() if is_terminal() and not json else lambda _: None):
         data = load_role_data(plan)
     if isinstance(data, FederatedData):
         set_launcher(plan, settings, data)
