@@ -52,6 +52,7 @@ def average(protocol, **settings):
 HORIZONTAL = {
     "starter": {},
     "private-starter": {},
+    "private-trees": {},
     "site-feature": {"features": ["age", "hospital"], "preparation": {"task": "classification"}},
     "open-trees": {"protocol": {"name": "boosting", "rounds": 2, "reveal_histograms": True}} | OPEN,
     "bagging": {"protocol": {"name": "boosting", "rounds": 2, "bagging": True}} | OPEN,
@@ -105,15 +106,19 @@ def make_plan(job):
 
 
 @cache
-def _write_starter(folder, *, is_private):
-    return hs.starter_plan(f"{folder}/sites/*.csv", "died", private=is_private).to_toml()
+def _write_starter(folder, **options):
+    return hs.starter_plan(f"{folder}/sites/*.csv", "died", **options).to_toml()
 
 
 def _describe_horizontal(job):
-    tables = tomllib.loads(_write_starter(Path.cwd(), is_private=job == "private-starter"))
+    options = {"private-starter": {"private": True}, "private-trees": {"private": True, "model": "trees"}}
+    tables = tomllib.loads(_write_starter(Path.cwd(), **options.get(job, {})))
     tables["protocol"]["rounds"] = 2
+    if job == "private-starter":  # these plans go to a hub directly, so no submission counts the sites
+        tables["protocol"]["cohort"] = len(SITES)
     if job == "regression":
         tables["preparation"]["task"] = "regression"
+        del tables["preparation"]["positive_class"]
     if job.endswith(("study", "query")):  # a query has no group column, so the owners name the person
         tables["data"]["source"] += "?person=patient_id"
 

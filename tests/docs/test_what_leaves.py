@@ -41,9 +41,9 @@ METRIC_NAMES = {*registry.BUILT_IN["metrics"], "loss", "steps", *re.findall(r"`(
 """The keys that the jobs' mappings of metrics may have: the metrics themselves, and what the page names."""
 JOBS_BY_TABLE = {
     "boosted-trees": ("starter", "open-trees", "bagging"),
-    "private-trees": ("private-starter",),
+    "private-trees": ("private-trees",),
     "averaged-models": ("fedavg", "regression", "two-servers", "hierarchical", *VARIANTS_OF_FEDAVG),
-    "private-averaged-models": ("private-fedavg",),
+    "private-averaged-models": ("private-starter", "private-fedavg"),
     "scripts-drivers-and-flower-apps": ("script", "driver"),
     "gossip": ("gossip",),
     "queries-and-studies": ("study", "open-query", "private-query"),

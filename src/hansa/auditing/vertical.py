@@ -310,11 +310,11 @@ def _attack_shares(protocol: MPCRegression, training: _Training) -> _Findings:
 
 
 def _read_first_batch(part: RegressionPart, table: Examples, batch_size: int) -> Array:
-    """Return a party's features in the rows of the first batch, with a missing value as its column's median."""
+    """Return a party's features in the rows of the first batch, with a missing value as its column's mean."""
     x = table.x[part.alignment.sort_training_first()[:batch_size]].astype(np.float64)
     is_missing = np.isnan(x)
-    medians = np.ma.median(np.ma.masked_array(x, is_missing), axis=0).filled(0.0)
-    return np.where(is_missing, medians, x)
+    means = np.nansum(x, axis=0) / np.maximum((~is_missing).sum(axis=0), 1)
+    return np.where(is_missing, means, x)
 
 
 def _count_first_batch_rows(n_train: int, requested_size: int | None) -> int:

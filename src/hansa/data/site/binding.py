@@ -333,7 +333,7 @@ class Binding:
                 " file with: hansa node --data NAME=text:FILE"
             )
 
-        fields = {option: stated.options[option] for option in _TEXT_FIELDS if option in stated.options}
+        fields: dict[str, Any] = {option: stated.options[option] for option in _TEXT_FIELDS if option in stated.options}
         return replace(self, source=f"text:{location}", options={**own, **fields, "format": scheme})
 
     def for_study(self, study: Study) -> Binding:

@@ -16,7 +16,7 @@ from typing import Any, Literal, TypeAlias
 import torch
 
 from hansa.learners.torch.global_rng import forked
-from hansa.learners.torch.model.device import OnCPU
+from hansa.learners.torch.on_cpu import OnCPU
 
 Function: TypeAlias = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 

@@ -1,17 +1,16 @@
-"""A learner's ``device`` setting, the rules of CUDA and MPS that do not apply on the CPU, and trials without a device."""
+"""A learner's ``device`` setting, and the rules of CUDA and MPS that do not apply on the CPU."""
 
 from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
-from typing import Any, Final, final
+from typing import Final
 
 import torch
 from torch import nn
-from torch.overrides import TorchFunctionMode
 
 from hansa.core.platforms import CPU_FALLBACK, has_nvidia_driver
 from hansa.errors import ConfigError
@@ -129,29 +128,3 @@ def disable_tf32() -> Iterator[None]:
         yield
     finally:
         torch.backends.cudnn.allow_tf32 = True
-
-
-@final
-class OnCPU(TorchFunctionMode):
-    """A context in which every operation takes and returns CPU tensors, whatever device the user's code names.
-
-    Some trials call the user's code on synthetic CPU tensors, although it may hold or create tensors on a GPU. They
-    would mistake the resulting error for a rejection of their inputs. A tensor that is already on a GPU is copied for
-    each operation, so the context is slow and drops writes to it. It is therefore only for trials.
-    """
-
-    def __torch_function__(
-        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
-    ) -> Any:
-        cpu_args = [_move_to_cpu(value) for value in args]
-        cpu_kwargs = {name: _move_to_cpu(value) for name, value in (kwargs or {}).items()}
-        return _move_to_cpu(func(*cpu_args, **cpu_kwargs))
-
-
-def _move_to_cpu(value: Any) -> Any:
-    """Return a tensor, or a plain list or tuple of them, on the CPU, and anything else as it is."""
-    if type(value) in (list, tuple):
-        return type(value)(_move_to_cpu(item) for item in value)
-    if isinstance(value, torch.Tensor) and value.device.type not in ("cpu", "meta"):
-        return value.cpu()
-    return value

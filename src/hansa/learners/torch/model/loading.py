@@ -25,9 +25,10 @@ from hansa.core.model.roles import TensorRole
 from hansa.errors import ConfigError, MissingExtra, nearest
 from hansa.learners.torch.global_rng import forked
 from hansa.learners.torch.model.adapted import disable_cpu_repacking
-from hansa.learners.torch.model.device import OnCPU, resolve_device
+from hansa.learners.torch.model.device import resolve_device
 from hansa.learners.torch.model.lora import LoRA
 from hansa.learners.torch.model.roles import apply_roles
+from hansa.learners.torch.on_cpu import OnCPU
 
 ModelSpec: TypeAlias = str | LoRA | nn.Module | Callable[[], nn.Module]
 

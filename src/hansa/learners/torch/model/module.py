@@ -47,12 +47,13 @@ from hansa.learners.torch.model.attributes import Attributes
 from hansa.learners.torch.model.conversion import array_of as array_of  # noqa: PLC0414
 from hansa.learners.torch.model.conversion import bytes_of
 from hansa.learners.torch.model.conversion import tensor_of as tensor_of  # noqa: PLC0414
-from hansa.learners.torch.model.device import OnCPU, supports_float64
+from hansa.learners.torch.model.device import supports_float64
 from hansa.learners.torch.model.exchange import UnsentBuffers, has_same_values, read_params, write_changes
 from hansa.learners.torch.model.fingerprint import RTOL, compute_fingerprint, has_separate_base, require_same_frozen
 from hansa.learners.torch.model.loading import ModelSpec, build, find_hook, format_trailing_dims, name_of
 from hansa.learners.torch.model.roles import declare_buffer_role, describe_modes, find_pinned_layers
 from hansa.learners.torch.model.snapshot import Snapshot
+from hansa.learners.torch.on_cpu import OnCPU
 
 T = TypeVar("T")
 
