@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from hansa.config.checkpoints import locate
 from hansa.core.embedding_progress import report_progress, watch_progress
 from hansa.data.site.binding import Binding
 from hansa.deployment.guard import offers
@@ -26,7 +25,8 @@ from hansa.remote import evaluation_plan
 from hansa.remote.download import download
 from tests.data.embedded_sites import PRIVACY, SECRET, SITES, install_backbones, list_leaks, make_plan, write_site
 from tests.deployment.approved_runs import POLICY
-from tests.deployment.federation import DATA, drive
+from tests.deployment.federation import drive
+from tests.deployment.reviewed_runs import approve, require_completion, submit, wait_for_reviews
 from tests.deployment.table_sites import fetch_run, start_sites
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
@@ -43,33 +43,6 @@ def bind_sites(suffix="", **sizes):
     for site in SITES:
         write_site(site, **sizes)
     return {site: _parse_binding(f"rows=sites/{site}{suffix}")[1] for site in SITES}
-
-
-async def submit(fed, plan):
-    files = {digest: locate(name, digest) for name, digest in plan.checkpoints.items()}
-    files |= plan.files
-    request = api.Submit(plan.for_parties(len(SITES)).to_toml(), data=DATA, parties=SITES)
-    return (await fed.caller.submit(request, files)).run
-
-
-async def wait_for_reviews(fed, run):
-    def has_failed():
-        return fed.hub.runs.table.get(run).status == "failed"
-
-    await fed.until(lambda: has_failed() or all(node.runs.review(run) for node in fed.nodes.values()))
-    assert not has_failed(), (await fed.view(run)).cause
-    assert [node.runs.review(run).problem for node in fed.nodes.values()] == [""] * len(SITES)
-
-
-async def approve(fed, run):
-    await wait_for_reviews(fed, run)
-    for node in fed.nodes.values():
-        node.offers.approve(run)
-
-
-async def require_completion(fed, run):
-    view = await fed.end(run)
-    assert view.status == "completed", view.cause
 
 
 @pytest.mark.parametrize("privacy", ["", PRIVACY])

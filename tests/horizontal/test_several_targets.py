@@ -16,11 +16,11 @@ from hansa.deployment.wire.plan_features import find_wire_needs
 from hansa.errors import DataError, PlanError
 from hansa.simulation.plan_data import load_data
 from hansa.starter.head import format_head
-from tests.data.embedded_sites import install_backbones, write_site
+from tests.data.embedded_sites import SITES, install_backbones, write_site
 from tests.deployment.approved_runs import POLICY
 from tests.deployment.federation import drive
+from tests.deployment.reviewed_runs import approve, require_completion, submit
 from tests.deployment.table_sites import fetch_run, start_sites
-from tests.deployment.test_embeddings import SITES, approve, require_completion, submit
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 

@@ -98,10 +98,23 @@ def test_a_private_plan_counts_the_patients_of_dicom_files():
     assert len(set(shard.train.persons)) == len(shard.train) // IMAGES_EACH
 
 
+@pytest.mark.parametrize(("diagnosis", "private"), [("zebra fever", True), ("ill|well|zebra fever", False)])
+def test_one_patients_many_images_make_no_diagnosis_common(diagnosis, private):
+    write_sites(name_like_chexpert)
+    table = pd.read_csv("sites/north/labels.csv")
+    is_rare = table.Path.str.contains("patient0010[01]")
+    table.assign(dx=table.dx.mask(is_rare, diagnosis)).to_csv("sites/north/labels.csv", index=False)
+    assert is_rare.sum() > 5
+
+    plan = hs.starter_plan("sites/*/labels.csv", "dx", private=private)
+    assert "well" in plan.to_toml() and "zebra" not in plan.to_toml()
+
+
 def test_other_columns_are_used_on_request():
     write_sites(name_like_ham10000)
     plan = hs.starter_plan("sites/*/labels.csv?features=image_id,age", "dx")
     assert list(plan.features) == ["image_id", "age"]
+    assert list(hs.starter_plan("sites/*/labels.csv?encode=healthy", "dx").features) == ["image_id", "healthy"]
 
 
 def start_with_findings(add_columns, targets, **options):

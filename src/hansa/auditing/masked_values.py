@@ -2,7 +2,8 @@
 
 All values that a party receives about single rows are meant to be uniformly masked. A missing or repeated mask would leave
 a *candidate*, which is one number for each row, that is correlated with a secret column or with the labels. The attack is
-a correlation test with sample splitting, like the profiled attacks of side-channel analysis:
+a correlation test with sample splitting, like the profiled attacks of side-channel analysis (Brier, Clavier and
+Olivier, "Correlation Power Analysis with a Leakage Model", CHES 2004):
 
 1. The attacker knows the secret for half of the rows of the first batch. There it regresses the secret on what it is meant
    to have: its own columns, and at the guest the labels. Its own part of the score is a combination of these columns.
@@ -32,7 +33,7 @@ class Recovery(NamedTuple):
 
     Args:
         score, baseline: the correlations of the two predictions with the secret, on rows that the attacker did not know.
-        p_value: a bound on the probability that uniformly masked values do as well for any column.
+        p_value: a bound on the probability that uniformly masked values do as well for any column. It may exceed 1.
     """
 
     score: float

@@ -195,7 +195,8 @@ def application() -> typer.Typer:
     """Build the command line. :class:`Panels` loads its commands."""
     app = typer.Typer(
         cls=TopLevelGroup,
-        context_settings={"help_option_names": ["--help", "-h"]},
+        # The released default of --target is an empty name, which Click cannot read as the list that the option now takes.
+        context_settings={"help_option_names": ["--help", "-h"], "default_map": {"init": {"target": []}}},
         no_args_is_help=True,
         add_completion=False,
         pretty_exceptions_enable=False,

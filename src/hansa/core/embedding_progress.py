@@ -12,7 +12,7 @@ from contextvars import ContextVar
 from typing import Final, TypeAlias
 
 PERCENT_STEP: Final = 10
-"""The resolution of the progress. It may leave a node, and exact shares would be multiples of one over the number of rows."""
+"""The resolution of the progress. Exact shares would tell the hub a node's number of rows, so they are rounded down."""
 
 _Listener: TypeAlias = Callable[[float], None]
 _listener: Final[ContextVar[_Listener | None]] = ContextVar("embedding_progress", default=None)

@@ -37,18 +37,20 @@ def _compare_means(plan: Plan, data: FederatedData, params: Params) -> list[str]
     """Return a line that compares the mean prediction with the mean target, on the sites' held-out rows."""
     targets = []
     predictions = []
+    weights = []
     for site in range(len(data)):
         test = data.shard(site).test.drop_zero_weights()
         scored = predict_scores(plan.learner, params, test) if len(test) else None
         if scored is not None and scored[1].size == len(test):
             targets.append(test.y.ravel())
             predictions.append(scored[1].ravel())
+            weights.append(np.ones(len(test)) if test.weights is None else test.weights)
     if not targets:
         return []
 
     all_targets = np.concatenate(targets)
-    mean_target = float(all_targets.mean())
-    mean_prediction = float(np.concatenate(predictions).mean())
+    mean_target = float(np.average(all_targets, weights=np.concatenate(weights)))
+    mean_prediction = float(np.average(np.concatenate(predictions), weights=np.concatenate(weights)))
     line = f"check: on the held-out rows, the mean prediction is {_format(mean_prediction)}, and the mean target {_format(mean_target)}"
 
     # A percentage has a meaning only for amounts.

@@ -1,32 +1,36 @@
 """The classes that a private starter plan lists.
 
 Under differential privacy, a site can name a class only if about 40 of its people hold it, and a rare outcome is the usual
-reason to federate. The plan therefore lists the classes that the starter has read. Like its choice of columns, that list lies
-outside epsilon, so it has no class of fewer people than a node would name.
+reason to federate. The plan therefore lists the classes that the starter has read. Epsilon does not cover that list, so it
+omits any class of fewer people than a node would name.
 """
 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable, Iterable
 
 from hansa.data.readers.categorical_columns import sort_categories
 from hansa.data.readers.detection.categories import align_vocabularies
 from hansa.starter.codes import MIN_PEOPLE
+from hansa.starter.inputs import Inputs
 from hansa.starter.site_columns import SiteColumn
 
 
-def list_common_classes(target: SiteColumn, person: SiteColumn | None) -> tuple[str, ...]:
+def list_common_classes(target: SiteColumn, inputs: Inputs) -> tuple[str, ...]:
     """Return the classes that enough people hold, at all sites together; none unless there are at least two."""
     spellings = align_vocabularies(target.site_counts)
-
-    people = Counter[str]()
-    for site, part in target.by_site.items():
-        cells = part.to_list()
-        holders = range(len(cells)) if person is None else person.by_site[site].to_list()
-        pairs = {
-            (spellings[str(cell)], holder) for cell, holder in zip(cells, holders, strict=True) if cell is not None
-        }
-        people.update(name for name, _ in pairs)
+    people = count_holders(target, inputs, lambda cell: [spellings[cell]])
 
     classes = sort_categories(name for name, count in people.items() if count >= MIN_PEOPLE)
     return classes if len(classes) >= 2 else ()
+
+
+def count_holders(target: SiteColumn, inputs: Inputs, list_values: Callable[[str], Iterable[str]]) -> Counter[str]:
+    """Return the number of people who hold each value, given a function that returns the values in a cell."""
+    people = Counter[str]()
+    for site, part in target.by_site.items():
+        rows = zip(part.to_list(), inputs.list_holders(site, len(part)), strict=True)
+        pairs = {(value, holder) for cell, holder in rows if cell is not None for value in list_values(str(cell))}
+        people.update(value for value, _ in pairs)
+    return people

@@ -33,7 +33,13 @@ from hansa.starter.choices import CONSTANT
 from hansa.starter.classes import list_common_classes
 from hansa.starter.data_table import STAND_IN_SITES, Located, locate_tables
 from hansa.starter.event import Event, choose_event
-from hansa.starter.findings import Findings, find_listed_findings, read_finding_columns, summarize_findings
+from hansa.starter.findings import (
+    Findings,
+    find_separator,
+    read_finding_columns,
+    read_listed_findings,
+    summarize_findings,
+)
 from hansa.starter.guesses import Guess, guess_findings, guess_site
 from hansa.starter.head import format_head
 from hansa.starter.headers import list_header_columns, read_header
@@ -443,10 +449,10 @@ def _draft(
     targets = [columns.pop(fold(name)) for name in target_names]
     target = targets[0]
     stated = located.options
-    findings = _choose_findings(targets, stated, taken, model)
+    has_findings = _has_findings(targets, stated, model)
 
-    task = "classification" if findings else find_stated_task(stated) or choose_task(target)
-    if task == "classification" and "threshold" not in stated and not findings:
+    task = "classification" if has_findings else find_stated_task(stated) or choose_task(target)
+    if task == "classification" and "threshold" not in stated and not has_findings:
         warn_of_rare_classes(target)
     if task == "auto":
         warnings.warn(
@@ -464,6 +470,10 @@ def _draft(
     inputs = choose_inputs(columns, target, located, private=private, described=codebook.keys(), text=text)
     if not inputs.features:
         raise DataError(". ".join(["no column is left to predict from", *inputs.summarize()]))
+
+    findings = None
+    if has_findings:
+        findings = read_finding_columns(targets) if len(targets) > 1 else read_listed_findings(target, inputs, taken)
 
     data = dict(located.data)
     split, _, person = inputs.split_by.partition(":")
@@ -503,7 +513,7 @@ def _draft(
 
     # If the sites code the outcome differently, a list of all their codes would keep the run from refusing them.
     if private and codes_outcome_alike:
-        draft = replace(draft, classes=list_common_classes(target, inputs.person))
+        draft = replace(draft, classes=list_common_classes(target, inputs))
 
     event = None if "positive_class" in stated else choose_event(target, draft.classes)
     if event is not None:
@@ -511,19 +521,17 @@ def _draft(
     return draft
 
 
-def _choose_findings(
-    targets: Sequence[SiteColumn], stated: Mapping[str, str], taken: Collection[str], model: str
-) -> Findings | None:
-    """Return the outputs of a model that has several; None if the plan has one target."""
+def _has_findings(targets: Sequence[SiteColumn], stated: Mapping[str, str], model: str) -> bool:
+    """Return whether the model has one output for each of several findings."""
     outcome_options = stated.keys() & set(OUTCOME_OPTIONS)
     if len(targets) == 1:
-        return None if outcome_options or model == "trees" else find_listed_findings(targets[0], taken)
+        return not outcome_options and model != "trees" and bool(find_separator(targets[0]))
 
     if model == "trees":
         raise DataError("boosted trees predict one target; omit --model trees, or name only one")
     if outcome_options:
         raise DataError(f"the option {min(outcome_options)} describes a single target; remove it, or name only one")
-    return read_finding_columns(targets)
+    return True
 
 
 def _warn_of_differences(draft: Draft) -> bool:

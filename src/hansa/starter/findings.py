@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
@@ -12,7 +11,9 @@ from hansa.core.study.definitions import MAX_NAME_CHARS
 from hansa.core.table.spelling import fold
 from hansa.data.readers.detection.categories import parse_boolean
 from hansa.errors import DataError, join_names
+from hansa.starter.classes import count_holders
 from hansa.starter.codes import MIN_PEOPLE
+from hansa.starter.inputs import Inputs
 from hansa.starter.site_columns import SiteColumn
 
 _SEPARATORS: Final = "|;,"
@@ -48,12 +49,16 @@ def read_finding_columns(columns: Sequence[SiteColumn]) -> Findings:
 
     # Labels that are taken from reports have -1 for an uncertain finding, and nothing for one that is not mentioned.
     are_from_reports = any(-1 in column_values for column_values in values.values())
-    recoded = [name for name in values if are_from_reports or values[name] == {1}]
-    recoded = [column.name for column in columns if column.name in recoded and "string" not in column.kinds]
+    variables = {}
+    for column in columns:
+        cell = select_column(column.name).text
+        if "string" in column.kinds and values[column.name] == {1}:
+            variables[column.name] = f"{cell} IS NOT NULL"
+        elif "string" not in column.kinds and (are_from_reports or values[column.name] == {1}):
+            variables[column.name] = f"NULLIF(COALESCE({cell}, 0), -1)"
 
-    variables = {name: f"NULLIF(COALESCE({select_column(name).text}, 0), -1)" for name in recoded}
-    rule = "an empty cell means absent, and -1 unknown; to change that, edit [variables]" if variables else ""
-    return Findings(list(values), variables, rule)
+    rule = f"in {join_names(list(variables))}, an empty cell means absent, and -1 unknown; to change that, edit [variables]"
+    return Findings(list(values), variables, rule if variables else "")
 
 
 def _list_values(column: SiteColumn) -> set[float | None]:
@@ -65,31 +70,44 @@ def _list_values(column: SiteColumn) -> set[float | None]:
     return {None if value is None else float(value) for value in truth_values}
 
 
-def find_listed_findings(column: SiteColumn, taken: Collection[str]) -> Findings | None:
-    """Return the findings of a column whose cells list them, as in "Effusion|Mass"; None for any other column.
+def find_separator(column: SiteColumn) -> str:
+    """Return the mark with which a column's cells list findings, as in "Effusion|Mass"; empty for any other column."""
+    return next((mark for mark in _SEPARATORS if _separates_findings(column, mark)), "")
 
-    A finding's variable would hide a column of the same name, so it gets none of the folded names that are ``taken``.
+
+def read_listed_findings(column: SiteColumn, inputs: Inputs, taken: Collection[str]) -> Findings:
+    """Return the findings of a column that has a separator.
+
+    A variable would hide a column of the same name, so a name that is among the folded ones in ``taken`` gets an underscore.
+
+    Raises:
+        DataError: fewer than two findings are frequent enough to be named.
     """
-    separator = next((mark for mark in _SEPARATORS if _separates_findings(column, mark)), None)
-    if separator is None:
-        return None
+    separator = find_separator(column)
 
-    rows = Counter[str]()
+    def split(cell: str) -> dict[str, str]:
+        return {_normalize(part): part.strip() for part in cell.split(separator) if part.strip()}
+
     spellings: dict[str, str] = {}
     combined: set[str] = set()
-    for cell, count in column.counts.most_common():
-        parts = {_normalize(part): part.strip() for part in cell.split(separator) if part.strip()}
-        rows.update(dict.fromkeys(parts, count))
+    for cell, _ in column.counts.most_common():
+        parts = split(cell)
         spellings = parts | spellings
         if len(parts) > 1:
             combined.update(parts)
 
     # Every site receives the plan, so it names no rare finding.
-    common = sorted(key for key, count in rows.most_common(_MAX_FINDINGS) if count >= MIN_PEOPLE)
+    people = count_holders(column, inputs, split)
+    most_frequent = sorted(people, key=lambda key: (-people[key], key))[:_MAX_FINDINGS]
+    common = sorted(key for key in most_frequent if people[key] >= MIN_PEOPLE)
     if len(common) < 2:
-        return None
+        raise DataError(
+            f"'{column.name}' lists findings, but fewer than two occur in {MIN_PEOPLE} people; read more rows"
+        )
 
-    # A value that is never combined, such as "No Finding", takes the place of an empty list.
+    # A value that is never combined, such as "No Finding", stands for the empty list, unless empty cells are more common.
+    n_empty = sum(map(len, column.parts)) - column.counts.total()
+    has_word_for_none = any(people[key] > n_empty for key in set(common) - combined)
     cell_sql = select_column(column.name).text
     has_word_for_none = bool(set(common) - combined)
     if not has_word_for_none:
@@ -104,8 +122,8 @@ def find_listed_findings(column: SiteColumn, taken: Collection[str]) -> Findings
         variables[name] = f"CONTAINS({listing}, {quote_text(separator + key + separator)})"
 
     rule = f"from the lists in {column.name}; an empty cell means {'unknown' if has_word_for_none else 'none'}"
-    if len(rows) > len(common):
-        rule += f", and {len(rows) - len(common)} rarer ones are left out"
+    if len(people) > len(common):
+        rule += f", and {len(people) - len(common)} rarer ones are left out"
     return Findings(list(variables), variables, rule)
 
 

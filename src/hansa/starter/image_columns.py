@@ -65,6 +65,14 @@ class ImageColumns:
             )
         return ""
 
+    def list_persons(self, column: SiteColumn, site: str) -> list[str]:
+        """Return the person of each of a site's rows, as the site will find it. An image without one stands for itself."""
+        cells = column.by_site[site].to_list()
+        paths = ["" if cell is None else self._finders[site].find(str(cell)) for cell in cells]
+        with warnings.catch_warnings(action="ignore"):
+            persons = find_listed_persons(paths, self._folders[site], is_private=False)
+        return [person or path for person, path in zip(persons, paths, strict=True)]
+
     def _names_images(self, column: SiteColumn) -> bool:
         """Return whether most cells have an image's suffix, or find an image, at any site."""
         for site in column.by_site:
@@ -104,8 +112,8 @@ class ImageColumns:
             paths = self._find_sample(column, site)
             if paths and not any(map(os.path.isfile, paths)):
                 raise DataError(
-                    f"column '{column.name}' names images, but at {site} none is in {self._folders[site].absolute()} or"
-                    f" below it under a name of its own; put the table beside the images, or {remedy}"
+                    f"column '{column.name}' names images, but at {site} no cell matches exactly one file in or below"
+                    f" {self._folders[site].absolute()}; put the table beside the images, or {remedy}"
                 )
 
     def _find_sample(self, column: SiteColumn, site: str) -> list[str]:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 
 from hansa.config.registry import PRETRAINED
@@ -41,6 +42,7 @@ class Inputs:
         variables: the SQL of the derived features.
         codebook: the entries that the user need not supply.
         guesses: the choices that the data could not decide.
+        find_image_persons: returns the person of each row of a site, if the images name the persons.
     """
 
     sites: Sequence[str]
@@ -52,6 +54,13 @@ class Inputs:
     variables: dict[str, str] = field(default_factory=dict)
     codebook: dict[str, Any] = field(default_factory=dict)
     guesses: list[Guess] = field(default_factory=list)
+    find_image_persons: Callable[[str], Sequence[str]] | None = None
+
+    def list_holders(self, site: str, n_rows: int) -> Sequence[object]:
+        """Return whose each row of a site is. Where nothing says so, each row is a person."""
+        if self.person is not None:
+            return self.person.by_site[site].to_list()
+        return range(n_rows) if self.find_image_persons is None else self.find_image_persons(site)
 
     @property
     def person(self) -> SiteColumn | None:
@@ -87,9 +96,9 @@ class Inputs:
     def preparation(self) -> dict[str, Any]:
         """The options for the plan's ``[preparation]`` table."""
         # A site that lacks a dropped column would suspect a misspelling, and the list of features excludes it anyway.
-        partial = {name for name, column in self.columns.items() if len(column.parts) < len(self.sites)}
+        lacking = {name for name, column in self.columns.items() if len(column.parts) < len(self.sites)}
         options = {
-            "drop": [name for name, choice in self.choices.items() if choice.action == "drop" and name not in partial],
+            "drop": [name for name, choice in self.choices.items() if choice.action == "drop" and name not in lacking],
             "encode": [name for name, choice in self.choices.items() if choice.action == "encode"],
             "dates": [column.name for column in self.kept if column.kinds == {"date"}],
             "split_by": self.split_by,
@@ -166,7 +175,9 @@ def choose_inputs(
     _choose_uses(inputs, others, target, stated)
     inputs.choices |= {column.name: IMAGES for column in images}
     if not is_vertical:
-        _choose_texts(inputs, located, described, text)
+        _choose_texts(
+            inputs, located, described, [*text, *(column.name for column in requested if is_free_text(column))]
+        )
 
     has_fixed_split = "split_by" in stated
     if images and not has_fixed_split:
@@ -179,7 +190,8 @@ def choose_inputs(
         _hold_out_latest(inputs, order, private=private)
 
     if requested or images:
-        wanted = {fold(name) for name in (*(column.name for column in requested or images), *text)}
+        named = [*text, *parse_list(stated.get("encode", ""))]
+        wanted = {fold(name) for name in (*(column.name for column in requested or images), *named)}
         _keep_only(inputs, wanted, beside_images=not requested)
         clocks = [clock for clock in clocks if wanted.issuperset(map(fold, clock.columns))]
 
@@ -223,6 +235,7 @@ def _split_by_image_persons(inputs: Inputs, image_columns: ImageColumns, column:
         inputs.choices[key.name] = IDENTIFIER
     inputs.split_by = ""
     inputs.guesses = []
+    inputs.find_image_persons = partial(image_columns.list_persons, column)
     return True
 
 
@@ -351,7 +364,7 @@ def _settle_codebook(inputs: Inputs, described: Collection[str], *, private: boo
         if not private:
             if choice.codes:
                 inputs.codebook[name] = {"categories": list(choice.codes)}
-        elif described and (choice.codes or name in optional):  # whoever gives a codebook wants to save the setup
+        elif described and (choice.codes or name in optional):  # these would need the setup that a codebook avoids
             reason = "too many codes without a public list" if choice.codes else "not at every site"
             inputs.choices[name] = Choice("drop", reason)
         elif choice.codes:

@@ -131,7 +131,7 @@ def test_owner_reads_the_name_and_meaning_of_each_extra_tensor(aggregator, sends
     declared = statement(make_plan(clip(1.0) | aggregator, sends_model=sends_model))
     section = flows.describe_outflow(declared, facts)
 
-    assert section.lead.startswith("This site's model updates and the extra tensors") == sends_model
+    assert section.lead.startswith("This site's model updates and the method's extra tensors") == sends_model
     assert all(f"'{name}' ({extra.meaning})" in flatten(section) for name, extra in EXTRAS.items())
 
 

@@ -120,9 +120,14 @@ def init(
         ),
     ] = None,
     target: Annotated[
-        list[str] | None,
-        typer.Option("--target", metavar="COLUMN", help="The column to predict. Repeat it for several findings."),
-    ] = None,
+        list[str],
+        typer.Option(
+            "--target",
+            metavar="COLUMN",
+            show_default=False,
+            help="The column to predict. Repeat it for several findings.",
+        ),
+    ] = "",  # type: ignore[assignment]  # a program may pass a single name
     text: Annotated[
         list[str] | None,
         typer.Option("--text", metavar="COLUMN", help="Also predict from this column of free text."),
@@ -146,7 +151,7 @@ def init(
     shares. A partner's table may be just its header row, or a published dataset.
     """
     tables = data or []
-    targets = [target] if isinstance(target, str) else target or []  # a program may pass one name
+    targets = [target] if isinstance(target, str) else target or []
     if data or target or text or expanded or model:
         file, tables = _separate_arguments([file, *(expanded or [])], tables)
     if template is not None and (private or tables):

@@ -20,8 +20,8 @@ from unicodedata import normalize
 
 from hansa.data.images.listing import IMAGE_SUFFIXES, find_files
 
-_MAX_NAME_WORDS: Final = 3
-"""A longer cell is a text, for which the folder is not searched."""
+_MAX_NAME_WORDS: Final = 6
+"""A longer cell is a text, for which the folder is not searched, unless it ends with an image's suffix."""
 
 
 @final
@@ -38,10 +38,13 @@ class FileFinder:
             return path
 
         parts = _split_path(cell)
-        if not parts or len(parts[-1].split()) > _MAX_NAME_WORDS:
+        is_text = len(cell.split()) > _MAX_NAME_WORDS and not cell.lower().endswith(IMAGE_SUFFIXES)
+        if not parts or is_text:
             return path
 
-        match = _find_only_match(parts, self._files_by_name.get(parts[-1], ()))
+        files = self._files_by_name.get(parts[-1], ())
+        with_whole_name = [file for file in files if _split_path(file)[-1] == parts[-1]]
+        match = _find_only_match(parts, with_whole_name or files)
         return path if match is None else os.path.join(self._folder, match)
 
     @cached_property

@@ -180,7 +180,7 @@ def _scale(params: Params, examples: Examples) -> Examples:
 
 
 def hold_out_validation(me: Party, local: ClientRound) -> ClientRound:
-    """Return a client's round with its training rows divided into ``data`` and ``validation``, as in every other round."""
+    """Divide a round's training rows into ``data`` and ``validation``. The split is the same in all rounds."""
     source, parts = me.cache.get(_CACHE_KEY, (None, None))
     if source is not me.data.train:
         parts = _split(me.data, me.rng("validation"))
@@ -208,6 +208,6 @@ def _may_leave(shard: Shard, rows: Examples) -> bool:
     if count_people(rows.persons, np.ones(len(rows), bool)) < min_people:
         return False
 
-    # A program does not know the codebook, so it treats every column as declared, and rare levels are checked too.
+    # The client cannot see the codebook, so it treats every column as declared, and rare levels are checked too.
     part = structs.replace(shard, train=rows)
     return not is_checked(part) or neutralize_features(part, declared=(shard.recipe or {})["columns"]) is part

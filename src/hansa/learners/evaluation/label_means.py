@@ -21,7 +21,7 @@ _AVERAGED: Final = ("roc_auc", "average_precision", "ks", "calibration_error")
 def average_labels(result: Assessment, by_label: Sequence[Assessment]) -> Assessment:
     """Return ``result`` with each label's figures, and with the means over the labels that have an AUC.
 
-    A label whose AUC is hidden is left out of the means, because it would follow from them.
+    A label whose AUC is hidden is left out, because that AUC could be computed from the mean and the others.
     """
     # The number of a label's rows would give away that of its unknown values, which may be small.
     by_label = [replace(label, rows=0, curves=[], confusion=[], thresholds=[], calibration=[]) for label in by_label]
@@ -43,7 +43,7 @@ def average_labels(result: Assessment, by_label: Sequence[Assessment]) -> Assess
             sites=max(within.sites for within in by_site),
         )
 
-    # A label has no interval if one side has a single person, whose rank says nothing about the AUC.
+    # A label has no interval if either class has a single person, whose rank says nothing about the AUC.
     interval = average_intervals([label.interval or (0.0, 1.0) for label in scored])
     return replace(result, metrics=metrics, interval=interval, constant={"roc_auc": 0.5}, within_sites=within_sites)
 

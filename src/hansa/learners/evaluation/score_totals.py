@@ -60,14 +60,13 @@ class ScoreLayout(msgspec.Struct, frozen=True):
     def __post_init__(self) -> None:
         is_regression = self.classes == 0 and 1 <= self.outputs <= MAX_OUTPUTS
         is_classifier = 2 <= self.classes <= MAX_CLASSES and 2 <= self.bins <= _choose_bins(self.classes)
-        has_valid_labels = self.outputs == 1 or (self.classes == 2 and 2 <= self.outputs <= MAX_TARGETS)
-        if not (is_regression or (is_classifier and has_valid_labels)):
+        if not (is_regression or is_classifier):
             raise ValueError(f"{self} is out of range")
 
     @property
     def is_multilabel(self) -> bool:
         """Whether the totals consist of those of several binary classifiers; see :meth:`ScoreTotals.split`."""
-        return self.classes > 0 and self.outputs > 1
+        return self.classes == 2 and 1 < self.outputs <= MAX_TARGETS
 
     def for_one_label(self) -> ScoreLayout:
         """Return the layout of each label's part of multi-label totals."""

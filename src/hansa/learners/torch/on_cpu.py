@@ -1,4 +1,4 @@
-"""Runs a trial of the user's code on the CPU, whatever device that code names."""
+"""Runs a trial of the user's code on the CPU, even if that code holds tensors on another device."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from torch.overrides import TorchFunctionMode
 
 @final
 class OnCPU(TorchFunctionMode):
-    """A context in which every operation takes and returns CPU tensors, whatever device the user's code names.
+    """A context in which every operation takes and returns CPU tensors, even those that the user's code puts elsewhere.
 
     Some trials call the user's code on synthetic CPU tensors, although it may hold or create tensors on a GPU. They
     would mistake the resulting error for a rejection of their inputs. A tensor that is already on a GPU is copied for

@@ -207,6 +207,10 @@ class VerticalDraft:
         ]
         if self.event is not None:
             lines.append(self.event.summarize("in the guest's source"))
+        if self.event is not None and self.is_scorecard:
+            lines.append(
+                f"A low score means a high risk of {self.event.name} (to change that, edit bad_class in the plan)"
+            )
 
         for table, inputs, _ in self.parties:
             role = "Host" if table.target is None else "Guest"

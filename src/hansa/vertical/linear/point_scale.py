@@ -38,7 +38,8 @@ class PointSettings:
         odds: those odds.
         pdo: the points that double the odds.
         reasons: the maximum number of reason codes for a predicted row.
-        bad_class: the class that lowers the score. None takes 1, or the second of two named classes if it is the rarer.
+        bad_class: the class that lowers the score. None takes the second class in sorted order, if that is a number or the
+            rarer class.
     """
 
     points: float = 600.0
@@ -145,7 +146,7 @@ def find_bad_class(settings: PointSettings, model: RegressionPart, rows: Aligned
 
 
 def cut_at_deciles(settings: PointSettings, points: Array) -> Array:
-    """Return the rounded deciles of some scores, between any two of which there is a score."""
+    """Return the rounded deciles of some scores as the limits of bands, without those that would leave a band empty."""
     if not len(points):
         return points
 

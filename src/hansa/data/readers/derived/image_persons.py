@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import warnings
 from dataclasses import replace
 from pathlib import Path
@@ -32,7 +33,7 @@ def add_image_persons(raw: RawSource, *, is_private: bool) -> RawSource:
             for table_paths, folder in zip(paths, folders, strict=True)
         ]
         if _are_enough([person for table_persons in persons for person in table_persons], is_private=is_private):
-            extended = list(map(_add_column, tables, persons, paths))
+            extended = list(map(_add_column, tables, persons, paths, folders))
             n_training = len(raw.tables)
             options = replace(raw.options, person=_PERSON)
             return replace(raw, tables=extended[:n_training], test_tables=extended[n_training:], options=options)
@@ -48,7 +49,7 @@ def _resolve_column(table: RawTable, column: str, folder: Path) -> list[str]:
 
 
 def _are_enough(persons: list[str], *, is_private: bool) -> bool:
-    """Return whether to use the persons. Under DP, no single row may change the split of all others, so most must have one."""
+    """Return whether to use the persons. Under DP, most rows must have one, since the majority also decides a column's type."""
     n_known = sum(map(bool, persons))
     if not is_private or not n_known:
         return n_known > 0
@@ -62,8 +63,9 @@ def _are_enough(persons: list[str], *, is_private: bool) -> bool:
     return 2 * n_known > len(persons)
 
 
-def _add_column(table: RawTable, persons: list[str], paths: list[str]) -> RawTable:
-    # An image without a person stands for itself. Its folder differs between machines, and must not change the split.
-    cells = DictionaryCells.encode([person or Path(path).name for person, path in zip(persons, paths, strict=True)])
+def _add_column(table: RawTable, persons: list[str], paths: list[str], folder: Path) -> RawTable:
+    # An image without a person stands for itself. The table's folder differs between machines, and must not change the split.
+    own_names = [path.removeprefix(os.path.join(folder, "")) for path in paths]
+    cells = DictionaryCells.encode([person or name for person, name in zip(persons, own_names, strict=True)])
     typed = DictionaryCells.of(cells.distinct, cells.codes, is_typed=True)
     return replace(table, columns={**table.columns, _PERSON: typed})

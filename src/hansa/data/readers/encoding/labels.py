@@ -15,6 +15,7 @@ from typing import Final
 import numpy as np
 
 from hansa.core.examples import UNKNOWN_LABEL
+from hansa.core.expressions.rendering import quote_text
 from hansa.core.plurals import format_count
 from hansa.core.table import Column, Table
 from hansa.core.table.spelling import parse_boolean
@@ -48,7 +49,8 @@ def encode_labels(
         is_invalid = column == _INVALID
         invalid_rows = rows[is_invalid[rows]]
 
-        # As in row screening, a defect of most rows is that of the file. A variable's author could make one row decide that.
+        # Under DP, an error is safe if most rows are invalid. A variable is exempt, because its author could make all
+        # of its rows depend on one person.
         is_defect_of_file = name not in table.variables and 2 * is_invalid.sum() > len(column)
         if context.is_private and is_defect_of_file:
             raise _explain_invalid(name, table[name], int(is_invalid.argmax()), origins)
@@ -78,7 +80,7 @@ def _read_column(column: Column) -> Array:
 
 def _explain_invalid(name: str, column: Column, row: int, origins: RowOrigins) -> DataError:
     value = column.values[row]
-    text = repr(column.categories[value][:60]) if column.kind == "string" else f"{value:g}"
+    text = quote_text(column.categories[value][:60]) if column.kind == "string" else f"{value:g}"
     return DataError(
         f"the target '{name}' holds {text} ({origins[row]}), but each of several targets must be 1 or 0, yes or no, or"
         f""" empty; derive it under [variables], where NULLIF("{name}", {text}) makes that value unknown"""
