@@ -36,7 +36,7 @@ def write_job(learner="boosted_trees", classifies=True, rows=600, sites=3, level
 
     target = {"categories": ["no", "yes"]} if classifies else {"range": [50, 150]}
     codebook = {"x": {"range": [-2, 2]}, "kind": {"categories": list(levels)}, "y": target}
-    text = draft_from_tables("site*.csv", "y", Path(), private=private, codebook=codebook).to_toml()
+    text = draft_from_tables("site*.csv", "y", Path(), private=private, codebook=codebook, model="trees").to_toml()
     if learner != "boosted_trees":
         text = text.replace('name = "boosting"', 'name = "fedavg"').replace("boosted_trees", learner)
     return text, table

@@ -1,11 +1,14 @@
 """The private starter lists what it has read, and its rehearsal says what the noise and the clipping do."""
 
+import json
+
 import numpy as np
 import pandas as pd
 import pytest
 
 import hansa as hs
 from hansa.errors import DataError
+from tests.generated.months.commands import hansa
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
 
@@ -51,6 +54,15 @@ def test_trees_stay_available(tmp_path):
     table, risk = draw(300)
     plan = start(tmp_path, table.assign(outcome=risk > 0), "outcome", model="trees")
     assert isinstance(plan.protocol, hs.FederatedGBDT) and plan.dp_unit == "example"
+
+
+def test_a_command_that_sets_the_depth_still_trains_trees(tmp_path):
+    table, risk = draw(300)
+    table.assign(outcome=risk > 0).to_csv(tmp_path / "north.csv", index=False)
+    hansa("init", tmp_path / "plan.toml", "--data", tmp_path / "north.csv", "--target", "outcome", "--private")
+
+    explained = json.loads(hansa("explain", tmp_path / "plan.toml", "--set", "learner.max_depth=2", "--json"))
+    assert explained["settings"]["guided_splits"] and explained["settings"]["row_noise"]["epsilon"] == 3
 
 
 @pytest.mark.parametrize("private", [False, True])

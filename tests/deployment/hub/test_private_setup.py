@@ -122,7 +122,7 @@ def test_the_starter_takes_untidy_tables(tmp_path):
         table.to_csv(tmp_path / f"{site}.csv", index=False)
 
     starter = hs.starter_plan(f"{tmp_path}/*.csv", "outcome", private=True)
-    plan = replace(starter, protocol=replace(starter.protocol, rounds=3))
+    plan = replace(starter, protocol=replace(starter.protocol, rounds=3)).for_parties(len(SITES))
 
     async def scenario():
         async with start_sites(tmp_path, bind_sites(tmp_path)) as fed:

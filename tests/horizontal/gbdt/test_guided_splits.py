@@ -30,7 +30,11 @@ def test_the_one_useful_feature_gets_more_splits(tmp_path, classes):
         table.to_csv(tmp_path / f"{site}.csv", index=False)
 
     def run_trees(is_guided):
-        text = hs.starter_plan(f"{tmp_path}/*.csv", "y", private=True).to_toml().replace("rounds = 100", "rounds = 25")
+        text = (
+            hs.starter_plan(f"{tmp_path}/*.csv", "y", private=True, model="trees")
+            .to_toml()
+            .replace("rounds = 100", "rounds = 25")
+        )
         plan, _ = parse(text if is_guided else text.replace("guided_splits = true", ""), {})
         run = hs.simulate(plan).raise_if_failed()
         columns = np.concatenate([tree.column for tree in run.plan.learner.trees(run.params).trees])
