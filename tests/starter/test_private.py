@@ -1,7 +1,5 @@
 """The private starter lists what it has read, and its rehearsal says what the noise and the clipping do."""
 
-import json
-
 import numpy as np
 import pandas as pd
 import pytest
@@ -61,8 +59,17 @@ def test_a_command_that_sets_the_depth_still_trains_trees(tmp_path):
     table.assign(outcome=risk > 0).to_csv(tmp_path / "north.csv", index=False)
     hansa("init", tmp_path / "plan.toml", "--data", tmp_path / "north.csv", "--target", "outcome", "--private")
 
-    explained = json.loads(hansa("explain", tmp_path / "plan.toml", "--set", "learner.max_depth=2", "--json"))
-    assert explained["settings"]["guided_splits"] and explained["settings"]["row_noise"]["epsilon"] == 3
+    hansa(
+        "simulate",
+        tmp_path / "plan.toml",
+        "--set",
+        "learner.max_depth=2",
+        "--set",
+        "protocol.rounds=2",
+        "--out",
+        tmp_path / "run",
+    )
+    assert "boosted_trees" in (tmp_path / "run/plan.toml").read_text()
 
 
 @pytest.mark.parametrize("private", [False, True])

@@ -46,7 +46,7 @@ class RunInfo:
         bundle: the encoding of the plan's code bundle; empty if it has none.
         has_devices: whether the parties are the simulated devices of a fleet.
         folder: the run folder of a simulation; empty if it has none.
-        learned_codebook: the entries that the run's private setup has learned.
+        learned_codebook: the entries that the run's private setup has learned, and that of its target.
     """
 
     name: str

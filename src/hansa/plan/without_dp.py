@@ -23,7 +23,7 @@ _DP_SETTINGS: Final = {
     "learner": ("dp_sgd",),
 }
 _STARTER_STOPPING: Final = {"evaluation": {"parties_every": 10}, "stop": {"metric": "party_loss", "patience": 1}}
-"""What ``hansa init`` writes without ``--private``. Deep trees would otherwise overfit, and make privacy look cheap."""
+"""For boosting that does not stop by itself. Deep trees would otherwise overfit, and make privacy look cheap."""
 
 
 def read_without_dp(plan: Plan, document: Mapping[str, Any], folder: Path) -> Plan | None:
@@ -45,16 +45,23 @@ def read_without_dp(plan: Plan, document: Mapping[str, Any], folder: Path) -> Pl
         tables[part] = {key: value for key, value in table.items() if key not in dp_settings}
 
     is_boosting = schema.display_name(type(plan.protocol)) == "boosting"
-    if is_boosting and not tables["protocol"].keys() & {"rounds", *_STARTER_STOPPING}:
-        tables["protocol"] |= _STARTER_STOPPING
     if is_boosting:  # it changes no tree, and only the noise allowed a plan without a secure sum
         tables["aggregation"] = [{"name": "secure_sum"}]
 
     try:
-        with warnings.catch_warnings(action="ignore"):
-            plain_plan, _ = parse(to_toml(tables), {}, folder=folder)
+        plain_plan = _parse_quietly(tables, folder)
+        has_fixed_length = bool(tables["protocol"].keys() & {"rounds", *_STARTER_STOPPING})
+        if is_boosting and not has_fixed_length and not get_protocol_facts(plain_plan.protocol).own_patience:
+            tables["protocol"] |= _STARTER_STOPPING
+            plain_plan = _parse_quietly(tables, folder)
     except ConfigError:  # the job exists only with its budget
         return None
 
     # A pipeline with a noise stage of its own has no obvious counterpart.
     return None if plain_plan.dp_unit else plain_plan
+
+
+def _parse_quietly(tables: Mapping[str, Any], folder: Path) -> Plan:
+    with warnings.catch_warnings(action="ignore"):
+        plan, _ = parse(to_toml(tables), {}, folder=folder)
+    return plan

@@ -84,6 +84,7 @@ from hansa.simulation.model_files import add_assessments, defer_signature, write
 from hansa.simulation.parties import Earlier, build_federation
 from hansa.simulation.plan_data import select_query_data
 from hansa.simulation.private_advice import list_private_advice
+from hansa.simulation.private_setup import list_setup_entries
 from hansa.simulation.provenance import Provenance, fingerprint_data
 from hansa.simulation.recording.build import Determinants
 from hansa.simulation.rehearsal import Node, Rehearsal, list_losses
@@ -381,7 +382,7 @@ class Session:
             name=self.plan.name,
             plan=self.plan.to_toml(),
             digest=str(self.plan.digest),
-            learned_codebook=self.plan.learned_codebook or {},
+            learned_codebook=list_setup_entries(self.plan),
             rounds=None if self.plan.protocol.driver else self.plan.protocol.terms().last,  # a driver has only a limit
             parties=n_parties,
             parameters=self.params.size,
