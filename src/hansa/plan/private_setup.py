@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from hansa.config import schema
 from hansa.core.table.spelling import fold
-from hansa.plan.preparation import may_read_table, prepares_examples
+from hansa.plan.preparation import PlanParts, may_read_table, prepares_examples
 
 _LEARNERS: Final = ("boosted_trees", "linear", "softmax", "mlp")
 """Their shape follows the data, and a user's own model would not fit a number of features that is not known in advance."""
@@ -51,3 +51,12 @@ def respell_entries(learned: Mapping[str, Mapping[str, Any]], stated: Mapping[st
         for name, entry in learned.items()
         if fold(name) not in approved
     }
+
+
+def list_setup_entries(plan: PlanParts) -> dict[str, Any]:
+    """Return the entries that a plan's setup has learned, with the target's even if the plan states that; none without a setup."""
+    if not plan.learned_codebook:
+        return {}
+
+    stated_target = {name: entry for name, entry in plan.stated_codebook.items() if name == plan.target}
+    return {**stated_target, **plan.learned_codebook}

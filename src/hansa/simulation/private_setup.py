@@ -10,7 +10,6 @@ import re
 import warnings
 from collections.abc import Callable, Iterable
 from dataclasses import replace
-from typing import Any
 
 from hansa.core.rng import Key
 from hansa.core.table.column_survey import to_codebook
@@ -69,15 +68,6 @@ def adopt_codebook(plan: Plan, data: FederatedData) -> Plan:
     """Return the plan with the codebook that the data carries, if the same setup has learned it, and else without one."""
     terms, codebook = data.origin.learned or (None, None)
     return with_learned_codebook(plan, codebook if terms == _list_terms(plan) else None)
-
-
-def list_setup_entries(plan: Plan) -> dict[str, Any]:
-    """Return the entries that a plan's setup has learned, with the target's even if the plan states that; none without a setup."""
-    if not plan.learned_codebook:
-        return {}
-
-    stated_target = {name: entry for name, entry in plan.stated_codebook.items() if name == plan.target}
-    return {**stated_target, **plan.learned_codebook}
 
 
 def _list_terms(plan: Plan) -> object:

@@ -72,6 +72,7 @@ from hansa.learners.training.error_hints import remedy
 from hansa.monitoring.run_folder import RunFolder
 from hansa.plan import Plan
 from hansa.plan.deadlines import find_deadline
+from hansa.plan.private_setup import list_setup_entries
 from hansa.privacy.lineage import Ancestor
 from hansa.reporting.privacy_cost import PrivacyCost
 from hansa.simulation.engine import checkpoint
@@ -84,7 +85,6 @@ from hansa.simulation.model_files import add_assessments, defer_signature, write
 from hansa.simulation.parties import Earlier, build_federation
 from hansa.simulation.plan_data import select_query_data
 from hansa.simulation.private_advice import list_private_advice
-from hansa.simulation.private_setup import list_setup_entries
 from hansa.simulation.provenance import Provenance, fingerprint_data
 from hansa.simulation.recording.build import Determinants
 from hansa.simulation.rehearsal import Node, Rehearsal, list_losses
