@@ -5,6 +5,8 @@ from __future__ import annotations
 import warnings
 from typing import TYPE_CHECKING, Any, Final
 
+from hansa.core.introspection import get_field_values
+
 if TYPE_CHECKING:
     from hansa.plan import Plan
 
@@ -43,8 +45,9 @@ def add_former_settings(settings: dict[str, Any], plan: Plan) -> dict[str, Any]:
         return settings
 
     # DP-SGD is accounted for tightly, and has none of the modes of boosting.
+    budget = get_field_values(plan.privacy)
     former = {
-        "row_noise": {"epsilon": plan.privacy.epsilon, "delta": plan.privacy.delta},
+        "row_noise": {"epsilon": budget["epsilon"], "delta": budget["delta"]},
         "tight_noise": True,
         **dict.fromkeys(("bagging", "cyclic", "shown", "guided_splits"), False),
     }
