@@ -103,7 +103,7 @@ class Scale(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
 
 
 @final
-class Embedding(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Embedding(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """How a column of image paths or texts becomes the feature columns `COLUMN[0]`, `COLUMN[1]` and so on.
 
     Args:
