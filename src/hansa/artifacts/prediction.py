@@ -283,9 +283,9 @@ class Predictor:
 
         # A model that was trained on arrays has no names for its outputs.
         names = self._schema.get("targets") or [str(index) for index in range(by_row.shape[1])]
-        found = ["|".join(compress(names, is_found)) for is_found in (by_row >= threshold).tolist()]
+        predictions = ["|".join(compress(names, is_found)) for is_found in (by_row >= threshold).tolist()]
         columns = zip(names, by_row.T.tolist(), strict=True)
-        return _scatter(found, positions, n_rows), {
+        return _scatter(predictions, positions, n_rows), {
             name: _scatter(column, positions, n_rows) for name, column in columns
         }
 

@@ -81,27 +81,27 @@ def _to_columns(array: Array, rows: int) -> Array:
 
 def attack_masked_values(candidates: Iterable[Array], own_columns: Array, secrets: Array) -> Recovery:
     """Run the attack on each column of ``secrets``. All arrays have one row for each row of the first batch."""
-    known = slice(0, None, 2)
-    unknown = slice(1, None, 2)
+    known_rows = slice(0, None, 2)
+    unknown_rows = slice(1, None, 2)
 
     design = np.column_stack([np.ones(len(secrets)), own_columns])
-    baselines = design @ np.linalg.lstsq(design[known], secrets[known])[0]
+    baselines = design @ np.linalg.lstsq(design[known_rows], secrets[known_rows])[0]
     residuals = secrets - baselines
-    best_candidates = _choose_candidates(candidates, residuals, known)
+    best_candidates = _choose_candidates(candidates, residuals, known_rows)
 
     recoveries = []
     for secret, baseline, residual, candidate in zip(
         secrets.T, baselines.T, residuals.T, best_candidates.T, strict=True
     ):
         extended = np.column_stack([design, _normalize(candidate)])
-        prediction = extended @ np.linalg.lstsq(extended[known], secret[known])[0]
+        prediction = extended @ np.linalg.lstsq(extended[known_rows], secret[known_rows])[0]
 
         # For a candidate that is independent of the secret, r sqrt(n) is about standard normal.
-        z = _correlate(candidate[unknown], residual[unknown]) * math.sqrt(len(secret[unknown]))
+        z = _correlate(candidate[unknown_rows], residual[unknown_rows]) * math.sqrt(len(secret[unknown_rows]))
         recoveries.append(
             Recovery(
-                score=_correlate(prediction[unknown], secret[unknown]),
-                baseline=_correlate(baseline[unknown], secret[unknown]),
+                score=_correlate(prediction[unknown_rows], secret[unknown_rows]),
+                baseline=_correlate(baseline[unknown_rows], secret[unknown_rows]),
                 p_value=secrets.shape[1] * math.erfc(abs(z) / math.sqrt(2)),  # with Bonferroni's correction
             )
         )
@@ -110,14 +110,14 @@ def attack_masked_values(candidates: Iterable[Array], own_columns: Array, secret
     return strongest._replace(p_value=min(recovery.p_value for recovery in recoveries))
 
 
-def _choose_candidates(candidates: Iterable[Array], residuals: Array, known: slice) -> Array:
+def _choose_candidates(candidates: Iterable[Array], residuals: Array, known_rows: slice) -> Array:
     """Return, for each column of ``residuals``, the candidate that is most correlated with it in the known rows."""
     best_candidates = np.zeros_like(residuals)
     best_correlations = np.zeros(residuals.shape[1])
-    known_residuals = _normalize(residuals[known])
+    known_residuals = _normalize(residuals[known_rows])
 
     for columns in candidates:
-        correlations = np.abs(_normalize(columns[known]).T @ known_residuals)
+        correlations = np.abs(_normalize(columns[known_rows]).T @ known_residuals)
         is_better = correlations.max(axis=0) > best_correlations
         best_candidates[:, is_better] = columns[:, correlations.argmax(axis=0)[is_better]]
         best_correlations = np.maximum(best_correlations, correlations.max(axis=0))

@@ -89,7 +89,7 @@ def guess_findings(target: str) -> Guess:
 
 
 def guess_task(target: str, task: str) -> Guess:
-    """Return the guess that a few whole numbers call for this task."""
+    """Return the guess that a few distinct integers call for this task."""
     if task == "classification":
         return Guess(f"{target} holds classes", "its values are counts or amounts", "task", "regression")
     return Guess(f"{target} holds counts or amounts", "its values are classes", "task", "classification")

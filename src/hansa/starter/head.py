@@ -68,11 +68,17 @@ def format_head(
     # The more classes there are, the larger is the logit that singles one out. A logistic output is the difference between
     # the logits of two classes, so it has half their curvature and half their precision.
     if targets > 1:
-        learner, loss_curvature, precision = "linear", 0.25, 1.0
+        learner = "linear"
+        loss_curvature = 0.25
+        precision = 1.0
     elif classes is None:
-        learner, loss_curvature, precision = "linear", 2.0, 12.0
+        learner = "linear"
+        loss_curvature = 2.0
+        precision = 12.0
     else:
-        learner, loss_curvature, precision = "softmax", 0.5, 4 / classes
+        learner = "softmax"
+        loss_curvature = 0.5
+        precision = 4 / classes
 
     squared_norm = 1 + columns + embeddings * EMBEDDING_NORM**2
     curvature = loss_curvature * squared_norm

@@ -59,7 +59,7 @@ class ImageColumns:
         subfolders = {os.path.dirname(path) for site_paths in paths.values() for path in site_paths}
         if len(subfolders) > FEW_CATEGORIES * len(paths):
             warnings.warn(
-                f"the images of '{column.name}' lie in many subfolders, but the plan knows no patient, so a patient's"
+                f"the images of '{column.name}' are in many subfolders, but the plan knows no patient, so a patient's"
                 " images may be both trained and tested on; if the subfolders are patients, add a column patient_id",
                 stacklevel=2,
             )
@@ -90,7 +90,7 @@ class ImageColumns:
         return False
 
     def _may_name_files(self, column: SiteColumn, site: str) -> bool:
-        """Return whether a search is worthwhile. Most tables have no images, and may lie in a very large folder."""
+        """Return whether a search is worthwhile. Most tables have no images, and may be in a very large folder."""
         cells = _sample(column, site)
         folder = self._folders[site]
         if any(os.path.isfile(folder / cell) for cell in cells):

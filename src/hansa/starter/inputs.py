@@ -349,7 +349,7 @@ def _choose_texts(inputs: Inputs, located: Located, described: Collection[str], 
 
     # Repeated texts look like a person's key, but a feature cannot also split the rows.
     inputs.guesses = [guess for guess in inputs.guesses if guess.value.removeprefix("group:") not in inputs.embeddings]
-    if inputs.split_by.partition(":")[2] in inputs.embeddings:
+    if "split_by" not in located.options and inputs.split_by.partition(":")[2] in inputs.embeddings:
         inputs.split_by = ""
         inputs.split_reason = "Split at random: the same text is in several rows, so new ones may score worse"
 

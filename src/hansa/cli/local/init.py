@@ -223,17 +223,17 @@ def _ask_about_guesses(
 ) -> tuple[list[str], set[Guess]]:
     """Ask whether each guess is right. Return the tables with the options that reverse the others, and those that are."""
     confirmed: set[Guess] = set()
-    asked = set()
+    answered = set()
     while True:
         with warnings.catch_warnings(action="ignore"):  # only those of the final draft apply
             guesses = make_draft(tables).guesses
 
         # A reversal can lead to other guesses, such as a split by time once a column is no longer a person.
         for guess in guesses:
-            if guess in asked:
+            if guess in answered:
                 continue
 
-            asked.add(guess)
+            answered.add(guess)
             if not typer.confirm(f"Guess: {guess.statement}. Is that right?", default=True, err=True):
                 tables = guess.reverse(tables)
                 break

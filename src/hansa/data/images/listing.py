@@ -179,10 +179,10 @@ def find_listed_persons(paths: Sequence[str], folder: Path, *, is_private: bool)
     subfolders = [find_person_folder(Path(paths[row]).parts[len(folder.parts) : -1]) for row in rows]
 
     # The table has the classes, so for the rules on class folders, each image is a class of its own.
-    found = find_persons(list(map(str, rows)), subfolders, patients, is_private=is_private)
+    image_persons = find_persons(list(map(str, rows)), subfolders, patients, is_private=is_private)
 
     persons = [""] * len(paths)
-    for row, person in zip(rows, found, strict=True):
+    for row, person in zip(rows, image_persons, strict=True):
         persons[row] = person
     return persons
 

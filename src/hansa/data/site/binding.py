@@ -326,15 +326,15 @@ class Binding:
                 " hansa node --data NAME=text:FILE"
             )
 
-        own = self.source_options
-        if not own.keys() <= _SHARED_WITH_TEXT:
+        local_options = self.source_options
+        if not local_options.keys() <= _SHARED_WITH_TEXT:
             raise DataError(
                 "the plan's source text: would ignore the options of the dataset's table; the owner can offer the whole"
                 " file with: hansa node --data NAME=text:FILE"
             )
 
         fields: dict[str, Any] = {option: stated.options[option] for option in _TEXT_FIELDS if option in stated.options}
-        return replace(self, source=f"text:{location}", options={**own, **fields, "format": scheme})
+        return replace(self, source=f"text:{location}", options={**local_options, **fields, "format": scheme})
 
     def for_study(self, study: Study) -> Binding:
         """Return the binding with a study among its source's options."""

@@ -93,12 +93,12 @@ class _PenaltyChoice:
 
     def init_server_state(self, params: Params) -> Slots:
         models = np.tile(params.flat, 2 * len(self.penalties))
-        own = {
+        choice_slots = {
             _MODELS: models,
             _CHOICE: np.array([len(self.penalties) // 2]),
             _LOSSES: np.zeros(len(self.penalties) + 1),
         }
-        return {**self.algorithm.init_server_state(_as_params(models)), **own}
+        return {**self.algorithm.init_server_state(_as_params(models)), **choice_slots}
 
     def step(self, params: Params, slots: Slots, mean: Mean[Any], round: int, fraction: float) -> tuple[Array, Slots]:
         inner_slots = {name: value for name, value in slots.items() if name not in (_MODELS, _CHOICE, _LOSSES)}

@@ -148,12 +148,14 @@ class TextEncoder:
         tokens = encoding["input_ids"]
         positions = np.flatnonzero(np.equal(encoding["special_tokens_mask"], 0))
         start, end = positions[0], positions[-1] + 1
-        prefix, content, suffix = tokens[:start], tokens[start:end], tokens[end:]
+        prefix = tokens[:start]
+        content = tokens[start:end]
+        suffix = tokens[end:]
 
         capacity = self._max_tokens - len(prefix) - len(suffix)
-        kept = content[: capacity * self._max_windows]
-        parts = np.array_split(kept, math.ceil(len(kept) / capacity))
-        return [prefix + part.tolist() + suffix for part in parts], len(kept) < len(content)
+        used_tokens = content[: capacity * self._max_windows]
+        parts = np.array_split(used_tokens, math.ceil(len(used_tokens) / capacity))
+        return [prefix + part.tolist() + suffix for part in parts], len(used_tokens) < len(content)
 
     def get_batch_size(self, shape: tuple[int, ...]) -> int:
         """Return the number of texts of this shape in a batch."""
