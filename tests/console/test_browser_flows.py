@@ -67,7 +67,7 @@ def check_officer(page: Page, link: str, home: Path, olga: Credentials) -> None:
     expect(page.locator("article h3")).to_have_text(
         ["Who asks", "Why", "Which data", "What leaves this site", "Remaining risk", "Your decision"]
     )
-    expect(page.locator(".overview .open", has_text="Open sums")).to_contain_text("Approving accepts that")
+    expect(page.locator(".overview .open", has_text="Open sums")).to_contain_text("you accept that")
     expect(page.locator(".decision")).to_contain_text(client.find_run(olga, first).digest)
     assert page.locator(".good").count() == 0
     page.get_by_role("button", name="Approve").click()

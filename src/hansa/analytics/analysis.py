@@ -120,10 +120,10 @@ THREAT_MODEL: Final = ThreatModel(
         ),
     },
     reveals=(
-        SiteOutput("statistics", "may be able to work out single people's values"),
+        SiteOutput("statistics", "may be able to work out individual people's values"),
         Leak(
-            f"{THE_SERVER} can read values of single people, such as their event times, and so may the sites and the"
-            " answer's readers",
+            f"{THE_SERVER} can read values of individual people, such as their event times. The sites, and whoever"
+            " reads the answer, may be able to do so too",
             Harm.RECORDS,
             when=lambda run: run.is_exact and run.component._query.exposes_rows,
         ),

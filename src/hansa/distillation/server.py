@@ -78,7 +78,7 @@ THREAT_MODEL: Final = ThreatModel(
     " sees the average logits. The server cannot choose the query points, because each client loads the public dataset"
     " itself. A Byzantine client can poison what all others learn, unless the aggregator is robust, such as ``median``."
     " Each client's metrics on its local test set are sent unprotected.",
-    reveals=(SiteOutput("predictions on public examples", "may be able to infer the presence of single people"),),
+    reveals=(SiteOutput("predictions on public examples", "may be able to infer the presence of individual people"),),
 )
 
 

@@ -50,7 +50,7 @@ THREAT_MODEL: Final = ThreatModel(
     },
     reveals=(
         Leak(
-            "the submitter's code runs the server, and can craft a model that makes the updates expose single"
+            "the submitter's code runs the server, and can craft a model that makes the updates expose individual"
             " people's records",
             Harm.RECORDS,
             when=lambda run: run.is_exact and "learner" in run.component.uses,

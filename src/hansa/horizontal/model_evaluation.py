@@ -63,7 +63,9 @@ from hansa.learners.evaluation.site_totals import SiteTotals, add_open_totals, m
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties. Every site gets the model. Behind a secure sum, the server sees only the sites' total counts of"
     " scores by class, or their sums of errors. Those include small counts, which it is trusted to merge before it reports.",
-    reveals=(SiteOutput("counts and errors", "may be able to read single people's outcomes and approximate scores"),),
+    reveals=(
+        SiteOutput("counts and errors", "may be able to read individual people's outcomes and approximate scores"),
+    ),
 )
 
 Rows: TypeAlias = Literal["auto", "held_out", "all"]

@@ -24,18 +24,20 @@ from hansa.privacy.threat_models import list_revealed
 
 _UNDECLARED: Final = (
     "the protocol does not declare what it reveals, so assume that whoever receives a message or the result can read"
-    " single people's records"
+    " individual people's records"
 )
 _SURVEYS: Final = (
-    "the hub's operator sees each site's own frequent categories and noisy histograms of its numbers, outside any secure sum"
-    " but under the same differential privacy"
+    "the hub's operator sees each site's own frequent categories and noisy histograms of its numeric columns. No"
+    " secure sum hides these, but the same differential privacy covers them"
 )
 TWO_SITES: Final = "with only two sites in a sum, each can subtract its own part from a result, and see the other's"
 """The exposure that a statement also has if the number of sites is not known, and may be two."""
 _OTHER_QUERY: Final = (
     "a query is not Hansa's own, so assume that the server's operator can read single people's records"
 )
-_TOY_KEYS: Final = "whoever receives a ciphertext can break its toy key, and read single people's outcomes or values"
+_TOY_KEYS: Final = (
+    "whoever receives a ciphertext can break its toy key, and read individual people's outcomes or values"
+)
 _OTHER_CODE: Final = (
     "can read whatever the training code chooses to send, even whole records, so every protection relies on that code"
 )
@@ -68,9 +70,11 @@ def describe_exposure(plan: Plan, claims: Sequence[DPClaim], cohort: int | None)
     if plan.private_setup is not None:
         leaks.append(Leak(_SURVEYS, Harm.LIMITED))
     if facts.vertical.alignment is not None:
-        leaks.append(Leak("the parties can learn which of their people the others also hold", Harm.INFERENCE))
+        leaks.append(
+            Leak("the parties can learn which people in their data are also in the other parties' data", Harm.INFERENCE)
+        )
         if get_field_values(facts.vertical.alignment).get("duplicates") == "guest":
-            leaks.append(Leak(f"{EACH_HOST} learns how many rows the guest has of each shared person", Harm.INFERENCE))
+            leaks.append(Leak(f"{EACH_HOST} learns how many rows the guest has for each shared person", Harm.INFERENCE))
     leaks += _list_gaps_of_noise(plan, claims)
     leaks.append(_describe_result(plan, claims))
 
@@ -137,7 +141,10 @@ def _list_views(
 def _describe_contribution(sent: SiteOutput, is_secure: bool, claim: DPClaim | None) -> Leak:
     """Describe what the receiver of the sites' contributions learns, given the claim that holds against it."""
     if claim is None and is_secure:
-        text = f"{sent.reader} {sent.reading} from the summed {sent.noun}; the secure sum hides at most which site holds them"
+        text = (
+            f"{sent.reader} {sent.reading} from the summed {sent.noun}. The secure sum does not prevent this: at best,"
+            " it hides which site holds those people's data"
+        )
         return Leak(text, sent.harm)
     if claim is None:
         return Leak(f"{sent.reader} {sent.reading} from each site's own {sent.noun}", sent.harm)
@@ -148,7 +155,7 @@ def _describe_contribution(sent: SiteOutput, is_secure: bool, claim: DPClaim | N
     if has_distributed_noise(claim):
         text += ", provided that the other sites are real and add their shares of the noise"
         if claim.sampling:
-            text += "; sampling the sites gives no protection against it"
+            text += "; sampling the sites gives no protection against this receiver"
     return Leak(text, Harm.LIMITED)
 
 
@@ -177,7 +184,10 @@ def _list_gaps_of_noise(plan: Plan, claims: Sequence[DPClaim]) -> Iterator[Leak]
 
     claim = _find_claim_against_receivers(plan, claims)
     if not any(map(_is_strong, claims)):
-        yield Leak("the noise does not rule that out, because its guarantee is weak or unknown", Harm.INFERENCE)
+        yield Leak(
+            "the plan's noise does not rule out these risks, because its privacy guarantee is weak or unknown",
+            Harm.INFERENCE,
+        )
     elif claim is None:
         text = "differential privacy does not hold against the aggregating party, which adds the noise itself"
         yield Leak(text, Harm.INFERENCE)
@@ -208,7 +218,10 @@ def _describe_result(plan: Plan, claims: Sequence[DPClaim]) -> Leak:
     if _trains_model(plan):
         text = "may be able to tell from the model whose records were used, and infer some of their values"
     else:
-        text = "may be able to work out one person's values, with other results or outside knowledge"
+        text = (
+            "may be able to work out one person's values, by combining the result with other results or with outside"
+            " knowledge"
+        )
     return Leak(f"{readers} {text}", Harm.INFERENCE)
 
 

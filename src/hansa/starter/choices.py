@@ -140,21 +140,21 @@ def _choose_for_levels(column: SiteColumn, person: SiteColumn | None) -> Choice:
         with_text = join_names([site for site, part in column.by_site.items() if part.kind == "string"])
         cause = column.error or f"column '{column.name}' holds text at {with_text}, and numbers at the other sites"
         warnings.warn(f"{cause}. The plan leaves the column out", stacklevel=2)
-        return Choice("drop", "not of one type")
+        return Choice("drop", "its values are of mixed types")
     if has_too_many_levels(column):
         codes = list_frequent_codes(column, person)
         if codes:
-            return Choice("encode", f"the frequent ones of {len(counts):,} codes, which the plan lists", tuple(codes))
+            return Choice("encode", f"{len(counts):,} codes, of which the plan lists the frequent ones", tuple(codes))
         return Choice("drop", "names, keys or free text")
 
     if column.kinds == {"integer"}:
         return Choice("encode", "codes")
     if is_mixed or numbers or any(part.kind != "string" for part in column.parts):
-        return Choice("encode", "sites could differ on the type")
+        return Choice("encode", "the sites might otherwise read it as different types")
 
     for part in column.parts:
         if len(part.categories) > max(FEW_CATEGORIES, len(part) // 2):
-            return Choice("encode", "many levels for a small site")
+            return Choice("encode", "it has many categories for the size of a small site")
         if find_case_collision(part.categories):
-            return Choice("encode", "levels differ only in case")
+            return Choice("encode", "some categories differ only in upper and lower case")
     return Choice("keep")

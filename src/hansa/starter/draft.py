@@ -141,7 +141,7 @@ class Draft:
     def method(self) -> str:
         """What the plan trains, and how."""
         model = "a linear model" if self.is_linear else "boosted trees"
-        return f"{model} behind a secure sum"
+        return f"{model} with secure aggregation"
 
     def to_json(self) -> dict[str, Any]:
         """Return the main choices as plain data."""
@@ -239,7 +239,10 @@ class Draft:
             classes = sort_categories(align_vocabularies(self.target.site_counts).values())
             line = f"Classes: {join_names(self.classes or classes, _MAX_CLASSES)}"
             if self.classes:
-                line += " (the plan lists them outside epsilon, and leaves out the rows of any other class)"
+                line += (
+                    " (the plan lists these names, which epsilon does not cover, and leaves out the rows of any other"
+                    " class)"
+                )
             lines.append(line)
         if self.event is not None:
             lines.append(self.event.summarize("in the plan"))
@@ -265,7 +268,7 @@ def starter_plan(
     text: str | Sequence[str] = (),
     model: Literal["", "linear", "trees"] = "",
 ) -> Plan:
-    """Return the plan that ``hansa init --data`` writes: boosted trees behind a secure sum, at all sites.
+    """Return the plan that ``hansa init --data`` writes: boosted trees with secure aggregation, at all sites.
 
     Its ``features`` list what the model predicts from. Its ``preparation`` shows the task that was recognized, the split,
     and the columns that are left out, such as identifiers. For images or free text, it trains a linear model on the

@@ -368,7 +368,7 @@ def _settle_codebook(inputs: Inputs, described: Collection[str], *, private: boo
             reason = "too many codes without a public list" if choice.codes else "not at every site"
             inputs.choices[name] = Choice("drop", reason)
         elif choice.codes:
-            inputs.choices[name] = Choice("encode", "codes, of which the run learns the frequent ones")
+            inputs.choices[name] = Choice("encode", "codes; the run finds out which of them are frequent")
         elif choice.action == "keep" and "string" in inputs.columns[name].kinds:
             inputs.choices[name] = Choice("encode")  # so that no row of a nearly empty column decides its type
 

@@ -39,7 +39,7 @@ def test_ordinary_plan_warns_only_of_open_sums(tmp_path, text):
     overview, folded = review(parse(tmp_path, text.replace("reveal_histograms = true", "") + SECURE))
     everything = " ".join(flatten(section, details=True) for section in overview + folded)
 
-    assert overview[-1].lead.startswith("The hub's operator") and "single people" in overview[-1].lead
+    assert overview[-1].lead.startswith("The hub's operator") and "individual people" in overview[-1].lead
     assert "The promise." in flatten(overview[-1]) and "Ask the submitter" in flatten(overview[-1])
     assert list_warnings(overview + folded) == []
     assert [word for word in ("Cox", "bagging", "XGBoost", "20%") if word in everything] == []

@@ -123,7 +123,7 @@ def run_flower(visibility):
 CASES = {
     "trees": (
         lambda: hs.Plan(hs.FederatedGBDT(), BoostedTrees(), SECURE),
-        "can read single people's outcomes.*summed",
+        "can read individual people's outcomes.*summed",
         "",
     ),
     "open trees": (
@@ -151,14 +151,18 @@ CASES = {
     "script": (lambda: replace(train(), learner=hs.learners.Script(program="train")), "even whole records", ""),
     "Flower replies": (lambda: run_flower("replies"), "even whole records", "site's own"),
     "Flower sums": (lambda: run_flower("sums"), "records", "craft a model"),
-    "per site": (lambda: ask(analytics.PerSite(query=MEANS)), "single people", "site's own statistics"),
-    "by site": (lambda: ask(replace(MEANS, by="site")), "single people", "site's own statistics"),
+    "per site": (lambda: ask(analytics.PerSite(query=MEANS)), "individual people", "site's own statistics"),
+    "by site": (lambda: ask(replace(MEANS, by="site")), "individual people", "site's own statistics"),
     "study": (
         lambda: ask(analytics.Study(analyses={"times": analytics.Survival(time="t", event="e")})),
         "event times",
         "",
     ),
-    "plugin": (lambda: hs.Plan(Undeclared(rounds=2, cohort=3), Softmax(), SECURE), "assume.*read single people", ""),
+    "plugin": (
+        lambda: hs.Plan(Undeclared(rounds=2, cohort=3), Softmax(), SECURE),
+        "assume.*read individual people",
+        "",
+    ),
 }
 
 

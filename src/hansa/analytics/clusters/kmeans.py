@@ -57,7 +57,7 @@ THREAT_MODEL: Final = ThreatModel(
     " cluster, including its ends, which makes that likelier for an outlier. ``record_level_dp`` protects each row.",
     reveals=(
         Leak(
-            f"{THE_SERVER} can read the values of a person who alone changes cluster",
+            f"{THE_SERVER} can read the values of a person who is the only one to change cluster",
             Harm.RECORDS,
             when=lambda run: run.is_exact,
         ),

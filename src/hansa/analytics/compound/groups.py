@@ -29,7 +29,7 @@ THREAT_MODEL: Final = ThreatModel(
     " site's share of an answer per site, which each site must therefore allow.",
     reveals=(
         Leak(
-            f"{THE_SERVER} sees each site's own statistics, because the query runs for each site apart",
+            f"{THE_SERVER} sees each site's own statistics, because the query runs separately for each site",
             Harm.SITE,
             when=lambda run: (
                 not isinstance(run.component, ByGroup | Levels) or run.component.column in (SITE, SITE_ALIAS)

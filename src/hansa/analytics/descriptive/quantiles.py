@@ -69,7 +69,7 @@ THREAT_MODEL: Final = ThreatModel(
     " ``mean()`` the local counts reveal that too. ``record_level_dp`` protects each row.",
     reveals=(
         Leak(
-            f"{THE_SERVER} can read single people's values at and near each quantile",
+            f"{THE_SERVER} can read individual people's values at and near each quantile",
             Harm.RECORDS,
             when=lambda run: run.is_exact,
         ),

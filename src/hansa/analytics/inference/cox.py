@@ -109,7 +109,7 @@ THREAT_MODEL: Final = ThreatModel(
     },
     reveals=(
         Leak(
-            f"{THE_SERVER} can read the covariates of a person who alone enters or leaves a risk set",
+            f"{THE_SERVER} can read the covariates of a person who is the only one to enter or leave a risk set",
             Harm.RECORDS,
             when=lambda run: not run.component._is_by_site,
         ),

@@ -61,7 +61,7 @@ def horizontal_demo(federation: LocalFederation, work_dir: Path, out: Path, json
     (work_dir / "plan.toml").write_text(draft.to_toml(), encoding="utf-8")
     plan = Plan.load(work_dir / "plan.toml")
     narrate(
-        "Wrote a plan: boosted trees behind a secure sum, without differential privacy",
+        "Wrote a plan: boosted trees with secure aggregation, without differential privacy",
         f"$ hansa init --data 'sites/*.csv' --target {tables.target}",
         *draft.summarize()[1:],
     )

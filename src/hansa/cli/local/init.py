@@ -259,8 +259,8 @@ def _summarize_exposure(file: Path, draft: Draft | VerticalDraft) -> list[str]:
 
     if plan.private_setup is not None:
         sentences.append(
-            f"The run spends {plan.private_setup.share:.0%} of its budget on learning the columns' ranges and categories."
-            " To save that, list public ones under [codebook]."
+            f"The run spends {plan.private_setup.share:.0%} of its budget on learning the columns' ranges and"
+            " categories. To save that share, list publicly known ranges and categories under [codebook]."
         )
     return sentences
 

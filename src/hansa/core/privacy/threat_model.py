@@ -93,7 +93,7 @@ class SiteOutput:
     """
 
     noun: str
-    reading: str = "may be able to reconstruct single people's records"
+    reading: str = "may be able to reconstruct individual people's records"
     harm: Harm = Harm.INFERENCE
     reader: str = field(default=THE_SERVER, kw_only=True)
     when: Callable[[Situation], object] | None = field(default=None, kw_only=True)

@@ -126,31 +126,32 @@ THREAT_MODEL: Final = ThreatModel(
     reveals=(
         SiteOutput(
             "histograms",
-            "can read single people's outcomes and approximate values",
+            "can read individual people's outcomes and approximate values",
             Harm.RECORDS,
             when=lambda run: run.component.sums_histograms,
         ),
         Leak(
-            f"{THE_SERVER} can read the classes of single held-out people from the histogram of their scores, which the"
-            " plan needs for average_precision or ks",
+            f"{THE_SERVER} can read the classes of individual people in the held-out rows from the histogram of their"
+            " scores, which the plan needs for average_precision or ks",
             Harm.RECORDS,
             when=lambda run: run.component.propose_trees and not _evaluates_in_bands(run.component, run.learner.form),
         ),
         SiteOutput(
             "totals in leaves and bands",
-            "may be able to read the outcomes of small groups or single people",
+            "may be able to read the outcomes of small groups or individual people",
             when=lambda run: run.component.propose_trees and not run.is_secure,
         ),
         Leak(
-            f"{THE_SERVER} learns the model, each column's distribution, each column's outcomes in bands of at least ten"
-            " people, and which splits each site proposed; a model without differential privacy can still reveal"
-            " something about a person, as one trained on pooled rows can",
+            f"{THE_SERVER} learns the model, the distribution of each column, and which splits each site proposed. The"
+            " operator also learns the outcomes in each band of a column's values, where a band covers at least ten"
+            " people. Without differential privacy, the model itself can still reveal something about a person, just"
+            " like a model that was trained on pooled rows",
             Harm.INFERENCE,
             when=lambda run: run.component.propose_trees and run.is_secure,
         ),
         SiteOutput(
             "trees",
-            "can read the outcomes and value ranges of small groups or single people",
+            "can read the outcomes and value ranges of small groups or individual people",
             Harm.RECORDS,
             reader=f"{THE_SERVER} and all sites",
             when=lambda run: run.component.apart,

@@ -326,7 +326,8 @@ def _check_overlap(match: Match, target: SiteColumn) -> None:
 
     if shared < _FEW_SHARED:
         warnings.warn(
-            f"only {shared} rows are shared, so the joint model's score will be uncertain, and it reveals more of each",
+            f"only {shared} rows are shared, so the joint model's score will be uncertain, and the model reveals more"
+            " about each person",
             stacklevel=2,
         )
 

@@ -63,8 +63,8 @@ THREAT_MODEL: Final = ThreatModel(
     only_if={"With ``share_weights``": lambda run: run.component.share_weights},
     reveals=(
         Leak(
-            f"{THE_GUEST} sees exact correlations with the hosts' columns, and may be able to solve them for single"
-            " people's values",
+            f"{THE_GUEST} sees exact correlations with the hosts' columns, and may be able to work out individual"
+            " people's values from them",
             Harm.INFERENCE,
         ),
         Leak(

@@ -73,7 +73,7 @@ THREAT_MODEL: Final = ThreatModel(
     " ``label_epsilon`` bounds what a host learns about each label.",
     reveals=(
         Leak(
-            f"{EACH_HOST} may be able to infer single people's outcomes from its columns' information values",
+            f"{EACH_HOST} may be able to infer individual people's outcomes from its columns' information values",
             Harm.INFERENCE,
             when=lambda run: run.is_exact,
         ),

@@ -73,8 +73,8 @@ THREAT_MODEL: Final = ThreatModel(
     " their merged bins. These can reveal labels, as in ``information_value``; ``label_epsilon`` bounds that.",
     reveals=(
         Leak(
-            f"{THE_GUEST} sees exact correlations with the hosts' columns, and may be able to solve them for single"
-            " people's values",
+            f"{THE_GUEST} sees exact correlations with the hosts' columns, and may be able to work out individual"
+            " people's values from them",
             Harm.INFERENCE,
         ),
         Leak(
@@ -83,7 +83,7 @@ THREAT_MODEL: Final = ThreatModel(
             Harm.INFERENCE,
         ),
         Leak(
-            f"{EACH_HOST} may be able to infer single people's outcomes from its columns' information values",
+            f"{EACH_HOST} may be able to infer individual people's outcomes from its columns' information values",
             Harm.INFERENCE,
             when=lambda run: run.is_exact,
         ),

@@ -90,7 +90,7 @@ THREAT_MODEL: Final = ThreatModel(
             Harm.RECORDS,
             when=lambda run: run.component.share_reasons,
         ),
-        Leak(f"{EACH_HOST} learns which of its people the guest asks about", Harm.RECORDS),
+        Leak(f"{EACH_HOST} learns which people in its data the guest asks about", Harm.RECORDS),
     ),
 )
 

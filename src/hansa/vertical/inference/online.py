@@ -67,7 +67,10 @@ THREAT_MODEL: Final = ThreatModel(
     + reasons.DISCLOSURE
     + " A host shares the reasons of every queried row that it has, even if another host lacks the row.",
     reveals=(
-        Leak(f"{THE_GUEST} learns which of the people whom it asks about each host holds", Harm.INFERENCE),
+        Leak(
+            f"{THE_GUEST} learns, for each person whom it asks about, which hosts have that person in their data",
+            Harm.INFERENCE,
+        ),
         Leak(
             f"{THE_GUEST} gets a prediction for each person whom it asks about, and can narrow down the hosts'"
             " values of that person",
@@ -79,7 +82,7 @@ THREAT_MODEL: Final = ThreatModel(
             when=lambda run: run.component.share_reasons,
         ),
         Leak(
-            f"{EACH_HOST} learns which of its people the guest asks about, and can guess the IDs of the others",
+            f"{EACH_HOST} learns which people in its data the guest asks about, and can guess the IDs of the others",
             Harm.RECORDS,
         ),
     ),

@@ -96,7 +96,7 @@ THREAT_MODEL: Final = ThreatModel(
             Harm.RECORDS,
             when=lambda run: run.component.share_reasons,
         ),
-        Leak(f"{EACH_HOST} learns which of its people the guest asks about, and when", Harm.RECORDS),
+        Leak(f"{EACH_HOST} learns which people in its data the guest asks about, and when", Harm.RECORDS),
     ),
 )
 

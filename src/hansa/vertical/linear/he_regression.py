@@ -134,12 +134,13 @@ THREAT_MODEL: Final = ThreatModel(
     " parties' inner products and suggest the class frequency." + conclusion.DISCLOSURE,
     reveals=(
         Leak(
-            f"{EACH_HOST} may be able to infer single people's outcomes from its gradients",
+            f"{EACH_HOST} may be able to infer individual people's outcomes from its gradients",
             Harm.INFERENCE,
             when=lambda run: run.is_exact,
         ),
         Leak(
-            f"{THE_GUEST} sees the hosts' summed score of each test person, which can reveal their values",
+            f"{THE_GUEST} sees the sum of the hosts' scores for each person in the test rows, which can reveal that"
+            " person's values",
             Harm.INFERENCE,
             when=lambda run: run.component.facts().vertical.test_fraction,
         ),

@@ -90,23 +90,25 @@ THREAT_MODEL: Final = ThreatModel(
     },
     reveals=(
         Leak(
-            "every party learns which of its people all others also hold, and can test any ID that it knows",
+            "every party learns which people in its data are also in the data of all other parties, and can test this"
+            " for any ID that it knows",
             Harm.RECORDS,
             when=lambda run: run.component.output == "all",
         ),
         Leak(
-            f"{THE_GUEST} learns which of its people the hosts also hold, and can test any ID that it knows",
+            f"{THE_GUEST} learns which people in its data are also in the hosts' data, and can test this for any ID"
+            " that it knows",
             Harm.RECORDS,
             when=lambda run: run.component.output == "guest",
         ),
         Leak(
-            f"{EACH_HOST} learns how many rows the guest has of each shared person",
+            f"{EACH_HOST} learns how many rows the guest has for each shared person",
             Harm.INFERENCE,
             when=lambda run: run.component.duplicates == "guest",
         ),
         Leak(
-            "every party learns how many people the others hold and how many are shared, which can reveal whether"
-            " one person is",
+            "every party learns how many people the others hold and how many are shared, which can reveal whether a"
+            " particular person is shared",
             Harm.INFERENCE,
         ),
     ),

@@ -65,8 +65,8 @@ THREAT_MODEL: Final = ThreatModel(
     " can fetch the population stability index of the score.",
     reveals=(
         Leak(
-            f"{THE_GUEST} sees the hosts' summed points of each shared person, and can often solve them for that"
-            " person's approximate values",
+            f"{THE_GUEST} sees the sum of the hosts' points for each shared person, and can often work out that"
+            " person's approximate values from this sum",
             Harm.RECORDS,
         ),
         Leak(f"{EACH_HOST} learns roughly how frequent the outcome is", Harm.SITE),

@@ -104,7 +104,8 @@ THREAT_MODEL: Final = ThreatModel(
             when=lambda run: run.component.bin_noise,
         ),
         Leak(
-            f"{EACH_HOST} may be able to infer single people's outcomes from who shares a leaf",
+            f"{EACH_HOST} may be able to infer individual people's outcomes, because it sees which people fall into"
+            " the same leaf of a tree",
             Harm.INFERENCE,
             when=lambda run: run.is_exact,
         ),

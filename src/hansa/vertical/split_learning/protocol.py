@@ -123,7 +123,7 @@ THREAT_MODEL: Final = ThreatModel(
     },
     reveals=(
         Leak(
-            f"{EACH_HOST} can infer single people's outcomes from the gradient that it gets for each",
+            f"{EACH_HOST} can infer individual people's outcomes from the gradient that it gets for each person",
             Harm.RECORDS,
             when=lambda run: run.is_exact,
         ),

@@ -62,12 +62,14 @@ THREAT_MODEL: Final = ThreatModel(
     " of as many rows, or use the guest as a decryption oracle for all of them.",
     reveals=(
         Leak(
-            f"{EACH_HOST} may be able to infer single people's outcomes from the sums that it gets",
+            f"{EACH_HOST} may be able to infer individual people's outcomes from the sums that it gets",
             Harm.INFERENCE,
             when=lambda run: run.is_exact,
         ),
         Leak(
-            f"{THE_GUEST} sees the host's score of each test person, and learns which columns both have", Harm.INFERENCE
+            f"{THE_GUEST} sees the host's score for each person in the test rows, and learns which columns both"
+            " parties have",
+            Harm.INFERENCE,
         ),
     ),
 )

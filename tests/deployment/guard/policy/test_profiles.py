@@ -63,7 +63,7 @@ def test_promise_follows_the_settings(policy, name):
 
 def test_checked_profile_promises_nothing_about_training():
     promise = describe_promise(SAFE_POLICY, "hearts")
-    unchecked, checked = promise.split("can reveal single people's records")
+    unchecked, checked = promise.split("can reveal individual people's records")
     assert "exact queries" in checked and "Checked" not in promise
     assert all(subject in unchecked for subject in ("Training", "vertical", "other code"))
 

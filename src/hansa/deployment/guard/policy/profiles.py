@@ -46,9 +46,9 @@ def describe_promise(policy: Policy, data: str, *, has_person: bool = False, row
         return f"Trusted: built-in exact queries hide counts below {policy.min_rows}. Contracts and the audit log cover the rest."
 
     return (
-        "Training, vertical runs and other code can reveal single people's records, unless they have differential privacy."
-        f" The answers to built-in exact queries must not reveal the values of fewer than {policy.min_rows} people."
-        f" {_ONLY_ACCIDENTS}"
+        "Training, vertical runs and other code can reveal individual people's records, unless they have differential"
+        f" privacy. The answers to built-in exact queries must not reveal the values of fewer than {policy.min_rows}"
+        f" people. {_ONLY_ACCIDENTS}"
     )
 
 

@@ -52,7 +52,10 @@ def describe_definitions(facts: DefinitionFacts | None, *, is_vertical: bool = F
     if facts.is_approved:
         lead = "These definitions are approved for this dataset."
     else:
-        lead = "The plan chooses its own rows or columns. Read each definition: one can single out a patient."
+        lead = (
+            "The plan chooses its own rows or columns. Read each definition, because a definition can single out a"
+            " patient."
+        )
     items.append(Item("Digest", names=(definitions.digest[:12],)))
 
     needs_attention = not facts.is_approved

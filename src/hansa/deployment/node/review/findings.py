@@ -12,9 +12,9 @@ LOADING: Final = "The node is still reading the data, so its rows, its columns a
 _TITLE: Final = "Findings in the data"
 _MAX_CHARS: Final = 2000
 _IF_APPROVED: Final = (
-    "The submitter learns that the plan cannot use this dataset, but not why. That counts as a query, because a plan can"
-    " be written to fail only if a certain person is in the data. A rejection that follows a finding tells as much, so"
-    " give no reason that concerns the rows."
+    "The submitter learns that the plan cannot use this dataset, but not why. That counts as a query, because a plan"
+    " can be written to fail only if a certain person is in the data. If you reject the run after a finding, the"
+    " submitter learns just as much, so do not give a reason that concerns the rows."
 )
 
 

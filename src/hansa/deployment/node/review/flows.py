@@ -22,7 +22,9 @@ from hansa.deployment.node.review.model import Item, Section, as_sentence, escap
 from hansa.privacy.query_text import format_driver_queries
 from hansa.privacy.statement import Disclosure, Statement
 
-_REPORT: Final = "a report on each round: metrics, also those of single sites, who took part, and a hash of the model"
+_REPORT: Final = (
+    "a report on each round: the metrics (including those of individual sites), who took part, and a hash of the model"
+)
 _OTHER_CODE: Final = (
     "The plan runs code that is not Hansa's. That code decides what an update contains, and can open its own "
     "connections unless it is sandboxed."
@@ -139,12 +141,15 @@ def _summarize_contribution(statement: Statement, facts: RunFacts) -> str:
     if statement.model and format_driver_queries(statement.settings):
         contribution += ", and statistics of its rows for each query"
     if any(each.content_kind == "test metrics" for each in list_outgoing(statement, facts)):
-        evaluation = " The model's metrics on this site's held-out rows leave too."
+        evaluation = " The model's metrics on this site's held-out rows also leave the site."
     else:
         evaluation = ""
 
     if statement.hides_updates:
-        return f"{contribution}, masked by secure aggregation. The server can still read their total.{evaluation}"
+        return (
+            f"{contribution}, masked by secure aggregation. The server can still read the sum of the sites'"
+            f" contributions.{evaluation}"
+        )
     if not statement.shows_updates:
         return ""
     if statement.senders_add_noise:
@@ -196,7 +201,7 @@ def _summarize_receivers(receivers: set[str], facts: RunFacts) -> str:
         destinations += ", and to every device that the app admits"
     if OBSERVER in receivers:
         destinations += ", and report to the hub"
-    return f"This site can send to {destinations}."
+    return f"This site can send messages to {destinations}."
 
 
 def _describe_receiver(role: str, statement: Statement, facts: RunFacts, outgoing: list[Disclosure]) -> Item:

@@ -134,7 +134,7 @@ def _summarize(statement: Statement, contributor: str) -> tuple[str, Tone]:
     if not statement.denies_dp:  # a protocol's own promise, or a node of 0.2.0
         return as_sentence(statement.own_guarantee.removeprefix("that of the threat model, and ")), ""
 
-    no_dp = "This run has no differential privacy: the result can reveal information about single records."
+    no_dp = "This run has no differential privacy: the result can reveal information about individual records."
     if not statement.protects or statement.shows_updates:
         return f"None. {no_dp} The receivers see this site's messages unprotected, and must be trusted.", "bad"
     return f"{no_dp} Only the protocol limits what the receivers learn.", "open"
@@ -182,7 +182,10 @@ def _bounds_persons(facts: RunFacts | None) -> bool:
 def _explain_min_rows(facts: RunFacts) -> Iterator[Item]:
     """Say that the policy's threshold does not bind a query with DP, since an owner would expect it to."""
     if facts.is_query and facts.min_rows > 1:
-        text = f"Noise replaces this site's min_rows = {facts.min_rows}, so a noisy value can rest on fewer people."
+        text = (
+            f"Noise replaces this site's min_rows = {facts.min_rows}, so a noisy value can be computed from fewer"
+            " people than that."
+        )
         yield Item("Small groups", text)
 
 

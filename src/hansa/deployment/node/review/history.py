@@ -10,8 +10,8 @@ from hansa.deployment.node.review.model import Item, Section, as_sentence
 
 _MAX_CHARS: Final = 2000
 _BEFORE_APPROVAL: Final = (
-    "The node knows only its own rows, and differences at other sites may hide these. Approve if the change has a reason"
-    " in the study, or if you trust everyone who has the earlier answer."
+    "The node knows only its own rows. If the rows of other sites differ too, that may hide the difference at this"
+    " site. Approve if the change has a reason in the study, or if you trust everyone who has the earlier answer."
 )
 _IF_APPROVED: Final = (
     "The approval covers all of this, and a repeat over the same known sites and rows raises no warning."

@@ -31,7 +31,7 @@ _SUMMARIZED: Final = ("who", "data", "definitions", "leaves", "audience", "guara
 _SUBJECTS: Final = {"server": THE_SERVER, "guest": THE_GUEST, "host": EACH_HOST, "dealer": "the dealer"}
 _NOT_RECORDED: Final = (
     "an earlier release examined this request and did not record what it reveals, so assume that whoever receives a"
-    " message can read single people's records"
+    " message can read individual people's records"
 )
 
 
@@ -159,8 +159,9 @@ def _warn_of_dealing_hub(facts: RunFacts) -> Iterator[str]:
     dealer = facts.roles.get("dealer")
     if dealer is not None and HUB in dealer.machines:
         yield (
-            "Approve only if the hub's operator is none of the companies in this run. The hub is the dealer, so a company"
-            " that operates it can unmask the other's data. Otherwise ask for encryption in the plan, which needs no dealer."
+            "Approve only if no company in this run operates the hub. The hub is the dealer, so a company that"
+            " operates it can unmask the other company's data. If one of them does operate the hub, ask for a plan"
+            " with encryption, which needs no dealer."
         )
 
 
@@ -213,13 +214,19 @@ def _describe_protection(statement: Statement, facts: RunFacts, sections: Mappin
     has_open_sums = bool(facts.risks and facts.risks.has_open_sums)
     if has_open_sums:
         contribution = "sums" if facts.is_query or facts.scored_weights else "updates"
-        text = f"This site's own {contribution} are not hidden among those of other sites. Approving accepts that."
+        text = (
+            f"This site's own {contribution} are not hidden among those of other sites. If you approve, you accept"
+            " that."
+        )
         yield Item("Open sums", text, tone="open")
 
     yield from _describe_encryption(statement)
 
     if facts.has_new_data and not statement.dp and "differencing" not in sections:
-        text = "A related run used another version. The two results can reveal who was added, changed or removed."
+        text = (
+            "A related run used another version of this data. Together, the two results can reveal who was added,"
+            " changed or removed."
+        )
         yield Item("Changed data", text)
 
     has_secure_sum = statement.protects and statement.hides_updates
@@ -257,10 +264,10 @@ def _describe_encryption(statement: Statement) -> Iterator[Item]:
 
     if SECUREBOOST.name in names:
         trusted = "host"
-        loss = "the guest's key, and with it the outcomes"
+        loss = "the guest's key, and so read the outcomes"
     else:
         trusted = "party"
-        loss = "another's key, and all that it encrypts"
+        loss = "another party's key, and so read everything that this key encrypts"
 
     text = (
         "An unreviewed variant of Okamoto-Uchiyama, which rests on the p-subgroup assumption with short exponents."

@@ -33,8 +33,8 @@ from hansa.privacy.query_text import abbreviate_plan, format_driver_queries, for
 from hansa.privacy.statement import Statement
 
 UNUSED_DATA: Final = (
-    "This node reads only its own binding. The files in the plan's [data] table do not count, but its modelling options,"
-    " such as target, drop and missing, may apply."
+    "This node reads only the source that its owner has configured. It ignores the files in the plan's [data] table,"
+    " but that table's modelling options, such as target, drop and missing, may apply."
 )
 SITE_COLUMN: Final = "@site"
 """The column that a query reads if it needs output per site."""
