@@ -14,7 +14,7 @@ from markdown.extensions.toc import slugify
 from hansa.core.protocol import Progress
 from tests.docs.planted_sites import walk
 
-PAGE = Path(__file__).parents[2] / "docs" / "protect" / "what-leaves.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "values-that-leave.md"
 SUMMED = "server, as a sum"
 EVALUATIONS = {"SiteEvaluation", "ModelEvaluated", "TreeRules"}
 MASKED = {"Masked", "Remasked", "MaskedShare"}

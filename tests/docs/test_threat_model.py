@@ -14,16 +14,13 @@ APPENDIX = (ROOT / "docs" / "internals" / "tested-attacks.md").read_text(encodin
 
 
 def test_referenced_tests_exist() -> None:
-    named = set(re.findall(r"`(tests/[\w/]+\.py)`", APPENDIX))
+    named = set(re.findall(r"`([\w./]*test_\w+\.py|tests/[\w/]+)`", APPENDIX))
     assert len(named) > 10
-    assert [name for name in sorted(named) if not (ROOT / name).is_file()] == []
-    # A bare file name refers to a file under tests/deployment.
-    existing = {path.name for path in (ROOT / "tests" / "deployment").rglob("test_*.py")}
-    assert set(re.findall(r"`(test_\w+\.py)`", APPENDIX)) <= existing
+    assert [name for name in sorted(named) if not (ROOT / name).exists()] == []
 
 
 def test_hub_and_node_enforced_settings_exist_and_are_disjoint() -> None:
-    match = re.search(r"These rely on the hub:(.*)\n.*These hold without it:(.*)", TEXT)
+    match = re.search(r"These rely on the hub:(.*?)These hold without it:(.*?)\n\n", TEXT, re.DOTALL)
     assert match is not None
     known = {setting.name for setting in settings(Policy)}
     hub_enforced, node_enforced = (set(re.findall(r"`(\w+)`", part)) for part in match.groups())
@@ -35,4 +32,4 @@ def test_every_adversary_section_states_its_limits() -> None:
     assert len(adversaries) >= 8
     for part in adversaries:
         title = part.splitlines()[0]
-        assert "Does not hold" in part or "no forward secrecy" in part, title
+        assert "Does not hold" in part, title

@@ -89,8 +89,8 @@ class PrivacyBudget(Budget):
         epsilon: the maximum epsilon of the whole run.
         delta: the target delta; choose it well below 1 / (number of parties).
         unit: the privacy unit. ``"client"`` protects a party with all its examples; ``"example"`` protects each
-            example, by DP-SGD in the party's local training, or by noise on the sums of boosted trees. With ``defaults = "0.7"``, the latter is the default for
-            fewer than 100 parties.
+            example, by DP-SGD in the party's local training, or by noise on the sums of boosted trees. With ``defaults = "0.7"``,
+            the default is ``"example"``, unless the plan has 100 parties or more, a ``population``, a noise stage or a fleet.
         population: the minimum number of data-owning parties needed to start the run. A population larger than the
             cohort needs less noise. Defaults to the number of parties in ``[data]``, or else the cohort size.
             ``"all"``, the default with ``defaults = "0.7"``, takes it from the run's roster if ``[data]`` has none.

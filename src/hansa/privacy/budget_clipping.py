@@ -2,7 +2,13 @@
 
 The noise is proportional to the clip norm, so a norm far above the updates' drowns them, and one far below slows training.
 The right one depends on the learning rate, the model and the data. The run therefore estimates it, with
-:func:`~hansa.aggregation.adaptive_clip`, whose two further settings follow here from the noise.
+:func:`~hansa.aggregation.adaptive_clip`, whose two further settings follow here from the noise:
+
+- ``estimation_rounds``: a run with few clients per round needs whole rounds for the estimate, in which the model stays as
+  it is. They are at most a fifth of a run of three rounds or more.
+- ``max_norm``: the norm at which the whole run adds noise of 0.16 to each parameter.
+
+The norm is 1 instead if a stage needs a fixed one, as ``powersgd`` does, or if a driver's plan states no number of clients.
 """
 
 from __future__ import annotations

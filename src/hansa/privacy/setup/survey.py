@@ -1,7 +1,8 @@
 """A site's part in the private setup: one noisy release about the columns that the plan's codebook lacks.
 
 A column with the weight w gets the setup's noise multiplier divided by sqrt(w). The weights add up to 1, so one person
-changes all counts together by no more than that multiplier allows.
+changes all counts together by no more than that multiplier allows. The target has a weight of at least 0.3, and the
+features divide the rest equally.
 """
 
 from __future__ import annotations
