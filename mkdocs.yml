@@ -124,9 +124,11 @@ nav:
   - Reference:
       - reference/data-sources.md
       - reference/expressions.md
+      - reference/evaluation.md
       - reference/statistical-methods.md
       - reference/privacy-accounting.md
       - reference/cryptographic-constructions.md
+      - reference/local-training.md
       - reference/scripts.md
       - reference/device-models.md
       - reference/device-sdk.md

@@ -72,7 +72,25 @@ class FlowerServer(DriverProtocol):
     With ``--python``, the simulated nodes share one process of that interpreter, unless each has a ``--node-config`` of
     its own. That is slower than running them in Hansa's process.
 
-    *Secure aggregation and DP*: every reply holds the weighted mean of the models. Each strategy is therefore tried on
+    *Differences from Flower*:
+
+    - The nodes are fixed when a run starts, so an app that waits for more is stopped with an error.
+    - Replies arrive together, in the order of their messages, which makes a run repeatable. An asynchronous app works,
+      but waits for its slowest node.
+    - Simulated clients run one after the other, so client resources have no effect. A client that exceeds the app's
+      timeout is dropped, but the simulation waits for it to end. Its first message is not timed.
+    - By default, a node answers 1000 messages, or six for each configured round if that is more. ``--rounds`` changes
+      that limit.
+    - The text of a client's exception may quote data, so the ``ServerApp`` gets only the exception's class.
+    - A run in which every ``train`` message failed counts as failed.
+    - After a crash, the ``ServerApp`` is replayed from its start, and must send the same messages again. It must
+      therefore not resume from a checkpoint file that it has written in the same run.
+    - Flower's Android, iOS and C++ clients cannot connect.
+
+    *Secure aggregation and DP*: ``--epsilon`` clips each update to an L2 norm of 1, weights the nodes equally, and keeps
+    their BatchNorm statistics local. The noise is calibrated to the run config's ``num-server-rounds``, or to ``--rounds``.
+
+    With either protection, every reply holds the weighted mean of the models. Each strategy is therefore tried on
     made-up replies in its first round, and the run stops unless the model depends only on their mean. The same kind of
     trial shows how it uses each metric:
 

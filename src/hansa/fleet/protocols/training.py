@@ -96,6 +96,24 @@ class Fleet(FleetProtocol):
     which the gateways know anyway, and not by the expected one. Devices choose when to check in, so the accounting assumes no
     amplification by sampling.
 
+    *Metrics*: each device measures the model that it receives, before it trains. The metrics are part of the same noised
+    report as the update, so they cost no further budget, and they are left out if the noise dominates them. Their
+    ``_standard_error`` covers that noise, but not the chance of which devices took part. A simulation also shows the median
+    norm of the updates. That figure is exact and ε does not cover it, so a deployment does not report it.
+
+    *Releases*: the hub holds the final model back if most devices could not run it, or if no round has changed it. It also
+    does so if the model's accuracy, or a regression's loss, is worse than the served model's by more than two standard
+    errors. That margin is at most 0.1 of accuracy, or half of the served loss. A released file has no such figure, so start
+    the next run from the served model, which its first round then measures.
+
+    The hub keeps up to 256 MB of each run's models, and the last ten released runs of each population and interface. The
+    run's ε covers all its rounds, so releasing a round's model spends no budget. A released file has only the privacy of
+    its own training.
+
+    *Faulty reports*: the hub discards a round whose sum is longer than valid reports and the noise could make it, and
+    records ``sum_discarded``. That catches garbage, but not a report that is merely twenty times too long, for which you
+    need ``verify_norms``. The devices of a skipped or discarded round have still spent their budget.
+
     >>> import hansa as hs
     >>> plan = hs.Plan(Fleet(population="keyboards", rounds=24, cohort=500, min_separation=12), hs.learners.Softmax())
     >>> [type(stage).__name__ for stage in hs.aggregation.stages(plan.aggregation)], plan.privacy.epsilon

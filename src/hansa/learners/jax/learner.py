@@ -90,7 +90,8 @@ class Jax:
     :class:`~hansa.learners.Softmax` and :class:`~hansa.learners.Torch`, up to rounding.
 
     JAX's threads do not survive a fork, so a simulation runs this learner in the main process, whatever its
-    ``workers``. XLA uses all cores there.
+    ``workers``. XLA uses all cores there. JAX compiles the training for several batch sizes, so the first rounds are
+    slower. Set ``JAX_COMPILATION_CACHE_DIR`` to keep the compiled code between runs.
 
     Args:
         model: a Flax Linen module class, or a zero-argument factory of such a module or of a Keras model on the ``jax``

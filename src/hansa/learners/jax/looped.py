@@ -2,6 +2,9 @@
 
 It suits cheap steps, which would otherwise cost less than their calls. The parties train one after another, because
 ``vmap`` over them would pad each to the steps of the largest, and hold all their models at once.
+
+A compiled loop needs fixed shapes, so each batch is padded to one of a few widths. The other inputs are padded to a few
+shapes too, so that cohorts of different clients share one compilation.
 """
 
 from __future__ import annotations

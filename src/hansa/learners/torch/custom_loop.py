@@ -95,6 +95,9 @@ class TorchLoop(FreshModuleLearner, TrainsWithOpacus):
     algorithm sets the local epochs, each is one call of ``train``; where it sets the steps, ``train`` is repeated or
     stopped early. Algorithms that need raw gradients, such as FedSGD and MOON, need :class:`Torch`.
 
+    FedNova, FedCM and q-FedAvg read the loop's step sizes. They need ``torch.optim.SGD`` with one learning rate for all
+    layers, and no momentum from earlier rounds. Another optimizer fails in the first training.
+
     A missing correction is an error. FedLC adds its offsets to the output layer's result whenever gradients are
     recorded. A model with lazy layers needs data in arrays, or one call of the model in the function that builds it.
 

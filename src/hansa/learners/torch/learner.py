@@ -196,7 +196,8 @@ class Torch:
         device: ``"cpu"``, ``"cuda"``, ``"cuda:1"``, ``"mps"``, ...; ``"auto"`` selects CUDA if available. Only the parties'
             training requires it: the server, evaluation and prediction use the CPU on a machine without it.
         precision: of the forward pass: ``"float32"`` (the model's dtype), or autocast to ``"bfloat16"`` or ``"float16"``.
-            With float16, ``GradScaler`` scales the loss, and skips a later step whose gradient overflows.
+            With float16, ``GradScaler`` scales the loss. If the gradient overflows in a party's first step, that step is
+            repeated with a smaller scale, whereas a later step is skipped.
         drop_last: whether to drop an epoch's incomplete last batch, unless it is the only one.
         expected_fits: has no effect; it is accepted because stored plans may have it.
         layer_lr_scales: per-layer learning-rate multipliers by parameter-name prefix, such as ``{"body": 0.1}``; 0 freezes a layer.
