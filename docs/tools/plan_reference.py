@@ -39,7 +39,7 @@ A plan is a TOML file, or the equal Python value. A table selects a component by
 
 | Key | Content | In the digest |
 |---|---|---|
-| `defaults` | The [edition of the defaults](../train/plans.md#the-edition-of-the-defaults), `"0.7"` in a new plan | its values |
+| `defaults` | The [edition of the defaults](../start/concepts.md#editions), `"0.7"` in a new plan | its values |
 | `seed` | The seed of all public randomness | yes |
 | `published_constructions_only` | Selects [published constructions](cryptographic-constructions.md), and rejects the plan if it needs another | yes |
 | `[protocol]` | One of the [protocols](protocols/index.md) | yes |
@@ -51,7 +51,7 @@ A plan is a TOML file, or the equal Python value. A table selects a component by
 | `[variables]` | [Derived columns](../analyse/cohorts.md#derive-and-recode-variables), as SQL expressions, recodings or bands | yes |
 | `[labels]` | The [labels and units](../analyse/study.md#label-the-variables) of columns and variables in the report of an analysis. Every machine of the run then needs 0.6.0 | yes |
 | `target`, `features` | [What a model predicts, and from what](../analyse/cohorts.md#train-on-a-study-cohort); by default as each site's source says | yes |
-| `targets` | In place of `target`, [several findings](../train/tables.md#predict-several-findings) with one output each. Every machine of the run then needs 0.7.0 | yes |
+| `targets` | In place of `target`, [several findings](data-sources.md#several-findings) with one output each. Every machine of the run then needs 0.7.0 | yes |
 | `optional_columns` | [Columns that some sites may lack](../analyse/cohorts.md#columns-that-some-sites-lack) | yes |
 | `[embeddings]` | The [frozen backbone](data-sources.md#embedded-columns) of each column of image paths or texts, as `"hf:NAME"` | yes |
 | `embed_whole` | Whether those backbones [read all of an image or a long text](data-sources.md#backbones), as with `defaults = "0.7"`. Every machine of the run then needs 0.7.0 | yes |
@@ -73,7 +73,7 @@ TABLE_OPTIONS_INTRODUCTION = """\
 ## Options of all tables
 
 A plan can also set these in its `[preparation]` table, which applies at every node: {in_plans}.
-With `defaults = "0.7"`, `missing` and `standardize` follow from the learner. [File formats and databases](../data-sources.md) says how values are read."""
+With `defaults = "0.7"`, `missing` and `standardize` follow from the learner. [File formats and data preparation](../data-sources.md) says how values are read."""
 
 
 def render_settings(component: Any, omit: Collection[str] = ()) -> Iterator[str]:

@@ -1,4 +1,14 @@
-"""The choice of what becomes of each column."""
+"""Decides for each column whether a starter plan uses it as a feature, drops it, or splits the rows by it.
+
+- Row numbers, keys, names, free text and empty columns are dropped. A measurement stays, even if all its values differ.
+- A column that only one site has, or that has one value at each site, is dropped, because it would identify the site.
+- Measurements with stray words among them are dropped with a warning, because categories would lose their order.
+- Codes, and categories that some site would read as numbers, are listed in ``encode``, so that all sites read them alike.
+- Of a column with too many codes, the plan keeps the frequent ones; see :mod:`hansa.starter.codes`.
+- A repeated key of a person becomes the ``split_by`` group, so that no person has both training and test rows.
+
+``hansa init`` prints the reason for each column that it drops.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The choice between classification and regression."""
+"""Chooses between classification and regression from the values of the target.
+
+Text and a few distinct integers are classes. Other numbers mean regression, and so do more than ten distinct integers of
+which one is rare, because those are usually counts or scores.
+"""
 
 from __future__ import annotations
 

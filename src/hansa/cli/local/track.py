@@ -29,6 +29,9 @@ def track(
     """Send a run folder's rounds to MLflow or Weights & Biases.
 
     Rounds that the tracker already has are skipped, so this completes a run after an outage, and can be repeated.
+
+    W&B needs your API key in WANDB_API_KEY. Other users of a machine can see a command line, so keep a URI with a
+    password in MLFLOW_TRACKING_URI.
     """
     if tracker not in ("mlflow", "wandb"):
         raise ConfigError(f"--tracker must be mlflow or wandb, not {tracker!r}")

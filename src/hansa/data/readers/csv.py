@@ -53,7 +53,11 @@ _HEAD_LINES: Final = 1200
 _SAMPLE_ROWS: Final = 32
 """The number of a large file's first rows that the reference parser reads, including the header."""
 _MIN_LARGE_BYTES: Final = 1 << 20
-"""Below this size, the reference parser takes only a few hundredths of a second."""
+"""Below this size, the reference parser takes only a few hundredths of a second, and saves the import of PyArrow.
+
+The data version hashes the numbers of a streamed column, but the text of a small file. A change of this threshold, or of
+``_HEAD_LINES``, would therefore void owners' approvals.
+"""
 _TAR_MAGIC_POSITION: Final = slice(257, 262)
 
 

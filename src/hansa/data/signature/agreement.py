@@ -1,7 +1,12 @@
 """The merge of the sites' schemas into that of a run, and the reasons for which a site cannot share its model.
 
 The result is the encoding that a simulation derives from the same files: the columns are in the order of the first site
-by name, and each has the levels of all sites.
+by name, and each has the levels of all sites. Levels are sorted, unless a codebook or the files declare an order, and
+``yes``, ``TRUE`` and ``1`` are one level.
+
+A site is excluded if it differs from the majority in its columns, their types or units, the task, ``standardize``,
+``categories``, ``drop_first``, or the scales of its own codebook. A resumed run keeps its schema, and a warm start takes that
+of its model, so sites may then lack levels but cannot add any.
 """
 
 from __future__ import annotations
