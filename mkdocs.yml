@@ -107,7 +107,11 @@ nav:
       - deploy/policy.md
       - deploy/console.md
       - deploy/network.md
-      - deploy/operate.md
+      - deploy/hub.md
+      - deploy/services.md
+      - deploy/containers.md
+      - deploy/monitoring.md
+      - deploy/high-availability.md
       - deploy/backups.md
       - deploy/troubleshoot.md
   - Research:
@@ -126,12 +130,14 @@ nav:
       - reference/expressions.md
       - reference/evaluation.md
       - reference/statistical-methods.md
+      - reference/r.md
       - reference/privacy-accounting.md
       - reference/cryptographic-constructions.md
       - reference/local-training.md
       - reference/scripts.md
       - reference/device-models.md
       - reference/device-sdk.md
+      - reference/deployment.md
       - reference/stored-formats.md
       - reference/errors-and-json.md
       - reference/glossary.md

@@ -130,6 +130,10 @@ def unlearn_party(
     checkpoint, which the server uses to select the best model: they were computed with the party's test rows included.
     With ``epochs``, unlearning is only approximate; see :class:`~hansa.horizontal.FedEraser`.
 
+    The result is not marked ``exact`` if missing values were filled from all parties' rows, or if the model was passed as
+    an object with weights of its own. After a warm start, unlearn the party from the earlier run first, and pass the result
+    in ``inputs``, or with ``--input model=FOLDER``.
+
     >>> import hansa as hs, tempfile
     >>> from hansa.testing import LeastSquares, regression
     >>> runs, clinics = Path(tempfile.mkdtemp()), regression((12, 12, 12))

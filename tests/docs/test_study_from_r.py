@@ -1,4 +1,4 @@
-"""The R blocks of "Run a study from R" run as written, with a hub and new nodes, and give the fit of R's own glm."""
+"""The R blocks of "Calling Hansa from R" run as written, with a hub and new nodes, and give the fit of R's own glm."""
 
 import re
 import sys
@@ -9,6 +9,7 @@ from docs.tools.replay.reader import open_page
 from docs.tools.replay.steps import read_steps
 from tests.analytics.r_oracle import run_r
 from tests.docs.multi_centre_study import META_ANALYSIS, PAGE, SITES
+from tests.docs.pages import DOCS
 
 pytestmark = [
     pytest.mark.slow,
@@ -59,7 +60,8 @@ def test_blocks_run_on_new_nodes_twice(tmp_path):
         with (reader.folder / "study.toml").open("a", encoding="utf-8") as plan:
             plan.write(META_ANALYSIS)
 
-        functions, submit, wait = re.findall(r"```r\n(.*?)```", reader.page, re.DOTALL)
+        r_page = (DOCS / "reference" / "r.md").read_text(encoding="utf-8")
+        functions, submit, wait = re.findall(r"```r\n(.*?)```", r_page, re.DOTALL)
         run_blocks(functions)
 
         run_command("hansa hub --home hub --federation study --operator admin --listen 127.0.0.1:7400")

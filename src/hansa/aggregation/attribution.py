@@ -96,6 +96,11 @@ class Attribution:
     Shapley value, in which smaller coalitions are worth nothing. It is nearly equal for all parties.
     A privacy budget covers all trainings together.
 
+    Retraining takes at most 50 parties. Its standard error covers the seeds, but not the choice of the test rows. A node's
+    ``max_rounds`` counts the rounds of all trainings. Under DP the parties report no metrics, so the server needs test rows.
+    The hosts of a vertical run share what the joint model gains over the guest's own, and get no credit unless the test
+    rows show a clear gain. All coalitions train on the rows that all parties share, so no host is paid for its coverage.
+
     The other methods score each round's updates, and train nothing again. They are diagnostics, which find a party that
     harms the model. They are no basis for payouts, because every round starts from a model that already holds all data.
     The players of a round's game are the parties whose updates the server sees. A coalition's model results from the

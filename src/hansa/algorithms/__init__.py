@@ -28,6 +28,25 @@ An algorithm never runs a training loop. It describes the training in a :class:`
 :data:`LossTerm` if it changes the step itself, and the learner carries that out with the user's optimizer, epochs and data.
 A step rule maps a :class:`StepContext` to the step's gradient, in NumPy. A loss term maps a :class:`TrainingBatch` to a
 scalar PyTorch tensor.
+
+To change one of the following, copy the built-in algorithm from ``hansa/horizontal/`` that does the same:
+
+* the server's step and its state: ``server_step``, as in ``optimization/fedcm.py``;
+* the local objective: ``work``, as in ``optimization/fedprox.py``;
+* the gradient of each local step: ``LocalWork.step_rule``, as in ``optimization/fedsam.py``;
+* the local loss: ``LocalWork.loss_term`` or ``logit_offsets``, as in ``optimization/fedlc.py``;
+* what a client sends and stores: ``report``, as in ``optimization/scaffold.py``;
+* client state that must agree with the server's: ``commit``, as in ``optimization/feddyn.py``;
+* the clients' weights: ``Update.weight`` and :class:`ClientWeights`, as in ``optimization/adabest.py``;
+* the number of local trainings in a round: ``passes``, as in ``personalization/ditto.py``;
+* the layers that stay on each client: ``personal_layers``, as in ``personalization/fedper.py``.
+
+Four rules hold for all hooks:
+
+* State is a dictionary of NumPy arrays, so a number that you put into it comes back as an array.
+* Simulated clients share ``local.params`` and ``local.server_state``, so a hook must not write to them.
+* A flat model ends with its running statistics, such as BatchNorm's. ``layout.trained`` is its size without them.
+* ``LocalWork`` and ``Update`` are not dataclasses. To get a changed copy, use ``msgspec.structs.replace``.
 """
 
 from hansa.core.capabilities import (

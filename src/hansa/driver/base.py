@@ -73,14 +73,16 @@ class DriverProtocol(Protocol):
         rounds: the maximum number of rounds that the driver may ask for.
         visibility: the most that the driver sees: each party's ``"replies"``, only secure ``"sums"``, or only
             ``"noised"`` aggregates. ``"sums"`` adds secure aggregation to a plan that sets no aggregation. A plan with
-            secure aggregation or client-level DP gets the matching value by itself.
+            secure aggregation or client-level DP gets the matching value by itself. The added secure sum accepts updates
+            up to an L2 norm of 1000; for another bound, write the aggregation yourself.
         cohort: the number of parties in a round; None for all. A driver that sees replies can choose others. Otherwise
             the parties take turns.
         weights: whether the mean weights the parties by their ``"examples"``, or is ``"uniform"``, as under DP.
         quorum: the minimum fraction of a call's parties that must answer, in (0, 1].
         missed_quorum: ``"stop"`` ends the run; ``"skip"`` gives the driver a result without contributors.
         deadline: the timeout of a call, in seconds.
-        max_journal_size: the limit in bytes on the results that the coordinator keeps for a replay.
+        max_journal_size: the limit in bytes on the results that the coordinator keeps for a replay. Beyond it, the
+            oldest are deleted, and the run cannot recover from a crash before the driver's next checkpoint.
         allowance: the privacy budget. It is set from the plan's budget and never appears here in a plan file.
     """
 

@@ -64,7 +64,8 @@ class Driven(DriverProtocol):
             final model or None.
         config: values for the driver, which it reads as ``config``.
         evaluations: the maximum number of federated evaluations; by default one before training, and one for each round.
-        queries: the analytics queries that the driver may ask, by name. All parties must answer them.
+        queries: the analytics queries that the driver may ask, by name. All parties must answer them. Each
+            counts towards a node's ``max_queries``, whether the driver asks it or not.
         min_rows: the minimum cell size in their answers, as in :class:`~hansa.analytics.Analysis`.
 
     The other arguments are those of :class:`~hansa.driver.base.DriverProtocol`.

@@ -72,6 +72,9 @@ def grid(
     labels. Turning on ``baselines`` leads to new runs, and their results are in each run's ``gains``. On Ray, each run
     takes the ``threads`` and ``gpus`` of the simulation settings, and an interrupted one starts over.
 
+    To let the seed draw a PyTorch model's initial weights, give the learner a function that builds the module, and not the
+    module itself. Do not run two grids in one folder at the same time.
+
     *Guarantees*: each run equals a separate call of :func:`hansa.simulate`, with any number of workers. All cells are
     checked before the first one runs. A run in ``folder`` is reused only if it is completed and its manifest is the cell's.
 

@@ -27,7 +27,8 @@ class Simulation:
             depend on it.
         backend: where workers run: empty for this machine, ``"ray"`` for a local Ray instance started for the run, or
             ``"ray:ADDRESS"`` for a running cluster (``"ray:auto"`` for this machine's cluster). On Ray, a ``workers``
-            value of 0 or 1 starts one worker per CPU.
+            value of 0 or 1 starts one worker per CPU. Ray's workers run at a low priority, unless Ray was started with
+            ``RAY_worker_niceness=0``.
         gpus: the fraction of a GPU per Ray worker; 0.25 puts four workers on one GPU.
         threads: threads per process. Floating-point sums may differ in their last bits between thread counts.
         faults: network and party faults to inject.
@@ -57,6 +58,8 @@ class Simulation:
             earlier digests too.
         emulate_secure_sums: compute the integer sums of secure aggregation without its cryptography. Models are
             bit-identical to those of the real protocol, but the run's messages protect nothing, so ``record`` is rejected.
+            With faults, devices, over-selection, several aggregators or a driver, only ``secure_sum`` and
+            ``secure_groups`` can be emulated. Privacy audits, fleets and vertical protocols ignore the setting.
         node: a ``node.toml`` whose policy and disclosure rules every party follows, relative to the plan's folder. Without
             one, a plan with ``defaults = "0.7"`` on sites' tables follows those of a new node.
     """

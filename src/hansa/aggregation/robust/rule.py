@@ -131,6 +131,9 @@ class Rule(Stage, Aggregation[U, Mean[Update]]):
     weight. Running statistics (BatchNorm) do not enter the distances; every rule aggregates them by the coordinate-wise
     median.
 
+    :meth:`combine` must be pure, so that a run can be resumed. Return any state in the ``memory`` of :class:`Combined`, and
+    read it from ``context.memory`` in the next round. Draw random numbers from ``context.key``.
+
     Attributes:
         excludes_by_distance: whether the rule drops whole updates for their distance to the others.
     """

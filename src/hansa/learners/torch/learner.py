@@ -149,7 +149,8 @@ class Torch:
 
     *Guarantees*: results depend only on the arguments, not on earlier calls or on the global RNGs, which are left
     unchanged. The engines agree within float32 rounding: 1e-5 of the largest delta after a few dozen steps of SGD. Adam
-    magnifies the rounding of gradients that are close to zero.
+    magnifies the rounding of gradients that are close to zero. With ``engine="sequential"``, a client's update does not
+    depend on the round's other clients even in its rounding.
 
     A model may be float64, float32, float16 or bfloat16. The 16-bit dtypes are trained and sent as they are, and
     aggregated in float32. Features are cast to the model's dtype, except that a model with an embedding receives integers

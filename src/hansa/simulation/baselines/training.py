@@ -2,7 +2,17 @@
 
 Every model is scored in two ways. The scores on each party's own test rows show whether that party gains, and become
 ``Run.gains``. The scores on the central test set, which usually pools all parties' test rows, become ``Run.baselines``.
-:mod:`hansa.learners.training.local_models` explains how a local model is trained.
+:mod:`hansa.learners.training.local_models` explains how a local model is trained. The pooled model chooses its number of
+rounds in the same way, up to the plan's. These cases differ:
+
+- A party trains for the plan's rounds without validation if it has fewer than 10 training rows, if its data is read
+  lazily, or if its own code chooses the rows to evaluate.
+- Trees and the user's own training code never exceed the plan's rounds. Local trees take their bins from the party's rows.
+- A script that calls ``make_private`` keeps its DP-SGD. Data that the parties' programs read themselves is not pooled.
+- After a warm start, the local models begin with the earlier model too, so the gains are those of the further rounds.
+
+A local model meets other parties' rows in the central test set, so it can score badly there although its own party is
+better off with it.
 """
 
 from __future__ import annotations

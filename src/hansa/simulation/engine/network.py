@@ -160,6 +160,9 @@ class NetworkPartition:
 class FaultPlan:
     """The faults to inject into a run.
 
+    ``FaultPlan(drop=0.2, only=("Contribution",))`` lets each client drop out of a round of FedAvg with a plain mean with
+    the probability 0.2. Lower the protocol's ``quorum`` too, because a round that misses it fails the run.
+
     Args:
         drop: the probability that a message is lost.
         duplicate: the probability that a message is delivered twice.

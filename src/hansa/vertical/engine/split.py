@@ -42,7 +42,8 @@ class Split:
 
     A run without these settings takes those of the alignment or the feature selection that its plan names. The option
     ``split_by`` of a party's source chooses the test rows by time, by group or by a column instead of at random. A random
-    split keeps the rows of each ``person`` together, and is then not stratified.
+    split keeps the rows of each ``person`` together, and is then not stratified. Any party's ``split_by`` takes precedence,
+    then the guest's persons, and then a host's.
 
     A training with ``test = 0`` uses all rows, except those that a column marks as test rows. The guest draws a
     stratified split from a hash of its labels and all its ids, so a host cannot tell a row's class from it. Each fold

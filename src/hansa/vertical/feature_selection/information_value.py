@@ -207,6 +207,9 @@ class InformationValue(Protocol):
     *Guarantees*: without ``label_epsilon``, the values equal those of the joined table. The guest's sample weights,
     normalized to mean 1, weight the class counts; the bins and ``min_bin_share`` count rows.
 
+    Unless the plan sets a split, the values also cover the rows on which a later training is tested. If you choose features
+    by them, set one, or that training's metrics will be too good.
+
     >>> import hansa as hs
     >>> ids, x = np.arange(400), np.random.default_rng(0).normal(size=(400, 3))
     >>> bank = hs.data.arrays(x[:, :1], (x[:, 0] + 2 * x[:, 1] > 0).astype(int), ids=ids)

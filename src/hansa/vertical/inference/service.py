@@ -268,6 +268,10 @@ class PredictionService(Protocol):
     ten seconds. If the new rows cannot be read, it keeps the earlier ones and logs a warning. A host's audit log
     records each version of its table, and every answer.
 
+    A service answers one request at a time, and has no HTTP endpoint. It does not keep other runs waiting, but a node runs
+    at most ``max_concurrent_runs`` services. To replace the model, end the service with ``hansa stop RUN``, and submit
+    another.
+
     >>> import hansa as hs
     >>> ids, x = np.arange(200), np.random.default_rng(0).normal(size=(200, 3))
     >>> bank = hs.data.arrays(x[:, :1], (x.sum(axis=1) > 0).astype(int), ids=ids, features=["income"])

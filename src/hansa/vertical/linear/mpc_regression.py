@@ -226,6 +226,9 @@ class MPCRegression(ValuesHosts):
     Because the Poisson loss is divided by the mean count, ``l2 = 0.1`` here equals 0.1 times that mean in
     :class:`~hansa.vertical.VerticalRegression`, and the same holds for ``l1``.
 
+    Without ``bands``, each party's result has the coefficients of its own features, for one unit of the column, and the
+    guest's also has the intercept. A missing value then becomes the mean of its column.
+
     >>> import numpy as np
     >>> import hansa as hs
     >>> ids, x = np.arange(60), np.random.default_rng(0).normal(size=(60, 3))

@@ -150,6 +150,10 @@ class PSI(ReviewsIds, Protocol):
     ``HANSA_CRYPTO_CORES`` limits them. Encryption uses several cores only on Linux, in child processes, and a node's
     ``[limits] max_cpu_time`` applies to each child separately.
 
+    A node reads its table before it answers the hub, which waits for one minute by default. For ten million rows, submit
+    the plan with ``--timeout 1800``. If a small set is often matched against a large one, see
+    :class:`~hansa.vertical.UnbalancedPSI`. A later plan can reuse a match by naming its run as ``[inputs] alignment``.
+
     >>> import hansa as hs
     >>> bank = hs.data.arrays([[1.0], [2.0], [3.0]], [0, 1, 0], ids=["ada", "bob", "eve"])
     >>> shop = hs.data.arrays([[7.0], [8.0]], None, ids=["Eve ", "ADA"])

@@ -135,6 +135,12 @@ class SecureBoost(ValuesHosts):
     tables and timing them on your machine, so stand-in tables must have the real size. The estimate is usually within a
     factor of two, and leaves out PSI, the network and early stopping.
 
+    To save time, lower ``max_depth`` and ``max_bins`` in ``trees``, or sample the rows of each tree (GOSS) with ``top_rate``
+    and ``other_rate``. That sample reveals labels to the hosts, so combine it with ``label_epsilon``.
+
+    A missing feature value goes to the side that each split has learned for it. The guest's result has the importance of
+    every feature on which a tree splits, by its index. A host's result has the number of splits on each of its features.
+
     >>> import numpy as np
     >>> import hansa as hs
     >>> ids, x = np.arange(200), np.random.default_rng(0).normal(size=(200, 3))

@@ -236,6 +236,10 @@ class SplitLearning(ValuesHosts):
     rejected. Where latency dominates, ``pipeline_depth = 1`` halves the training time. The model then differs slightly,
     but the run remains deterministic.
 
+    A model of your own must return one tensor, and cannot keep running statistics as BatchNorm does. A bottom model
+    returns ``embedding_dim`` numbers for each row. A missing value becomes the mean of its column. The noise on the
+    gradients is secret, so each run on nodes gives a slightly different model.
+
     >>> import numpy as np
     >>> import hansa as hs
     >>> ids, x = np.arange(200), np.random.default_rng(0).normal(size=(200, 4))

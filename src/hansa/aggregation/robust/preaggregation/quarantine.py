@@ -163,6 +163,10 @@ def quarantine(
     list it in ``released``. In a running federation, an operator releases a party with ``hansa quarantine release``; new
     strikes can then quarantine it again.
 
+    So that large parties do not look like outliers, all parties take the median number of local steps from round 2 on.
+    Hansa cannot set the steps of a script or of DP-SGD, so make them equal yourself there. Even with equal steps, a party
+    with a tenth of the typical data can be excluded late in a run, when its update is mostly sampling error.
+
     *Guarantees*: at most f parties, and always fewer than half, are excluded per round: those with the highest average
     outlier scores. Nobody is excluded in a round in which too few updates would remain for the rule to tolerate f.
 
