@@ -229,7 +229,7 @@ class Analysis(Protocol):
 
     @cached_property
     def _rounds(self) -> int:
-        """The query's bound on its rounds, with which a party compares every question."""
+        """The query's maximum number of rounds. A party checks every question against it."""
         return self._query.rounds if self.record_level_dp is None else self._query.noisy_rounds
 
     @cached_property
@@ -758,7 +758,7 @@ class Analysis(Protocol):
 
 
 def _choose_peers(setup: QuerySetup, me: Party) -> Peers:
-    """Return the features on which a plain query relies. The server and each party find them by themselves."""
+    """Return the wire features that a plain query relies on. The server and each party work them out independently."""
     if setup.has_noise:  # the noise would not cover any further sum
         return PLAIN_SUMS_ONLY
 
@@ -826,7 +826,7 @@ def _compute_empty_sums(query: Query, data: Any, state: State) -> Sums:
 
 
 def _qualify_answer(answer: Answer, aggregation: Aggregation[Any, Any], dropouts: int) -> Answer:
-    """Add to an answer that parties dropped out, and that DP clipping may have shortened their sums."""
+    """Add remarks to an answer if parties have dropped out, or if DP clipping may have reduced their sums."""
     if dropouts:
         answer = answer.with_remarks(f"The answer omits {dropouts} of the sites, which dropped out.")
 

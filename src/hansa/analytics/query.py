@@ -64,7 +64,7 @@ of people in the used rows, present if they are fewer than the rows. See :mod:`h
 PUBLIC_LABELS: Final = "@public labels"
 """An entry of the totals beside :data:`MERGES_SPELLINGS`; see :mod:`hansa.analytics.factors.level_guesses`."""
 FINDING: Final = "@finding/"
-"""Before a support's name, the entry of the totals that has its finding, if that is no mask."""
+"""The prefix of the entries of the totals that hold a support's finding, unless that finding is a mask."""
 SUPPRESSED: Final = "@suppressed/"
 """The prefix of the entries of the totals that hold a support's mask; see :func:`get_suppressed`."""
 WEIGHTED: Final = "The rows are weighted as frequencies: a count is a sum of weights."
@@ -221,7 +221,7 @@ class Query(ABC):
         return _remove_column(self, label) if self.can_omit_columns and not self._fits_columns_jointly else None
 
     def restart(self, state: State) -> State | None:
-        """Return the state from which a result of :meth:`leave_out` takes over; None if it has nothing left to compute."""
+        """Return the state from which the query of :meth:`leave_out` continues; None if it is already complete."""
         return self.first()
 
     def select_rows(self, state: State) -> RowSelection | None:

@@ -211,7 +211,10 @@ def _serialize_format(layout: Layout) -> dict[str, str]:
 
 
 def _mark_whole(metadata: Mapping[str, str]) -> Mapping[str, str]:
-    """Return the metadata with the format that its signature needs, which may be added after the file was written."""
+    """Return the metadata with a newer format marker if the model embeds whole images or texts.
+
+    The signature decides this, and it may be added after the file was written.
+    """
     signature = metadata.get(_SIGNATURE, "")
     may_be_whole = TENSORS_KEY in metadata and '"whole":true' in signature  # most files then need no parsing
     if may_be_whole and is_embedded_whole(json.loads(signature)["recipe"]):

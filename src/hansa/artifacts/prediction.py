@@ -1,4 +1,4 @@
-"""Tabular inference with a run's trained model.
+"""Predicts the rows of a table with a run's trained model.
 
 :class:`Predictor` encodes a table's rows by the *recipe*, the preprocessing that training recorded in the run's feature
 schema. It then converts the model's raw outputs to class names, probabilities or regression values.
@@ -38,7 +38,7 @@ FILE: Final = "features.json"
 """The run folder's feature schema: feature shape and names, preprocessing recipe and class names."""
 
 _BATCH_TOLERANCE: Final = 1e-4
-"""The relative difference up to which a row's outputs alone and in a batch differ only by rounding."""
+"""The relative tolerance within which a row's output must be the same alone as in a batch."""
 
 Prediction: TypeAlias = str | float | list[float] | None
 """A class name, one or more regression values, or None for a row that lacks a required feature. For a multi-label model, it
@@ -319,7 +319,11 @@ class Predictor:
         return predict_classes(self._learner, self._params, x, output)
 
     def _names_classes(self, output: Array) -> bool:
-        """Return whether an output is a classifier's. A source also reads a regression's small counts as classes."""
+        """Return whether an output is a classifier's.
+
+        Having classes is not enough, because a source also reads a regression's target as classes if it holds small
+        counts.
+        """
         if not self._classes or self._predicts_rates:
             return False
 
@@ -333,7 +337,7 @@ def _require_probability(threshold: object) -> None:
 
 
 def _select_schema(folder: Path, like: FederatedData | Mapping[str, Any] | None) -> Mapping[str, Any]:
-    """Return the feature schema that ``like`` is or has, or else the folder's."""
+    """Return the feature schema of ``like`` if that is given, and otherwise the one in the run folder."""
     if like is None:
         return read_schema(folder)
     if isinstance(like, Mapping):

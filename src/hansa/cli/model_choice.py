@@ -24,7 +24,8 @@ Data = Annotated[
 ]
 Best = Annotated[bool, typer.Option("--best", help="Use the model of the best round instead of the last.")]
 TrustCode = Annotated[
-    bool, typer.Option("--trust-code", help="Import the run's code bundle, or the code that a model file names.")
+    bool,
+    typer.Option("--trust-code", help="Allow importing the run's code bundle, or the code that a model file names."),
 ]
 
 

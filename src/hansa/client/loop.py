@@ -118,7 +118,7 @@ def send(
 
 
 def _follow(given: ModelView) -> None:
-    """Remember the model that the script sends, as the place for later global models."""
+    """Remember the model that the script sends, so that later global models are loaded into it."""
     session = get_session()
     if not given.list_tensors():
         return
@@ -229,7 +229,7 @@ def install_hooks(*, for_trainer: bool = False) -> None:
 
 
 def load_task(task: Task) -> None:
-    """Load the global model into the declared one; in a new process, also what an earlier one saved."""
+    """Load the global model into the script's model. A new process also restores what an earlier one has saved."""
     session = get_session()
     session.load(task)
     if not session.is_restored:

@@ -221,7 +221,10 @@ def find_learner_entry(name: str) -> Component | None:
 
 
 def suggest(group: str, name: str) -> str:
-    """Return the end of an error about an unknown entry; a typo in a former spelling suggests the standard one."""
+    """Return the suggestion that ends an error about an unknown entry.
+
+    If the name resembles an entry's former spelling, the standard spelling is suggested.
+    """
     return spellings.suggest(name, {canonical_name(group, known): known for known in names(group)})
 
 

@@ -92,7 +92,7 @@ def load(source: object, **options: Any) -> Dataset:
 
 
 def load_source(source: object, options: Mapping[str, Any], context: ReadContext) -> Loaded[Any]:
-    """Do as :func:`load` does, in a given context. The data is a dataset, lazy data or federated data."""
+    """Load a source as :func:`load` does, but with a given context. Return a dataset, lazy data or federated data."""
     if isinstance(source, Path):
         source = str(source)
 

@@ -78,7 +78,7 @@ LINEAR_STEPS: Final = OptimizerConstraint(
     schedule_units=("rounds", "epochs", "steps"),
     is_advisory=True,
 )
-"""The optimizers for which steps that sum to zero over the peers imply gradients that do."""
+"""The optimizers for which the peers' gradients sum to zero whenever their steps do."""
 
 
 class PeerScores(Message, frozen=True):

@@ -1,4 +1,6 @@
-"""Contribution valuation by retraining: one run trains the plan on each coalition of its parties, and then on all of them.
+"""Values each party's contribution by retraining the model on coalitions of the parties.
+
+A single run trains the plan on each coalition, and then on all parties.
 
 Every role runs its usual program once for each training, through a :class:`NestedParty`. A :class:`Game` says how a family
 of protocols leaves out those who are not members. The *judge*, which is the server or the guest, reports each score and at
@@ -122,7 +124,11 @@ class Game(ABC):
         """Run a role's part in reporting the metrics of the model in the judge's ``state``, or of the shared one."""
 
     def limit_score(self, score: float, earlier: Sequence[float]) -> float:
-        """Return what a coalition's score counts, given those of the seed so far: all players', the empty one's, and so on."""
+        """Return the score that the valuation uses for a coalition, given its measured ``score``.
+
+        ``earlier`` has this seed's scores so far: first that of all players, then that of the empty coalition, and then
+        the others.
+        """
         return score
 
     def prepare_final(self, me: NestedParty, shared: Any) -> None:  # noqa: B027 - most need nothing
@@ -294,7 +300,7 @@ class Retraining:
         return structs.replace(state, metric=metric, scores=[*state.scores, score])
 
     def _make_report(self, state: ValuationState, trainings: Sequence[Training]) -> Progress:
-        """Return the report of the latest score. That of the last one also has the values."""
+        """Return the report of the latest coalition's score. The final report also has the parties' values."""
         report = describe_coalition(trainings[state.index], state.scores[-1], len(trainings) - len(state.scores))
         if len(state.scores) < len(trainings):
             return report

@@ -1,8 +1,8 @@
 """Read a plan from TOML, and report all of its errors at once, each with its line.
 
-The readers of the single tables report an error to a callback, ``note``, and return :data:`~hansa.config.schema.MISSING`
-in place of the value, so that parsing can continue. The result is the arguments of a plan, from which
-:func:`hansa.plan.parse` constructs it.
+Each table has a function that reads it. So that parsing can continue after an error, this function reports the error to
+a callback, ``note``, and returns :data:`~hansa.config.schema.MISSING` in place of the value. The result is a set of
+keyword arguments, from which :func:`hansa.plan.parse` constructs the plan.
 """
 
 from __future__ import annotations
@@ -154,7 +154,10 @@ def _parse_fields(document: Mapping[str, Any], folder: Path | None, note: schema
 def _parse_learner(
     document: Mapping[str, Any], folder: Path | None, note: schema.Note, *, has_driver: bool
 ) -> dict[str, Any]:
-    """Return the plan's ``code`` and ``learner``. With a bundle, a learner that would import it is not built."""
+    """Return the plan's ``code`` and ``learner``.
+
+    Parsing must not run the code in a bundle, so a learner that would import the bundle is wrapped, and not built.
+    """
     code = schema.read(str, document.get("code", ""), "code", note)
     if code is schema.MISSING:
         return {}

@@ -1,9 +1,10 @@
-"""The modelling options of each party of a vertical plan.
+"""Works out which modelling options, such as ``ids`` and ``target``, apply to each party of a vertical plan.
 
-The parties hold different columns, so each has its own source in ``[data.roles]``. A node takes that source's modelling
-options, and never its location. ``[preparation]`` adds the options that all parties share.
+The parties hold different columns, so each has its own source in ``[data.roles]``. A node reads its own file, so it
+takes only the modelling options from that source, and never the location. ``[preparation]`` adds the options that all
+parties share.
 
-The functions here take plain data, because a node judges these options in a process that builds no plan.
+The functions here take plain dictionaries, because a node checks these options in a process that builds no plan.
 """
 
 from __future__ import annotations
@@ -21,9 +22,12 @@ from hansa.plan.preparation import AUTO, ENCODING_OPTIONS, OPTIONS, OUTCOME_OPTI
 ROLE_OPTIONS: Final = ("ids", "target", "person", "features", *OPTIONS)
 """The options of a role's source that its node applies."""
 COLUMN_LISTS: Final = ("drop", "encode")
-"""The options whose columns add up, and which may name a column that a party lacks."""
+"""The options that list columns. A plan adds to these lists, and may name a column that a party lacks."""
 MISSING_FALLBACK: Final = "missing_fallback"
-"""The option that ``missing = "auto"`` becomes: the value of ``missing`` for a table with gaps whose source sets none."""
+"""The option to which ``missing = "auto"`` is converted.
+
+It says how to treat a table's empty cells if its source does not set ``missing``.
+"""
 _GUEST_OPTIONS: Final = (*OUTCOME_OPTIONS, "weight", "split_by")
 """The settings of ``[preparation]`` that only the guest applies, because it holds the labels and decides the split."""
 
@@ -39,7 +43,11 @@ def list_source_options(data: Mapping[str, Any], role: str) -> dict[str, dict[st
 
 
 def find_unapplied_options(data: Mapping[str, Any], role: str, party: str) -> list[tuple[str, dict[str, Any]]]:
-    """Return each source that may be a party's, with its options that change examples but that only a binding can set."""
+    """Return the options in the plan that would change a party's examples, but that its node does not take from a plan.
+
+    Only the owner's binding can set such an option. The result pairs each candidate source with its options. The
+    candidate is the source that bears the party's name, or else every source of the role.
+    """
     sources = _list_sources(data, role)
     applied = list_source_options(data, role)
 
@@ -98,7 +106,7 @@ def find_party_options(
 
 
 def list_option_columns(option: str, value: Any) -> list[str]:
-    """Return the columns to which an option gives a role other than that of a feature."""
+    """Return the columns that an option uses for a special purpose, such as the IDs, the target or the weights."""
     if option == "ids":
         return list_names(value)
     if option == "split_by":
@@ -110,7 +118,7 @@ def list_option_columns(option: str, value: Any) -> list[str]:
 
 
 def find_changes(own: Mapping[str, Any], stated: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the stated options that a source's own do not already have."""
+    """Return the options in ``stated`` whose values differ from those in the source's ``own`` options."""
 
     def normalize(value: Any) -> list[str]:
         return [fold(name) for name in list_names(value)]
@@ -119,7 +127,7 @@ def find_changes(own: Mapping[str, Any], stated: Mapping[str, Any]) -> dict[str,
 
 
 def select_definitions(changes: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options that match, choose, weight or label rows, which an owner approves as definitions."""
+    """Return the options that need an owner's approval, because they match, select, weight or label rows."""
     # The other parties see which rows `missing=drop` removes from the intersection.
     return {
         option: value
@@ -129,7 +137,9 @@ def select_definitions(changes: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def override_options(own: Mapping[str, Any], stated: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a source's options with the stated ones in their place. A column that loses its role becomes no feature.
+    """Return a source's ``own`` options, overridden by those that the plan has ``stated``.
+
+    A column that loses its special purpose, such as a replaced target, is dropped so that it does not become a feature.
 
     >>> override_options({"target": "cost", "threshold": 100, "drop": "name"}, {"target": "default"})
     {'target': 'default', 'drop': ['name', 'cost']}

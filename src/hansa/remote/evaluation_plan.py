@@ -1,6 +1,7 @@
-"""The plan that scores a finished model, derived from the plan that trained it.
+"""Builds the plan that evaluates a finished model, from the plan that trained it.
 
-It repeats that plan's cohort, variables, target and split, so that a site with unchanged data finds the same held-out rows.
+The evaluation repeats the training's study cohort, variables, target and split. A site whose data has not changed
+therefore holds out the same rows as it did in training.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from hansa.privacy.data_versions import list_data_versions
 from hansa.privacy.lineage import load_lineage
 
 _ENCODING_KEYS: Final = ("encode", "categories", "drop_first", "missing", "codebook")
-"""The reader options of a recipe that describe the model, and not the files on which it was trained."""
+"""The reader options that say how columns become the model's features. The others only describe the training files."""
 
 
 @final
@@ -42,7 +43,7 @@ class FinishedModel:
 
     Args:
         artifact: the model.
-        name: its run's name, or else its file's.
+        name: the name of its run, or of its file if it has no run.
         training: the plan that trained it; None for a model file outside its run folder.
         members: the names of its run's sites, if they are known.
     """
@@ -54,7 +55,7 @@ class FinishedModel:
 
     @property
     def lineage(self) -> str:
-        """The lineage as the model's file records it."""
+        """The record of the runs that the model derives from, as the model's file stores it."""
         return model_file.get_lineage(self.artifact.metadata)
 
     @property
@@ -65,9 +66,11 @@ class FinishedModel:
 
     @property
     def has_repeatable_split(self) -> bool:
-        """Whether the plan of :func:`make_plan` holds out rows that did not train the model, given the same table.
+        """Whether the evaluation can hold out the same rows as the training did, provided that the table is unchanged.
 
-        It may not if a secret or a fold chose them, if the bindings said which rows to drop, or if an earlier run had others.
+        This is not certain if a secret or a cross-validation fold chose the held-out rows, if the owners' bindings
+        decided which incomplete rows to drop, or if the training continued an earlier run that held out other rows. It
+        is also false for a model that was refitted on all rows.
         """
         plan = self.training
         if plan is None or plan.dp_unit or plan.held_out is not None or plan.inputs or self.has_refit:
@@ -76,7 +79,7 @@ class FinishedModel:
 
     @property
     def keeps_parts(self) -> bool:
-        """Whether that also holds for a table that has grown, or was sorted anew."""
+        """Whether the split can be repeated even if the table has since gained rows, or has been sorted differently."""
         return self.training is not None and self.has_repeatable_split and has_split_key(self.training)
 
 
@@ -84,7 +87,7 @@ def read_finished_model(path: Path, *, best: bool = False, trust_code: bool = Fa
     """Read the model of a run folder or a model file.
 
     Raises:
-        ConfigError: it cannot score the rows of one table.
+        ConfigError: the model cannot be evaluated on a single table, for example because it is vertical.
     """
     is_in_run_folder = path.name in (model_file.FILE, model_file.BEST) and (path.parent / "status.json").is_file()
     if path.is_file() and best:
@@ -134,7 +137,7 @@ def _require_table_model(artifact: ModelArtifact) -> ModelArtifact:
 
 
 def make_plan(model: FinishedModel, *, rows: Rows = "auto", target: str = "", sites: Sequence[str] = ()) -> Plan:
-    """Return the plan that scores a model, without the model's file.
+    """Return the plan that evaluates a model. It lacks the model's weights, which :func:`attach_model` adds.
 
     Args:
         model: the model.
@@ -188,7 +191,7 @@ def make_plan(model: FinishedModel, *, rows: Rows = "auto", target: str = "", si
 
 
 def _omit_dp_sgd(learner: Any) -> Learner:
-    """Return the learner without its noise, so that the plan claims no guarantee for its exact figures."""
+    """Return the learner without DP-SGD. The evaluation's metrics are exact, so its plan must not claim DP."""
     plain: Learner = replace(learner, dp_sgd=None) if uses_dp_sgd(learner) else learner
     return plain
 
@@ -201,7 +204,12 @@ def attach_model(plan: Plan, model: FinishedModel, folder: Path, name: str = "mo
 
 
 def _trace_sites(model: FinishedModel, *, is_split_repeated: bool) -> tuple[dict[str, str], bool]:
-    """Return the settings ``trained_sites`` and ``knows_sites`` of the protocol."""
+    """Find out from the model's lineage which sites have trained it, and on which version of their data.
+
+    Returns:
+        The protocol's settings ``trained_sites`` and ``knows_sites``. A site's version is empty unless its held-out
+            rows are certain to be those of the training.
+    """
     versions_by_run = [list_data_versions(run.fingerprints) for run in load_lineage(model.lineage, model.name)]
 
     trained_sites = dict.fromkeys(model.members, "")
@@ -213,7 +221,11 @@ def _trace_sites(model: FinishedModel, *, is_split_repeated: bool) -> tuple[dict
 
 
 def _serialize_signature(artifact: ModelArtifact) -> str:
-    """Return the signature for columns that a site has already parsed and derived."""
+    """Serialize the model's signature for the evaluation plan.
+
+    A site parses its table and derives the variables before it applies this signature. The signature therefore keeps
+    only the options that encode columns as features.
+    """
     recipe = {key: value for key, value in artifact.inference_recipe.items() if key != "variables"}
 
     reading = recipe.get("reading", {})

@@ -1,7 +1,12 @@
-"""Fix the roster of a submission whose plan gives numbers of parties as shares.
+"""Adapts a plan to the nodes that will run it, just before it is submitted.
 
-A node approves a plan by its digest, and its policy reads the cohort's size. So the shares must become numbers before any
-node is asked, and the run must then invite exactly the nodes that were counted.
+A plan may give a number of parties as a share, such as half of all sites. A node approves a plan by its digest, and its
+policy checks the number of clients per round. The shares must therefore become numbers before any node is asked, and
+the run must then invite exactly the nodes that were counted. Those nodes are the run's *roster*.
+
+This module also fits the secure sum and the privacy budget to the roster, and turns off some settings if a machine of
+the run may be too old for them. A submission holds its plan as tables, as TOML text and as a parsed object, so each
+edit updates all three.
 """
 
 from __future__ import annotations
@@ -35,7 +40,7 @@ _CLIENT_ROLE: Final = "client"
 
 
 def fix_roster(credentials: Credentials, source: PlanSource, notify: Notify) -> PlanSource:
-    """Return a submission with numbers in place of its shares. Its secure sum and its budget are fitted to the nodes.
+    """Return the submission adapted to the federation's nodes, as the module's docstring describes.
 
     Raises:
         ConfigError: the plan is invalid with the federation's nodes.
@@ -53,7 +58,7 @@ def fix_roster(credentials: Credentials, source: PlanSource, notify: Notify) -> 
 
 
 def _fit_evaluation(credentials: Credentials, source: PlanSource, notify: Notify) -> PlanSource:
-    """Return the submission without ``evaluation.pool_scores`` if some machine of the run might refuse that setting."""
+    """Turn off ``evaluation.pool_scores`` unless every machine of the run is known to support it."""
     protocol: Any = _read_protocol(source)
     evaluation = get_protocol_facts(protocol).evaluation if isinstance(protocol, Protocol) else None
     if evaluation is None:
@@ -83,7 +88,7 @@ def _fit_evaluation(credentials: Credentials, source: PlanSource, notify: Notify
 
 
 def _fit_bins(credentials: Credentials, source: PlanSource, notify: Notify) -> PlanSource:
-    """Return the submission without the trees' ``adaptive_bins`` if some machine of the run might refuse that setting."""
+    """Turn off the trees' ``adaptive_bins`` unless every machine of the run is known to support it."""
     settings = source.table.get("learner")
     if source.plan is None or not isinstance(settings, Mapping) or not settings.get("adaptive_bins"):
         return source
@@ -103,7 +108,7 @@ def _fit_bins(credentials: Credentials, source: PlanSource, notify: Notify) -> P
 
 
 def _fit_split(credentials: Credentials, source: PlanSource, notify: Notify) -> PlanSource:
-    """Return the submission without the default ``split_key`` if some machine of the run might refuse that setting."""
+    """Remove the default ``split_key`` unless every machine of the run is known to support it."""
     split_key = None if source.plan is None else source.plan.preparation.get("split_key")
     if source.plan is None or split_key not in (AUTO, NO_SPLIT_KEY):
         return source
@@ -134,7 +139,10 @@ def _all_support(credentials: Credentials, deployment: Deployment, feature: Wire
 
 
 def _settle_attribution(source: PlanSource, notify: Notify) -> PlanSource:
-    """Return the submission with per-round attribution if it names no method, since nodes refuse to train alone."""
+    """Choose per-round attribution if the plan names no method, and the server sees the updates.
+
+    Attribution by retraining would have each site train alone, which nodes refuse.
+    """
     if source.plan is None:
         return source
 
@@ -148,7 +156,7 @@ def _settle_attribution(source: PlanSource, notify: Notify) -> PlanSource:
 
 
 def _fit_stages(credentials: Credentials, source: PlanSource) -> PlanSource:
-    """Return the submission with the secure sum and the noise that its number of clients needs."""
+    """Fit the secure sum and the DP noise to the number of clients that the run invites."""
     if source.plan is None:
         return source
 
@@ -178,7 +186,7 @@ def _fit_stages(credentials: Credentials, source: PlanSource) -> PlanSource:
 
 
 def resolve_for_nodes(source: PlanSource, nodes: Sequence[NodeEntry], notify: Notify) -> PlanSource:
-    """Do as :func:`fix_roster` does, given the federation's nodes."""
+    """Replace a submission's shares of parties with numbers, and invite exactly the nodes that were counted."""
     clients = list_clients(source.deployment, nodes)
     minimum = source.deployment.min_parties
     if isinstance(minimum, PartyShare):
@@ -224,7 +232,10 @@ def _read_protocol(source: PlanSource) -> object:
 
 
 def list_clients(deployment: Deployment, nodes: Sequence[NodeEntry]) -> list[str]:
-    """Return the nodes that are named as clients, or else the invited ones that are named for no other role."""
+    """Return the names of the nodes that will be the run's clients.
+
+    If the deployment names no clients, they are all invited nodes that have no other role.
+    """
     placement = deployment.roles.get(_CLIENT_ROLE)
     if placement is not None and placement.nodes:
         return list(dict.fromkeys(placement.nodes))

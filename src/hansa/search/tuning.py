@@ -211,7 +211,10 @@ def _charge_labels(trial: Trial, runner: TrialRunner) -> Trial:
 
 
 def _describe_spend(trials: Sequence[Trial], runner: TrialRunner) -> str:
-    """Add up the trials under the strongest neighbouring relation that they share; empty without DP."""
+    """Describe the privacy budget that all trials have spent together; empty without DP.
+
+    The trials are added up under the strongest neighbouring relation that they share.
+    """
     claims = []
     for trial in trials:
         claim = runner.find_claim(trial) if trial.epsilon else None

@@ -1,4 +1,4 @@
-"""The sites' tables that a user named, and the ``[data]`` table by which a plan finds them again."""
+"""Finds the tables that a user passes to ``hansa init``, and builds the plan's ``[data]`` section for them."""
 
 from __future__ import annotations
 
@@ -21,9 +21,14 @@ STAND_IN_SITES: Final = 3
 
 
 class Located(NamedTuple):
-    """Each site's source by its name, the plan's ``[data]`` table, and the modelling options that the user's source had.
+    """The tables that :func:`locate_tables` has found.
 
-    ``folders`` has the folder of each site's file, at which the paths in its cells start.
+    Args:
+        sources: each site's source, by the site's name.
+        data: the plan's ``[data]`` section.
+        options: the modelling options, such as ``target``, that the user gave in the source's query string.
+        folders: the folder of each site's file. Paths in the file's cells are relative to it.
+        are_class_folders: whether each site is a folder of images, with a subfolder for each class.
     """
 
     sources: Mapping[str, Any]
@@ -41,7 +46,10 @@ def holds_images(folder: Path) -> bool:
 
 
 def name_image_folders(arguments: Sequence[str]) -> Sequence[str]:
-    """Give paths the scheme of class folders if they match such folders and no table. Any other source is unchanged."""
+    """Add the scheme ``images:`` to paths that match folders of images and no table.
+
+    Any other source is returned unchanged.
+    """
     scheme, pattern, _ = split_source(to_image_table(arguments[0]))
     if scheme != "images" and len(arguments) == 1:
         return arguments
@@ -57,7 +65,9 @@ def name_image_folders(arguments: Sequence[str]) -> Sequence[str]:
 
 
 def locate_tables(arguments: Sequence[str], folder: Path) -> Located:
-    """Find the tables of a source, or of several paths, for a plan that is written into ``folder``.
+    """Find the tables that a source string or a list of paths names.
+
+    Relative paths in the resulting ``[data]`` section start at ``folder``, into which the plan will be written.
 
     Raises:
         ConfigError: a file does not exist, or the source is no table or holds a password.
@@ -103,14 +113,14 @@ def _match(pattern: str, scheme: str) -> set[Path]:
 
 
 def relate_path(path: str, folder: Path) -> str:
-    """Return a relative path as seen from the plan's folder."""
+    """Rewrite a relative path so that it starts at the plan's folder. An absolute or empty path is unchanged."""
     if not path or os.path.isabs(path):
         return path
     return Path(os.path.relpath(path, folder.resolve())).as_posix()
 
 
 def name_sites(paths: Sequence[Path]) -> list[str]:
-    """Name the sites after their files, or else after their folders."""
+    """Name the sites after their files. If those names are not distinct, use their folders' names, or else numbers."""
     for names in ([path.name.partition(".")[0] for path in paths], [path.absolute().parent.name for path in paths]):
         if len(set(names)) == len(paths):
             return names

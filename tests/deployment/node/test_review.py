@@ -202,7 +202,7 @@ def test_review_states_what_the_run_does(tmp_path: Path) -> None:
 
 async def check_horizontal(fed: Federation) -> None:
     plain, text = await review_and_run(fed, FEDAVG + '[data]\nsource = "sklearn:iris"\nparties = 3\n')
-    assert all(words in text["data"] for words in ("120 rows", "table.csv", "age ldl", "sick", "do not count"))
+    assert all(words in text["data"] for words in ("120 rows", "table.csv", "age ldl", "sick", "ignores the files"))
     assert "readable by their receiver" in text["leaves"] and "test examples" in text["leaves"]
     assert "the hub stores the model" in text["audience"]
     assert 'source = "sklearn:iris"' in list_plan_lines(plain)

@@ -224,7 +224,7 @@ class SecureSum(SecureSumBase[S]):
 
     @property
     def privacy_warnings(self) -> tuple[str, ...]:
-        """What the submitter and the owners must know."""
+        """The privacy warnings that the submitter and the sites' owners should read."""
         return (_SUM_OF_TWO,) if self.two_parties else ()
 
     @property
@@ -645,7 +645,10 @@ def secure_sum(
 @final
 @dataclass(frozen=True)
 class _SharedRoster:
-    """A key roster as a cache key. It counts by identity, because comparing its contents would take linear time."""
+    """Wraps a roster of keys for use as a cache key.
+
+    Rosters are compared by identity, because comparing their contents would take linear time.
+    """
 
     identity: int
     message: KeyRoster = field(compare=False)  # the reference keeps the identity from being reused

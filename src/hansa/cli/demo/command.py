@@ -45,7 +45,10 @@ def demo(
 ) -> None:
     """Run a demo federation on this machine.
 
-    Starts a real hub and real nodes, as separate processes that communicate over mutual TLS. The data are real: scikit-learn's breast cancer or diabetes patients, or the UCI handwritten digits. The review demo has made-up patients, and lets you approve and reject requests in a node's console.
+    The demo starts a real hub and real nodes, as separate processes that communicate over mutual TLS. It trains on real
+    data: scikit-learn's breast cancer or diabetes patients, or the UCI handwritten digits.
+
+    The review demo uses made-up patients instead. It lets you approve and reject requests in a node's console.
     """
     if not simulated:
         require_posix("hansa demo", ", or use hansa demo --simulate")

@@ -60,7 +60,8 @@ def pending(
 ) -> None:
     """List the runs awaiting your approval.
 
-    The results that wait for your release follow. With --json only the runs are listed; see: hansa release --json
+    After the runs, the command lists the results that wait for your release. With --json it lists only the runs, so use
+    'hansa release --json' for the results.
     """
     home_dir = home_of(home, "hansa pending")
     waiting = _list_loaded(home_dir, run, LOADING_PATIENCE)
@@ -151,7 +152,10 @@ def _summarize_findings(request: PendingRun) -> str:
 
 def approve(
     run: Annotated[
-        str, typer.Argument(metavar="RUN", help="A run ID, or a unique prefix. Without it, review each run and decide.")
+        str,
+        typer.Argument(
+            metavar="RUN", help="A run ID, or a unique prefix of it. Omit it to review and decide on each pending run."
+        ),
     ] = "",
     key: Annotated[
         Path | None,
@@ -159,7 +163,10 @@ def approve(
     ] = None,
     signature: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="An SSH signature, made elsewhere, of 'hansa pending RUN --text'."),
+        typer.Option(
+            metavar="FILE",
+            help="An SSH signature of the output of 'hansa pending RUN --text', made on another machine.",
+        ),
     ] = None,
     home: Home = None,
     json: Json = False,
@@ -175,7 +182,10 @@ def approve(
     ] = None,
     vary: Annotated[
         list[str] | None,
-        typer.Option(metavar="SETTING", help="A setting that may differ in those runs, such as lr. Repeatable."),
+        typer.Option(
+            metavar="SETTING",
+            help="With --runs or --days, a setting that later runs may change, such as lr. Repeatable.",
+        ),
     ] = None,
     admit: Annotated[
         bool, typer.Option("--admit", help="Change node.toml so that it allows a run that the node has refused.")

@@ -39,7 +39,7 @@ def doctor(
 ) -> None:
     """Diagnose a home, a failed run, or a plan's code.
 
-    Exits with 1 if it finds a problem.
+    A home is the state directory of a hub, a node or a user. The command exits with 1 if it finds a problem.
     """
     if deep and run:
         raise typer.BadParameter("it checks a whole home, so it takes no run or plan", param_hint="--deep")

@@ -29,7 +29,10 @@ def invite(
     ] = 0.0,
     out: Annotated[
         Path | None,
-        typer.Option(metavar="PATH", help="Write the token to this new private file; for several members, a folder."),
+        typer.Option(
+            metavar="PATH",
+            help="Write the token to this new file, which only you can read. For several members, name a folder.",
+        ),
     ] = None,
     home: Home = None,
     json: Json = False,
@@ -38,7 +41,8 @@ def invite(
 ) -> None:
     """Create a single-use invitation token for a new member.
 
-    The token is a secret: send it over a confidential channel. Several members each get a file NAME.invitation.
+    The token is a secret, so send it over a confidential channel. If you name several members, the command writes a
+    file NAME.invitation for each.
     """
     home_dir = home_of(home, "hansa invite")
     from hansa.deployment import client

@@ -44,7 +44,8 @@ def release(
     """Show a waiting result or a program's log, and release it.
 
     Results wait if the node's policy has release = "manual". A log always stays at the node until you release it.
-    A release cannot be undone, so the command asks first. Outside a terminal it only shows them, unless --yes is given.
+    A release cannot be undone, so the command asks first. Outside a terminal, it shows the result or log, and releases
+    it only with --yes.
     """
     home_dir = home_of(home, "hansa release")
     output = "log" if log else "result"

@@ -178,7 +178,10 @@ def delete(run: Run, home: Home = None, json: Json = False) -> None:
 def fetch(
     run: Annotated[
         str,
-        typer.Argument(metavar="RUN", help="A run ID, a unique prefix of it, or a name for its newest completed run."),
+        typer.Argument(
+            metavar="RUN",
+            help="A run ID, a unique prefix of it, or a name. A name selects its newest completed run.",
+        ),
     ],
     out: Annotated[Path | None, typer.Option(metavar="DIR", help="The output folder. Default: runs/NAME-N.")] = None,
     home: Home = None,
@@ -188,8 +191,11 @@ def fetch(
 ) -> None:
     """Download a run's model, metrics and report.
 
-    On a node, also writes what stays there: its site's personalized model, model part or result table, and the model's
-    columns and classes. It then compares the model with one trained on the site's rows alone. Says where the run's other results are.
+    On a node, the command also writes the results that never leave that node: the site's personalized model, its part
+    of a vertical model or its result table, and the model's columns and classes. It then compares the federated model
+    with one that is trained on the site's rows alone.
+
+    If the run has results on other machines, the command says where they are.
     """
     home_dir = home_of(home, "hansa fetch")
     from hansa.artifacts import comparison_file

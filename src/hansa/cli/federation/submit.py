@@ -40,7 +40,11 @@ def submit(
     home: Home = None,
     json: Json = False,
     build_model: Annotated[
-        bool, typer.Option("--build-model", help="Build the initial model here, so that the hub loads no frozen base.")
+        bool,
+        typer.Option(
+            "--build-model",
+            help="Build the initial model on this machine, so that the hub need not load its frozen base model.",
+        ),
     ] = False,
     *,
     code: CodeFolder = None,
@@ -52,8 +56,10 @@ def submit(
 ) -> None:
     """Submit a plan to the federation.
 
-    Prints the run ID. Options default to the plan's [deployment] table. If the plan's driver runs on this machine, the
-    command follows the run, which pauses when the command ends.
+    The command prints the run's ID. An option that you omit takes its value from the plan's [deployment] table.
+
+    If the plan has a driver that runs on this machine, the command keeps running and shows the progress. Ending the
+    command then pauses the run.
     """
     home_dir = home_of(home, "hansa submit")
     from hansa.deployment import client

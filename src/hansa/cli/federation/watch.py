@@ -44,7 +44,8 @@ def watch(
 ) -> None:
     """Follow a run's progress until it ends.
 
-    If its result needs a release, waits for that too. Exits with 0 if the run completed and was not withheld.
+    If the result must be released by the sites' owners, the command waits for that too. It exits with 0 if the run has
+    completed and no owner has withheld its result.
     """
     home_dir = home_of(home, "hansa watch")
     from hansa.deployment import client

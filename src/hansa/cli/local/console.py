@@ -24,7 +24,10 @@ def console(
     ),
     listen: Annotated[str, typer.Option(metavar="HOST:PORT", help="The address to listen on.")] = "127.0.0.1:8080",
     home: Annotated[
-        Path | None, typer.Option(metavar="DIR", help="Show the runs of this home's federation instead.")
+        Path | None,
+        typer.Option(
+            metavar="DIR", help="Show the runs of the federation that this home belongs to, and not those in a folder."
+        ),
     ] = None,
     certificate: Annotated[
         Path | None, typer.Option(metavar="FILE", help="A TLS certificate (PEM), required for remote access.")

@@ -33,7 +33,7 @@ def evaluate(
     table: Annotated[
         Path | None,
         typer.Argument(
-            metavar="[OTHER]", help="A second run, with which RUN is compared on rows that trained neither."
+            metavar="[OTHER]", help="A second run to compare with RUN, on rows that neither model has trained on."
         ),
     ] = None,
     last: Annotated[
@@ -47,7 +47,8 @@ def evaluate(
         str | None, typer.Option(metavar="NAMES", help="The sites to invite, separated by commas. Default: all.")
     ] = None,
     rows: Annotated[
-        Rows, typer.Option(help="Which rows count. With auto, a site that trained the model uses its held-out rows.")
+        Rows,
+        typer.Option(help="The rows to score. With auto, a site that trained the model uses only its held-out rows."),
     ] = "auto",
     target: Annotated[
         str, typer.Option(metavar="COLUMN", help="The column with the labels, if the run's plan does not name it.")
@@ -60,7 +61,8 @@ def evaluate(
 ) -> None:
     """Score a finished model, or compare two, on a table or at the sites.
 
-    Nothing is trained. With --data, each owner approves once, and the command fetches the run with its report.
+    Nothing is trained. With TABLE, the command scores the model on this machine. With --data, it submits an evaluation
+    to the sites, waits for each owner to approve it once, and then fetches the report.
     """
     references = [argument for argument in (run, table, last) if argument is not None]
     local_table = None if data or len(references) == 1 else references.pop()

@@ -116,7 +116,8 @@ def init(
         typer.Option(
             "--data",
             metavar="TABLES",
-            help="The sites' tables ('sites/*.csv') or image folders ('sites/*'), one of them, or a published dataset.",
+            help="The sites' tables ('sites/*.csv') or image folders ('sites/*'). You can also give just one of them,"
+            " or the name of a dataset that the sites have published.",
         ),
     ] = None,
     target: Annotated[
@@ -125,30 +126,36 @@ def init(
             "--target",
             metavar="COLUMN",
             show_default=False,
-            help="The column to predict. Repeat it for several findings.",
+            help="The column to predict. Repeat the option to predict several yes/no columns at once.",
         ),
     ] = "",  # type: ignore[assignment]  # a program may pass a single name
     text: Annotated[
         list[str] | None,
-        typer.Option("--text", metavar="COLUMN", help="Also predict from this column of free text."),
+        typer.Option("--text", metavar="COLUMN", help="Use this column of free text as a feature. Repeatable."),
     ] = None,
     model: Annotated[
         Literal["linear", "trees"] | None,
-        typer.Option(help="The kind of model for --data, in place of the one that suits the data."),
+        typer.Option(help="The kind of model to train on --data. Default: the one that suits the data."),
     ] = None,
     home: Home = None,
-    expanded: Annotated[
-        list[Path] | None, typer.Argument(metavar="[TABLE]...", help="Further tables for --data.")
-    ] = None,
+    # A shell expands an unquoted --data sites/*.csv into further arguments, which the help need not list.
+    expanded: Annotated[list[Path] | None, typer.Argument(metavar="[TABLE]...", hidden=True)] = None,
     quiet: Quiet = False,
 ) -> None:
     """Create a starter plan, for your own data or an example.
 
-    With --data, the plan trains boosted trees at all sites, behind a secure sum. It holds no rare value of any row.
-    It states each guess, such as which column is a person, and asks at a terminal. With --private, the model is linear.
-    For images and free text, it trains a linear model on the features of a pretrained network, which it downloads.
-    If the tables share an identifier and only one has the target, the plan is vertical, and trains a scorecard on secret
-    shares. A partner's table may be just its header row, or a published dataset.
+    With --data and --target, the plan trains boosted trees at all sites, with secure aggregation. With --private, it
+    trains a linear model with differential privacy instead. The plan file contains no rare value from any row.
+
+    The command prints each guess that it makes about your data, such as which column identifies a person. At a
+    terminal, it asks you to confirm each guess.
+
+    For images and free text, the command downloads a pretrained network, and the plan trains a linear model on that
+    network's features.
+
+    If the tables share an identifier and only one of them has the target, the plan is vertical: it trains a scorecard
+    with secret sharing. In place of a partner's table, you can give a file with just its header row, or the name of a
+    published dataset.
     """
     tables = data or []
     targets = [target] if isinstance(target, str) else target or []
@@ -221,7 +228,11 @@ def init(
 def _ask_about_guesses(
     make_draft: Callable[[list[str]], Draft | VerticalDraft], tables: list[str]
 ) -> tuple[list[str], set[Guess]]:
-    """Ask whether each guess is right. Return the tables with the options that reverse the others, and those that are."""
+    """Ask the user whether each guess is right.
+
+    Returns:
+        The tables, with an option that reverses each rejected guess, and the guesses that the user has confirmed.
+    """
     confirmed: set[Guess] = set()
     answered = set()
     while True:

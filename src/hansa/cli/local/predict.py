@@ -11,7 +11,7 @@ import typer
 from hansa.artifacts.prediction import Predictions
 from hansa.cli.home import Home, hint, home_of
 from hansa.cli.local.predict_vertical import holds_all_parts, predict_in_simulation, query_service, submit_prediction
-from hansa.cli.model_choice import Best, Data, Party, TrustCode, choose_model
+from hansa.cli.model_choice import Best, Party, TrustCode, choose_model
 from hansa.cli.needs import model_needs
 from hansa.cli.output import Json, Quiet, emit, show_step, write
 from hansa.config.extras import NET, require, source_needs
@@ -27,27 +27,26 @@ from hansa.errors import ConfigError
 def predict(
     run: Annotated[
         Path,
-        typer.Argument(
-            metavar="RUN", help="The run folder or a model file; without TABLE, the ID of a federation's run."
-        ),
+        typer.Argument(metavar="RUN", help="A run folder, a model file, or the ID or name of a federation's run."),
     ],
     table: Annotated[
         Path | None,
         typer.Argument(
             metavar="TABLE",
-            help="A table file or sql: source with the feature columns used in training, or an image or a folder of them.",
+            help="The rows to predict: a table file or sql: source with the model's feature columns, an image, or a"
+            " folder of images.",
         ),
     ] = None,
     party: Party = "",
-    data: Data = "",
+    data: Annotated[
+        str, typer.Option(metavar="NAME", help="A dataset that your node offers; see the modes above.")
+    ] = "",
     probabilities: Annotated[
         bool, typer.Option("--probabilities", help="Also add a column 'probability_CLASS' for each class.")
     ] = False,
     ids: Annotated[
         list[str] | None,
-        typer.Option(
-            "--id", metavar="ID", help="Query a running prediction_service through your node for this ID. Repeatable."
-        ),
+        typer.Option("--id", metavar="ID", help="The ID of a row for the prediction service to predict. Repeatable."),
     ] = None,
     out: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Write to this file instead of standard output.")
@@ -58,7 +57,12 @@ def predict(
     best: Best = False,
     trust_code: TrustCode = False,
     strict: Annotated[
-        bool, typer.Option("--strict", help="Refuse an unknown category or a first empty cell, instead of warning.")
+        bool,
+        typer.Option(
+            "--strict",
+            help="Fail, instead of warning, on an unknown category, or on an empty cell in a column that had none in"
+            " training.",
+        ),
     ] = False,
     threshold: Annotated[
         float | None,
@@ -67,30 +71,38 @@ def predict(
     values: Annotated[
         list[str] | None,
         typer.Option(
-            "--value", metavar="COLUMN=VALUE", help="With one --id, your own value of a new applicant. Repeatable."
+            "--value",
+            metavar="COLUMN=VALUE",
+            help="With exactly one --id, give your own column's value for a new applicant. Repeatable.",
         ),
     ] = None,
-    serve: Annotated[
-        bool, typer.Option("--serve", help="Start a prediction service with a federation's vertical model.")
-    ] = False,
+    serve: Annotated[bool, typer.Option("--serve", help="Start a prediction service.")] = False,
     overrides: Annotated[
         list[str] | None,
         typer.Option(
             "--set",
             metavar="KEY=VALUE",
-            help="For a vertical model, a setting such as protocol.idle=600. Repeatable.",
+            help="Override a setting of a vertical prediction or service, such as protocol.idle=600. Repeatable.",
         ),
     ] = None,
     quiet: Quiet = False,
 ) -> None:
     """Predict the rows of a table with a run's model.
 
-    Prints the table as CSV with an added column 'prediction'. For a model with several targets, that column lists those
-    whose probability is at least 0.5 or the --threshold, and a column 'probability_TARGET' follows for each.
+    The arguments select one of four modes. The last three are for a vertical model that a federation has trained.
 
-    For a vertical model that a federation trained, omit TABLE and give --data: the parties then predict jointly the rows
-    that the guest's node binds under that name, and only that node can fetch the predictions. With a simulated
-    vertical run, TABLE has the guest's rows, and the output has the ID and the prediction of each.
+    'hansa predict RUN TABLE' predicts on this machine, from a run folder or a model file. It prints the table as CSV,
+    with an added column 'prediction'. For a model with several targets, that column lists the targets whose probability
+    is at least 0.5 or the --threshold, and each target also gets a column 'probability_TARGET'. If the run is a
+    simulated vertical one, TABLE holds the guest's rows, and the output has each row's ID and prediction. If a fetched
+    run lacks its preprocessing, add --data NAME to take it from your node's dataset.
+
+    'hansa predict RUN --data NAME' has the parties jointly predict the rows of the guest's dataset NAME. Only the
+    guest's node can fetch the predictions.
+
+    'hansa predict RUN --serve' starts a prediction service on the parties' nodes.
+
+    'hansa predict RUN --id ID' asks the running service RUN for a prediction, through your node.
     """
     has_table_options = bool(out or probabilities or party or best or strict)
     if values and len(ids or ()) != 1:

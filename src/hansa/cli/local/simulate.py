@@ -83,7 +83,8 @@ def simulate(
     *,
     code: CodeFolder = None,
     node: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Rehearse under the rules of this node.toml, not a new node's.")
+        Path | None,
+        typer.Option(metavar="FILE", help="Apply the policy in this node.toml. Default: the policy of a new node."),
     ] = None,
     quiet: Quiet = False,
     verbose: Verbose = False,

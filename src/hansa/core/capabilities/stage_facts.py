@@ -1,4 +1,4 @@
-"""The record in which a stage or an aggregation declares what the rest of Hansa needs to know about it."""
+"""Lets a stage or an aggregation declare the properties that the rest of Hansa needs to know."""
 
 from __future__ import annotations
 
@@ -16,9 +16,11 @@ from hansa.core.wire_features import WireFeature
 @final
 @dataclass(frozen=True, kw_only=True)
 class StageFacts:
-    """What is true of one stage with its current settings. Every default means that the field does not concern it.
+    """The properties of one stage with its current settings. A stage sets only the fields that apply to it.
 
-    A stage returns this record from its method ``facts``, and others read it through :func:`get_stage_facts`.
+    A stage returns this record from its method ``facts``, and other code reads it through :func:`get_stage_facts`. The
+    fields from ``compute_noise_variance`` on are functions, and those from ``describe_collusion`` on only produce text
+    for the user.
 
     Args:
         name: the stage's name in messages; by default that of its class.
@@ -29,7 +31,7 @@ class StageFacts:
         allows_two_parties: the value of its setting ``two_parties``, which a plan turns on for a cohort of two; None if it has
             no such setting.
         layer_groups: the groups of layers that it reads from the model's layout.
-        sparsifies: whether it sets most coordinates of an update to 0, and other ones for each client.
+        sparsifies: whether it sets most coordinates of an update to 0, with a different choice for each client.
         is_biased: whether its compression error has a mean other than 0.
         max_weight: the number by which a secure sum divides each party's weight.
         has_listed_weights: whether it takes each party's weight from its own settings.
@@ -38,7 +40,7 @@ class StageFacts:
         constructions: the cryptographic and DP constructions on which it relies. With None, those of a built-in stage come
             from the registry, and any other stage that protects something counts as undeclared.
         privacy_warnings: the sentences that a user should read before running it.
-        rejects_noise: why an aggregation takes neither distributed nor central noise, as a clause.
+        rejects_noise: a clause that says why the aggregation cannot be combined with distributed or central DP noise.
         estimation_rounds: the privacy budget, in rounds, that it spends on estimating the clip norm.
         compute_noise_variance: maps ``size``, ``parties`` and ``honest`` to the variance that it adds to an element of the sum
             of ``parties`` vectors of length ``size``, for the clip norm 1. At least ``honest`` of the parties do not collude.
@@ -49,7 +51,7 @@ class StageFacts:
         describe_rounding: maps the cohort's size, if known, and the preceding stages to a sentence on the rounding error.
         note_estimate: maps a round's broadcast settings and the aggregator's next state to notes on the clip norm, by topic.
         warn_after: maps the preceding stages to warnings of poor accuracy.
-        warn_of_size: maps the number of the model's parameters to warnings that it is too small for the stage.
+        warn_of_size: maps the number of the model's parameters to warnings that the model is too small for the stage.
     """
 
     name: str = ""

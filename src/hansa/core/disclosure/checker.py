@@ -1,7 +1,8 @@
-"""The output checker: the one gate between the sums that a site computes and those that it sends.
+"""The output checker, which applies a site's disclosure rules to the sums that the site is about to send.
 
-A computation declares the :mod:`supports <hansa.core.disclosure.supports>` of its sums, and they are judged in one of two
-scopes:
+A computation declares the :mod:`supports <hansa.core.disclosure.supports>` of its sums, which are the sets of rows
+behind them. A *tally* is what a site counts of a support, such as the people in each cell. A *finding* is the verdict
+on a tally, such as which cells to suppress. Tallies are judged in one of two scopes:
 
 - **Site.** The site judges its own tallies, and sends zeros in place of what fails, because a withdrawal would tell which
   site has the rare rows. This trusts no one. It always applies if the server sees each site's sums.
@@ -59,11 +60,11 @@ REFUSALS: Final[Mapping[str, str]] = {
     "max_levels_per_row": "does not allow so many levels or bins for the number of rows",
     "max_parameters_per_row": "does not allow so many parameters, or variables from one column, for the number of rows",
 }
-"""The rules that can refuse a query because of public values alone, each with the end of a sentence that begins with it."""
+"""The rules that can refuse a query from public values alone. A rule's name and its text form a sentence."""
 
 
 class DisclosureRefusal(PolicyRefused):
-    """One of :data:`REFUSALS` does not allow a query. Whether it does tells nothing of the site's rows."""
+    """A rule in :data:`REFUSALS` has refused a query. Such a refusal reveals nothing about the site's rows."""
 
     def __init__(self, message: str, setting: str = "") -> None:
         super().__init__(message)
@@ -95,7 +96,7 @@ def assess(supports: Sequence[Support[Any]], totals: Mapping[str, Array], criter
 
 
 def _select_judged(supports: Sequence[Support[Source]], criteria: Criteria) -> list[Support[Source]]:
-    """Return the supports that belong to a rule in force."""
+    """Return the supports to check. Those that guard against inference are checked only with ``check_inference``."""
     return [support for support in supports if criteria.check_inference or not support.guards_inference]
 
 
@@ -252,7 +253,10 @@ class OutputChecker:
         return Release(released, is_partial)
 
     def judges_locally(self, supports: Sequence[Support[Source]], source: Source) -> bool:
-        """Return whether the site judges its own rows before a secure sum: by its scope, or because they fail a local support."""
+        """Return whether the site applies the rules to its own rows before a secure sum.
+
+        It does so if its scope is ``site``, or if its rows fail a support that must be judged locally.
+        """
         is_strict = self.rules.check_implied_counts
         local_supports = [
             support for support in supports if support.is_local or (is_strict and support.is_local_if_strict)

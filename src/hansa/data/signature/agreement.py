@@ -1,4 +1,4 @@
-"""The merge of the sites' schemas into that of a run, and the reasons for which a site cannot share its model.
+"""Merges the sites' schemas into one schema for the run, and explains why a site does not fit it.
 
 The result is the encoding that a simulation derives from the same files: the columns are in the order of the first site
 by name, and each has the levels of all sites. Levels are sorted, unless a codebook or the files declare an order, and
@@ -40,7 +40,12 @@ _ENCODING_OPTIONS: Final = {"onehot": "categories=onehot", "drop_first": "drop_f
 
 
 class Agreement(NamedTuple):
-    """A run's schema, or None if no site is left, and why each of the other sites does not fit it."""
+    """The result of :func:`agree`.
+
+    Args:
+        schema: the run's schema; None if no site fits.
+        mismatches: for each site that does not fit the schema, the reason.
+    """
 
     schema: RunSchema | None
     mismatches: dict[str, str]
@@ -85,7 +90,7 @@ class _Merger:
         self.mismatches.setdefault(site, reason)
 
     def merge(self) -> RunSchema | None:
-        """Return the schema, or None if a site's columns or task rule out comparing the rest."""
+        """Return the merged schema, or None if a site has other columns or another task than the rest."""
         schemas = list(self._sites.values())
         self._compare_embeddings()
         names = self._merge_names()
@@ -206,7 +211,7 @@ class _Merger:
     def _merge_column(
         self, subject: str, by_site: Mapping[str, ColumnSchema], earlier: ColumnSchema | None, encoding: str
     ) -> ColumnSchema:
-        """Return one column of the run. ``subject`` names it in a message."""
+        """Merge the sites' schemas of one column. ``subject`` names the column in a message."""
         kinds = {site: _name_kind(column) for site, column in by_site.items()}
         levels = {site: column.levels for site, column in by_site.items() if column.levels is not None}
 
@@ -254,7 +259,7 @@ class _Merger:
     def _merge_numbers(
         self, subject: str, by_site: Mapping[str, ColumnSchema], earlier: ColumnSchema | None
     ) -> ColumnSchema:
-        """Return a column of numbers or dates, and exclude the sites with another unit or scale."""
+        """Merge the schemas of a column of numbers or dates, and exclude the sites with another unit or scale."""
         columns = list(by_site.values())
         if not columns:
             return ColumnSchema()
@@ -297,7 +302,7 @@ class _Merger:
         )
 
     def _merge_variables(self) -> Variables | None:
-        """Return the plan's variables, with the formats on which the sites agree for the columns that these read."""
+        """Merge the plan's derived variables, and the formats of the columns from which they are computed."""
         by_site = {site: schema.variables for site, schema in self._sites.items() if schema.variables is not None}
         if not by_site:
             return None
@@ -322,7 +327,7 @@ class _Merger:
     def _merge_levels(
         self, subject: str, by_site: Mapping[str, Vocabulary], earlier: Vocabulary | None, *, are_classes: bool
     ) -> Vocabulary:
-        """Return the levels of a column or the classes. ``subject`` names them in a message."""
+        """Merge the categories of a column, or the classes of the target. ``subject`` names them in a message."""
         if earlier is None:
             merged, unmatched = merge_vocabularies(by_site, are_classes=are_classes)
         else:
@@ -341,7 +346,11 @@ class _Merger:
         return _name_numbered_classes(merged) if are_classes else merged
 
     def _match_earlier(self, subject: str, by_site: Mapping[str, Vocabulary], earlier: Vocabulary) -> list[str]:
-        """Exclude the sites that disclose a name which an existing model lacks, and return those that hide one."""
+        """Compare the sites' levels with those of an existing model.
+
+        A site that discloses a level which the model lacks is excluded. Return the sites whose undisclosed levels may
+        differ from the model's.
+        """
         unmatched = []
         for site, vocabulary in by_site.items():
             if vocabulary.identity == earlier.identity:
@@ -361,7 +370,10 @@ class _Merger:
 
 
 def _name_numbered_classes(classes: Vocabulary) -> Vocabulary:
-    """Name undisclosed classes that are numbered from 0 or from 1, which their digest and their number give away."""
+    """Fill in the names of undisclosed classes if they are simply numbered from 0 or from 1.
+
+    This reveals nothing new, because the digest and the number of the classes already give such names away.
+    """
     count = len(classes.names)
     if classes.is_complete or count > MAX_INFERRED_CLASSES:
         return classes

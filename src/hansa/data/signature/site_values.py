@@ -1,4 +1,8 @@
-"""What the comparison of sites knows of one site: from its columns, from its examples, or from its shared schema."""
+"""Collects the values of one site that are needed to compare its data with that of the other sites.
+
+These are its classes, its categories and a sample of its numbers. They can be taken from the site's table, from its
+encoded examples, or from the schema that it has shared, which contains no numbers.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ from hansa.data.signature.affine import Affine, ColumnCode, list_columns
 from hansa.data.signature.alignment import decode_categories
 
 _MAX_ROWS: Final = 10_000
-"""The size of the sample of a larger table."""
+"""The maximum number of rows to sample from a table."""
 
 
 @final
@@ -27,8 +31,8 @@ class SiteValues:
 
     Args:
         target: the name of the target; empty if it is undisclosed.
-        classes: its classes, with an empty name for each undisclosed one.
-        levels: the same for each categorical feature.
+        classes: the target's classes. A class that the site has not disclosed has an empty name.
+        levels: the categories of each categorical feature, in the same form as ``classes``.
         numbers: a sample of the finite values of each numeric column.
         columns: the columns that a mapping of the site's table must keep.
     """
@@ -43,7 +47,7 @@ class SiteValues:
     def of_columns(
         columns: Mapping[str, Column], target: str, *, categorical: Sequence[str], unused: Sequence[str] = ()
     ) -> SiteValues:
-        """Describe a typed table.
+        """Collect the values of a table whose columns have been parsed into their types.
 
         Args:
             columns: all of its columns.
@@ -70,7 +74,7 @@ class SiteValues:
 
     @staticmethod
     def of_schema(schema: RunSchema, columns: Sequence[str]) -> SiteValues:
-        """Describe a site by what it has disclosed, which includes no numbers."""
+        """Collect the values that a site has disclosed in its schema, which includes no numbers."""
         named = zip(schema.names.names, schema.columns, strict=True)
         return SiteValues(
             target=schema.target,
@@ -81,7 +85,7 @@ class SiteValues:
 
     @staticmethod
     def of_shard(shard: Shard, target: str) -> SiteValues:
-        """Describe the examples that were encoded from a table."""
+        """Recover the values of a table from the examples that were encoded from it."""
         levels = {}
         for column, block in _read_columns(shard, are_categorical=True):
             # A value that the codebook does not list has a code beyond the categories.
@@ -99,7 +103,10 @@ class SiteValues:
 
 
 def sample_numbers(shard: Shard, target: str) -> dict[str, Array]:
-    """Return training values of each numeric column, in the table's own unit; nothing if the data is no table."""
+    """Return a sample of each numeric column's training values, with the scaling undone.
+
+    The result is empty if the data does not come from a table.
+    """
     numbers = {column.name: _keep_finite(block) for column, block in _read_columns(shard, are_categorical=False)}
 
     if _is_table(shard) and not shard.classes and shard.train.y.ndim == 1:
@@ -112,7 +119,10 @@ def _is_table(shard: Shard) -> bool:
 
 
 def _read_columns(shard: Shard, *, are_categorical: bool) -> Iterator[tuple[ColumnCode, Array]]:
-    """Yield the categorical or the numeric columns, each with its unscaled features in a sample of the training rows."""
+    """Yield either the categorical or the numeric columns, each with a sample of its training rows.
+
+    A sample has the column's encoded features with the scaling undone, shape (rows, features).
+    """
     recipe = shard.recipe or {}
     if not _is_table(shard) or "parties" in recipe:  # a shard does not know which party's scales it has
         return

@@ -1,4 +1,7 @@
-"""The preparation of one site's data for a plan. A node calls :func:`prepare_site` once, and a rehearsal once for each site.
+"""Turns one site's data into the examples that a plan needs.
+
+A node calls :func:`prepare_site` once, and a simulation that rehearses a run calls it once for each site. A *binding*
+is the owner's configuration of a dataset: where its rows are, and how its columns are mapped or hidden.
 
 ::
 
@@ -51,7 +54,7 @@ class PreparedSite:
         binding: the owner's binding, with the plan's study.
         request: what the plan asks of the data.
         divided: the rows with the split that the binding describes, which is what an owner reviews.
-        secret: keys the split under DP.
+        secret: the key from which the split is derived under DP.
         row_problems: what did not fit, if the rows were encoded for a finished model.
         for_other_model: ``divided`` as a second finished model reads it, if the plan compares two.
     """
@@ -130,7 +133,7 @@ def prepare_site(
     Args:
         binding: where the rows are, with absolute paths and the plan's codebook.
         request: what the plan asks of them.
-        secret: keys the split under DP; see :func:`hansa.data.split_for_unit`.
+        secret: the key from which the split is derived under DP; see :func:`hansa.data.split_for_unit`.
         frame: a data frame that is read in place of the binding's source.
         source: the result of :func:`read_site`, if the caller has it. A node verifies the data's version in between.
 
@@ -169,7 +172,9 @@ def prepare_site(
 
 
 def review_vertical_data(plan: Plan, data: FederatedData) -> list[str]:
-    """Check each party's table for a vertical plan, and return what the matching would lose. Only its owner may see that.
+    """Check each party's table for a vertical plan, and return findings on the rows that matching by ID would lose.
+
+    Only the table's owner may see these findings.
 
     Raises:
         DataError: an id is unusable and its row may not be left out, or the cohort would reveal protected labels.
@@ -205,7 +210,9 @@ def _require_cohort_without_labels(dataset: Dataset) -> None:
 def split_and_convert(
     data: FederatedData, request: DataRequest, *, secret: bytes = b"", is_whole: bool = True
 ) -> FederatedData:
-    """Return data with the test rows that a plan's DP unit or fold needs, in the plan's form. The function is idempotent.
+    """Hold out the test rows that the plan's DP unit or fold requires, and convert the data to the plan's form.
+
+    Applying this function a second time changes nothing.
 
     The split comes first, because under DP it hashes the float32 features. ``is_whole`` is as for
     :func:`~hansa.data.folds.hold_out`.

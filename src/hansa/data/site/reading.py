@@ -1,4 +1,4 @@
-"""Reads a site's source in the context that its plan calls for."""
+"""Reads a site's data source in the way that the plan requires, which a ``ReadContext`` describes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The options of a vertical plan that a node's owner approves as definitions.
+"""Finds the options of a vertical plan that need the approval of a node's owner, and lists them as definitions.
 
 Matching on a column shows its values to every party that can guess them, so a plan's ``ids`` need consent just as its
 target, weights and split do. An option that the binding already has is the owner's own choice, and needs none.
@@ -47,7 +47,7 @@ def get_party_options(described: Described, party: str) -> dict[str, Any]:
 
 
 def require_matching_binding(described: Described, party: str, binding: Binding) -> None:
-    """Check that a binding has the options of its party's source that a node does not take from a plan.
+    """Check that the owner's binding agrees with the plan on the options that only a binding can set.
 
     Raises:
         ConfigError: it lacks one. The submitter receives the message, so it quotes none of the binding's values.

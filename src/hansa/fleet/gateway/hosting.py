@@ -1,4 +1,4 @@
-"""The functions with which a node hosts its gateway."""
+"""Provides the functions that a node calls to run its gateway, through which devices join runs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The server's side of a fleet's round: have the task signed, publish it, and unmask the sum of the reports."""
+"""Runs the server's side of a fleet's round: it has the task signed, publishes it, and unmasks the reports' sum."""
 
 from __future__ import annotations
 

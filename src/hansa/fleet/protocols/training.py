@@ -426,7 +426,10 @@ async def _account(terms: FleetTerms, me: Party, round: int) -> dict[str, float]
 
 
 def _note_spare_devices(protocol: Fleet, me: Party) -> dict[str, str]:
-    """Return a note if a simulation has so many devices that each could report at most half as often as the noise assumes."""
+    """Return a note if a simulation adds more noise than its number of devices requires.
+
+    That is the case if each device could report at most half as often as the noise is calibrated for.
+    """
     n_devices = len(me.roster.get(DEVICE, ()))
     separation = min(n_devices // protocol.cohort, protocol.most_rounds)
     if not protocol.differential_privacy or separation < 2 * protocol.separation:

@@ -588,7 +588,10 @@ async def _run_client(client: _Client, me: Party) -> None:
 
 
 async def _answer_moments_task(client: _Client, me: Party, server: str, saved: PartyState) -> None:
-    """Contribute to the agreement on scaling. Two secure sums over different parties would reveal their difference."""
+    """Contribute to the secure sum with which the sites agree on the features' scaling.
+
+    Repeating that sum over other parties would reveal the difference between the two sums.
+    """
     if client.agreement is None or saved.round or has_answered(saved, 0, me.agreement):
         return
 
@@ -610,7 +613,7 @@ def _is_plain_round(client: _Client, me: Party, task: TrainTask, previous: Party
 async def _contribute_plain_update(
     client: _Client, me: Party, server: str, task: TrainTask, previous: PartyState
 ) -> None:
-    """Do what :func:`_train_and_contribute` does in a plain round, without looking for hooks that the plan lacks.
+    """Train and contribute as :func:`_train_and_contribute` does, but skip the hooks that a plain round does not use.
 
     With a small model, those steps take a simulation as long as the training itself.
     """
@@ -627,7 +630,10 @@ async def _contribute_plain_update(
 
 @lru_cache(maxsize=1)
 def _get_default_work(round: int) -> LocalWork:
-    """Return FedAvg's work. A cohort shares one object, so that a simulator need not compare the clients' works."""
+    """Return the description of FedAvg's local training.
+
+    All clients of a round share one object, so that a simulator need not compare their descriptions.
+    """
     return LocalWork(round=round)
 
 

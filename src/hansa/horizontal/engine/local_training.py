@@ -251,7 +251,9 @@ def _add_earlier_statistics(sending: _PassResult, model: _ClientModel, layout: L
 def list_cohort_works(
     algorithm: Algorithm, cohort: Cohort, round: int, params: Params, shared: Slots
 ) -> list[LocalWork] | None:
-    """Return the work that :func:`train` passes to ``fit`` for each client, or None if it would do more than that.
+    """Return the description of each client's local training, as :func:`train` would pass it to ``fit``.
+
+    The result is None if :func:`train` would do more than call ``fit``.
 
     Requires :attr:`Algorithm.trains_plainly`, and clients without state or local running statistics.
     """

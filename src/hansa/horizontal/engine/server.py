@@ -618,7 +618,7 @@ async def _report_epsilon(protocol: Synchronous, allowance: Allowance, me: Party
 
 
 def _note_clip_norm(aggregation: Aggregation[Any, Any], told: StageState, memory: StageState) -> dict[str, str]:
-    """Return a note on the clip norm if a round with the settings ``told`` has completed its estimate."""
+    """Return a note on the clip norm, if the round that broadcast the settings ``told`` has finished estimating it."""
     if not told and not memory:  # no stage keeps an estimate
         return {}
 

@@ -154,7 +154,9 @@ def quantization_step(grad_hess: Array) -> Array:
 
 
 def route_rows(tree: Tree, codes: Array, *, earlier: tuple[Tree, Array] | None = None) -> Array:
-    """Return ``tree.leaves(codes)`` as int32. It may use a compiled kernel, which repays its loading only in training.
+    """Return the leaf of each row as int32, like ``tree.leaves(codes)``.
+
+    This may use a compiled kernel, whose loading time pays off only in training.
 
     Args:
         tree: the tree.

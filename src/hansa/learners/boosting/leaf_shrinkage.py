@@ -1,4 +1,4 @@
-"""The values of a proposed tree, from the pooled sums in its leaves.
+"""Computes the leaf values of a proposed tree from all sites' sums, and shrinks the splits that only fit noise.
 
 A site chooses splits on its own rows, so many of them only fit its noise. The pooled sums show which. With G and H the sums
 of a node's gradients and Hessians, its Newton step is w = -G / (H + l2), and a split has the test statistic
@@ -27,20 +27,23 @@ _NOISE_LEVEL: Final = 4.0
 
 
 def compute_confirmed_shares(signals: Array, dispersion: Array | float) -> Array:
-    """Return the share of each step that exceeds the noise, given twice the fall of the loss that each promises."""
+    """Return the share max(0, 1 - c / z^2) of each step that is kept.
+
+    A signal is ``dispersion * z^2``, which is twice the decrease of the loss that the step is expected to bring.
+    """
     excess = np.maximum(signals - _NOISE_LEVEL * dispersion, 0.0)
     shares: Array = np.divide(excess, signals, out=np.zeros(signals.shape), where=signals > 0)
     return shares
 
 
 def sum_by_node(tree: Tree, row_leaves: Array, grad_hess: Array) -> Array:
-    """Return the gradient, the Hessian and the rows in each node, shape (nodes, 3); 0 unless it is a leaf."""
+    """Return each node's gradient sum, Hessian sum and number of rows, shape (nodes, 3). Inner nodes get zeros."""
     n_nodes = len(tree.column)
     return np.column_stack([np.bincount(row_leaves, terms, n_nodes) for terms in (*grad_hess.T, None)])
 
 
 def fit_leaves(tree: Tree, leaf_sums: Array, dispersion: float, limits: Limits, rate: float) -> Tree:
-    """Return a tree with its values, gains and covers.
+    """Fit a tree's leaf values, split gains and covers to the pooled sums in its leaves.
 
     Args:
         tree: the proposed splits.

@@ -1,6 +1,11 @@
-"""What the submitter gets of the sites' metrics: each site's own if all of them consent, and otherwise only pooled ones.
+"""Summarizes the sites' evaluation metrics for the submitter.
 
-One site's refusal applies to all, because its metric would follow from the pooled value and those of the others.
+The submitter gets each site's own metrics only if all sites consent, which they do with ``per_site_output = true``.
+Otherwise the submitter gets only *pooled* metrics, which cover all sites together. One site's refusal applies to all,
+because its metric could be computed from the pooled value and the values of the other sites.
+
+A site's *report* is its evaluation. Besides metrics, it holds *sufficient statistics*: sums over rows, from whose total
+over all sites a pooled metric can be computed exactly.
 """
 
 from __future__ import annotations
@@ -39,7 +44,7 @@ from hansa.learners.evaluation.site_evaluation import Reports, SiteEvaluation, f
 from hansa.learners.metrics import TOTAL_WEIGHT, WITHHELD, Metric, values
 
 Summands: TypeAlias = Mapping[str, Mapping[str, float]]
-"""Results in a learner's form, each with its number of ``examples``, whose sufficient statistics may be added up."""
+"""Flat dictionaries of results, by site. Each has its number of ``examples``, and statistics that may be added up."""
 
 SPOILED_TOPIC: Final = "merged scores"
 POOLED_NOTE: Final = "the metrics of single sites are omitted unless every node's policy has per_site_output = true"
@@ -51,7 +56,7 @@ def hides_own_metrics(shard: Shard) -> bool:
 
 
 def add_site_facts(evaluation: SiteEvaluation, shard: Shard) -> SiteEvaluation:
-    """Return a site's evaluation with its rules for the metrics, and with what it did about people who stand out."""
+    """Add the site's disclosure rules to its evaluation, and a record of how the site has handled outliers."""
     has_results = bool(evaluation.metrics) or evaluation.has_withheld
     return replace(
         evaluation,
@@ -88,7 +93,12 @@ def must_pool(reports: Iterable[SiteEvaluation]) -> bool:
 
 
 def describe_site_facts(reports: Collection[SiteEvaluation], summed: OutlierCounts | None = None) -> dict[str, str]:
-    """Return the notes for the submitter, by topic, given one report of each site and any ``summed`` counts."""
+    """Return the notes on pooled metrics and on outliers that the submitter should read, by topic.
+
+    Args:
+        reports: one report of each site.
+        summed: the secure sum of the sites' counts of outliers. Without it, the counts come from the reports.
+    """
     notes = {"per_site_output": POOLED_NOTE} if must_pool(reports) else {}
 
     counts = count_reported_outliers(reports) if summed is None else summed
@@ -108,7 +118,10 @@ def describe_spoiled(names: Collection[str]) -> str:
 
 
 def list_poolable(reports: Reports, n_sites: int) -> list[str]:
-    """Return the entries that at least two sites report. In a run of one site, every result is that site's anyway."""
+    """Return the names of the results that can be pooled, because at least two sites report them.
+
+    In a run with a single site, one report is enough, since every result is that site's anyway.
+    """
     measured = [report.flatten() for report in reports.values() if not report.withholds_everything]
     counts = Counter(name for results in measured for name in _list_defined(results))
     return [name for name, count in counts.items() if count >= min(2, n_sites) and name not in (WITHHELD, TOTAL_WEIGHT)]
@@ -122,10 +135,12 @@ def _list_defined(report: Mapping[str, float]) -> list[str]:
 def tabulate(
     report: Mapping[str, float], names: Collection[str], largest: float, *, totals: Collection[str] = ()
 ) -> Array:
-    """Return a site's terms of the pooled metrics, shape (3, names).
+    """Turn a site's report into a table that can be added to those of the other sites, shape (3, names).
 
-    The rows hold each value times the site's weight, that weight, and a count of the values whose term is not below
-    ``largest``. Sufficient statistics, the number of examples and the entries named in ``totals`` are not weighted.
+    The three rows of a column hold the value times the site's weight, the weight itself, and an overflow flag. If the
+    magnitude of the weighted value is not below ``largest``, the column holds 0 in its place, and the flag is 1.
+
+    Sufficient statistics, the number of examples and the entries named in ``totals`` are not multiplied by the weight.
     """
     weight = report.get(TOTAL_WEIGHT, report["examples"])
     means = _select_means(names).difference(totals)
@@ -146,7 +161,10 @@ def tabulate(
 def compute_means(
     total: Array, names: Collection[str], digits: int | None, *, totals: Collection[str] = ()
 ) -> dict[str, float]:
-    """Return the report of all sites together, from the sum of their :func:`tabulate`, which has ``digits`` exact decimals."""
+    """Compute the pooled metrics from the sum of the sites' tables, which :func:`tabulate` has built.
+
+    Entries that are sums, and not means, are rounded to ``digits`` decimals, because only those are exact.
+    """
     means = _select_means(names).difference(totals)
     metrics = {"examples": 0.0}
     for name, (summed, weight, overflows) in zip(names, total.reshape(3, -1).T.tolist(), strict=True):
@@ -174,7 +192,10 @@ def keep_poolable(reports: Reports, n_sites: int) -> Summands:
 
 
 def hide_spread(summary: Mapping[str, float]) -> dict[str, float]:
-    """Return a :func:`distribution` with NaN for each mean, median and worst decile, which give away single sites' values."""
+    """Replace each mean, median and worst decile in a :func:`distribution` with NaN.
+
+    These statistics could reveal the value of an individual site.
+    """
     pooled = [name for name in summary if f"{name}_median" in summary]
     spread = {f"{name}{suffix}" for name in pooled for suffix in SPREAD_SUFFIXES}
     return {name: math.nan if name in spread else value for name, value in summary.items()}
@@ -183,15 +204,17 @@ def hide_spread(summary: Mapping[str, float]) -> dict[str, float]:
 @final
 @dataclass(frozen=True)
 class SiteSummary:
-    """The results of one group of sites.
+    """The summarized results of one group of sites, such as those that train or those that are held out.
 
     Args:
         metrics: the ``party_*`` metrics.
-        by_site: each site's own metrics, if it may be named.
+        by_site: each site's own metrics; empty unless all sites consent.
         summands: the reports whose sufficient statistics may be added up.
-        scores: the pooled scores, if the sites sent totals.
-        covered_by_scores: the argument of :func:`~hansa.learners.evaluation.metric_checks.note_withheld`.
-        spoiled: the ``party_*`` metrics that merged scores would spoil, each with its mean over the sites, or NaN.
+        scores: the pooled scores, if the sites sent score totals.
+        covered_by_scores: the names of the counts of withheld metrics that need no note, because the pooled scores
+            supply those metrics. See :func:`~hansa.learners.evaluation.metric_checks.note_withheld`.
+        spoiled: the ``party_*`` metrics that are withheld because the sites have merged neighbouring scores, which
+            would overstate them. Each maps to its mean over the sites, or to NaN.
     """
 
     metrics: dict[str, float]
@@ -202,7 +225,11 @@ class SiteSummary:
     spoiled: Mapping[str, float] = field(default_factory=dict)
 
     def attach(self, progress: Progress, *, is_last: bool = True) -> Progress:
-        """Return a report with the assessment if it is the run's last, or with the counts that stand in for one."""
+        """Add this summary to a round's progress report.
+
+        With pooled scores, only the run's last report changes: it gets their assessment. Without them, every report
+        gets the pooled counts instead.
+        """
         if self.spoiled and is_last:
             notes = [progress.note, f"{SPOILED_TOPIC}: {describe_spoiled(self.spoiled)}"]
             progress = replace(progress, note="; ".join(filter(None, notes)))
@@ -223,15 +250,16 @@ def summarize_group(
     is_pooled: bool,
     joint: Mapping[str, float] | None = None,
 ) -> SiteSummary:
-    """Summarize some of a run's ``n_sites``.
+    """Summarize the reports of one group of sites.
 
     Args:
-        reports: theirs, by name.
-        n_sites: the number of the run's sites.
-        custom_metrics: the learner's own.
-        scores: their pooled scores, whose metrics replace the means over the sites.
+        reports: the group's reports, by site.
+        n_sites: the number of sites in the whole run.
+        custom_metrics: the metrics that the learner defines itself.
+        scores: the group's pooled scores, whose metrics replace the means over the sites.
         is_pooled: whether some site of the run does not consent to output per site.
-        joint: the secure sum of the reports, which then are only outlines.
+        joint: the secure sum of the reports, if there was one. The reports then only name their metrics, and have no
+            values.
     """
     partial = find_partial_metrics(reports) - set(() if scores is None else scores.metrics)
     results = flatten_reports(reports)

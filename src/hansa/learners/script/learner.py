@@ -212,7 +212,10 @@ class Script(TrainsWithOpacus):
         self._builder.models.clear()
 
     def capabilities(self) -> Capabilities:
-        """Return what a script can support. Only its answers show what it does support, so :meth:`fit` verifies each."""
+        """Return the features that a script could support.
+
+        Only a script's answers show which of them it really supports, so :meth:`fit` verifies each one.
+        """
         capabilities = Capabilities(
             features=SCRIPT_FEATURES,
             data_options=("missing", "event"),
@@ -222,7 +225,7 @@ class Script(TrainsWithOpacus):
         return self.restrict_to_dp_sgd(capabilities)
 
     def facts(self) -> LearnerFacts:
-        """Return the settings that others need to know."""
+        """Return the facts about this learner that protocols and runtimes need to know."""
         return LearnerFacts(reads="path", entry_point=self.entry, has_dp_sgd=self.dp_sgd is not None)
 
     def init(self, rng: Key, example: Examples) -> Params:
@@ -255,7 +258,10 @@ class Script(TrainsWithOpacus):
         return is_given_torch and not is_fresh_torch
 
     def adopt_fingerprint(self, model: Params, fingerprint: bytes) -> Params | None:
-        """Return ``model`` on the frozen weights of an earlier run; None if those of ``initial`` differ from them."""
+        """Return ``model`` with the fingerprint of an earlier run's frozen weights.
+
+        The result is None if the frozen weights of ``initial`` differ from those.
+        """
         description = read_description(model.layout.frozen)
         earlier = read_description(fingerprint)
         for name in description.unsent.keys() & earlier.unsent.keys():

@@ -341,7 +341,7 @@ class Torch:
         )
 
     def facts(self) -> LearnerFacts:
-        """Return the settings that others need to know."""
+        """Return the facts about this learner that protocols and runtimes need to know."""
         return LearnerFacts(
             reads="examples",
             loss=self.loss,

@@ -1,4 +1,4 @@
-"""The result of entity alignment, and the aligned rows that are the only data a vertical protocol trains on."""
+"""Holds the rows that all parties have in common. A vertical protocol trains only on these aligned rows."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from hansa.errors import DataError
 from hansa.vertical.engine.checkpoint import Resumable
 
 _CHUNK: Final = 1 << 16
-"""Ids copied at a time."""
+"""The number of IDs that are copied at a time."""
 
 
 @final
@@ -198,7 +198,7 @@ class Aligned:
         return self.own.labelled
 
     def count_ids(self) -> int:
-        """Return the number of distinct IDs, which is below that of the rows if the guest has several for one."""
+        """Return the number of distinct IDs. There are fewer IDs than rows if the guest has several rows for one ID."""
         return len(np.unique(hash_identifiers(self.own.ids[self.rows])))
 
     def divided(self, test: float = 0.0) -> tuple[Aligned, Aligned]:

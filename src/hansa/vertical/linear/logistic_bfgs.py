@@ -1,20 +1,24 @@
-"""BFGS for the log loss, from the inner products of the gradients alone. Both regression protocols use it by default.
+"""Minimizes the log loss of a vertical regression with BFGS. Both regression protocols use this solver by default.
 
-As in :mod:`hansa.vertical.linear.quasi_newton`, a vector is represented by its coefficients in the basis of the gradients
-so far. The curvature of the log loss changes by orders of magnitude between the start and the fit if a class or a
-feature is rare or a feature is skewed, so this variant
+Each party holds only its own part of a gradient, so the solver works from the gradients' inner products alone. As in
+:mod:`hansa.vertical.linear.quasi_newton`, it represents a vector by its coefficients in the basis of the gradients so
+far. Below, s is a step, and y is the change of the gradient over that step.
 
-- learns from every evaluation, including a step that it rejects because the slope at its end shows an overshoot;
-- raises the initial inverse Hessian to s.y / y.y of the latest pair, as L-BFGS does;
-- limits a step to the norm of the current point, or 1.
+If a class or a feature is rare, or a feature is skewed, the curvature of the log loss changes by orders of magnitude
+between the start and the solution. This variant of BFGS therefore:
 
-If features separate some rows from the other class, the loss has no minimum: it decays exponentially along a ray. The
-solver recognizes this *tail* by steps that keep their direction and length while the curvature falls, although they
-hardly change the likelihood. It also gives up if the weights exceed a bound.
+- updates its curvature estimate after every evaluation, even if it rejects the step because the slope at the step's end
+  shows an overshoot;
+- raises the scale of the initial inverse Hessian to s.y / y.y of the latest step, as L-BFGS does;
+- limits the length of a step to the norm of the current point, or to 1 if that norm is smaller.
 
-With a ridge penalty the loss always has a minimum, but it is almost flat where the features of two parties are collinear.
-Steps there are mostly rounding noise, so the solver measures them in standard errors (the Newton decrement). It then
-also serves for the squared error.
+If the features separate some rows from the other class, the loss has no minimum: it decays exponentially along a ray,
+which is called the *tail* here. The solver recognizes a tail by steps that keep their direction and length while the
+curvature falls, and that hardly change the likelihood. It then stops, as it does if the weights exceed a bound.
+
+With a ridge penalty, the loss always has a minimum, but it is almost flat where the features of two parties are
+collinear. Steps there are mostly rounding noise, so the solver measures their length in standard errors (the Newton
+decrement). With that penalty, the solver is also used for the squared error.
 
 Reference: Nocedal and Wright, "Numerical Optimization", 2nd edition, 2006, chapter 7.
 """
@@ -46,9 +50,12 @@ _LOOSE_TOLERANCE: Final = 1e-3
 _MAX_DECREMENT: Final = 0.01
 """With a ridge penalty, the solver also stops if its last and next steps are below this many standard errors."""
 _TAIL_STEPS: Final = 4
-"""The number of steps in a row by which a tail is recognized."""
+"""The number of consecutive steps that must look like a tail before the solver stops."""
 _MAX_RESOLVED_ROWS: Final = 10**4
-"""In a larger table, one row's part of the mean loss is below the precision of the gradients."""
+"""The cap on the number of rows when a step is measured in standard errors.
+
+In a larger table, one row's part of the mean loss is below the precision of the gradients.
+"""
 
 
 @final
@@ -145,7 +152,9 @@ async def receive_step(me: Party, shape: tuple[int, ...], seconds: float) -> Ste
 
 
 def find_step(gram: Array, points: Array, rate: float, rows: int, max_norm: float, *, has_ridge: bool = False) -> Step:
-    """Return one model's next point to evaluate. Once it is final, further evaluations there do not change it.
+    """Return the next point at which to evaluate one model's gradient.
+
+    Once a step is final, further evaluations at its point do not change it.
 
     Args:
         gram: the inner products of the gradients, shape (t, t).
@@ -185,7 +194,10 @@ def find_step(gram: Array, points: Array, rate: float, rows: int, max_norm: floa
 
 
 def _replay_steps(gram: Array, points: Array) -> _State:
-    """Replay the decisions on all earlier steps, since the solver keeps no state; see :func:`find_step`."""
+    """Rebuild the solver's state by accepting or rejecting each earlier step again, since it stores no state.
+
+    The arguments are those of :func:`find_step`.
+    """
     # In the basis of the gradients, gradient i is the i-th unit vector.
     gradients = np.eye(len(gram))
     point = points[0]
@@ -213,7 +225,11 @@ def _replay_steps(gram: Array, points: Array) -> _State:
 
 
 def _follows_tail(gram: Array, pairs: Sequence[tuple[Array, Array]], rows: int) -> bool:
-    """Return whether the steps are along a tail, where each moves some logits by about log 2, and halves the curvature."""
+    """Return whether the latest steps follow a tail, along which the loss falls without reaching a minimum.
+
+    In a tail, each step moves some logits by about log 2 and halves the curvature. Successive steps are therefore
+    nearly parallel and about equally long, and each has less curvature than the one before.
+    """
     if len(pairs) < _TAIL_STEPS:
         return False
 

@@ -1,4 +1,7 @@
-"""Entity alignment, the first step of every vertical protocol: the rows in the intersection, in a shared order."""
+"""Finds the rows that all parties have in common, and puts them in the same order at every party.
+
+This is called entity alignment, and it is the first step of every vertical protocol.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ HOST: Final = intersection.HOST | shared_split.HOST
 """The messages that a host receives in :func:`common_rows`."""
 GUEST_WITHOUT_SPLIT: Final = intersection.GUEST | sent_by("host", kinds=(SameRows,))
 HOST_WITHOUT_SPLIT: Final = intersection.HOST | sent_by("guest", kinds=(SameRows,))
-"""The same with ``splits=False``, when no party learns of test rows."""
+"""The messages that a host receives with ``splits=False``, when no party learns which rows are test rows."""
 
 
 async def common_rows(

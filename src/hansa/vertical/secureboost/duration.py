@@ -1,7 +1,10 @@
-"""An estimate of SecureBoost's CPU time, from the size of the tables and operations timed on this machine.
+"""Estimates the CPU time of a SecureBoost training.
 
-The shape of the trees is not known beforehand, so the estimate assumes that each split is equally uneven, and that no
-early stopping occurs. It leaves out PSI and the transport.
+The estimate counts the operations that tables of the given size need, and multiplies the counts by the times that these
+operations take on this machine. The constants below are approximate factors for the work that is not timed directly.
+
+The shape of the trees is not known beforehand, so the estimate assumes that each split is equally uneven, and that the
+training does not stop early. It leaves out PSI and the network.
 """
 
 from __future__ import annotations
@@ -25,11 +28,14 @@ from hansa.vertical.secureboost.he_backend import SPLIT_SCHEME
 from hansa.vertical.secureboost.ot_histograms import FilledBins, GuestMasks
 
 _SAMPLE_ROWS: Final = 4096
-"""The rows of a host from which the frequencies of its bins are estimated."""
+"""The number of a host's rows that are sampled to estimate how full its bins are."""
 _SMALLER_CHILD: Final = 0.3
 """The typical share of a node's rows that its smaller child gets."""
 _ADDITIONS_PER_VALUE: Final = 0.8
-"""The additions for one row and feature outside the fullest bin. Features with few bins share some of them."""
+"""The ciphertext additions for each value that is not in its feature's fullest bin.
+
+The factor is below 1, because features with few bins share some additions.
+"""
 _ADDITIONS_PER_SHIFT: Final = 0.85
 """The cost of shifting a ciphertext by one bit, as a multiple of an addition."""
 _SEARCHES_PER_HISTOGRAM: Final = 2.0
@@ -71,7 +77,10 @@ def estimate_seconds(protocol: Settings, workload: Workload) -> float:
 
 
 def _count_common_rows(parties: Sequence[Examples]) -> int:
-    """Return the number of IDs that all parties spell alike; if there is none, the size of the smallest table."""
+    """Return the number of IDs that are spelled identically at all parties.
+
+    If there is no such ID, return the size of the smallest table.
+    """
     try:
         common = set.intersection(*(set(map(str, party.ids.tolist())) for party in parties))
     except DataError:  # the run itself reports a table without IDs
@@ -96,7 +105,10 @@ def _estimate_bin_shares(host: Examples, max_bins: int) -> Array:
 
 
 def _estimate_transfer(filled: FilledBins, train_rows: int, masked_rows: float) -> float:
-    """Return the time of the OT backend for one host, given the number of rows in all trees together."""
+    """Return the seconds that the oblivious transfer backend needs for one host.
+
+    ``masked_rows`` is the number of rows in a tree times the number of trees.
+    """
     rows = np.arange(_OT_SAMPLE_ROWS)
     leaves, _ = filled.trees.expand(bytes(32), len(rows), b"")
     masks = GuestMasks(filled.trees, leaves, b"")
@@ -107,7 +119,10 @@ def _estimate_transfer(filled: FilledBins, train_rows: int, masked_rows: float) 
 
 
 def _estimate_encryption(protocol: Settings, shares: Array, rows: float, n_trees: int) -> float:
-    """Return the time of the HE backend, given the bin shares of all its hosts' features and the rows of a tree."""
+    """Return the seconds that the homomorphic encryption backend needs for all hosts that use it.
+
+    ``shares`` has the share of rows in each bin of those hosts' features, and ``rows`` is the number of rows in a tree.
+    """
     scheme = protocol.encryption
     costs = measure_costs(scheme, protocol.security_level)
 

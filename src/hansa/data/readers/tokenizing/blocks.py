@@ -1,10 +1,16 @@
-"""Splits one block of complete CSV lines into the fields that :mod:`csv` would give, and parses its plain numbers.
+"""Splits a block of complete CSV lines into fields, and parses its numeric columns.
 
-PyArrow splits a block if each line is one row and the quoting is regular. :mod:`csv` itself handles the other blocks,
-because PyArrow reports no line numbers, and accepts invalid quoting such as ``"1"2``.
+The fields are always those that Python's :mod:`csv` would give. A column is parsed as numbers only if it is *plain*:
+each cell is a missing-value marker, or a number below 1e15 in magnitude without a leading zero. Any other column may
+hold codes or long IDs. :class:`Tokenizer` tries three methods, fastest first:
 
-PyArrow also converts the numeric columns while it splits them. If that fails, or if
-:mod:`hansa.data.readers.tokenizing.converted_numbers` cannot prove the result plain, the block is split again as text.
+1. PyArrow splits the block and converts the numeric columns in the same pass. The result is used only if
+   :mod:`hansa.data.readers.tokenizing.converted_numbers` can prove that these columns are plain.
+2. PyArrow splits the block into text, and the numbers are parsed afterwards.
+3. :mod:`csv` splits the block, and the numbers are parsed afterwards.
+
+PyArrow reports no line numbers, and accepts invalid quoting such as ``"1"2``. The first two methods therefore apply
+only if each line is one row and the quoting is regular.
 """
 
 from __future__ import annotations
@@ -31,7 +37,7 @@ from hansa.data.readers.tokenizing.converted_numbers import DELIMITERS, count_le
 from hansa.data.readers.tokenizing.plain_numbers import find_missing_markers, parse_plain_columns
 
 _FIELDS_PER_TILE: Final = 1 << 15
-"""The numbers that are parsed together: enough to outweigh the cost of the calls, and few enough for the CPU cache."""
+"""How many numbers are parsed in one call: enough to outweigh the call's overhead, and few enough for the CPU cache."""
 _MAX_BATCH_BYTES: Final = 1 << 30
 _MAX_FAILURES: Final = 3
 """The number of consecutive blocks that PyArrow may fail to convert before it is no longer asked to."""
@@ -104,13 +110,20 @@ class Tokenizer:
         return Block(numbers, {column: columns[column] for column in textual}, row_lines, n_lines, data)
 
     def _is_worth_converting(self, numeric: Sequence[int]) -> bool:
-        """Return whether to try PyArrow's conversion. Its proof reads all bytes, which few numbers would not repay."""
+        """Return whether to try PyArrow's conversion of numbers.
+
+        Verifying its result reads every byte of the block, which pays off only if at least a third of the columns are
+        numeric.
+        """
         return 3 * len(numeric) >= self.width and self.delimiter in DELIMITERS and self._failures < _MAX_FAILURES
 
     def _learn_from_failure(
         self, columns: Mapping[int, ArrowStrings], numeric: Sequence[int], numbers: Mapping[int, Array]
     ) -> None:
-        """Note why a block was not converted. The next may be if that was a new marker or a column that is not plain."""
+        """Update the known missing-value markers and the count of failures, after PyArrow could not convert a block.
+
+        If the cause was a new marker or a column that is not plain, the next block may succeed, so the count is reset.
+        """
         markers = set().union(*(find_missing_markers(columns[column], values) for column, values in numbers.items()))
         is_explained = len(numbers) < len(numeric) or not markers <= self._markers
         self._failures = 0 if is_explained else self._failures + 1
@@ -119,7 +132,10 @@ class Tokenizer:
     def _convert_with_arrow(
         self, data: bytes, n_lines: int, numeric: Sequence[int], textual: Collection[int]
     ) -> tuple[dict[int, Array], dict[int, ArrowStrings]] | None:
-        """Return the numbers and the texts, or None unless PyArrow converts all numeric columns and they are plain."""
+        """Split a block and convert its numeric columns in one pass of PyArrow.
+
+        Return the numeric and the text columns, or None if a numeric column cannot be converted or is not plain.
+        """
         # The length of a converted field cannot be measured, but it contains no delimiter.
         if _may_have_long_gap(data, self.delimiter):
             return None
@@ -229,7 +245,10 @@ def _read_numbers(columns: Mapping[int, ArrowStrings], numeric: Sequence[int], r
 
 
 def _convert_fields(fields: Sequence[str]) -> ArrowStrings:
-    """Return fields as an Arrow array. None contains NUL, so that can mark their starts while they are encoded as one."""
+    """Return fields as an Arrow array of strings.
+
+    No field contains NUL, so the fields can be joined with NUL as their separator, and encoded in a single call.
+    """
     joined = "\0".join(["", *fields, ""]).encode()
     offsets = np.flatnonzero(np.frombuffer(joined, np.uint8) == 0)
     return compute("ascii_ltrim", build_strings(joined, offsets), "\0")

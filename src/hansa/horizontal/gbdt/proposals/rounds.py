@@ -1,4 +1,7 @@
-"""The server's side of the rounds with proposed trees. :mod:`hansa.horizontal.gbdt.proposals` describes the method."""
+"""Runs the server's side of the boosting rounds with proposed trees.
+
+:mod:`hansa.horizontal.gbdt.proposals` describes the method.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ _MAX_TOTAL_RATE: Final = 2.0
 PATIENCE: Final = 6
 """The training ends after this many rounds in which the loss on the held-out rows has not fallen by ``_MIN_IMPROVEMENT``."""
 _MIN_IMPROVEMENT: Final = 2e-3
-"""A fraction of the best loss so far."""
+"""The smallest fall of the held-out loss that counts as an improvement, as a fraction of the best loss so far."""
 
 
 class RoundResult(NamedTuple):
@@ -196,7 +199,7 @@ class ProposalRounds:
         return sums[:, 0], sums[:, 1]
 
     def _fit_additive_model(self, progress: ProposalState, totals: Totals, number: int) -> tuple[Params, ProposalState]:
-        """Take a step of the additive model, whose trees replace those of the round before."""
+        """Take one fitting step of the additive model. Its new trees replace those of the previous round."""
         assert progress.fit is not None
         gradients, hessians = self._read_bands(totals)
         is_last = number >= min(MAX_STEPS, math.ceil(self._rounds / 2))
@@ -243,7 +246,7 @@ class ProposalRounds:
         return min(self._learner.learning_rate, _MAX_TOTAL_RATE / trees_per_output)
 
     def _fit_trees(self, proposed: Sequence[Tree], totals: Totals) -> list[Tree]:
-        """Return the proposed trees with their values and the corrections, without those that only fit noise."""
+        """Fit the proposed trees' leaves, add the correction trees, and drop the trees that only fit noise."""
         outputs = self._outputs
         rate = self._choose_rate(proposed)
 
@@ -276,7 +279,10 @@ class ProposalRounds:
 
 
 def _is_better(best: Validation, loss: float | None, n_trees: int) -> bool:
-    """Return whether a model is better than the best so far. Without a held-out loss, each confirmed tree counts as such."""
+    """Return whether a model is better than the best one so far.
+
+    Without a held-out loss, a model counts as better if it has more trees, because the pooled sums have confirmed each.
+    """
     if loss is None:
         return n_trees > best.n_trees
     return loss < (1 - _MIN_IMPROVEMENT) * best.loss

@@ -1,4 +1,8 @@
-"""A site's side of a round with proposed trees: update its scores, sum its gradients, and grow the next trees."""
+"""Runs a site's side of a boosting round with proposed trees.
+
+The site updates its rows' scores, and sums their gradients by feature band and by leaf. When it is its turn, it also
+grows the trees that it proposes for the next round. :mod:`hansa.horizontal.gbdt.proposals` describes the method.
+"""
 
 from __future__ import annotations
 
@@ -34,14 +38,20 @@ from hansa.learners.boosting.losses import LOSSES
 from hansa.learners.boosting.pruning import estimate_dispersion, prune_weak_splits, sum_squares_by_person
 
 _L2_SHARE: Final = 0.01
-"""At a site with one class, all leaves have nearly the same large step. The L2 penalty is charged for each leaf, so at its full
-size every split would have a negative gain."""
+"""The share of the L2 penalty that applies while a site grows a proposal.
+
+At a site with one class, all leaves have nearly the same large step. The penalty is charged for each leaf, so at its
+full size every split would have a negative gain.
+"""
 _MAX_GROWING_ROWS: Final = 10_000
 """A larger site grows each tree on a sample of this size. The leaves' values still come from all rows."""
 
 
 def choose_checks(node_checks: SiteChecks | None) -> SiteChecks:
-    """Return the checks of a site with proposed trees, which counts people even if its node has no rules."""
+    """Return the disclosure checks for proposed trees.
+
+    Their threshold is at least ``MIN_PEOPLE``, even if the node has a lower one or no rules at all.
+    """
     if node_checks is None:
         return SiteChecks(MIN_PEOPLE, is_local=False, varies_rows=True)
     return replace(node_checks, min_rows=max(node_checks.min_rows, MIN_PEOPLE), varies_rows=True)
@@ -185,7 +195,7 @@ class _Site:
         return np.concatenate(leaf_sums)
 
     def _merge_small_cells(self, sums: Array, people: Array) -> Array:
-        """Return the sums of some cells, for a site whose own totals must each cover enough people or nobody."""
+        """Merge small cells, so that each of the site's own sums covers at least ``min_rows`` people or nobody."""
         merged = np.zeros_like(sums)
         if people.sum() >= self.checks.min_rows:
             np.add.at(merged, merge_small_cells(people, self.checks.min_rows), sums)
