@@ -1,5 +1,5 @@
 # A hub, two nodes and a console on one machine, each with its home (settings and keys) in its own volume. The hub's first
-# start creates the federation. The others must then join it: docs/deploy/operate.md has the commands.
+# start creates the federation. The others must then join it: docs/deploy/containers.md has the commands.
 name: hansa
 
 x-party: &party

@@ -38,7 +38,7 @@ also specifies the signatures and a report's bytes, for [apps that cannot use an
 
 ## Metrics
 
-With `metrics_listen`, the node serves these beside [its other metrics](../deploy/operate.md#monitor-a-node-or-a-hub).
+With `metrics_listen`, the node serves these beside [its other metrics](../deploy/monitoring.md).
 Keep that port private. Each has the label `population`, which is empty for requests that name no population of this
 gateway.
 

@@ -98,7 +98,9 @@ def test_page_has_no_placeholders_or_local_paths() -> None:
 
 
 def test_network_page_lists_all_ports_and_names() -> None:
-    ports = (DOCS / "deploy/network.md").read_text(encoding="utf-8")
+    ports = "".join(
+        (DOCS / page).read_text(encoding="utf-8") for page in ("deploy/network.md", "reference/deployment.md")
+    )
     for fact in (f"TCP {HubSettings().listen.port}", HUB_TLS_NAME, tls_name("NAME"), owner_socket.SOCKET):
         assert fact in ports, fact
     listening = {
@@ -117,4 +119,4 @@ def test_every_member_kind_is_documented() -> None:
     from hansa.deployment.identity.names import MemberKind
 
     for kind in get_args(MemberKind):
-        assert f"| `{kind}` |" in (DOCS / "deploy/operate.md").read_text(encoding="utf-8")
+        assert f"| `{kind}` |" in (DOCS / "deploy/hub.md").read_text(encoding="utf-8")

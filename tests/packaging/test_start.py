@@ -123,7 +123,7 @@ def approve(hub, node, run):
 
 @pytest.mark.skipif(COMPOSE is None, reason="needs docker-compose, which conda-forge has")
 def test_compose_runs_the_plans(engine):
-    manual = (ROOT / "docs" / "deploy" / "operate.md").read_text(encoding="utf-8")
+    manual = (ROOT / "docs" / "deploy" / "containers.md").read_text(encoding="utf-8")
     preparation, first_start, *_ = re.findall(r"```sh\n(.*?)```", manual.partition("### The first start")[2], re.DOTALL)
     preparation = preparation.removeprefix("cd packaging").replace("sudo ", "")
     subprocess.run(["sh", "-ec", preparation], cwd=engine.folder, check=True, capture_output=True)

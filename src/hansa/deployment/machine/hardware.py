@@ -31,7 +31,7 @@ TIMEOUT: Final = 25.0
 """Seconds for one check; below the timeout of the owner's socket, and the hub's default join window."""
 _LAUNCHER_COMMAND: Final = (sys.executable, "-P", "-m", CHECK_MODULE)
 _MAX_CHARS: Final = 1000
-_MANUAL: Final = "docs/deploy/operate.md#give-workers-a-gpu"
+_MANUAL: Final = "docs/deploy/services.md#give-workers-a-gpu"
 
 
 async def probe_launcher(
