@@ -1,5 +1,5 @@
 # Alerts for hubs and nodes. `promtool test rules packaging/prometheus/rules_test.yml` shows when each fires.
-# The job names in prometheus.yml begin with "hansa"; see docs/deploy/operate.md.
+# The job names in prometheus.yml begin with "hansa"; see docs/deploy/monitoring.md.
 groups:
   - name: hansa
     rules:
@@ -10,6 +10,15 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is unreachable"
           action: Read its log, and start it again. Runs go on from where they stood.
+
+      - alert: HansaNoLeader
+        # A standby is healthy, so this compares all hubs of a job. Give each federation's hubs a job of their own.
+        expr: max by (job) (hansa_hub_leader) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No hub of {{ $labels.job }} leads the federation"
+          action: The hubs wait for their database. Their logs give the reason.
 
       - alert: HansaRunFailed
         expr: delta(hansa_runs{status="failed"}[15m]) > 0

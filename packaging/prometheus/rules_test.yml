@@ -4,6 +4,22 @@ evaluation_interval: 1m
 tests:
   - interval: 1m
     input_series:
+      - {series: 'hansa_hub_leader{job="hansa-outage", instance="a"}', values: "1x5 0x10"}
+      - {series: 'hansa_hub_leader{job="hansa-outage", instance="b"}', values: "0x16"}
+      - {series: 'hansa_hub_leader{job="hansa-failover", instance="a"}', values: "1x5 0x10"}
+      - {series: 'hansa_hub_leader{job="hansa-failover", instance="b"}', values: "0x5 1x10"}
+    alert_rule_test:
+      - {alertname: HansaNoLeader, eval_time: 5m, exp_alerts: []}
+      - alertname: HansaNoLeader
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: hansa-outage}
+            exp_annotations:
+              summary: No hub of hansa-outage leads the federation
+              action: The hubs wait for their database. Their logs give the reason.
+
+  - interval: 1m
+    input_series:
       - {series: 'up{job="hansa-hub", instance="away"}', values: "1 0x30"}
       - {series: 'up{job="hansa-hub", instance="back"}', values: "1 0 0 1x30"}
       - {series: 'up{job="other", instance="away"}', values: "0x30"}

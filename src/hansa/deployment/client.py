@@ -119,7 +119,9 @@ def _load_operator(home: Path, now: float) -> Credentials:
     # A proxy would take a loopback address for one of its own.
     no_proxy = (str(local_address),) if local_address.loopback else ()
     addresses = (str(local_address), *credentials.addresses)
-    return replace(credentials, addresses=addresses, route=Route(no_proxy=no_proxy))
+    uses_postgresql = not (home / "hub.db").exists()
+    route = Route(no_proxy=no_proxy, hub_may_stand_by=uses_postgresql)
+    return replace(credentials, addresses=addresses, route=route)
 
 
 def listens_at(home: Path) -> Address | None:

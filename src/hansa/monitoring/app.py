@@ -64,7 +64,7 @@ class App:
             raise NotImplementedError(f"this application handles only HTTP requests, not {scope['type']!r}")
 
         status, text, content_type = self._respond(scope["method"], scope["path"])
-        body = (text or f"{status.phrase}\n").encode("utf-8", "backslashreplace")
+        body = text.encode("utf-8", "backslashreplace")
         headers = [
             (b"content-type", content_type.encode()),
             (b"content-length", str(len(body)).encode()),
@@ -79,9 +79,9 @@ class App:
 
     def _respond(self, method: str, path: str) -> tuple[HTTPStatus, str, str]:
         if path not in PATHS:
-            return HTTPStatus.NOT_FOUND, "", _PLAIN
+            return HTTPStatus.NOT_FOUND, "Not Found\n", _PLAIN
         if method != "GET":
-            return HTTPStatus.METHOD_NOT_ALLOWED, "", _PLAIN
+            return HTTPStatus.METHOD_NOT_ALLOWED, "Method Not Allowed\n", _PLAIN
         if path == "/metrics":
             return HTTPStatus.OK, self._metrics(), METRICS
         if path == "/healthz":

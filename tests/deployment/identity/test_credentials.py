@@ -309,6 +309,13 @@ def test_enrolment_creates_credentials(authority: Authority, home: Path, invitat
     assert [path.name for path in home.iterdir()] == ["identity"]
 
 
+def test_first_enrolment_closes_a_home_that_was_made_by_hand(home: Path, invitation: Invitation, now: float) -> None:
+    home.mkdir(exist_ok=True)
+    home.chmod(0o755)
+    Enrolment.begin(home, invitation, now)
+    assert stat.S_IMODE(home.stat().st_mode) == 0o700
+
+
 def test_enrolment_retry_reuses_keys(authority: Authority, home: Path, invitation: Invitation, now: float) -> None:
     """A retry sends the same CSR fingerprint, so the hub can return the same certificate."""
     first = Enrolment.begin(home, invitation, now)

@@ -1,6 +1,7 @@
 """The probe of GPUs and threads, against a mock of the CUDA driver."""
 
 import asyncio
+import re
 import shutil
 import subprocess
 from dataclasses import replace
@@ -13,11 +14,12 @@ from hansa.config.programs import Program
 from hansa.deployment.bundles.settings import BundleSettings
 from hansa.deployment.machine import hardware
 from hansa.deployment.machine.settings import NodeLimits, NodeSettings
-from hansa.deployment.node import owner_socket
+from hansa.deployment.node import launcher_hardware, owner_socket, requirement_check
 from hansa.deployment.operations.doctor.machine import check_hardware
 from hansa.deployment.process import cgroups
 from hansa.deployment.process.logs import Log
-from hansa.deployment.worker.launcher_request import Hardware
+from hansa.deployment.wire import api
+from hansa.deployment.worker.launcher_request import Findings, Hardware
 from tests.deployment.bundles.projects import review, start, submit, write_project
 from tests.deployment.federation import ANYTHING, TWO, drive, federation
 
@@ -134,12 +136,54 @@ async def list_answers(fed, run):
     return read()
 
 
+async def wait_for_probe(fed, node):
+    (data,) = node.settings.data
+    await fed.until(lambda: "checked" in node.requirements.launcher.describe(data, ()).text, "the launcher is probed")
+
+
+def test_runs_start_no_probe_until_the_last_one_is_old(tmp_path, monkeypatch):
+    probes = []
+    has_answered = asyncio.Event()
+
+    async def probe(home, settings, *, party, data):
+        probes.append(party)
+        await has_answered.wait()
+        return Findings(hardware=Hardware(threads=7, cores=7))
+
+    monkeypatch.setattr(launcher_hardware, "probe_launcher", probe)
+    monkeypatch.setattr(requirement_check, "probe_launcher", probe)
+
+    async def answer_a_run(fed):
+        run = await submit(fed, project)
+        answers = await list_answers(fed, run)
+        await fed.caller.ask(api.StopRun(run), api.Done)
+        return answers["node-0"]
+
+    async def scenario():
+        async with start(tmp_path, BundleSettings(enabled=True)) as fed:
+            assert "still checking" in await answer_a_run(fed)
+
+            has_answered.set()
+            await wait_for_probe(fed, fed.nodes["node-0"])
+            assert re.search(r"7 threads.*checked \d+ \w+ ago", await answer_a_run(fed))
+            assert probes.count("node-0") == 1
+
+            monkeypatch.setattr(launcher_hardware, "MAX_AGE", 0.0)
+            assert "7 threads" in await answer_a_run(fed)
+            await fed.until(lambda: probes.count("node-0") == 2, "the old result is replaced")
+
+    project = write_project(tmp_path)
+    drive(scenario())
+
+
 @needs_sandbox
 def test_owner_and_submitter_learn_the_hardware_before_any_code_runs(driver, tmp_path):
     async def scenario():
         async with start(tmp_path, confine(driver)) as fed:
             node = fed.nodes["node-0"]
             node.settings = replace(node.settings, limits=replace(ALL_GPUS, threads=4))
+            for each_node in fed.nodes.values():
+                await wait_for_probe(fed, each_node)
             run = await submit(fed, write_project(tmp_path))
             await review(fed, run)
 

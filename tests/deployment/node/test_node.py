@@ -255,11 +255,14 @@ def test_certificate_renewal_does_not_interrupt_run(tmp_path: Path) -> None:
             run = await fed.submit(LONG)
             node = fed.nodes["node-1"]
             before = node.credentials
+            first_stream = fed.hub._streams["node-1"]
             await node.renew()
             assert node.credentials.certificate.serial != before.certificate.serial
             assert node.credentials.sealing is before.sealing
-            await fed.cut("node-1")
-            await fed.dial("node-1")  # with the new certificate
+
+            # The hub would close the first stream when its certificate expires, so the node replaces it without an error.
+            await fed.until(lambda: fed.hub._streams.get("node-1", first_stream) is not first_stream, "it reconnects")
+            assert node.metrics.reconnects.value() == 0
             reached = current_round(fed, run)
             await fed.until(lambda: current_round(fed, run) > reached + 2, "the run continues")
             await fed.caller.ask(api.StopRun(run), api.Done)

@@ -89,6 +89,51 @@ def test_cluster_is_bit_identical_and_survives_node_loss_but_not_head_loss(
     assert "head node is down" in headless.cause
 
 
+@pytest.mark.slow
+def test_run_goes_on_with_the_workers_that_have_started(cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    import hansa.simulation.workers.ray as workers
+
+    on = f"ray:{cluster.address}"
+    cluster.wait_for_nodes(60)
+    with pytest.raises(ConfigError, match="must fit on one machine"):
+        simulate_one_round(on=on, threads=2)
+
+    # Somebody else holds one of the two CPUs. Ray's own wait is replaced, so that the test does not last until its timeout.
+    assert workers.join_cluster(cluster.address, 0)
+    try:
+        ray.get(ray.util.placement_group([{"CPU": 1}]).ready())
+        wait = ray.wait
+
+        def wait_for_the_first(references: list[Any], num_returns: int, timeout: float) -> Any:
+            return wait(references, num_returns=1, timeout=timeout)
+
+        monkeypatch.setattr(ray, "wait", wait_for_the_first)
+        with pytest.warns(UserWarning, match="only 1 of 2 Ray workers"):
+            crowded = simulate_one_round(on=on).raise_if_failed()
+    finally:
+        ray.shutdown()
+
+    assert get_model_bytes(crowded) == get_model_bytes(simulate_one_round())
+
+
+@pytest.mark.parametrize(
+    ("machines", "threads", "gpus", "expected"),
+    [
+        ([{"CPU": 3}, {"CPU": 3}], 2, 0, 2),
+        ([{"CPU": 8, "GPU": 2}], 1, 0.4, 4),
+        ([{"CPU": 16, "GPU": 1}], 1, 0.1, 10),
+        ([{"CPU": 8}, {"CPU": 1, "GPU": 4}], 1, 1, 1),
+        ([{"CPU": 8, "GPU": 3}, {"CPU": 8, "GPU": 3}], 1, 2, 2),
+    ],
+)
+def test_capacity_is_counted_for_each_machine(monkeypatch, machines, threads, gpus, expected) -> None:
+    from hansa.simulation.workers.ray import count_workers
+
+    nodes = [{"Alive": True, "Resources": resources} for resources in machines]
+    monkeypatch.setattr(ray, "nodes", lambda: [*nodes, {"Alive": False, "Resources": {"CPU": 64, "GPU": 8}}])
+    assert count_workers(0, threads, gpus) == expected
+
+
 def simulate_one_round(**settings: Any) -> hs.Run:
     return hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=4), Softmax()), federation(), **settings)
 

@@ -113,6 +113,8 @@ def node(
     edited = draft_node_file(file, data or [], allow or []) if data or allow else ""
     if invitation is not None:
         _join_as_node(home_dir, invitation, json)
+        if data or allow:  # joining may have added a policy to the file
+            edited = draft_node_file(file, data or [], allow or [])
 
     settings = daemon.node_settings(home_dir)
     if edited:
@@ -223,6 +225,7 @@ def _join_as_node(home: Path, file: Path, quiet: bool, contents: str = "datasets
 
     credentials = None  # stays None if the home has already joined with this invitation
     if not joined(home, invitation, time.time(), even_expired=True):  # the node renews an expired certificate
+        daemon.prepare_node_file(home)
         credentials = client.join(home, text)
 
     settings_file = daemon.write_node_file(home)
@@ -257,6 +260,9 @@ def join(
     invitation = read_invitation(text)
     if invitation.kind == "node":  # refuse before the invitation is used up
         require_posix("joining as a node")
+        from hansa.deployment.daemon import prepare_node_file
+
+        prepare_node_file(home_dir)
 
     is_on_command_line = text == token
     if is_on_command_line:

@@ -7,5 +7,6 @@ from hansa.deployment.daemon.lifecycle import Started as Started
 from hansa.deployment.daemon.node import NODE_FILE as NODE_FILE
 from hansa.deployment.daemon.node import gateway_settings as gateway_settings
 from hansa.deployment.daemon.node import node_settings as node_settings
+from hansa.deployment.daemon.node import prepare_node_file as prepare_node_file
 from hansa.deployment.daemon.node import run_node as run_node
 from hansa.deployment.daemon.node import write_node_file as write_node_file

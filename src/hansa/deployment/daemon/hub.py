@@ -7,6 +7,7 @@ until they can take over.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
@@ -36,7 +37,7 @@ from hansa.deployment.hub.hub import Hub
 from hansa.deployment.hub.leader_election import lead
 from hansa.deployment.hub.service import serving
 from hansa.deployment.identity.credentials import Credentials, has_identity
-from hansa.deployment.identity.files import private_folder, write_private
+from hansa.deployment.identity.files import private_folder, restrict_to_owner, write_private
 from hansa.deployment.identity.names import party_name
 from hansa.deployment.machine.disk_usage import account_periodically
 from hansa.deployment.machine.reloading import SettingsReloader, list_secrets
@@ -54,7 +55,7 @@ from hansa.deployment.process.background import recording_failures, reporting
 from hansa.deployment.process.cgroups import MemoryGroups, set_up_memory_groups
 from hansa.deployment.process.logs import Log, write_logs
 from hansa.deployment.process.malloc_tuning import tune_for_packets
-from hansa.deployment.process.metrics import Metrics
+from hansa.deployment.process.metrics import Metrics, format_standby_metrics
 from hansa.deployment.process.signals import Ending, run_until_signal
 from hansa.deployment.process.tcp_proxy import Relay
 from hansa.deployment.worker.process import Workers
@@ -147,6 +148,7 @@ def _create_federation(home: Path, federation: str, operator: str, settings: Hub
         if has_identity(home):
             return False
         _write_hub_file(home, settings)
+        restrict_to_owner(home)
         create(home, federation, operator, settings, time.time())
         return True
 
@@ -343,7 +345,12 @@ class _HubDaemon:
         return ["the hub is shutting down"] if self.hub.draining else []
 
     def _scrape(self) -> str:
-        return "" if self.hub is None else scrape_metrics(self.hub)
+        """Return the metrics. Only the leader knows the federation's state, so any other hub says only that it is none."""
+        if self.hub is not None:
+            self.hub.metrics.hub_leader.set(1)
+            with contextlib.suppress(Unavailable):  # it has just lost its database
+                return scrape_metrics(self.hub)
+        return format_standby_metrics()
 
 
 async def _renew_periodically(hub: Hub) -> None:

@@ -37,10 +37,11 @@ from hansa.deployment.daemon.lifecycle import (
 from hansa.deployment.guard.policy import describe_unbound, find_empty_allowlists
 from hansa.deployment.identity.coordinator_names import is_coordinator_name
 from hansa.deployment.identity.credentials import has_identity, read_defaults_edition
-from hansa.deployment.identity.files import write_private
+from hansa.deployment.identity.files import private_folder, write_private
 from hansa.deployment.machine.disk_usage import account_periodically
 from hansa.deployment.machine.gateway_settings import GatewaySettings
 from hansa.deployment.machine.gpus import select_gpus
+from hansa.deployment.machine.initial_policy import add_initial_policy, strip_initial_policy
 from hansa.deployment.machine.reloading import Reload, SettingsReloader, list_secrets
 from hansa.deployment.machine.settings import (
     NodeSettings,
@@ -108,6 +109,12 @@ def node_settings(home: Path) -> NodeSettings:
     return load_node(home / NODE_FILE)
 
 
+def prepare_node_file(home: Path) -> None:
+    """Give a ``node.toml`` that was written before the home's first join the template's policy, unless it has one."""
+    if not has_identity(home):
+        add_initial_policy(private_folder(home) / NODE_FILE)
+
+
 def write_node_file(home: Path) -> Path:
     """Write ``node.toml`` from the template unless it exists, and return its path."""
     file = home / NODE_FILE
@@ -130,16 +137,13 @@ def gateway_settings(home: Path, listen: str = "") -> NodeSettings:
     address = Address.of(listen) if listen else None
     file = home / NODE_FILE
     if has_identity(home) and (not file.exists() or _is_unedited(file)):
-        import tomlkit
-
-        document: Any = tomlkit.parse(template_gateway())
-        if address is not None:
-            document["gateway"]["listen"] = str(address)
-        write_private(file, tomlkit.dumps(document).encode(), replace=True)
+        write_private(file, _make_gateway_document(address).as_string().encode(), replace=True)
 
     settings = node_settings(home)
-    if "gateway.listen" in find_overrides(NodeSettings, file):
-        _add_gateway_tables(file)
+    text = read_toml_text(file)
+    owners_text = strip_initial_policy(text)
+    if owners_text != text or "gateway.listen" in find_overrides(NodeSettings, file):
+        _add_gateway_tables(file, owners_text, address)
         settings = node_settings(home)
 
     if address is not None:
@@ -159,15 +163,27 @@ def _is_unedited(file: Path) -> bool:
     return file.read_bytes().replace(joined_line.encode(), latest_line.encode()) == template_node().encode()
 
 
-def _add_gateway_tables(file: Path) -> None:
-    """Append a new gateway's policy and limits, each unless the file has that table. A container's file may be empty."""
+def _add_gateway_tables(file: Path, text: str, address: Address | None) -> None:
+    """Write ``text`` with those tables of a new gateway that it lacks. A container's file may be empty."""
     import tomlkit
 
-    text = read_toml_text(file)
-    template = tomlkit.parse(template_gateway())
-    missing = {name: template[name] for name in ("policy", "limits") if name not in tomlkit.parse(text)}
+    present = tomlkit.parse(text)
+    missing = {name: table for name, table in _make_gateway_document(address).items() if name not in present}
+    if "gateway.listen" in find_overrides(NodeSettings, file):
+        missing.pop("gateway", None)
+
     if missing:
         write_private(file, f"{text}\n{tomlkit.dumps(missing)}".encode(), replace=True)
+
+
+def _make_gateway_document(address: Address | None) -> Any:
+    """Return a new gateway's file as a TOML document, with ``address`` in place of the template's."""
+    import tomlkit
+
+    document: Any = tomlkit.parse(template_gateway())
+    if address is not None:
+        document["gateway"]["listen"] = str(address)
+    return document
 
 
 def run_node(home: Path, settings: NodeSettings, on_start: OnStart, ready: Path | None = None) -> Ending:

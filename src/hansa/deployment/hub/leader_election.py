@@ -31,6 +31,10 @@ DATABASE: Final = "hub.db"
 POLL_INTERVAL: Final = 0.25
 """Seconds between a standby's attempts to acquire the lease."""
 _ANY_MEMBER: Final = "SELECT 1 FROM members LIMIT 1"
+_WAITING_COMMIT: Final = """
+    SELECT 1 FROM pg_stat_activity
+    WHERE datname = current_database() AND wait_event = 'SyncRep' AND query_start < clock_timestamp() - interval '5 seconds'
+"""
 _NO_MEMBERS: Final = (
     "has none of this federation's members and runs; check [store] url in hub.toml, or restore a backup into a new home "
     "(hansa restore)"
@@ -140,6 +144,8 @@ def inspect_postgresql(home: Path, store: Store, authority_pem: bytes) -> str:
         if has_tables:
             require_federation(server, connection, hashlib.sha256(authority_pem).hexdigest())
         has_members = has_tables and connection.execute(_ANY_MEMBER).fetchall()
+        if connection.execute(_WAITING_COMMIT).fetchall():
+            raise Unavailable(f"{server} answers, but its commits wait for a synchronous replica that is away")
 
     if not has_members and not (home / DATABASE).exists():  # the next start imports that file
         raise StoreError(f"{server} {_NO_MEMBERS}")

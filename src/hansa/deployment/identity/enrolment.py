@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from hansa.deployment.identity.certificates import read
 from hansa.deployment.identity.credentials import Credentials, has_identity
 from hansa.deployment.identity.csr import make_request
-from hansa.deployment.identity.files import private_folder, read_private, write_private
+from hansa.deployment.identity.files import private_folder, read_private, restrict_to_owner, write_private
 from hansa.deployment.identity.invitation import Invitation
 from hansa.deployment.identity.keys import SealingKeys, make_tls_key, pem_blocks, private_pem, tls_key_from_pem
 from hansa.deployment.identity.names import Identity
@@ -55,6 +55,8 @@ class Enrolment:
         invitation.certificate.require_valid(now)
         existing_sealing = _load_existing_sealing_keys(home, invitation, now)
         path = _path(private_folder(home), invitation)
+        if not has_identity(home):
+            restrict_to_owner(home)
 
         # The file of an earlier attempt holds the TLS key, and then the two sealing keys.
         if os.path.lexists(path):

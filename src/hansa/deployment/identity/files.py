@@ -6,6 +6,7 @@ content, even after a power failure.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import stat
 from collections.abc import Iterator
@@ -88,6 +89,15 @@ def private_folder(path: Path) -> Path:
     if is_exposed:
         raise IdentityError(f"others can write to the folder {path}; {advise_making_private(path)}")
     return path
+
+
+def restrict_to_owner(folder: Path) -> None:
+    """Take all access from others to a folder that its owner has made by hand, and that is about to get its first keys."""
+    if WINDOWS:  # the keys' own folder is private there too, and `hansa doctor` names the remedy for the rest
+        return
+
+    with contextlib.suppress(OSError):  # a container's volume may belong to another user
+        folder.chmod(stat.S_IMODE(folder.stat().st_mode) & ~(stat.S_IRWXG | stat.S_IRWXO))
 
 
 def can_others_write(path: Path) -> bool:

@@ -284,6 +284,7 @@ class Node:
         )
         self.attested_hub = AttestedHub(self.settings.policy.require_attestation, self.clock)
         self.connected = asyncio.Event()
+        self._renewed = asyncio.Event()  # set while the stream to the hub still has the former certificate
         self.dialled = ""  # the address of the hub that is connected, or was tried last
         self._hub = versions.Peer("", 0)  # until the first welcome
         self.metrics.link_connected.set(0)
@@ -460,6 +461,7 @@ class Node:
             self._announce_requirements()
 
         self.publisher.refresh()
+        self.requirements.launcher.refresh()
 
     async def start(self) -> None:
         """Recover the persisted state and resume all work in progress."""
@@ -478,6 +480,7 @@ class Node:
         self.offers.consider_next()
         self.retention.sweep()
         self._spawn(self.publisher.run())
+        self._spawn(self.requirements.launcher.run())
 
     async def run(self) -> None:
         """Stay connected to the hub, reconnecting with backoff, until it rejects this node permanently.
@@ -582,25 +585,40 @@ class Node:
         self.audit.close()
 
     async def _connect(self, address: str) -> None:
-        """Open a stream to the hub, and serve it until it ends or another hub takes over."""
+        """Serve a stream to the hub until it ends or another hub takes over.
+
+        The hub closes a stream when its certificate expires, so a renewal replaces the stream at once.
+        """
+        while await self._serve_until_renewal(address):
+            self.log.info("reconnecting with the renewed certificate", peer=HUB)
+
+    async def _serve_until_renewal(self, address: str) -> bool:
+        """Open one stream and serve it. Return whether it was closed because this node has a new certificate."""
         # During a shutdown, an attempt to reconnect shows that the last stream has ended, for which `drain` waits.
         if self._drained is not None:
             self._drained.set()
             await _wait_until_cancelled()
 
         self.dialled = address
+        self._renewed.clear()
         serving = asyncio.ensure_future(self._serve_stream(address))
         replaced = asyncio.ensure_future(self._wait_for_failover(address))
+        renewed = asyncio.ensure_future(self._renewed.wait())
+        tasks = (serving, replaced, renewed)
         try:
-            await asyncio.wait((serving, replaced), return_when=asyncio.FIRST_COMPLETED)
-            if not serving.done():
-                replaced.result()  # raises if the wait itself has failed
-                raise LinkError(f"hub {address} is unresponsive; failing over to another hub")
-            serving.result()
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            if serving.done():
+                serving.result()
+                return False
+            if renewed.done():
+                return True
+
+            replaced.result()  # raises if the wait itself has failed
+            raise LinkError(f"hub {address} is unresponsive; failing over to another hub")
         finally:
-            for task in (serving, replaced):
+            for task in tasks:
                 task.cancel()
-            await asyncio.gather(serving, replaced, return_exceptions=True)
+            await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _wait_for_failover(self, address: str) -> None:
         """Wait for a failover: another hub answers while the one at ``address`` is paused or partitioned."""
@@ -757,7 +775,7 @@ class Node:
             delay = REQUEST_INTERVAL
 
     async def renew(self) -> None:
-        """Obtain a new certificate for the same identity. New streams use it.
+        """Obtain a new certificate for the same identity, and reconnect to the hub with it.
 
         Raises:
             HansaError: the hub rejects the request, or is unreachable.
@@ -769,6 +787,7 @@ class Node:
         self.credentials = self.credentials.replace_certificate(certified.certificate, key, self.clock())
         self.audit.append("renewed", serial=f"{self.credentials.certificate.serial:x}")
         self.log.info("certificate renewed", until=self.credentials.certificate.not_after)
+        self._renewed.set()
 
     # Incoming messages.
 

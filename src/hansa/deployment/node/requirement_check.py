@@ -2,6 +2,8 @@
 
 The check runs no submitted code and reads no row. It only warns, because code may not import all that it declares. It runs
 in a process of its own, since the requirements are untrusted text and the launcher may never answer.
+
+A run waits only for the comparison of its declared requirements. Otherwise its answer quotes the node's latest probe.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from hansa.deployment.guard.driver_runs import coordinates
 from hansa.deployment.guard.offer_checks import find_data_owner
 from hansa.deployment.machine.hardware import describe_hardware, probe_launcher, report_launcher, report_workers
 from hansa.deployment.machine.settings import NodeSettings
+from hansa.deployment.node.launcher_hardware import LauncherHardware
 from hansa.deployment.process.logs import Log
 from hansa.deployment.store import NodeRunTable
 from hansa.deployment.wire.packets import OfferWithBundle
@@ -39,11 +42,12 @@ class RequirementCheck:
         self._runs = runs
         self._log = log
         self._latest: dict[str, Findings] = {}  # by run
+        self.launcher = LauncherHardware(name, home, settings, log)
 
     async def write_note(self, run: str) -> str:
         """Return what the node's answer tells the submitter about an examined run; empty if nothing."""
         warning = await self.find_warning(run)
-        hardware = await self._report_run(run)
+        hardware = await self._report_run(run, may_probe=False)
 
         clauses = []
         if hardware.text:
@@ -55,7 +59,7 @@ class RequirementCheck:
     async def report_hardware(self, request: CheckHardware) -> HardwareReport:
         """Answer the owner. The probe is a child of the node, so the limits of its service or container apply."""
         if request.run:
-            return await self._report_run(request.run)
+            return await self._report_run(request.run, may_probe=True)
         if request.of_launcher:
             return await report_launcher(self._home, self._settings(), self._name)
         return await report_workers(self._home, self._settings())
@@ -67,7 +71,7 @@ class RequirementCheck:
         # The owner may have installed a missing package since. Otherwise a launcher, which may be slow, starts only once.
         findings = self._latest.get(run)
         if findings is None or findings.comparison.missing:
-            findings = await self._probe(run)
+            findings = await self._probe(run, for_hardware=False)
             self._latest[run] = findings
 
         comparison = findings.comparison
@@ -78,27 +82,37 @@ class RequirementCheck:
             clauses.append(f"could not check {', '.join(comparison.unchecked)}")
         return printable("; ".join(clauses), _MAX_CHARS)
 
-    async def _report_run(self, run: str) -> HardwareReport:
-        """Describe the hardware on which a run trains here, if it has a bundle or a learner that can use a GPU."""
+    async def _report_run(self, run: str, *, may_probe: bool) -> HardwareReport:
+        """Describe the hardware on which a run trains here, if it has a bundle or a learner that can use a GPU.
+
+        With ``may_probe``, the launcher is started for it, unless the comparison of its requirements has done that.
+        """
         described = self._runs.described(run)
         if described is None or not find_data_owner(self._runs.offer(run), described, self._name):
             return HardwareReport()
 
         if described.bundle:
-            findings = self._latest.get(run) or await self._probe(run)
-            return describe_hardware("the code", findings.hardware, self._settings().limits, described.devices or ())
+            devices = described.devices or ()
+            hardware = self._latest.get(run, Findings()).hardware
+            if hardware is None and not may_probe:
+                return self.launcher.describe(self._runs.offer(run).data, devices)
+            if hardware is None:
+                hardware = (await self._probe(run, for_hardware=True)).hardware
+            return describe_hardware("the code", hardware, self._settings().limits, devices)
         if described.devices:
             return await report_workers(self._home, self._settings())
         return HardwareReport()
 
-    async def _probe(self, run: str) -> Findings:
+    async def _probe(self, run: str, *, for_hardware: bool) -> Findings:
+        """Start the launcher for a run whose code this node would run, if it has requirements or ``for_hardware``."""
         described = self._runs.described(run)
         if described is None or not isinstance(offer := self._runs.offer(run), OfferWithBundle):
             return Findings()
 
         files = Bundle.decode(offer.bundle).files
         is_driver = coordinates(offer, described, self._name)
-        if not (find_data_owner(offer, described, self._name) or (is_driver and declares_requirements(files))):
+        runs_here = is_driver or find_data_owner(offer, described, self._name)
+        if not (runs_here and (for_hardware or declares_requirements(files))):
             return Findings()
 
         try:

@@ -159,11 +159,13 @@ class Route:
         proxy: the URL of an HTTP proxy.
         no_proxy: patterns of the hosts that are reached directly.
         ca_file: a PEM file of further CAs that are trusted for an ingress or a proxy, but never for a member.
+        hub_may_stand_by: the hub is known to use PostgreSQL, so it may be running although its port is closed.
     """
 
     proxy: str = field(default="", repr=False)  # it may hold a password
     no_proxy: tuple[str, ...] = ()
     ca_file: str = ""
+    hub_may_stand_by: bool = field(default=False, kw_only=True)
 
 
 DEFAULT_ROUTE: Final = Route()

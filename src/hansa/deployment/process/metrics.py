@@ -91,6 +91,10 @@ class _Bounded(Generic[M]):
                 seen.add(value)
             return value if value in seen else OTHER
 
+    def collect(self) -> Iterable[Metric]:
+        """Return the metric family; Prometheus' client library calls this one method of a collector."""
+        return self.families()
+
     def value(self, *labels: str) -> float:
         """Return the value of the series with these label values; 0 if it does not exist."""
         for family in self.families():
@@ -191,6 +195,7 @@ class Metrics:
         byte_labels: Labels = {"direction": _DIRECTIONS}
         self.runs = Gauge("hansa_runs", "Runs by status.", {"status": 16})
         self.workers = Gauge("hansa_workers", "Worker processes running party programs on this machine.")
+        self.hub_leader = _make_leader_gauge()
         self.nodes_connected = Gauge("hansa_nodes_connected", "Nodes connected to this hub.")
         self.nodes_unready = Gauge(
             "hansa_nodes_unready",
@@ -246,3 +251,19 @@ class Metrics:
     def text(self) -> str:
         """Return all metrics in the text exposition format."""
         return prometheus_client.generate_latest(self).decode("utf-8")
+
+
+def _make_leader_gauge() -> Gauge:
+    description = "1 if this hub leads the federation; 0 if it stands by or waits for its database."
+    return Gauge("hansa_hub_leader", description, known=False)
+
+
+def format_standby_metrics() -> str:
+    """Return the metrics of a hub that is not the leader, in the text exposition format.
+
+    >>> format_standby_metrics().splitlines()[-1]
+    'hansa_hub_leader 0.0'
+    """
+    gauge = _make_leader_gauge()
+    gauge.set(0)
+    return prometheus_client.generate_latest(gauge).decode("utf-8")

@@ -86,6 +86,7 @@ class Dialer:
         self.endpoint = self.target.endpoint if isinstance(self.target, TunnelUrl) else self.target
         self.proxy = find_proxy(str(self.endpoint), route.proxy, route.no_proxy)
         self._ca_file = route.ca_file
+        self._hub_may_stand_by = route.hub_may_stand_by
         self._peer = peer
         self._peer_is_hub = peer == THE_HUB  # some remedies apply to a hub only
 
@@ -155,6 +156,11 @@ class Dialer:
             return "connection refused; check the proxy's address"
         if not (self.direct and self._peer_is_hub):
             return "connection refused: nothing is listening on that port"
+        if self._hub_may_stand_by:
+            return (
+                "connection refused: the hub is stopped, stands by, or waits for its database. To see which, read its "
+                "log or run: hansa doctor"
+            )
         if self.endpoint.loopback:
             return (
                 "connection refused: nothing is listening on this loopback address. If the hub is on this machine, "

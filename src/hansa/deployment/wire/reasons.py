@@ -174,7 +174,10 @@ class DataUnusable(Code, frozen=True, tag="data-unusable"):
         )
 
 
-SUBMIT_AGAIN: Final = "this run cannot continue on other rows; to use the new data, submit the plan again"
+SUBMIT_AGAIN: Final = (
+    "this run cannot continue on other rows; to use the new data, submit the plan again. To finish this run, have the"
+    " site restore its former data, and resume it"
+)
 """The remedy for a change of the data in a run whose saved state depends on its rows."""
 
 

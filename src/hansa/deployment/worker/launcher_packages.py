@@ -63,7 +63,7 @@ def _read_listing(launcher: Program, request: Request) -> _Listing:
     sources = [Path(list_packages.__file__), Path(hardware_probe.__file__)]
     probe = Bundle({source.name: source.read_text(encoding="utf-8") for source in sources})
 
-    # The run waits for this check, and reading every package's metadata is its slowest step.
+    # Reading every package's metadata is the slowest step of this check.
     scope = list_packages.ALL_PACKAGES if declares_requirements(request.files) else list_packages.NO_PACKAGES
     launch = Launch(probe.digest, probe.encoded, "list_packages.py", args=(scope, str(request.address_space)))
 

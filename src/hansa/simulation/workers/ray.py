@@ -82,11 +82,18 @@ class RayWorkers(Workers):
 
         self._actors: list[Any] = []
         try:
-            self.count = count_workers(count, threads, gpus)
+            requested_count = count_workers(count, threads, gpus)
             self._ping_head = make_head_check(ray.get_runtime_context().gcs_address, _HEAD_TIMEOUT)
             self._last_health_check = monotonic()
 
             self._chunks = _count_chunks(params)  # 0 if models go through the object store
+
+            # The class and its arguments are kept so that a dead worker can be replaced.
+            self._actor_class = ray.remote(num_cpus=threads, num_gpus=gpus, scheduling_strategy="SPREAD")(_Actor)
+            self._arguments: tuple[Any, ...] = (_put(learner, _drop_origin(data)), params, threads)
+            self._actors = [self._actor_class.remote(*self._arguments) for _ in range(requested_count)]
+            self._actors = self._wait_for_start(self._actors)
+            self.count = len(self._actors)
 
             # For each slot, its model as inline chunks or one object reference, and the workers that already have it.
             self._models: list[list[Any]] = [[]] * MODEL_SLOTS
@@ -97,12 +104,6 @@ class RayWorkers(Workers):
 
             # For each worker, the Forget requests that are piggybacked on its next request.
             self._deferred: list[list[bytes]] = [[] for _ in range(self.count)]
-
-            # The class and its arguments are kept so that a dead worker can be replaced.
-            self._actor_class = ray.remote(num_cpus=threads, num_gpus=gpus, scheduling_strategy="SPREAD")(_Actor)
-            self._arguments: tuple[Any, ...] = (_put(learner, _drop_origin(data)), params, threads)
-            self._actors = [self._actor_class.remote(*self._arguments) for _ in range(self.count)]
-            self._wait_for_start(self._actors)
         except BaseException:
             self.close()
             raise
@@ -194,21 +195,30 @@ class RayWorkers(Workers):
         except ConfigError as error:
             raise WorkerLost(f"a Ray worker died and could not be replaced: {error}") from None
 
-    def _wait_for_start(self, actors: list[Any]) -> None:
-        """Wait for actors to start, and warn if their numerical backend differs from this process's.
+    def _wait_for_start(self, actors: list[Any]) -> list[Any]:
+        """Return the actors that start in time, and warn if their numerical backend differs from this process's.
+
+        Others may hold a part of the cluster. Results do not depend on the number of workers, so the rest are given up.
 
         Raises:
-            ConfigError: an actor fails to start or times out.
+            ConfigError: an actor fails to start, or none starts in time.
         """
-        probes = [actor.describe_numerics.remote() for actor in actors]
-        ready, waiting = ray.wait(probes, num_returns=len(probes), timeout=_START_TIMEOUT)
+        actor_by_probe = {actor.describe_numerics.remote(): actor for actor in actors}
+        ready, waiting = ray.wait(list(actor_by_probe), num_returns=len(actors), timeout=_START_TIMEOUT)
+        shortfall = (
+            f"only {len(ready)} of {len(actors)} Ray workers started within {_START_TIMEOUT:.0f} s; see `ray status` "
+            "for pending resources"
+        )
+        if not ready:
+            raise ConfigError(shortfall)
+
+        for probe in waiting:
+            ray.kill(actor_by_probe.pop(probe))
         if waiting:
-            raise ConfigError(
-                f"only {len(ready)} of {len(probes)} Ray workers started within {_START_TIMEOUT:.0f} s; see `ray status` for pending resources"
-            )
+            warnings.warn(f"{shortfall}. The run goes on with those that have started", stacklevel=2)
 
         try:
-            other_backends = set(ray.get(probes)) - {_describe_numerics()}
+            other_backends = set(ray.get(ready)) - {_describe_numerics()}
         except RayError as error:
             cause = str(error).strip().splitlines()[-1]
             raise ConfigError(
@@ -221,6 +231,8 @@ class RayWorkers(Workers):
                 "results may not be bit-identical across runs",
                 stacklevel=2,
             )
+
+        return list(actor_by_probe.values())
 
     def close(self) -> None:
         with suppress(RayError):
@@ -370,18 +382,31 @@ def count_workers(count: int, threads: int, gpus: float) -> int:
     Raises:
         ConfigError: the cluster has too few CPUs or GPUs, so the actors would never be scheduled.
     """
-    resources = ray.cluster_resources()
-    capacity = int(resources.get("CPU", 0)) // threads
-    if gpus:
-        capacity = min(capacity, int(resources.get("GPU", 0) / gpus))
+    nodes = ray.nodes()  # type: ignore[no-untyped-call]
+    machines = [node["Resources"] for node in nodes if node["Alive"]]
+    capacity = sum(count_on_machine(resources, threads, gpus) for resources in machines)
 
     if capacity < max(count, 1):
+        total_cpus = sum(resources.get("CPU", 0) for resources in machines)
+        total_gpus = sum(resources.get("GPU", 0) for resources in machines)
         raise ConfigError(
-            f"the Ray cluster has {resources.get('CPU', 0):g} CPUs and {resources.get('GPU', 0):g} GPUs, too few for {max(count, 1)} "
-            f"workers with {threads} CPUs and {gpus:g} GPUs each; use fewer workers"
+            f"the Ray cluster has {total_cpus:g} CPUs and {total_gpus:g} GPUs, too few for {max(count, 1)} workers "
+            f"with {threads} CPUs and {gpus:g} GPUs each. A worker must fit on one machine, so there is room for "
+            f"{capacity}; use fewer workers or threads"
         )
 
     return count or capacity
+
+
+def count_on_machine(resources: Mapping[str, float], threads: int, gpus: float) -> int:
+    """Return how many workers fit on one machine. Ray never divides a worker's fraction between two GPUs."""
+    by_cpus = int(resources.get("CPU", 0)) // threads
+    if not gpus:
+        return by_cpus
+
+    n_gpus = int(resources.get("GPU", 0))
+    by_gpus = n_gpus * int(1 / gpus) if gpus < 1 else int(n_gpus // gpus)
+    return min(by_cpus, by_gpus)
 
 
 def _drop_origin(data: Population) -> Population:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import signal
 import time
 from pathlib import Path
@@ -18,7 +19,7 @@ from hansa.deployment.hub import leader_election  # noqa: E402
 from hansa.deployment.machine.settings import load_hub  # noqa: E402
 from hansa.deployment.process.spool import Spool  # noqa: E402
 from hansa.deployment.store import Database, Mailbox, MemberTable, RunTable  # noqa: E402
-from hansa.deployment.store.backends import migrations  # noqa: E402
+from hansa.deployment.store.backends import migrations, pg_deadline  # noqa: E402
 from hansa.deployment.store.backends.pg_connection import Server  # noqa: E402
 from hansa.deployment.store.backends.pg_lease import Lease  # noqa: E402
 from hansa.deployment.store.backends.postgresql import snapshot, translate  # noqa: E402
@@ -99,6 +100,73 @@ def test_lost_lease_is_reported_without_a_write(url: str) -> None:
     assert [str(error) for error in reported] == [f"{database.engine.name}: lease lost: another hub has taken over"]
     with pytest.raises(Unavailable, match="another hub has taken over"):
         database.confirm()
+    database.close()
+
+
+@contextlib.contextmanager
+def absent_replica(url: str):
+    """Make every commit that writes wait for a synchronous replica, until the block ends."""
+    with psycopg.connect(url, autocommit=True) as server:
+        server.execute("ALTER SYSTEM SET synchronous_standby_names = 'away'")
+        server.execute("SELECT pg_reload_conf()")
+        try:
+            # The lease's heartbeat is the first commit to wait.
+            while not server.execute("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep'").fetchone():
+                time.sleep(0.01)
+            yield
+        finally:
+            server.execute("ALTER SYSTEM RESET synchronous_standby_names")
+            server.execute("SELECT pg_reload_conf()")
+
+
+def test_commit_that_waits_for_a_replica_is_a_loss_and_is_never_acknowledged(url: str, monkeypatch) -> None:
+    database = open_database(url)
+    acknowledged = []
+    with absent_replica(url):
+        monkeypatch.setattr(pg_deadline, "ANSWER_TIMEOUT", 0.5)
+        database.write("INSERT INTO founders VALUES ('in doubt', '')")
+        database.after_commit(lambda: acknowledged.append(True))
+        with pytest.raises(Unavailable, match="no answer"):
+            database.commit()
+        monkeypatch.undo()
+    database.close()
+
+    # The commit has taken effect after all, and the next leader starts from it.
+    reopened = open_database(url)
+    assert not acknowledged and reopened.read("SELECT name FROM founders") == [("in doubt",)]
+    reopened.close()
+
+
+@pytest.mark.parametrize("call", ["read", "large commit"])
+def test_call_to_a_frozen_server_ends(url: str, monkeypatch, call: str) -> None:
+    database = open_database(url)
+    backend = database.engine._connection.info.backend_pid
+    monkeypatch.setattr(pg_deadline, "ANSWER_TIMEOUT", 0.5)
+
+    os.kill(backend, signal.SIGSTOP)
+    try:
+        with pytest.raises(Unavailable, match="no answer"):
+            if call == "read":
+                database.read("SELECT COUNT(*) FROM runs")
+            else:  # it does not fit into the socket's buffers
+                database.write("INSERT INTO founders VALUES ('large', ?)", "x" * 20_000_000)
+                database.commit()
+    finally:
+        os.kill(backend, signal.SIGCONT)
+    database.close()
+
+
+def test_pooler_in_transaction_mode_and_missing_right_are_named(postgresql: Cluster, url: str) -> None:
+    with psycopg.connect(url, autocommit=True) as server:
+        server.execute("CREATE ROLE guest LOGIN; REVOKE CREATE ON SCHEMA public FROM PUBLIC")
+    with pytest.raises(StoreError, match="createdb --owner"):
+        Lease(Server(url.replace("hansa@", "guest@")), "league")
+
+    database = open_database(postgresql.fresh())
+    database.engine._connection.execute("PREPARE hansa0 AS SELECT 1")  # as another client of the pooler would have
+    database.write("INSERT INTO founders VALUES ('a', '')")
+    with pytest.raises(StoreError, match="session mode"):
+        database.commit()
     database.close()
 
 

@@ -9,6 +9,7 @@ from typing import Any, Final, final
 import psycopg
 from psycopg import adapt, conninfo, errors
 
+from hansa.deployment.store.backends.pg_deadline import DeadlineConnection, NoAnswer
 from hansa.deployment.store.backends.pg_pipeline import encode_parameter
 from hansa.errors import ConfigError, StoreError, Unavailable
 
@@ -81,7 +82,7 @@ class Server:
 
     __repr__ = __str__
 
-    def connect(self, *, read_only: bool = False) -> psycopg.Connection[tuple[Any, ...]]:
+    def connect(self, *, read_only: bool = False) -> DeadlineConnection:
         """Open a connection in autocommit mode.
 
         Args:
@@ -97,7 +98,7 @@ class Server:
             settings = {**settings, "target_session_attrs": "any"}
 
         with self.failures():
-            connection = psycopg.connect(**settings, autocommit=True, cursor_factory=psycopg.RawCursor)
+            connection = DeadlineConnection.connect(**settings, autocommit=True, cursor_factory=psycopg.RawCursor)
             try:
                 _configure(connection)
                 self._require_supported(connection)
@@ -149,6 +150,17 @@ class Server:
             return "it is read-only: it is a standby and no host in the url is a reachable primary, or its disk is full"
         if isinstance(error, errors.DiskFull):
             return "its disk is full; free up space on the server (no committed data is lost)"
+        if isinstance(error, NoAnswer):
+            return f"{error}; the server may hang, or its commits may wait for a synchronous replica that is away"
+        if isinstance(error, errors.LockNotAvailable):
+            return "another session holds a lock; its commit may wait for a synchronous replica that is away"
+        if isinstance(error, errors.DuplicatePreparedStatement | errors.InvalidSqlStatementName):
+            return "its sessions change between transactions; a connection pooler must use session mode"
+        if isinstance(error, errors.InsufficientPrivilege):
+            return (
+                f"{error.diag.message_primary or 'permission denied'}; the role in the url must own the database, "
+                "as after: createdb --owner ROLE"
+            )
         return " ".join(str(error).split())[:300] or type(error).__name__
 
 

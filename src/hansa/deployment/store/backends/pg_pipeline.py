@@ -14,6 +14,8 @@ from typing import Any, Final, final
 
 import psycopg
 from psycopg import errors, pq
+from psycopg.abc import PQGen
+from psycopg.waiting import Wait
 
 _TEXT_FORMAT_TYPES: Final = (str, int, float)
 """Types sent in text format. All others are sent in binary format."""
@@ -28,6 +30,7 @@ class Batch:
     """
 
     def __init__(self, connection: psycopg.Connection[Any]) -> None:
+        self._connection = connection
         self._raw = connection.pgconn
         self._names: dict[str, bytes] = {}  # the name under which the server has prepared each statement
 
@@ -53,12 +56,12 @@ class Batch:
                 raw.send_query_prepared(name, parameters, is_binary)
 
             raw.pipeline_sync()
-            self._wait()
+            self._connection.wait(self._read_results())
         finally:
             with contextlib.suppress(psycopg.Error):  # fails if the connection was lost
                 raw.exit_pipeline_mode()
 
-    def _wait(self) -> None:
+    def _read_results(self) -> PQGen[None]:
         """Read each statement's result and its terminating None, up to the pipeline's sync point; raise the first error.
 
         A lost connection never reaches that point. It yields only None or repeats its error, so either ends the loop.
@@ -66,6 +69,7 @@ class Batch:
         failure = None
         consecutive_nones = 0
         while consecutive_nones < 2:
+            yield from self._await_result()
             result = self._raw.get_result()
             if result is None:
                 consecutive_nones += 1
@@ -83,6 +87,19 @@ class Batch:
                 failure = _make_error(result)
 
         raise failure or psycopg.OperationalError("the connection is closed")
+
+    def _await_result(self) -> PQGen[None]:
+        """Send what libpq has buffered, until the next result is there. The connection does the waiting, with its deadline."""
+        raw = self._raw
+        while raw.is_busy():
+            has_unsent_data = raw.flush()
+            if not raw.is_busy():  # flushing reads too
+                return
+
+            # The server stops reading once its answers have filled the socket, so both directions are awaited.
+            ready = yield Wait.RW if has_unsent_data else Wait.R
+            if ready:
+                raw.consume_input()
 
 
 def encode_parameter(value: Any) -> bytes | None:

@@ -47,6 +47,8 @@ _DIALECT_MAP: Final = (
     ("lower(hex(randomblob(16)))", "replace(gen_random_uuid()::text, '-', '')"),
 )
 """(SQLite, PostgreSQL) substitutions for translating migrations."""
+_MIGRATION_TIMEOUT: Final = 3600.0
+"""Seconds for one statement of a migration, which may rewrite a large table."""
 _SERVER_START: Final = "SELECT extract(epoch FROM pg_postmaster_start_time())::text"
 _CREATE_TABLE: Final = re.compile(r"CREATE TABLE (\w+) \(\s*(number INTEGER PRIMARY KEY AUTOINCREMENT)?")
 """Captures a table's name, and its generated ID column if it has one."""
@@ -256,7 +258,7 @@ class PostgreSQL:
         if not steps:
             return
 
-        with self._connection.transaction():
+        with self._connection.waiting_up_to(_MIGRATION_TIMEOUT), self._connection.transaction():
             for script in steps:
                 self._connection.execute(translate(script))
             self._connection.execute("UPDATE hub SET version = $1", (len(migrations.MIGRATIONS),))
