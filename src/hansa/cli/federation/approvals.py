@@ -195,7 +195,9 @@ def approve(
     home_dir = home_of(home, "hansa approve")
     if admit:
         if not run or key or signature or definitions or vary or runs is not None or days is not None:
-            raise ConfigError("--admit needs a run, and takes no option of an approval: hansa approve RUN --admit")
+            raise ConfigError(
+                "--admit needs a run, and cannot be combined with an approval's options: hansa approve RUN --admit"
+            )
         admit_run(home_dir, run, json)
         return
 

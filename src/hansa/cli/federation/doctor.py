@@ -44,11 +44,15 @@ def doctor(
     if deep and run:
         raise typer.BadParameter("it checks a whole home, so it takes no run or plan", param_hint="--deep")
     if notify and (run or deep or codebook):
-        raise typer.BadParameter("it tests only the webhook, so it goes with no other check", param_hint="--notify")
+        raise typer.BadParameter(
+            "it tests only the webhook, so it cannot be combined with another check", param_hint="--notify"
+        )
     if codebook and run:
         raise typer.BadParameter("it checks a node's tables, so it takes no run or plan", param_hint="--codebook")
     if settings and (run or deep or codebook or notify):
-        raise typer.BadParameter("it only prints the settings, so it goes with no check", param_hint="--settings")
+        raise typer.BadParameter(
+            "it only prints the settings, so it cannot be combined with a check", param_hint="--settings"
+        )
 
     home_dir = home_of(home, "hansa doctor")
     if settings:

@@ -112,10 +112,15 @@ def _read(path: Path, best: bool, trust_code: bool, may_hold_out: bool, *, is_co
 
     cause = f"hansa: {model.name} was trained again on its held-out rows"
     if not is_compared or path.is_file():
-        hint(f"{cause}, so those flatter it; --best takes the model that its run scored")
+        hint(
+            f"{cause}, so its scores on those rows are too optimistic; --best takes the model from before that training"
+        )
         return model
 
-    hint(f"{cause}, so the model that its run scored stands in; --rows all takes the final one, for new rows")
+    hint(
+        f"{cause}, so the comparison uses the model from before that training; to compare the final model on new rows,"
+        " pass --rows all"
+    )
     return read_finished_model(path, best=True, trust_code=trust_code)
 
 
@@ -128,7 +133,9 @@ def _fetch(reference: str, scratch: Path, home: Path | None) -> Path:
 
         credentials = client.credentials_at(home_dir)
     except HansaError as error:
-        raise ConfigError(f"{reference} is no run folder or model file, and no hub can be asked: {error}") from None
+        raise ConfigError(
+            f"{reference} is not a run folder or a model file, and no hub can be asked for such a run: {error}"
+        ) from None
 
     run = client.find_run(credentials, reference, on_newest=hint).run
     download(home_dir, credentials, run, scratch / run, hint)

@@ -73,7 +73,7 @@ def predict(
         typer.Option(
             "--value",
             metavar="COLUMN=VALUE",
-            help="With exactly one --id, give your own column's value for a new applicant. Repeatable.",
+            help="With exactly one --id, a new applicant's value in one of your own columns. Repeatable.",
         ),
     ] = None,
     serve: Annotated[bool, typer.Option("--serve", help="Start a prediction service.")] = False,
