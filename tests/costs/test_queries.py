@@ -3,8 +3,10 @@
 import json
 import subprocess
 import sys
+import tracemalloc
 from collections import Counter
 
+import numpy as np
 import pytest
 
 import hansa as hs
@@ -18,6 +20,7 @@ from hansa.deployment.worker.data.cache_folder import CacheFolder
 from hansa.deployment.worker.process import Workers
 from hansa.monitoring import run_folder
 from hansa.presentation.plots import rendering
+from tests.costs.meter import check_budget
 from tests.deployment.worker.subprocesses import run, run_and_preload
 from tests.remote.local_federation import use_federation
 
@@ -145,6 +148,28 @@ def test_owners_end_of_the_control_socket_imports_neither_the_node_nor_grpc():
     program = "import sys, hansa.deployment.node.owner_socket; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", program], text=True).split()
     assert not {"hansa.deployment.node.node", "grpc"} & set(modules)
+
+
+@pytest.mark.parametrize(("rows_per_party", "budget"), [(2000, 4.3), (2500, 2.3)])
+def test_memory_of_summary_statistics_in_tables(rows_per_party, budget):
+    """The typed columns take 1.25 tables. Only small parties share a matrix in float64, which takes two more."""
+    x = np.random.default_rng(0).standard_normal((50 * rows_per_party, 10), np.float32)
+    names = [f"x{column}" for column in range(10)]
+    plan = hs.Plan(Analysis(query=Statistics(tuple(names))))
+
+    def partition(rows):
+        return hs.data.arrays(rows, rows[:, 0] > 0, features=names).partition(hs.data.IID(), parties=50)
+
+    hs.simulate(plan, partition(x[:1000]), progress=False).raise_if_failed()  # imports
+    data = partition(x)
+    tracemalloc.start()
+    try:
+        hs.simulate(plan, data, progress=False).raise_if_failed()
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    check_budget(peak / x.nbytes, budget)
 
 
 def test_mean_takes_one_key_exchange_and_one_round_trip_for_each_of_three_sums():

@@ -7,6 +7,7 @@ parties with twenty rows and a hundred columns each, that would be nearly all th
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cached_property
 from typing import Final, NamedTuple, final
 
 import numpy as np
@@ -47,6 +48,11 @@ class MatrixCache:
         self._matrices: dict[tuple[str, ...], NumericMatrix] = {}
         self._requests: dict[tuple[str, ...], int] = {}
 
+    @cached_property
+    def without_rows(self) -> MatrixCache:
+        """The cache for empty selections, whose matrices describe the same columns but hold none of their rows."""
+        return MatrixCache(0)
+
     def request(self, names: tuple[str, ...], read: Callable[[str], Column | None]) -> NumericMatrix | None:
         """Return the matrix of some columns, or None until reading them one by one has cost as much as building it.
 
@@ -69,7 +75,8 @@ class MatrixCache:
         return matrix
 
     def _build(self, names: tuple[str, ...], read: Callable[[str], Column | None]) -> NumericMatrix:
-        by_column = np.full((len(names), self._source_size), np.nan)
+        rows = slice(self._source_size)  # all of them, or none
+        values = np.full((self._source_size, len(names)), np.nan)
         is_date = np.zeros(len(names), bool)
         is_float32 = np.zeros(len(names), bool)
         held_names = set()
@@ -79,11 +86,10 @@ class MatrixCache:
             if column is None or column.kind == "string":
                 other_positions.append(position)
             else:
-                np.copyto(by_column[position], column.values, where=column.valid)
+                np.copyto(values[:, position], column.values[rows], where=column.valid[rows])
                 is_date[position] = column.kind == "date"
                 is_float32[position] = column.values.dtype == np.float32
                 held_names.add(name)
 
-        values = np.ascontiguousarray(by_column.T)
         values.flags.writeable = False
         return NumericMatrix(values, frozenset(held_names), tuple(other_positions), is_date, is_float32)

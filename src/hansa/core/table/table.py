@@ -236,7 +236,10 @@ class Table:
         """Return columns of the whole source as a matrix, which :attr:`source_rows` index; None if that saves no time."""
         if self._size > SMALL_TABLE_ROWS or len(names) < 2:
             return None
-        return self._matrices.request(names, self._read_source_column)
+
+        # Queries are checked on tables without rows, which must not cause a copy of the whole source.
+        matrices = self._matrices if self._size else self._matrices.without_rows
+        return matrices.request(names, self._read_source_column)
 
     def _read_source_column(self, name: str) -> Column | None:
         return self.take_all()[name] if name in self._columns else None

@@ -129,6 +129,8 @@ class LocalRows:
     def bin(self, state: ClientState) -> Array:
         """Return the bin indices, uint8 of shape (columns, rows)."""
         if isinstance(state, RowScores):
+            n_columns, n_rows = state.codes.array.shape
+            kernels.expect_table(n_rows, n_columns)
             return state.codes.array
 
         def compute() -> Array:

@@ -32,7 +32,10 @@ _work_done = 0
 
 
 def expect_table(rows: int, columns: int) -> None:
-    """Announce that trees will be grown on a table of this shape."""
+    """Announce that trees will be grown in plaintext on a table of this shape.
+
+    SecureBoost does not call this, because its cryptography takes so much longer that the kernels would save it little.
+    """
     if rows >= _LARGE_TABLE_ROWS and rows * columns >= _LARGE_TABLE_VALUES:
         _count_work(_WORK_BEFORE_COMPILING)
 
@@ -86,7 +89,6 @@ def accumulate(codes: Array, columns: Array, rows: Array, slots: Array, grad_hes
     if not (are_paired and _are_below(rows, n_rows) and _are_below(slots, n_slots) and _are_below(columns, n_columns)):
         raise IndexError("a row or its histogram does not exist")
 
-    expect_table(n_rows, n_columns)
     kernel = _choose_compiled("accumulate", len(rows) * len(codes)) or numpy_kernels.accumulate
     if not kernel(codes, columns, rows, slots, grad_hess, histograms):
         # An error would tell a server that names too few bins whether any row lies beyond them.
@@ -100,7 +102,6 @@ def _are_below(indices: Array, end: int) -> bool:
 
 def descend(codes: Array, column: Array, child: Array, left: Array, nodes: Array) -> None:
     """Move each row from its entry of ``nodes`` down to its leaf; the other arguments are the fields of a tree."""
-    expect_table(len(nodes), len(codes))
     kernel = _choose_compiled("descend", _WORK_PER_ROUTED_ROW * len(nodes)) or numpy_kernels.descend
     kernel(codes, column, child, left, nodes)
 
