@@ -1,4 +1,4 @@
-"""Generates the tables of the contributors' pages and of the stored formats from the import contracts and the code.
+"""Generates the tables of the contributors' pages, the stored formats and the upgrade guide from the code.
 
 ``python -m docs.tools.architecture`` writes them into the pages, where they can also be read without building the
 manual. A table stands between the comments ``<!-- generated: NAME -->`` and ``<!-- end -->``, and
@@ -17,6 +17,7 @@ from typing import Any, Final
 from importlinter.api import read_configuration
 
 from docs.tools.format_versions import render_versions
+from docs.tools.mixed_versions import render_mixed_versions
 from hansa.config import registry
 from hansa.core.learner import batching, interface, optional
 
@@ -26,6 +27,7 @@ PAGES: Final = (
     ROOT / "docs" / "internals" / "packages.md",
     ROOT / "docs" / "internals" / "learners.md",
     ROOT / "docs" / "reference" / "stored-formats.md",
+    ROOT / "docs" / "reference" / "upgrading.md",
 )
 _REGION: Final = re.compile(r"(?<=<!-- generated: )(\w+) -->\n.*?(?=<!-- end -->)", re.DOTALL)
 
@@ -117,6 +119,7 @@ TABLES: Final[Mapping[str, Callable[[], str]]] = {
     "contracts": render_contracts,
     "interfaces": render_interfaces,
     "formats": render_versions,
+    "mixed_versions": render_mixed_versions,
 }
 
 
