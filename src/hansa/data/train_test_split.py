@@ -108,13 +108,12 @@ def split_by_keys(
 ) -> tuple[Array, IntArray]:
     """Do as :func:`split_at_random` does, with a key for each row of the dataset. The ``rows`` may come in any order."""
     key = derive_test_key(seed)
-    keys = row_keys[rows]
-    is_test = hold_out_by_key(keys, test_fraction, key)
+    is_test = hold_out_by_key(row_keys[rows], test_fraction, key)
 
     # Descending scores put each party's test rows last, and shuffle the rows whatever their order in the file.
     sizes = np.diff(offsets)
     owner = np.repeat(np.arange(len(sizes), dtype=np.int32), sizes)
-    order = np.lexsort((-score_keys(keys, key), owner))
+    order = np.lexsort((-score_keys(row_keys[rows], key), owner))
 
     train = np.bincount(owner[~is_test], minlength=len(sizes))
     return rows[order], np.where(train > 0, train, sizes)

@@ -164,6 +164,10 @@ def count_for_binning(
     # ``data.x`` would copy the whole table, and a single column would use only a few bytes of each cache line.
     small_width = _SMALL_COPY_BYTES // max(len(data) * table.dtype.itemsize, 1)
     width = max(math.ceil(table.shape[1] / _COLUMN_GROUPS), small_width)
+    if not isinstance(
+        table, np.ndarray
+    ):  # a lazy table stores each column by itself, so a group would only take memory
+        width = 1
 
     @lru_cache(maxsize=1)
     def read_group(group: int) -> Array:

@@ -107,11 +107,11 @@ def _group_features(sizes: list[int], max_size: int) -> list[list[int]]:
 
 def _combine_codes(codes: Array, filled_bins: list[Array]) -> Array:
     """Return each row's joint code. Its digits are the ranks of the row's bins among their features' filled ones."""
-    joint = np.zeros(codes.shape[1], np.intp)
+    joint = np.zeros(codes.shape[1], np.uint16)  # a joint code is below 256, but a radix can be 256
     for column, filled in zip(codes, filled_bins, strict=True):
-        ranks = np.searchsorted(filled, np.arange(256))
+        ranks = np.searchsorted(filled, np.arange(256)).astype(np.uint16)
         joint *= len(filled)
-        joint += ranks.take(column)
+        joint += ranks[column]
     return joint
 
 

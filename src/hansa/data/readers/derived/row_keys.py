@@ -168,6 +168,11 @@ def _number_duplicates(contents: Array, dataset: Dataset) -> Array:
     not depend on their order, and a further one leaves the parts of the others as they are.
     """
     owners = dataset.columns[dataset.party] if dataset.party else None
+    return mix_bits(contents + mix_bits(_count_earlier_duplicates(contents, owners)))
+
+
+def _count_earlier_duplicates(contents: Array, owners: Array | None) -> Array:
+    """Return for each row the number of earlier rows with the same content and owner."""
     order = np.argsort(contents, kind="stable") if owners is None else np.lexsort((contents, owners))
 
     # In this order, a site's equal rows form a run.
@@ -177,7 +182,8 @@ def _number_duplicates(contents: Array, dataset: Dataset) -> Array:
         starts_run[1:] |= owners[order[1:]] != owners[order[:-1]]
 
     positions = np.arange(len(order))
-    occurrences = np.empty(len(order), np.uint64)
-    run_starts = np.maximum.accumulate(positions * starts_run)
-    occurrences[order] = positions - run_starts
-    return mix_bits(contents + mix_bits(occurrences))
+    positions -= np.maximum.accumulate(positions * starts_run)  # now within its run
+
+    counts = np.empty(len(order), np.uint64)
+    counts[order] = positions
+    return counts
