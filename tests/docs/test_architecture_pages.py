@@ -1,10 +1,10 @@
-"""The generated tables of the contributors' pages and of the stored formats agree with the code."""
+"""The generated tables of the contributors' pages, the stored formats and the upgrade guide agree with the code."""
 
 import pytest
 
 from docs.tools.architecture import PAGES, TABLES, refresh
 
-MAP, PACKAGES, LEARNERS, FORMATS = PAGES
+MAP, PACKAGES, LEARNERS, FORMATS, UPGRADING = PAGES
 
 
 @pytest.mark.parametrize(
@@ -13,6 +13,7 @@ MAP, PACKAGES, LEARNERS, FORMATS = PAGES
         MAP,
         PACKAGES,
         FORMATS,
+        UPGRADING,
         pytest.param(LEARNERS, marks=pytest.mark.slow),
     ],  # the last imports every learner's library
     ids=lambda page: page.name,
