@@ -186,7 +186,7 @@ def test_init_readme_report_and_card_have_the_same_sentence(tmp_path, capsys):
     printed = "".join(capsys.readouterr())
 
     plan = hs.Plan.load(tmp_path / "plan.toml")
-    run = hs.simulate(replace(plan, protocol=hs.FederatedGBDT(rounds=1)), folder=tmp_path / "run", progress=False)
+    run = hs.simulate(replace(plan, protocol=replace(plan.protocol, rounds=1)), folder=tmp_path / "run", progress=False)
     saved = hs.read_run(tmp_path / "run")
     readme = Path(__file__).parents[3] / "README.md"
 

@@ -59,10 +59,11 @@ def evaluate(
     json: Json = False,
     quiet: Quiet = False,
 ) -> None:
-    """Score a finished model, or compare two, on a table or at the sites.
+    """Score a finished model on a table, or at the sites.
 
     Nothing is trained. With TABLE, the command scores the model on this machine. With --data, it submits an evaluation
-    to the sites, waits for each owner to approve it once, and then fetches the report.
+    to the sites, waits for each owner to approve it once, and then fetches the report. To compare two models on the
+    same rows, name a second run as OTHER.
     """
     references = [argument for argument in (run, table, last) if argument is not None]
     local_table = None if data or len(references) == 1 else references.pop()

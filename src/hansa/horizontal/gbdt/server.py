@@ -144,8 +144,8 @@ THREAT_MODEL: Final = ThreatModel(
         Leak(
             f"{THE_SERVER} learns the model, the distribution of each column, and which splits each site proposed. The"
             " operator also learns the outcomes in each band of a column's values, where a band covers at least ten"
-            " people. Without differential privacy, the model itself can still reveal something about a person, just"
-            " like a model that was trained on pooled rows",
+            " people. The model itself can still reveal something about a person, just like a model that was trained on"
+            " pooled rows",
             Harm.INFERENCE,
             when=lambda run: run.component.propose_trees and run.is_secure,
         ),
