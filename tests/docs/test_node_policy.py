@@ -12,13 +12,15 @@ from docs.tools.replay.steps import File, read_steps
 from hansa.core.editions import LATEST_EDITION
 from hansa.deployment.machine.effective_settings import EffectiveSettings
 from hansa.deployment.machine.settings import load_node
+from tests.docs.pages import DOCS
 
-PAGE = Path(__file__).parents[2] / "docs" / "deploy" / "policy.md"
+PAGES = [DOCS / "deploy" / "policy.md", DOCS / "reference" / "deployment.md"]
 BINDINGS = {name: f'\n[data.{name}]\nsource = "csv:{name}.csv"\n' for name in ("hearts", "registry")}
 
 
 def test_every_example_loads(tmp_path: Path) -> None:
-    examples = [step.text for step in read_steps(PAGE.read_text(encoding="utf-8")) if isinstance(step, File)]
+    steps = [step for page in PAGES for step in read_steps(page.read_text(encoding="utf-8"))]
+    examples = [step.text for step in steps if isinstance(step, File)]
     policies = []
 
     for example in examples:
@@ -30,6 +32,7 @@ def test_every_example_loads(tmp_path: Path) -> None:
     assert policies[0].min_parties == 3
     assert any(policy.max_epsilon for policy in policies)
     assert any(policy.rules for policy in policies)
+    assert policies[-1].disclosure.scope == "site"
 
 
 @pytest.mark.parametrize(("name", "text"), [("node", f'[policy]\ndefaults = "{LATEST_EDITION}"'), ("hub", "")])
