@@ -79,7 +79,10 @@ Take: TypeAlias = Callable[[str, M], str | None]
 Enough: TypeAlias = Callable[[], bool]
 """Returns whether a phase may end before all clients have responded."""
 
-VERSION_HINT: Final = "if that party runs a Hansa before 0.3, upgrade it: its secure aggregation thresholds are unsafe"
+VERSION_HINT: Final = (
+    "either the server has sent that party other settings for this sum, or the party runs a Hansa before 0.3, whose"
+    " secure aggregation thresholds are unsafe and which it must upgrade"
+)
 """Key signatures use label version 2. Earlier releases use version 1, so neither side accepts the other's keys."""
 NORM_TOLERANCE: Final = 1e-4
 """The relative tolerance on the clip norm, for float32 rounding error at an honest client."""
