@@ -164,7 +164,7 @@ def test_a_plan_is_shown_in_the_standard_spelling(case):
     plan = parse(spelled(PLANS[case], standard=False), {})[0]
     shown = "\n".join([plan.to_toml(spelling="standard"), explanation(plan).text()])
     if plan.data is None and not plan.codebook:  # these hold plain data, which is kept in the canonical spelling
-        shown += repr(plan)
+        shown += repr(plan).replace(" targets=(),", "")  # the plan's own setting has the former name of one of LoRA's
 
     assert not find_former_words(shown)
     for _, former in ALIAS.findall(PLANS[case]):
