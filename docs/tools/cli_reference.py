@@ -10,6 +10,7 @@ from typing import Any
 from typer.main import get_command
 
 from hansa.cli.app import PANELS, application
+from hansa.cli.groups import format_argument
 
 PAGE = "reference/command-line.md"
 
@@ -62,9 +63,11 @@ def render_command(path: str, command: Any, level: int) -> Iterator[str]:
     params = [param for param in command.params if not param.hidden]
     subcommands = {name: child for name, child in getattr(command, "commands", {}).items() if not child.hidden}
     usage = [path, *(["[OPTIONS]"] if any(p.param_type_name == "option" and not p.required for p in params) else [])]
-    usage += [
-        spell(p) if p.required else f"[{spell(p)}]" for p in params if p.required or p.param_type_name == "argument"
-    ]
+    for param in params:
+        if param.param_type_name == "argument":
+            usage.append(format_argument(param))
+        elif param.required:
+            usage.append(spell(param))
     usage += ["COMMAND [ARGS]..."] if subcommands else []
     yield from (f"{'#' * level} {path}", "", "```text", " ".join(usage), "```", "")
     yield from (to_markdown(inspect.cleandoc(command.help)), "")

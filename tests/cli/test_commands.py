@@ -343,6 +343,15 @@ def test_help_shows_every_command_of_the_main_job(page, capfd):
     assert typed <= shown
 
 
+@pytest.mark.parametrize(
+    ("command", "arguments"), [("init", "[PLAN]"), ("invite", "NAME..."), ("budget confirm", "DATA")]
+)
+def test_help_names_arguments_without_their_python_types(command, arguments, capfd):
+    text = ran(capfd, *command.split(), "--help")
+    assert text.startswith(f"Usage: hansa {command} [OPTIONS] {arguments}\n")
+    assert f"Arguments:\n  {arguments}  " in text
+
+
 def test_help_shows_the_main_commands(capfd):
     text = ran(capfd, "--help")
     names = re.findall(r"^  ([a-z]+)  ", text, re.MULTILINE)

@@ -21,6 +21,7 @@ from typer.main import get_command
 
 from hansa._compat.command_line import FormerCommandLines
 from hansa.cli.garbage_collection import claim_process, exempt_existing_objects, pause_collection
+from hansa.cli.groups import Command
 from hansa.cli.home import hint
 from hansa.cli.output import show
 from hansa.core.platforms import WINDOWS
@@ -171,7 +172,7 @@ def _load_command(name: str, location: str) -> Any:
         return get_command(target)
 
     app = typer.Typer(add_completion=False, rich_markup_mode=None)
-    app.command(name)(target)
+    app.command(name, cls=Command)(target)
     return get_command(app)
 
 

@@ -1,4 +1,4 @@
-"""Command groups such as ``hansa audit``, whose help lists the subcommands in sections."""
+"""The classes of commands and of groups such as ``hansa audit``, which format their help as plain text."""
 
 from __future__ import annotations
 
@@ -8,12 +8,46 @@ from collections.abc import Callable, Mapping
 from typing import Any, TypeAlias, final
 
 import typer
-from typer.core import TyperGroup
+from typer.core import TyperCommand, TyperGroup
 
 from hansa.errors import ConfigError, nearest
 
 Sections: TypeAlias = Mapping[str, Mapping[str, Callable[..., None]]]
 """A group's subcommands by section title and name."""
+
+
+@final
+class Command(TyperCommand):
+    """A command whose help names each argument without its Python type, which recent versions of Typer would append."""
+
+    def collect_usage_pieces(self, ctx: Any) -> list[str]:
+        """Return the words of the usage line that follow the command's name."""
+        return ["[OPTIONS]", *(format_argument(argument) for argument in self._list_visible(ctx, "argument"))]
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        """Write the sections on the arguments and on the options."""
+        arguments = [
+            (format_argument(argument), argument.get_help_record(ctx)[1])
+            for argument in self._list_visible(ctx, "argument")
+        ]
+        options = [option.get_help_record(ctx) for option in self._list_visible(ctx, "option")]
+
+        for title, rows in (("Arguments", arguments), ("Options", options)):
+            if rows:
+                with formatter.section(title):
+                    formatter.write_dl(rows)
+
+    def _list_visible(self, ctx: Any, kind: str) -> list[Any]:
+        parameters: list[Any] = self.get_params(ctx)
+        return [parameter for parameter in parameters if parameter.param_type_name == kind and not parameter.hidden]
+
+
+def format_argument(argument: Any) -> str:
+    """Return an argument's name, in brackets if it is optional, and with an ellipsis if it takes several values."""
+    name: str = (argument.metavar or argument.name.upper()).strip("[.]")
+    if not argument.required:
+        name = f"[{name}]"
+    return f"{name}..." if argument.nargs == -1 else name
 
 
 @final
@@ -75,6 +109,6 @@ def build_group(name: str, description: str, sections: Sections) -> typer.Typer:
     )
     for title, commands in sections.items():
         for subcommand, function in commands.items():
-            group.command(subcommand, rich_help_panel=title)(function)
+            group.command(subcommand, cls=Command, rich_help_panel=title)(function)
 
     return group

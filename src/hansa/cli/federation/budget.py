@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 
+from hansa.cli.groups import Command
 from hansa.cli.home import Home, home_of, same_home, table
 from hansa.cli.output import Json, emit, show
 from hansa.errors import ConfigError
@@ -42,7 +43,7 @@ def show_budgets(context: typer.Context, home: Home = None, json: Json = False) 
             show(f"charge them in full and {effect}: hansa budget confirm {dataset.data}{same_home(home)}")
 
 
-@budget.command("confirm")
+@budget.command("confirm", cls=Command)
 def confirm(
     data: Annotated[str, typer.Argument(metavar="DATA", help="The name of a dataset in node.toml.")],
     *,

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 import typer
 
+from hansa.cli.groups import Command
 from hansa.cli.home import Home, home_of, same_home
 from hansa.cli.output import Json, emit, show
 from hansa.core.escaping import unmistakable
@@ -61,7 +62,7 @@ def print_standing(approval: StandingApproval) -> None:
     show(f"  free to vary: {', '.join(approval.free) or 'nothing'}")
 
 
-@approvals.command("revoke")
+@approvals.command("revoke", cls=Command)
 def revoke(
     digest: Annotated[str, typer.Argument(metavar="ID", help="The ID in the list of approvals, or a unique prefix.")],
     *,

@@ -14,6 +14,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from hansa.cli.groups import Command
 from hansa.cli.home import Home, hint
 from hansa.cli.output import Json, show, write
 from hansa.cli.plan_file import Overrides
@@ -47,7 +48,7 @@ def describe() -> None:
     """Run a whole Flower project, with its server code."""
 
 
-@group.command("run", context_settings={"ignore_unknown_options": True})
+@group.command("run", cls=Command, context_settings={"ignore_unknown_options": True})
 def run(
     folder: Annotated[
         Path, typer.Argument(metavar="PROJECT|SCRIPT", help="The folder of its pyproject.toml, or a Python file.")

@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from hansa.cli.groups import Command
 from hansa.cli.output import Json, emit, show, write
 from hansa.errors import ConfigError
 from hansa.learners.flower.project import DEFAULT_TIMEOUT, MODEL_FILE, PROGRAM, import_project
@@ -23,7 +24,7 @@ def describe() -> None:
     """Translate a Flower project into a plan."""
 
 
-@group.command("flower")
+@group.command("flower", cls=Command)
 def flower(
     folder: Annotated[Path, typer.Argument(metavar="PROJECT", help="The folder of its pyproject.toml.")] = Path(),
     out: Annotated[
