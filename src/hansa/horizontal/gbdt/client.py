@@ -37,6 +37,7 @@ from hansa.horizontal.gbdt import compact
 from hansa.horizontal.gbdt.bagging_cyclic import OwnTrees, TreeTask, grow_local_trees
 from hansa.horizontal.gbdt.dp_histograms import HistogramNoise, compute_shares, require_unanswered, require_unweighted
 from hansa.horizontal.gbdt.local_rows import (
+    GRADIENTS,
     SORTED_COLUMNS,
     BoostingState,
     ClientState,
@@ -137,6 +138,8 @@ async def run_histogram_client(
     checks = choose_checks(node_checks) if proposes_trees else node_checks
 
     if isinstance(task, EvaluateTask):
+        LocalRows.of(me).forget(GRADIENTS)  # their round has ended, and scoring a long table needs the memory
+
         # A local model must be grown by the plan's own library.
         evaluator = learner.form if comparison is None else cast(Learner, learner)
         await evaluate(
@@ -260,6 +263,7 @@ def _add_trees(
     learner: BoostedTrees, rows: LocalRows, state: ClientState | None, number: int, grown: Params
 ) -> ClientState:
     """Return the state with the scores of the trees ``grown`` added. The first call also fixes the bins."""
+    rows.forget(GRADIENTS)
     model = decode_request(learner, grown)
     scores = np.tile(model.start, (len(rows.data), 1))
     if state is None:
@@ -312,7 +316,7 @@ def build_histograms(
 
     scores = state.scores.array
     inputs = (scores, growing.loss, task.units, None if task.hazards is None else task.hazards.array)
-    grad_hess = rows.recall("gradients", inputs, lambda: _compute_grad_hess(learner, growing, rows, scores, task))
+    grad_hess = rows.recall(GRADIENTS, inputs, lambda: _compute_grad_hess(learner, growing, rows, scores, task))
 
     build: Callable[..., Array] = grower.build_histograms
     if checks is not None:

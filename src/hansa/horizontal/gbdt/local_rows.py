@@ -29,6 +29,8 @@ _CACHE_KEY: Final = "boosting/rows"
 _TEST_CACHE_KEY: Final = "boosting/test rows"
 SORTED_COLUMNS: Final = "sorted columns"
 """The name in the memo of what only the search for bins needs."""
+GRADIENTS: Final = "gradients"
+"""The name in the memo of what only the current boosting round needs."""
 _MAX_BRIEF_VALUES: Final = 1 << 18
 """The size of a table up to which a pass over it takes only milliseconds."""
 _MAX_SHARED_SIZE: Final = 1 << 17
@@ -120,11 +122,15 @@ class LocalRows:
     def recall(self, name: str, inputs: tuple[Any, ...], compute: Callable[[], _Value]) -> _Value:
         """Return ``compute()``, or its last result if that had the same ``inputs``: all that it reads besides the rows."""
         if name not in self._memo or not all(map(_are_equal, self._memo[name][0], inputs)):
-            self._memo.pop(name, None)  # free the old value before its successor is allocated
+            self.forget(name)  # free the old value before its successor is allocated
             self._memo[name] = (inputs, compute())
 
         _, value = self._memo[name]
         return value
+
+    def forget(self, name: str) -> None:
+        """Free a value of the memo."""
+        self._memo.pop(name, None)
 
     def bin(self, state: ClientState) -> Array:
         """Return the bin indices, uint8 of shape (columns, rows)."""
@@ -134,7 +140,7 @@ class LocalRows:
             return state.codes.array
 
         def compute() -> Array:
-            self._memo.pop(SORTED_COLUMNS, None)  # the search for bins has ended
+            self.forget(SORTED_COLUMNS)  # the search for bins has ended
 
             table, _ = self.data.base
             kernels.expect_table(len(self.data), table.shape[1])

@@ -283,12 +283,13 @@ def sum_scores(
     if not is_counted.any():
         return totals
 
-    target = target[is_counted]
-    scores = scores[is_counted].astype(np.float64).reshape(len(target), -1)
-    weights = weights[is_counted]
-    persons = np.arange(len(target)) if persons is None else np.unique(persons[is_counted], return_inverse=True)[1]
+    counted = slice(None) if is_counted.all() else is_counted  # a slice copies nothing
+    target = target[counted]
+    scores = scores[counted].astype(np.float64, copy=False).reshape(len(target), -1)
+    weights = weights[counted]
+    persons = np.arange(len(target)) if persons is None else np.unique(persons[counted], return_inverse=True)[1]
 
-    size_classes = np.ceil(np.log2(np.bincount(persons))).astype(np.int64)
+    size_classes = np.ceil(np.log2(np.bincount(persons))).astype(np.int8)
     totals.people_by_size[:] = np.bincount(size_classes, minlength=_SIZE_CLASSES)
     totals.counts[-1] = len(target)
 
