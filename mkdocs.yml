@@ -137,7 +137,7 @@ nav:
       - reference/scripts.md
       - reference/device-models.md
       - reference/device-sdk.md
-      - reference/deployment.md
+      - reference/hubs-and-nodes.md
       - reference/stored-formats.md
       - reference/errors-and-json.md
       - reference/glossary.md

@@ -14,7 +14,7 @@ from hansa.deployment.machine.effective_settings import EffectiveSettings
 from hansa.deployment.machine.settings import load_node
 from tests.docs.pages import DOCS
 
-PAGES = [DOCS / "deploy" / "policy.md", DOCS / "reference" / "deployment.md"]
+PAGES = [DOCS / "deploy" / "policy.md", DOCS / "reference" / "hubs-and-nodes.md"]
 BINDINGS = {name: f'\n[data.{name}]\nsource = "csv:{name}.csv"\n' for name in ("hearts", "registry")}
 
 

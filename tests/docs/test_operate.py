@@ -99,7 +99,7 @@ def test_page_has_no_placeholders_or_local_paths() -> None:
 
 def test_network_page_lists_all_ports_and_names() -> None:
     ports = "".join(
-        (DOCS / page).read_text(encoding="utf-8") for page in ("deploy/network.md", "reference/deployment.md")
+        (DOCS / page).read_text(encoding="utf-8") for page in ("deploy/network.md", "reference/hubs-and-nodes.md")
     )
     for fact in (f"TCP {HubSettings().listen.port}", HUB_TLS_NAME, tls_name("NAME"), owner_socket.SOCKET):
         assert fact in ports, fact
