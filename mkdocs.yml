@@ -138,6 +138,7 @@ nav:
       - reference/device-models.md
       - reference/device-sdk.md
       - reference/hubs-and-nodes.md
+      - reference/values-that-leave.md
       - reference/stored-formats.md
       - reference/errors-and-json.md
       - reference/glossary.md
