@@ -14,9 +14,11 @@ import asyncio
 import contextlib
 import csv
 import http.client
+import io
 import json
 import os
 import re
+import shlex
 import shutil
 import sqlite3
 import stat
@@ -24,6 +26,7 @@ import sys
 import threading
 import tomllib
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -118,14 +121,18 @@ def merge(settings, additions):
 
 
 class Federation:
-    """A hub, nodes and the submitter Ada. Each machine is a folder, and each command a process of its own."""
+    """A hub, nodes and the submitter Ada. Each machine is a folder.
+
+    The hub and the nodes are processes. Other commands run in the test's process, because their imports would take longer
+    than the runs.
+    """
 
     def __init__(self, root):
         self.root = root
         self.port = free_port()
         self.daemons = {}
-        self._commands = []
-        self._run_count = 0
+        self._processes = []
+        (root / "hub").mkdir()
 
     def home(self, machine):
         return self.root / machine / ".hansa"
@@ -134,27 +141,46 @@ class Federation:
         return self.home(machine) / ("hub.toml" if machine == "hub" else "node.toml")
 
     def launch(self, machine, command):
-        folder = self.root / machine
-        folder.mkdir(exist_ok=True)
+        """Start a hub or a node."""
+        log = self.root / f"daemon_{len(self._processes)}.log"
+        process = Process(command.strip(), self.root / machine, self._make_environment(machine), log)
+        self._processes.append(process)
+        return process
+
+    def try_call(self, machine, command):
+        """Run a ``hansa`` command to its end, and return whether it has succeeded, and its output."""
+        _, *arguments = shlex.split(command.replace("~/", f"{self.root / machine}/"), comments=True)
+        output, errors = io.StringIO(), io.StringIO()
+        with (
+            mock.patch.dict(os.environ, self._make_environment(machine), clear=True),
+            contextlib.chdir(self.root / machine),
+            contextlib.redirect_stdout(output),
+            contextlib.redirect_stderr(errors),
+            pytest.raises(SystemExit) as end,
+        ):
+            main(arguments)
+        return not end.value.code, output.getvalue() + errors.getvalue()
+
+    def call(self, machine, command, *, fails=False):
+        has_succeeded, output = self.try_call(machine, command)
+        assert has_succeeded != fails, output
+        return output
+
+    def read_json(self, machine, command):
+        """Return the JSON that a command prints, without its remarks on standard error."""
+        value, _ = json.JSONDecoder().raw_decode(self.call(machine, f"{command} --json"))
+        return value
+
+    def _make_environment(self, machine):
         inherited = {name: os.environ[name] for name in ("PYTHONPATH", "TMPDIR") if name in os.environ}
         shell = {
-            "HOME": str(folder),
+            "HOME": str(self.root / machine),
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
             "LC_ALL": "C.UTF-8",
             "COLUMNS": "200",
             "PYTHONUNBUFFERED": "1",
         }
-
-        log = self.root / f"command_{len(self._commands)}.log"
-        process = Process(command.strip(), folder, OFFLINE_ENVIRONMENT | inherited | shell, log)
-        self._commands.append(process)
-        return process
-
-    def call(self, machine, command, *, fails=False):
-        """Run a command to its end, and return its output."""
-        process = self.launch(machine, command)
-        process.finish(fails=fails)
-        return "\n".join(process.read())
+        return OFFLINE_ENVIRONMENT | inherited | shell
 
     def start_hub(self, command="hansa hub"):
         self.daemons["hub"] = self.launch("hub", command)
@@ -173,7 +199,6 @@ class Federation:
 
     def invite(self, *members):
         """Invite members, and give each its invitation and a table."""
-        invitations = []
         for member in members:
             name = member.rpartition("/")[2]
             (self.root / name).mkdir(exist_ok=True)
@@ -181,10 +206,7 @@ class Federation:
 
             file = self.root / name / f"{name}.invitation"
             file.unlink(missing_ok=True)
-            invitations.append(self.launch("hub", f"hansa invite {member} --out {file}"))
-
-        for invitation in invitations:
-            invitation.finish()
+            self.call("hub", f"hansa invite {member} --out {file}")
 
     def join(self, *sites):
         command = read_block("policy.md: Offer a table", "sh", {"north": "NAME"})
@@ -211,36 +233,37 @@ class Federation:
         self.save_settings(machine, tomlkit.dumps(settings))
 
     def submit(self, plan, sites, data="hearts"):
-        self._run_count += 1
-        (self.root / "ada" / "plan.toml").write_text(plan.replace('name = "hearts"', f'name = "run{self._run_count}"'))
-        return self.launch("ada", f"hansa submit plan.toml --data {data} --parties {','.join(sites)} --fetch")
+        """Submit a plan as Ada, and return the run's ID."""
+        (self.root / "ada" / "plan.toml").write_text(plan)
+        return self.read_json("ada", f"hansa submit plan.toml --data {data} --parties {','.join(sites)}")["run"]
 
-    def approve(self, submission, sites):
-        for site in sites:
-            submission.wait_for(re.compile(rf"approval by the owners? of [^;]*\b{site}\b"))
+    def approve(self, run, site):
+        def is_approved():
+            if self.try_call(site, f"hansa approve {run}")[0]:
+                return True
 
-        # The tutorials test the owner's dialogue. Here the command runs in this process, which saves its imports.
-        run = re.search(r"(?m)^run (\w+)$", "\n".join(submission.read()))[1]
-        for site in sites:
-            with pytest.raises(SystemExit) as end:
-                main(["approve", run, "--home", str(self.home(site))])
-            assert not end.value.code
+            (row,) = (row for row in self.read_json("ada", "hansa runs") if row["run"] == run)
+            assert row["status"] != "failed", row
+            return False
+
+        wait_until(is_approved)
 
     def complete_run(self, plan=TRAINING, sites=SITES, data="hearts", *, needs_approval=True):
-        """Submit a plan as Ada, approve it at each site, and return the folder of the completed run."""
-        submission = self.submit(plan, sites, data)
+        """Submit a plan, approve it at each site, and return the folder of the completed run."""
+        run = self.submit(plan, sites, data)
         if needs_approval:
-            self.approve(submission, sites)
-        submission.finish()
+            for site in sites:
+                self.approve(run, site)
+        assert f"Started with {len(sites)} sites" in self.call("ada", f"hansa watch {run}")
 
-        assert f"Started with {len(sites)} sites" in "\n".join(submission.read())
-        folder = self.root / "ada" / "runs" / f"run{self._run_count}-1"
+        self.call("ada", f"hansa fetch {run} --out {run}")
+        folder = self.root / "ada" / run
         assert json.loads((folder / "status.json").read_text())["status"] == "completed"
         return folder
 
     def close(self):
         """End all processes, the latest first, so that nodes leave before their hub."""
-        for process in reversed(self._commands):
+        for process in reversed(self._processes):
             process.stop()
 
 
@@ -402,8 +425,7 @@ def test_rules_allow_an_approved_training_and_any_query_that_reads_no_hidden_col
     federation.complete_run(query, data="registry", needs_approval=False)
 
     refused = federation.submit(query.replace('"age"', '"hiv_status"'), SITES, "registry")
-    refused.finish(fails=True)
-    assert "cannot be used with this plan" in "\n".join(refused.read())
+    assert "cannot be used with this plan" in federation.call("ada", f"hansa watch {refused}", fails=True)
 
 
 def test_hub_evaluates_on_its_test_set(federation):
@@ -430,8 +452,7 @@ def test_restored_node_spends_its_budget_again_once_the_owner_has_confirmed_it(f
     federation.start_nodes("north", command=start)
 
     refused = federation.submit(PRIVATE_TRAINING, SITES)
-    refused.finish(fails=True)
-    assert "hansa budget confirm" in "\n".join(refused.read())
+    assert "hansa budget confirm" in federation.call("ada", f"hansa watch {refused}", fails=True)
 
     for command in read_block("backups.md: Confirm the spent budget", "sh").splitlines():
         federation.call("north", command)
@@ -458,6 +479,9 @@ def test_snapshot_of_a_home_works_again_after_a_backup_and_a_restore(federation)
     federation.start_nodes("south")
     federation.complete_run(sites=SITES[:2])
 
+    # A restore also freezes the budgets that a later test sets.
+    federation.call("south", "hansa budget confirm hearts")
+
 
 def test_replaced_node_joins_secure_sums_once_its_pins_are_removed(federation):
     federation.complete_run()
@@ -467,6 +491,7 @@ def test_replaced_node_joins_secure_sums_once_its_pins_are_removed(federation):
     federation.call("hub", "hansa revoke west")
     federation.invite("west")
     federation.join("west")
+    federation.call("west", "hansa budget confirm hearts")
     for site in ("north", "south"):
         file = federation.home(site) / "identity" / "pins.json"
         pins = json.loads(file.read_text())
@@ -563,8 +588,8 @@ def test_hub_moves_to_postgresql_fails_over_and_is_restored(postgresql, tmp_path
         federation.stop("hub")
         wait_for_status(second_metrics, "/readyz", 200)
         assert read_leader_gauge(second_metrics) == 1
-        federation.complete_run(sites=sites)
-        assert "run1" in log_in_to_console(federation, console_port)
+        run = federation.complete_run(sites=sites).name
+        assert run in log_in_to_console(federation, console_port)
 
         federation.call("hub", "hansa backup hub.tar")
         standby.stop()
@@ -577,4 +602,4 @@ def test_hub_moves_to_postgresql_fails_over_and_is_restored(postgresql, tmp_path
         federation.call("hub", "hansa restore hub.tar")
         federation.start_hub()
         federation.complete_run(sites=sites)
-        assert "run1" in federation.call("ada", "hansa runs")
+        assert run in federation.call("ada", "hansa runs --json")
