@@ -54,7 +54,7 @@ def read_entries(source: str) -> list[Entry]:
 
 
 def list_required(entries: list[Entry]) -> list[Row]:
-    """Return the plans that need a release on every machine. Without a description, a feature's label names them."""
+    """Return a row for each required feature: the oldest release that has it, and the runs that need it."""
     rows = []
     for entry in entries:
         if entry.section == "Required":
@@ -65,7 +65,7 @@ def list_required(entries: list[Entry]) -> list[Row]:
 
 
 def list_optional(entries: list[Entry]) -> list[Row]:
-    """Return what the other runs do without each feature that users can miss.
+    """Return a row for each optional feature: the oldest release that has it, and what a run does without it.
 
     Raises:
         ValueError: such a feature has no description.

@@ -9,6 +9,7 @@ from PIL import Image
 from sklearn.metrics import roc_auc_score
 
 import hansa as hs
+from hansa.analytics import Analysis, Statistics
 from hansa.config.checkpoints import pin
 from hansa.data.images.lookup import FileFinder
 from hansa.errors import DataError
@@ -152,6 +153,25 @@ def test_each_finding_gets_an_output(add_columns, targets, private):
     probabilities, truth = start_with_findings(add_columns, targets, private=private)
     for name in truth:
         assert roc_auc_score(truth[name], probabilities[name]) > 0.95
+
+
+def test_empty_cells_mean_no_finding_although_one_finding_is_never_combined():
+    cells = ["mass", "edema", "mass|edema", "hernia", *[None] * 6] * 10
+    table = pd.DataFrame({"dose": np.sin(np.arange(100)), "labels": cells})
+    variables = hs.starter_plan(table, "labels").variables
+    assert set(variables) == {"mass", "edema", "hernia"}
+    assert all("COALESCE" in expression for expression in variables.values())
+
+
+def test_no_means_absent_although_the_starter_has_seen_only_yes_and_empty_cells():
+    sample = pd.DataFrame({"dose": np.sin(np.arange(60)), "mass": ["yes", None] * 30, "edema": [0, 0, 1] * 20})
+    variables = hs.starter_plan(sample, ["mass", "edema"]).variables
+
+    sample.assign(mass=["yes", "no", None] * 20).to_csv("site.csv", index=False)
+    data = hs.data.load("csv:site.csv", target="edema", missing="mean").partition(hs.data.IID(), parties=2)
+    plan = hs.Plan(Analysis(query=Statistics(("mass",))), variables=variables)
+    answer = hs.simulate(plan, data).raise_if_failed().results["server"]
+    assert answer["mean"]["mass"] == pytest.approx(1 / 3)
 
 
 def test_commas_in_the_names_of_classes_make_no_list():

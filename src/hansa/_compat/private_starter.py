@@ -1,4 +1,4 @@
-"""Programs that treat the private starter's plan as if it still trained boosted trees, as it did in release 0.6.0."""
+"""Keeps programs working that expect the private starter's plan to train boosted trees, as it did in release 0.6.0."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _TREE_SETTINGS: Final = {
 }
 
 
-def leave_starter_linear_model(table: dict[str, Any], path: str) -> None:
+def switch_private_starter_to_trees(table: dict[str, Any], path: str) -> None:
     """Put boosted trees into the private starter's tables if the override of ``path`` is one of their settings."""
     section, setting, *_ = [*path.split("."), ""]
     if setting not in _TREE_SETTINGS.get(section, ()):

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from hansa._compat.private_starter import leave_starter_linear_model
+from hansa._compat.private_starter import switch_private_starter_to_trees
 from hansa._compat.vertical_starter import leave_starter_regression
 from hansa.config.respell import require_one_spelling
 from hansa.config.toml import inline, put, read_toml_text, restore_none, tables_of
@@ -69,7 +69,7 @@ def parse_override(change: str) -> tuple[str, Any]:
 def _apply_override(table: dict[str, Any], change: str) -> None:
     path, value = parse_override(change)
     leave_starter_regression(table, path, value)
-    leave_starter_linear_model(table, path)
+    switch_private_starter_to_trees(table, path)
     try:
         put(table, path, value)
     except ConfigError as error:

@@ -44,7 +44,8 @@ class Command(TyperCommand):
 
 def format_argument(argument: Any) -> str:
     """Return an argument's name, in brackets if it is optional, and with an ellipsis if it takes several values."""
-    name: str = (argument.metavar or argument.name.upper()).strip("[.]")
+    metavar: str = argument.metavar or argument.name.upper()
+    name = metavar.removesuffix("...").removeprefix("[").removesuffix("]").removesuffix("...")
     if not argument.required:
         name = f"[{name}]"
     return f"{name}..." if argument.nargs == -1 else name
@@ -69,7 +70,7 @@ class CommandGroup(TyperGroup):
                 formatter.write_dl(rows)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        """Return the subcommand that a line names.
+        """Return the subcommand that the command line names.
 
         Raises:
             ConfigError: there is none; the message suggests the nearest.

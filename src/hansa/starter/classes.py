@@ -2,7 +2,7 @@
 
 Under differential privacy, a site can name a class only if about 40 of its people hold it, and a rare outcome is the usual
 reason to federate. The plan therefore lists the classes that the starter has read. Epsilon does not cover that list, so it
-omits any class of fewer people than a node would name.
+omits any class of fewer than five people, as a node does in a run without differential privacy.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Several findings as a plan's ``targets``, from one column for each, or from one column whose cells list them."""
+"""Turns several findings into the ``targets`` of a multi-label plan.
+
+A *finding* is a label that is present or absent independently of the others, such as a mass on an X-ray. A table has
+either one column for each finding, or one column whose cells list them.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +57,8 @@ def read_finding_columns(columns: Sequence[SiteColumn]) -> Findings:
     for column in columns:
         cell = select_column(column.name).text
         if "string" in column.kinds and values[column.name] == {1}:
-            variables[column.name] = f"{cell} IS NOT NULL"
+            # A site whose rows the starter has not read may write "no" as well.
+            variables[column.name] = f"COALESCE(TRY_CAST({cell} AS BOOLEAN), {cell} IS NOT NULL)"
         elif "string" not in column.kinds and (are_from_reports or values[column.name] == {1}):
             variables[column.name] = f"NULLIF(COALESCE({cell}, 0), -1)"
 
@@ -78,7 +83,8 @@ def find_separator(column: SiteColumn) -> str:
 def read_listed_findings(column: SiteColumn, inputs: Inputs, taken: Collection[str]) -> Findings:
     """Return the findings of a column that has a separator.
 
-    A variable would hide a column of the same name, so a name that is among the folded ones in ``taken`` gets an underscore.
+    A variable would hide a column of the same name, so a finding gets an underscore if ``taken``, the case-folded names of
+    the columns, has its name.
 
     Raises:
         DataError: fewer than two findings are frequent enough to be named.
@@ -109,7 +115,6 @@ def read_listed_findings(column: SiteColumn, inputs: Inputs, taken: Collection[s
     n_empty = sum(map(len, column.parts)) - column.counts.total()
     has_word_for_none = any(people[key] > n_empty for key in set(common) - combined)
     cell_sql = select_column(column.name).text
-    has_word_for_none = bool(set(common) - combined)
     if not has_word_for_none:
         cell_sql = f"COALESCE({cell_sql}, '')"
     mark = quote_text(separator)
@@ -134,7 +139,8 @@ def _separates_findings(column: SiteColumn, mark: str) -> bool:
 
     alone = {_normalize(cell) for cell in column.counts if mark not in cell}
     combined = {_normalize(part) for cell in column.counts if mark in cell for part in cell.split(mark)} - {""}
-    return len(combined & alone) >= 2 and 2 * len(combined & alone) >= len(combined)
+    n_also_alone = len(combined & alone)
+    return n_also_alone >= 2 and n_also_alone >= len(combined) / 2
 
 
 def _normalize(finding: str) -> str:

@@ -13,8 +13,8 @@ from typing import Final
 
 from hansa.config.toml import read_toml_text
 from hansa.deployment.identity.files import write_private
-from hansa.deployment.machine.settings import NodeSettings, parse
-from hansa.errors import StoreError
+from hansa.deployment.machine.settings import load_node
+from hansa.errors import ConfigError, StoreError
 
 _TEMPLATE: Final = Path(__file__).with_name("node.toml")
 _NOTICE: Final = "\n\n# Hansa added this policy when the node joined.\n"
@@ -31,8 +31,14 @@ def add_initial_policy(file: Path) -> None:
     if not file.exists():
         return
 
-    text = read_toml_text(file)
-    if _has_policy(text, file):
+    try:
+        text = read_toml_text(file)
+        has_policy = "policy" in tomllib.loads(text)
+    except (ConfigError, tomllib.TOMLDecodeError):
+        load_node(file)  # raises the usual error, which names the file and the line
+        raise
+
+    if has_policy:
         return
 
     # A container may mount the file read-only. The node then warns at its start that it allows no run.
@@ -41,24 +47,20 @@ def add_initial_policy(file: Path) -> None:
 
 
 def strip_initial_policy(text: str) -> str:
-    """Return the text of ``node.toml`` without the policy that :func:`add_initial_policy` appended, if that is unedited."""
+    """Return the text of ``node.toml`` without the policy that :func:`add_initial_policy` appended, if that is unedited.
+
+    A home that has joined may turn out to be a gateway, which needs another policy.
+    """
     addition = _read_addition()
     if addition not in text:
         return text
 
-    # Lines that follow the addition belong to its table, unless they begin another.
     before, _, after = text.partition(addition)
     remainder = f"{before}\n{after}"
+
+    # An owner can also edit the policy by appending lines, so the parsed tables are compared.
     policy_is_unedited = tomllib.loads(text)["policy"] == tomllib.loads(addition)["policy"]
     return remainder if policy_is_unedited else text
-
-
-def _has_policy(text: str, file: Path) -> bool:
-    try:
-        return "policy" in tomllib.loads(text)
-    except tomllib.TOMLDecodeError:
-        parse(NodeSettings, text, file)  # raises the usual error, which names the file and the line
-        raise
 
 
 def _read_addition() -> str:

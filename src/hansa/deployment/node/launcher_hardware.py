@@ -14,6 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, final
 
+import msgspec
+
 from hansa.core.plurals import format_count
 from hansa.deployment.bundles.review import HardwareReport
 from hansa.deployment.machine.hardware import describe_hardware, probe_launcher
@@ -28,7 +30,13 @@ MAX_AGE: Final = 3600.0
 @final
 @dataclass(frozen=True)
 class _Result:
-    """What a probe found under certain settings. ``hardware`` is None if it failed, and ``time`` is monotonic."""
+    """The result of one probe.
+
+    Args:
+        hardware: what it found; None if it failed.
+        conditions: the settings under which it ran. The result is void once they change.
+        time: when it ended, on the monotonic clock.
+    """
 
     hardware: Hardware | None
     conditions: object
@@ -37,7 +45,10 @@ class _Result:
 
 @final
 class LauncherHardware:
-    """The latest probe of the node ``name`` for each of its datasets, whose options fill the launcher's placeholders."""
+    """The latest probe of the node ``name`` for each of its datasets.
+
+    A launcher's command may include a dataset's options, such as its GPU, so each dataset can get other hardware.
+    """
 
     def __init__(self, name: str, home: Path, settings: Callable[[], NodeSettings], log: Log) -> None:
         self._name = name
@@ -97,7 +108,7 @@ class LauncherHardware:
         try:
             findings = await probe_launcher(self._home, settings, party=self._name, data=data)
             hardware = findings.hardware
-        except OSError as error:
+        except (OSError, msgspec.DecodeError) as error:
             self._log.warning("cannot check the launcher", data=data, reason=str(error))
 
         self._results[data] = _Result(hardware, _list_conditions(settings, data), time.monotonic())

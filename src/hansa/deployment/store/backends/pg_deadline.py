@@ -4,7 +4,8 @@ The hub calls its database on the event loop, so a call without an answer would 
 signal handlers. Neither TCP's timeouts nor ``statement_timeout`` end a commit that waits for an absent synchronous replica.
 
 Such a commit may still take effect later. That is safe, because the hub treats the timeout as the loss of its database.
-It acknowledges nothing, and reloads its state once it has taken the lease again, which the waiting commit's lock delays.
+It acknowledges nothing, and reloads its state once it has taken the lease again. The waiting commit holds a lock, so no hub
+can take the lease before that commit has ended.
 """
 
 from __future__ import annotations
@@ -52,7 +53,10 @@ class DeadlineConnection(psycopg.Connection[tuple[Any, ...]]):
             raise
 
     def _limit_silence(self, exchange: PQGen[T]) -> PQGen[T]:
-        """Pass on an exchange's waits for the socket. While nothing arrives, psycopg resumes it ten times a second."""
+        """Wrap an exchange, which is a generator that yields whenever it must wait for the socket.
+
+        While nothing arrives, psycopg resumes the generator ten times a second, which lets this one check the time.
+        """
         timeout = self._longer_timeout or ANSWER_TIMEOUT
         last_progress = time.monotonic()
         try:
