@@ -7,6 +7,7 @@ that has only a loopback interface.
 
 from __future__ import annotations
 
+import time
 from functools import partial
 from typing import Final
 
@@ -20,6 +21,8 @@ _SITES: Final = 4
 _WARM_UP: Final = Job(_SITES, features=64, outputs=10, rounds=2)
 _RUNTIMES: Final = {"hansa": hansa_runtime, "flower": flower_runtime, "nvflare": nvflare_runtime}
 _PEERS: Final = {"flower": flower_runtime.FLOWER, "nvflare": nvflare_runtime.NVFLARE}
+_SETTLE_SECONDS: Final = 10.0
+"""The pause after the warm-up. A few seconds after its first job, a Hansa node imports that job's modules for later ones."""
 
 
 def measure_small(size: Size) -> Figures:
@@ -52,6 +55,7 @@ def _compare(suite: str, job: Job, peers: list[str]) -> Figures:
     for name in ("hansa", *peers):
         with _RUNTIMES[name].start(job.sites) as submit:
             time_job(name, submit, _WARM_UP, _WARM_UP.compute_final_model())
+            time.sleep(_SETTLE_SECONDS)
             timings[name] = time_job(name, submit, job, expected)
 
     ours = timings["hansa"]
