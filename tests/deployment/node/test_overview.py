@@ -46,6 +46,16 @@ def test_ordinary_plan_warns_only_of_open_sums(tmp_path, text):
     assert list_warnings(review(parse(tmp_path, text))[0]) == ["Open sums"]
 
 
+@pytest.mark.parametrize("proposes_trees", [True, False])
+def test_first_screen_says_that_proposed_splits_leave_unmasked(tmp_path, proposes_trees):
+    setting = f"propose_trees = {str(proposes_trees).lower()}"
+    text = BOOSTING.replace("0.5", "0.7").replace("reveal_histograms = true", setting)
+    overview, _ = review(parse(tmp_path, text + SECURE))
+
+    (outflow,) = [section for section in overview if section.title == "What leaves this site"]
+    assert ("splits" in outflow.lead) == proposes_trees
+
+
 def test_first_screen_explains_epsilon(tmp_path):
     overview, _ = review(parse(tmp_path, FEDAVG + '[privacy]\nepsilon = 3.0\nunit = "example"\n'))
     assert "What ε means" in [item.label for section in overview for item in section.items]

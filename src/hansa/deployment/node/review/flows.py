@@ -25,6 +25,7 @@ from hansa.privacy.statement import Disclosure, Statement
 _REPORT: Final = (
     "a report on each round: the metrics (including those of individual sites), who took part, and a hash of the model"
 )
+_PROPOSED_SPLITS_TAG: Final = "hansa.proposed-splits/1"
 _OTHER_CODE: Final = (
     "The plan runs code that is not Hansa's. That code decides what an update contains, and can open its own "
     "connections unless it is sandboxed."
@@ -140,21 +141,24 @@ def _summarize_contribution(statement: Statement, facts: RunFacts) -> str:
 
     if statement.model and format_driver_queries(statement.settings):
         contribution += ", and statistics of its rows for each query"
-    if any(each.content_kind == "test metrics" for each in list_outgoing(statement, facts)):
-        evaluation = " The model's metrics on this site's held-out rows also leave the site."
-    else:
-        evaluation = ""
+
+    outgoing = list_outgoing(statement, facts)
+    further = ""
+    if any(each.tag == _PROPOSED_SPLITS_TAG for each in outgoing):
+        further += " The splits of the trees that this site proposes leave without a mask."
+    if any(each.content_kind == "test metrics" for each in outgoing):
+        further += " The model's metrics on this site's held-out rows also leave the site."
 
     if statement.hides_updates:
         return (
             f"{contribution}, masked by secure aggregation. The server can still read the sum of the sites'"
-            f" contributions.{evaluation}"
+            f" contributions.{further}"
         )
     if not statement.shows_updates:
         return ""
     if statement.senders_add_noise:
-        return f"{contribution}, with noise added here.{evaluation}"
-    return f"{contribution}, readable by their receiver.{evaluation}"
+        return f"{contribution}, with noise added here.{further}"
+    return f"{contribution}, readable by their receiver.{further}"
 
 
 def describe_audience(statement: Statement, facts: RunFacts, submitter: str) -> Section:
