@@ -26,6 +26,7 @@ from hansa.crypto.he.okamoto_uchiyama import okamoto_uchiyama_secret_key
 from hansa.crypto.he.schemes import Scheme
 from hansa.crypto.parallel import CORES_VARIABLE
 from hansa.learners import GradientBoosting
+from hansa.learners.boosting import kernels
 from hansa.learners.boosting.grower import build_histograms, quantization_step, quantize
 from hansa.vertical.secureboost.he_histograms import HistogramCipher
 from hansa.vertical.secureboost.model import GuestTrees
@@ -121,6 +122,7 @@ def measure_root_nodes(size: Size) -> Figures:
     totals = np.append(grad_hess.sum(axis=0), rows)[None]
     leaves = [np.arange(rows)]
     schemes: tuple[Scheme, ...] = ("okamoto-uchiyama", "paillier")
+    kernels.expect_table(rows, len(codes))  # as a plaintext training does
     expected = build_histograms(codes, leaves, grad_hess, BINS)
     figures = Figures()
 

@@ -363,7 +363,9 @@ def test_a_small_job_does_not_import_numba():
 def test_processes_that_start_together_compile_a_kernel_once(tmp_path):
     program = """if True:
         import sys, numpy as np
+        from hansa.learners.boosting import kernels
         from hansa.learners.boosting.grower import Tree, route_rows
+        kernels.expect_table(1 << 15, 32)
         tree = Tree(np.int32([0, -1, -1]), np.ones((3, 2), bool), np.int32([1, 1, 2]), np.zeros(3), np.zeros(3))
         assert (route_rows(tree, np.zeros((32, 1 << 15), np.uint8)) == 1).all()
         print("compiler imported" if "numba.np.linalg" in sys.modules else "")
