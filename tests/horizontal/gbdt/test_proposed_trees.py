@@ -12,6 +12,7 @@ from hansa.core.examples import Examples
 from hansa.core.rng import Key
 from hansa.errors import ConfigError
 from hansa.export import export
+from hansa.horizontal.gbdt.local_rows import LocalRows
 from hansa.horizontal.gbdt.proposals import MIN_PEOPLE
 from hansa.horizontal.gbdt.proposals.messages import ProposalTask, ProposedSplits
 from hansa.learners import BoostedTrees
@@ -210,7 +211,17 @@ def test_secure_sum_gives_the_model_of_plain_sums_with_one_sum_in_each_round(mes
 
 
 @pytest.mark.slow
-def test_proposal_has_only_splits_and_enough_people_in_each_leaf(messages):
+def test_proposal_has_only_splits_and_enough_people_in_each_leaf(messages, monkeypatch):
+    # The plan holds out other rows than the partition does, so the people are counted in what each site has trained on.
+    training_rows = {}
+    load_rows = LocalRows.of
+
+    def record_rows(me):
+        training_rows[me.name] = me.data.train
+        return load_rows(me)
+
+    monkeypatch.setattr(LocalRows, "of", record_rows)
+
     x, y = draw_interaction()
     visits = pd.DataFrame(x[:600]).add_prefix("x").assign(cost=y[:600], patient=range(600)).loc[np.arange(1800) // 3]
     table = hs.data.load(visits.assign(site=visits["patient"] % 3), target="cost", party="site", person="patient")
@@ -224,7 +235,7 @@ def test_proposal_has_only_splits_and_enough_people_in_each_leaf(messages):
     for site, tree in proposals:
         assert not tree.value.any() and not tree.gain.any() and tree.cover is None
 
-        patients = np.unique(data.shard(data.names.index(site)).train.x, axis=0)
+        patients = np.unique(training_rows[site].x, axis=0)
         people = np.bincount(tree.leaves(bins.codes(patients)), minlength=len(tree.column))
         assert people[tree.column < 0].min() >= MIN_PEOPLE
 
