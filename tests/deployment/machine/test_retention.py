@@ -509,7 +509,7 @@ def test_node_deletes_expired_runs_at_start(tmp_path: Path) -> None:
             now[0] += 2.0
             await fed.stop_node("node-1")
             node = await fed.start_node("node-1")
-            assert tables_with(node.database, run) == {"forgotten", "unbudgeted_runs"}
+            assert tables_with(node.database, run) == {"forgotten", "unbudgeted_runs", "evaluated_models"}
             assert not files(node.spool.folder) and deleted_on_node(fed, "node-1") == [run]
             assert node.runs.state(active_run) == "started", "an active run is kept"
             before = fed.hub.runs.run_events.get(active_run).round or 0
