@@ -13,7 +13,7 @@ On a federation, a driver runs on a *coordinator*, which is one of two machines:
 
 After a crash or a lost connection, no party trains twice, but three crashes in quick succession stop the run. If a run was
 stopped or has failed, ``hansa resume`` repeats the call that was in progress. Under DP it skips that round instead, because
-epsilon counts one release for each round. A power failure of the coordinator can lose messages, and then fails the run.
+the privacy accounting allows one release for each round. A power failure of the coordinator can lose messages, and then fails the run.
 
 Runs with a driver have these limits:
 
