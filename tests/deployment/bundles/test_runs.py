@@ -1,6 +1,7 @@
 """Plans with a code bundle, from submission to the model: approval, launch, and storage at the hub."""
 
 import contextlib
+import os
 import time
 from dataclasses import replace
 
@@ -44,7 +45,10 @@ def test_new_code_waits_for_approval_and_runs_only_through_the_launcher(tmp_path
             assert marker.read_text() == "submitter\n"  # a launched process built the initial model
             marker.unlink()
             assert [file.status for file in (await review(fed, first)).files] == ["added", "added"]
-            assert not marker.exists() and not list((tmp_path / "homes").rglob("*.py"))
+            assert not marker.exists()
+            # A node's probe of its launcher creates and removes other Python files meanwhile, which os.walk tolerates.
+            stored_names = {name for _, _, names in os.walk(tmp_path / "homes") for name in names}
+            assert "tls.pem" in stored_names and stored_names.isdisjoint({"model.py", "train.py"})
             assert fed.nodes["node-0"].runs.described(first).bundle in fed.nodes["node-0"].offers._approvals.text(
                 fed.nodes["node-0"].runs.offer(first)
             )

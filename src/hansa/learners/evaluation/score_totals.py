@@ -36,7 +36,7 @@ _MOMENTS: Final = 5
 _CORRECTION_SUMS: Final = 2
 
 
-class ScoreLayout(msgspec.Struct, frozen=True):
+class ScoreLayout(msgspec.Struct, frozen=True, omit_defaults=True):
     """The shape of the totals, on which the sites must agree.
 
     Args:
@@ -45,17 +45,18 @@ class ScoreLayout(msgspec.Struct, frozen=True):
         outputs: the number of a regression's targets, or of the labels of a multi-label model, which has 2 ``classes``.
         is_weighted: whether a classifier's tables are also summed with sample weights.
         has_probabilities: whether the scores are probabilities. Otherwise they are the sigmoid of a margin.
-        within_sites: set if the totals have the sums for the score within sites, from protocol 6 on.
-        difference: set if they also have those for its difference from a second model's.
+        within_sites: whether the totals have the sums for the score within sites, from protocol 6 on.
+        difference: whether they also have those for its difference from a second model's.
     """
 
     classes: int
-    bins: int = 0
-    outputs: int = 1
-    is_weighted: bool = False
-    has_probabilities: bool = True
-    within_sites: bool | msgspec.UnsetType = msgspec.UNSET
-    difference: bool | msgspec.UnsetType = msgspec.UNSET
+    # Earlier releases send these four fields, and a lambda keeps a field in the encoding despite omit_defaults.
+    bins: int = msgspec.field(default_factory=lambda: 0)
+    outputs: int = msgspec.field(default_factory=lambda: 1)
+    is_weighted: bool = msgspec.field(default_factory=lambda: False)
+    has_probabilities: bool = msgspec.field(default_factory=lambda: True)
+    within_sites: bool = False
+    difference: bool = False
 
     def __post_init__(self) -> None:
         is_regression = self.classes == 0 and 1 <= self.outputs <= MAX_OUTPUTS

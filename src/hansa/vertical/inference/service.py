@@ -16,8 +16,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, TypeVar, final
 
+import msgspec
 import numpy as np
-from msgspec import UNSET, UnsetType
 from msgspec.structs import asdict, replace
 
 from hansa.config import validation
@@ -191,8 +191,9 @@ class _Checkpoint(Message, frozen=True):
     agreement: bytes
     alignment: Alignment
     round: int
-    keys: list[tuple[bytes, bool]] = []
-    served: list[tuple[int, int]] = []
+    # Stored checkpoints have these fields, and a lambda keeps a field in the encoding despite omit_defaults.
+    keys: list[tuple[bytes, bool]] = msgspec.field(default_factory=lambda: [])  # noqa: PIE807
+    served: list[tuple[int, int]] = msgspec.field(default_factory=lambda: [])  # noqa: PIE807
 
     def table(self) -> dict[str, Array]:
         """Return the number of rows that the host served in each hour of its clock."""
@@ -208,7 +209,7 @@ class ServiceStateV1(_Checkpoint, frozen=True):
     tag = "hansa.service-state/1"
 
 
-class ServiceState(_Checkpoint, frozen=True, kw_only=True):
+class ServiceState(_Checkpoint, frozen=True, kw_only=True, omit_defaults=True):
     """A party's checkpoint.
 
     Args:
@@ -220,16 +221,16 @@ class ServiceState(_Checkpoint, frozen=True, kw_only=True):
     tag = "hansa.service-state/2"
 
     aligned_ids: Tensor
-    lists: dict[str, TagList] = {}
-    ends: float | UnsetType = UNSET
+    lists: dict[str, TagList] = msgspec.field(default_factory=lambda: {})  # noqa: PIE807
+    ends: float | None = None
 
     def find_timeout(self, idle: float, now: float) -> float:
         """Return the seconds for which the party waits for the next request or query."""
-        return idle if self.ends is UNSET else max(self.ends - now, 0.0)
+        return idle if self.ends is None else max(self.ends - now, 0.0)
 
     def has_ended(self, now: float) -> bool:
         """Return whether the service's period is over."""
-        return self.ends is not UNSET and now >= self.ends
+        return self.ends is not None and now >= self.ends
 
 
 @final
@@ -426,8 +427,8 @@ async def _start_service(protocol: PredictionService, me: Party, table: _Table) 
     if not np.array_equal(table.index.find(aligned_ids.array), aligned.rows):
         raise DataError("align.key does not tell the aligned ids apart; use the key of the run in [inputs] alignment")
 
-    ends = saved.ends if isinstance(saved, ServiceState) else UNSET
-    if protocol.days and ends is UNSET:
+    ends = saved.ends if isinstance(saved, ServiceState) else None
+    if protocol.days and ends is None:
         ends = me.now() + protocol.days * _SECONDS_PER_DAY
     return ServiceState(me.agreement, aligned.alignment, 0, served=served, aligned_ids=aligned_ids, ends=ends), True
 
