@@ -197,7 +197,8 @@ class FleetReleases:
         """Return the first current release above a sequence number, after waiting at most ``seconds`` if there is none."""
         if not self._models.list_served(after):
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._news.wait(), seconds)
+                async with asyncio.timeout(seconds):
+                    await self._news.wait()
 
         for model in self._models.list_served(after):
             document = self._models.read_document(model)

@@ -148,7 +148,8 @@ async def _run_as_worker(command: Sequence[str], settings: NodeSettings, request
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, stderr=pipe, env=environment)
     try:
-        output, errors = await asyncio.wait_for(process.communicate(request), TIMEOUT)
+        async with asyncio.timeout(TIMEOUT):
+            output, errors = await process.communicate(request)
     except TimeoutError:
         raise TimeoutError(f"did not answer within {TIMEOUT:g} s") from None
     finally:

@@ -279,7 +279,8 @@ class _Connection(H11Protocol):
                     writer.write(_error_response(HTTPStatus.SERVICE_UNAVAILABLE))
 
                 writer.close()
-                await asyncio.wait_for(writer.wait_closed(), self._owner.timeout)  # flush the end of the response
+                async with asyncio.timeout(self._owner.timeout):
+                    await writer.wait_closed()  # flush the end of the response
         finally:
             # Python 3.11 raises if a transport is aborted after a close that had to flush.
             if not writer.is_closing() or self.transport.get_write_buffer_size():

@@ -99,7 +99,7 @@ def summarize_outflow(statement: Statement, facts: RunFacts, submitter: str) -> 
     if outgoing and not contribution:
         listed = [replace(each, discloses=_REPORT) if each.receiver == OBSERVER else each for each in outgoing]
         messages, *_ = summarize_disclosures("Messages", listed)
-        items.append(Item(messages.label, as_sentence("; ".join(messages.points))))
+        items.append(messages)
 
     if facts.data is not None and facts.data.shared and not facts.data.problem:
         items.append(Item("Names shared", "; ".join(map(escape, facts.data.shared))))
