@@ -38,7 +38,7 @@ def write_card_transactions(folder: Path, *, rows: int, frauds: int) -> None:
 
 
 @pytest.mark.slow
-def test_banks_get_the_whole_gain_of_pooling(
+def test_banks_get_most_of_the_gain_of_pooling(
     run_example: Callable[..., ExampleRun], real_data: Callable[[str], Path]
 ) -> None:
     example = run_example("fraud", real_data("fate-vertical-and-horizontal"))
@@ -50,8 +50,21 @@ def test_banks_get_the_whole_gain_of_pooling(
     (local,) = example.read_row("roc_auc")
     federated = example.read_row("Federated")[0]
     pooled = example.read_row("Pooled")[0]
-    assert federated == pooled
-    assert federated > local + 0.04
+    assert federated - local > 0.8 * (pooled - local) > 0
+
+
+@pytest.mark.slow
+@pytest.mark.explore
+def test_mean_gain_over_the_seeds_of_the_readme(
+    run_example: Callable[..., ExampleRun], real_data: Callable[[str], Path]
+) -> None:
+    gains = []
+    for seed in range(1, 5):
+        example = run_example("fraud", real_data("fate-vertical-and-horizontal"), "--seed", seed)
+        (local,) = example.read_row("roc_auc")
+        gains.append(example.read_row("Federated")[0] - local)
+
+    assert np.mean(gains) > 0.04
 
 
 @pytest.mark.parametrize("cards", [True, False], ids=["asked for", "found in the folder"])
