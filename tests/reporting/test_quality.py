@@ -57,7 +57,8 @@ def test_classifier_leads_with_the_sites_auc(tmp_path, learner):
     assert "Classes: no, yes" in others and "hansa predict" in last
     assert float(first.split()[1]) == pytest.approx(auc, abs=0.005)
     assert first in re.sub("<.*?>", "", report(run.folder))
-    assert re.search(r"federated model +AUC (\S+)", run.summary())[1] == first.split()[1]
+    within_sites = re.search(r"Within sites: AUC (\S+)", run.summary())[1]
+    assert re.search(r"federated model +AUC (\S+)", run.summary())[1] == within_sites
     assert run.summary().count("accuracy") == 1 and "Warning" not in run.summary()
 
 
