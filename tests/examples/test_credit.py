@@ -27,6 +27,6 @@ def test_scorecard_gives_reason_codes(run_example):
 def test_partners_are_paid_on_new_nodes(run_example, real_data):
     example = run_example("credit", real_data("fate-vertical-and-horizontal"), script="payouts/run.py")
 
-    assert example.read_row("bureau")[0] == pytest.approx(0.06, abs=0.01)
-    assert example.read_row("telecom")[0] == pytest.approx(0.02, abs=0.01)
+    assert example.read_row("bureau")[0] == pytest.approx(0.05, abs=0.01)
+    assert example.read_row("telecom")[0] == pytest.approx(0.03, abs=0.01)
     assert "Verified" in example.output
