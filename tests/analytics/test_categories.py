@@ -75,6 +75,7 @@ def assert_same_answer(answer, expected):
 
 @pytest.mark.slow(except_for=["capitals-survival", "letters-distinct"])
 @pytest.mark.filterwarnings("ignore:.*differ only in case")
+@pytest.mark.grid(cover=["spelling", "query"])
 @pytest.mark.parametrize(
     ("spelling", "query"),
     [(spelling, query) for spelling in VOCABULARIES for query in QUERIES],

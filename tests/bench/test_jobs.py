@@ -47,6 +47,8 @@ def test_trees_are_unavailable_without_their_table(monkeypatch, tmp_path):
         pass
 
 
+# A benchmark gates no release, so only one suite of this folder is fixed.
+@pytest.mark.grid(keep=["jobs/sites-2"])
 @pytest.mark.parametrize(("suite", "count"), [("jobs/sites", 2), ("jobs/secureboost/rows", 5)])
 def test_default_job_gives_labelled_figures(suite, count):
     figures = list(SUITES[suite](Size(quick=True)))

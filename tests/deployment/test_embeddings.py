@@ -45,6 +45,7 @@ def bind_sites(suffix="", **sizes):
     return {site: _parse_binding(f"rows=sites/{site}{suffix}")[1] for site in SITES}
 
 
+@pytest.mark.grid(cover=["privacy", "suffix"])
 @pytest.mark.parametrize("privacy", ["", PRIVACY])
 @pytest.mark.parametrize(("suffix", "choices"), [("", {}), (".csv", BOTH)])
 def test_training_comparison_and_evaluation(tmp_path, encoder, privacy, suffix, choices):

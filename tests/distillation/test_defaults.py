@@ -29,6 +29,7 @@ def load_public():
 
 
 @pytest.mark.slow
+@pytest.mark.grid(cover=["protocol", "learner"])
 @pytest.mark.parametrize("learner", [Softmax(classes=10), MLP(classes=10)], ids=["softmax", "mlp"])
 @pytest.mark.parametrize(
     "protocol",

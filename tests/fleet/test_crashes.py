@@ -56,6 +56,17 @@ PHASES = {
     "applied": ("server", Progress, True),
 }
 """The sender and the message at which each phase is held, and whether its machine has committed that message."""
+FIXED_KILLS = [
+    "helper-worker-task-issued",
+    "gateway-http-reports-arriving",
+    "gateway-closed",
+    "hub-sum-sent",
+    "gateway-worker-selection-sent",
+    "helper-worker-release-uncommitted",
+    "helper-released",
+    "hub-worker-applied",
+]
+"""Cases that have each victim and each phase."""
 
 
 @pytest.fixture(scope="module")
@@ -117,7 +128,7 @@ def check_single_versions(fed, run, rounds):
         assert {round: len(versions) for round, versions in digests.items()} == dict.fromkeys(rounds, 1)
 
 
-@pytest.mark.grid(cover=["victim", "phase"])
+@pytest.mark.grid(keep=FIXED_KILLS)
 @pytest.mark.parametrize(("victim", "phase"), list(product(VICTIMS, PHASES)))
 def test_run_is_unchanged_by_a_kill(fed, expected, tmp_path, victim, phase):
     plan_file = write_noisy_plan(tmp_path, f"{victim}-{phase}")

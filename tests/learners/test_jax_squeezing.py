@@ -61,6 +61,7 @@ def use_custom_derivatives_and_keys(weight: Any, x: Any) -> Any:
     return reverse_gradient(jax.nn.relu(x @ weight)) + mask * lax.stop_gradient(x @ weight).astype(jnp.float16)
 
 
+@pytest.mark.grid(cover=["model", "examples"])
 @pytest.mark.parametrize(
     "model", [broadcast_and_reduce, contract, scan, branch_and_index, use_custom_derivatives_and_keys]
 )

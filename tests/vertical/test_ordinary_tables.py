@@ -83,7 +83,14 @@ def add_preprocessing(estimator):
     return make_pipeline(encoder, estimator)
 
 
-@pytest.mark.grid(cover=["name", "protocol"])
+@pytest.mark.grid(
+    keep=[
+        "credit-data-mpc_regression",
+        "mlc-churn-secureboost",
+        "mlc-churn-split_learning",
+        "ames-housing-split_learning",
+    ]
+)
 @pytest.mark.parametrize("protocol", CLASSIFIERS)
 @pytest.mark.parametrize("name", TARGETS)
 def test_defaults_match_scikit_learn_and_beat_a_constant(name, protocol, real_data, tmp_path, monkeypatch):

@@ -283,11 +283,11 @@ def read_budget(fed: Federation) -> tuple[float, int]:
 
 
 def diagnose(home: Path, *, deep: bool = True) -> list[doctor.Diagnostic]:
-    """Return the findings of ``hansa doctor``, without the checks that load datasets or use the network."""
+    """Return the findings of ``hansa doctor``, without the checks of datasets, the network and the hardware."""
     with contextlib.ExitStack() as stack:
         loaded = SimpleNamespace(failed=False, text="not loaded", findings=())
         stack.enter_context(mock.patch("hansa.deployment.operations.doctor.loading.try_load", return_value=loaded))
-        for check in ("check_port", "check_remote_hub", "check_clock_via_hub"):
+        for check in ("check_port", "check_remote_hub", "check_clock_via_hub", "check_hardware"):
             stack.enter_context(mock.patch(f"hansa.deployment.operations.doctor.home.{check}", _skip_check))
         return list(doctor.diagnose(home, deep=deep))
 

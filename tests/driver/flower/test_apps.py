@@ -156,6 +156,8 @@ def test_secure_aggregation_keeps_counts_and_both_kinds_of_mean(server, tmp_path
     assert "is wrong" not in output
 
 
+# The strategies that need each node's own reply all take the same path.
+@pytest.mark.grid(cover=[lambda server, words: (server, "own reply" in words or words)])
 @pytest.mark.parametrize(
     ("server", "strategy", "words"),
     [

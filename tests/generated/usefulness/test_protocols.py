@@ -262,7 +262,7 @@ def test_rehearsal_is_useful_and_a_stable_protocol_needs_no_consent(nodes, name)
 
 # tests/generated/protocols compares the nodes' result of each protocol with its simulation.
 @pytest.mark.essential(keep=["fedavg", "boosting", "secureboost", "mpc_regression", "analysis"])
-@pytest.mark.grid(cover=[stable_protocol, lambda name: (get_protocol_family(name), bool(stable_protocol(name)))])
+@pytest.mark.grid(cover=[lambda name: (get_protocol_family(name), bool(stable_protocol(name)))])
 @pytest.mark.parametrize("name", NAMES)
 def test_new_nodes_deliver_a_useful_result(nodes, name):
     result = run_on_nodes(nodes, name)

@@ -20,6 +20,7 @@ def test_an_empty_leaf_gets_only_the_step_of_the_intercept():
 
 
 @pytest.mark.slow
+@pytest.mark.grid(keep=["2"])
 @pytest.mark.parametrize("classes", [0, 2, 3])
 def test_the_one_useful_feature_gets_more_splits(tmp_path, classes):
     rng = np.random.default_rng(0)

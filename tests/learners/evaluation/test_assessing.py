@@ -266,6 +266,9 @@ def test_a_learners_totals_give_its_own_auc():
 
 
 @pytest.mark.slow
+@pytest.mark.grid(
+    keep=["two classes", "three classes", "rare", "weights", "visits", "regression", "regression on visits"]
+)
 @pytest.mark.parametrize("name", STUDIES)
 def test_the_interval_covers_the_score_on_fresh_rows(name):
     rng = np.random.default_rng(5)

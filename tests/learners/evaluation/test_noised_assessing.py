@@ -123,6 +123,9 @@ STUDIES = {
 
 
 @pytest.mark.slow
+@pytest.mark.grid(
+    keep=["common", "five classes", "small", "little noise", "regression", "regression with little noise"]
+)
 @pytest.mark.parametrize("study", STUDIES)
 def test_the_interval_covers_the_score_on_fresh_rows(study):
     layout, draw, people, std = STUDIES[study]

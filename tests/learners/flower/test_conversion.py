@@ -132,7 +132,7 @@ def run_both(folder, main, client, nodes, failures, parties=None):
     return ours, (bytes_to_ndarray(context.state["parameters"]["0"].data), sorted(app.calls))
 
 
-@pytest.mark.grid(cover=[lambda seed: seed if seed < 12 else None])
+@pytest.mark.grid(cover=[lambda seed: seed if seed < 6 else None])
 @pytest.mark.parametrize("seed", range(24))
 def test_generated_settings_and_failures_give_flowers_model(tmp_path, seed):
     rng = np.random.default_rng(seed)

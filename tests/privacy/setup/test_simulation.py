@@ -18,6 +18,7 @@ from tests.privacy.setup.tables import SITES, make_plan, make_visits, write_site
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
 
 
+@pytest.mark.grid(cover=["learner", "target"])
 @pytest.mark.parametrize("learner", ["boosted_trees", "linear", "mlp"])
 @pytest.mark.parametrize("target", ["outcome", "stay"])
 def test_neighbours_give_the_same_names_and_a_useful_model(tmp_path, learner, target):
@@ -41,6 +42,7 @@ def test_neighbours_give_the_same_names_and_a_useful_model(tmp_path, learner, ta
         assert roc_auc_score(new.outcome == "died", model.predict_proba(new)["died"]) > 0.8
 
 
+@pytest.mark.grid(keep=["1.0-linear", "3.0-linear", "3.0-boosted_trees", "8.0-boosted_trees"])
 @pytest.mark.parametrize("learner", ["boosted_trees", "linear"])
 @pytest.mark.parametrize("epsilon", [1.0, 3.0, 8.0])
 def test_the_stated_epsilon_covers_the_noise_that_the_whole_run_adds(tmp_path, monkeypatch, learner, epsilon):

@@ -86,6 +86,7 @@ def in_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.mark.grid(cover=["model", "has_training_gaps"])
 @pytest.mark.parametrize("has_training_gaps", [False, True])
 @pytest.mark.parametrize("model", MODELS)
 def test_all_routes_predict_untidy_applicants_alike(model, has_training_gaps):
