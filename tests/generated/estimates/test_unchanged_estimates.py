@@ -15,6 +15,8 @@ from tests.generated.estimates.verdicts import HIDDEN, REFUSED, judge_means, jud
 
 STUDIES = 300
 FIXED_STUDIES = 60
+FLAG = "dialysis"
+MIN_ROWS = 5
 MAIN_UNITS = {"pooled": "all", "meta": "fixed", "subgroups": "interaction"}
 
 
@@ -39,14 +41,33 @@ def assert_everyone_is_counted(answer, people):
 
 @cache
 def judge_study(number):
-    """Return the verdict on each estimate of a study."""
+    """Return the verdict on each estimate of a study.
+
+    A model with a flag that too few people have must be refused. The analyst then removes the term that the refusal names.
+    """
     case = draw_case(number)
+    verdicts, model = judge_case(case)
+
+    refusals = [str(answer) for answer in (model, *model.tables.values()) if answer.kind == "withheld"]
+    names_flag = any(f"'{FLAG}'" in refusal for refusal in refusals)
+    if FLAG in case.covariates and case.patients[FLAG].sum() < MIN_ROWS:
+        assert refusals, model
+    if not names_flag:
+        return verdicts
+
+    other_covariates = tuple(name for name in case.covariates if name != FLAG)
+    verdicts, _ = judge_case(case._replace(covariates=other_covariates))
+    return verdicts
+
+
+def judge_case(case):
+    """Return the verdict on each estimate, and the model's answer under a new node's rules."""
     checked, exact = (answer.tables for answer in run_study(case))
     verdicts = judge_model(case, checked["model"], exact["model"])
 
     for answer in checked.values():
         assert_everyone_is_counted(answer, len(case.patients))
-    return verdicts | judge_means(checked["means"], exact["means"])
+    return verdicts | judge_means(checked["means"], exact["means"]), checked["model"]
 
 
 @pytest.mark.slow(except_for=["0", "4"])
