@@ -154,6 +154,17 @@ def pytest_collection_finish() -> None:
     gc.enable()
 
 
+@pytest.fixture(scope="module", autouse=True)
+def freeze_survivors() -> Generator[None]:
+    """Keep later collections from rescanning the libraries and caches that a module's tests have loaded.
+
+    Some libraries collect in every round of training, which would take seconds each time late in a long run.
+    """
+    yield
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture(scope="session", autouse=True)
 def offload_every_batch() -> Generator[None]:
     """Send every batch to the workers, if a run has any. The tests' batches are so small that none would go otherwise."""

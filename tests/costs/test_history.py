@@ -19,7 +19,7 @@ from tests.deployment.hub.runs import FEDAVG
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("requests", [20, 200])
+@pytest.mark.parametrize("requests", [20, pytest.param(200, marks=pytest.mark.explore)])
 def test_last_request_costs_what_the_second_did(tmp_path, monkeypatch, requests):
     work = Counter()
 

@@ -30,6 +30,7 @@ def generate(folder, seed):
 
 
 @pytest.mark.essential(keep=["0"])
+@pytest.mark.grid(keep=["1", "2"])
 @pytest.mark.parametrize("seed", range(10))
 def test_federated_model_beats_each_sites_own(tmp_path, monkeypatch, seed):
     further = pd.concat([table for index in (100, 101) for table in generate(tmp_path / str(index), index)])

@@ -111,6 +111,7 @@ def test_workers_and_resuming_do_not_change_the_result() -> None:
     assert parallel.metrics == run.metrics
 
 
+@pytest.mark.grid(keep=["0"])
 @pytest.mark.parametrize("seed", range(3))
 def test_beats_local_training_with_the_same_number_of_epochs(seed: int) -> None:
     data = split(parties=10, seed=seed)

@@ -64,6 +64,7 @@ def is_damaged(name: str, run: hs.Run, clean: hs.Run, data: hs.data.FederatedDat
     return rate - attack.success(LEARNER, clean.params, data.central_test) >= 0.1
 
 
+@pytest.mark.grid(cover=["name", "parties"])
 @pytest.mark.parametrize("parties", [5, 10, 25])
 @pytest.mark.parametrize("name", ATTACKS)
 def test_attack_changes_updates_and_harms_the_mean_or_says_so(name: str, parties: int, tmp_path: Path) -> None:

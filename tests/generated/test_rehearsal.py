@@ -178,6 +178,7 @@ def test_training(tmp_path, options, split, learner):
     np.testing.assert_allclose(*predictions, rtol=1e-3)
 
 
+@pytest.mark.grid(cover=["query", "options"])
 @pytest.mark.parametrize(
     ("query", "options"), list(itertools.product(QUERIES, ["defaults", "cohort", "ids", "person"]))
 )

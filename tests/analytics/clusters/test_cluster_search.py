@@ -33,6 +33,7 @@ def ask(kind, x, clusters, seed, margin=1.0, settings=None, aggregation=None, **
     return hs.simulate(plan, sites).raise_if_failed().results["server"]
 
 
+@pytest.mark.grid(cover=["name, margin", "seed"])
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("margin", [1.0, 1000.0])
 @pytest.mark.parametrize("name", BLOBS)

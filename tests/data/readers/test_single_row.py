@@ -50,6 +50,7 @@ def observe(encode, *args, **kwargs):
 
 
 @pytest.mark.slow
+@pytest.mark.grid(cover=["reading", "has_variables"])
 @pytest.mark.parametrize("has_variables", [False, True])
 @pytest.mark.parametrize(
     "reading",

@@ -97,6 +97,7 @@ KINDS = ["batched", "book", "torch", "pretrained", pytest.param("jax", marks=pyt
 
 
 @pytest.mark.slow(except_for=["adam-batched", "adam-book", "nesterov-torch"])
+@pytest.mark.grid(cover=["kind", "optimizer"])
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("optimizer", OPTIMIZERS, ids=["momentum", "nesterov", "adam", "adamw"])
 def test_rounds_equal_one_training_in_which_frozen_tensors_keep_their_state(kind, optimizer, data):
