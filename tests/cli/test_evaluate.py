@@ -90,6 +90,7 @@ def sites(tmp_path, monkeypatch):
         make_table(seed).drop(columns=["ward"] if seed == 2 else []).to_csv(f"site-{seed}.csv", index=False)
 
 
+@pytest.mark.grid(cover=["learner", "target"])
 @pytest.mark.parametrize("target", ["ill", "grade", "cost"])
 @pytest.mark.parametrize("learner", ["boosted_trees", "linear", "mlp"])
 def test_untidy_file_matches_scikit_learn(learner, target):

@@ -54,9 +54,12 @@ HORIZONTAL = {
     "private-starter": {},
     "private-trees": {},
     "site-feature": {"features": ["age", "hospital"], "preparation": {"task": "classification"}},
+    "open-proposals": {"protocol": {"name": "boosting", "rounds": 2, "propose_trees": True, "reveal_histograms": True}}
+    | OPEN,
     "open-trees": {"protocol": {"name": "boosting", "rounds": 2, "reveal_histograms": True}} | OPEN,
     "bagging": {"protocol": {"name": "boosting", "rounds": 2, "bagging": True}} | OPEN,
     "fedavg": average("fedavg"),
+    "penalties": average("fedavg") | OPEN | {"learner": {"name": "softmax", "l2": [0.01, 0.1]}},
     "regression": average("fedavg") | {"learner": {"name": "linear"}, "target": "ferritin", "features": ["age"]},
     **{name: average(name) | OPEN for name in VARIANTS_OF_FEDAVG},
     "two-servers": average("fedavg")

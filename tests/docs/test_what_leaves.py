@@ -40,9 +40,9 @@ ALL_ROWS = [row for table in TABLES.values() for row in table.rows]
 METRIC_NAMES = {*registry.BUILT_IN["metrics"], "loss", "steps", *re.findall(r"`(\w+)`", TEXT)}
 """The keys that the jobs' mappings of metrics may have: the metrics themselves, and what the page names."""
 JOBS_BY_TABLE = {
-    "boosted-trees": ("starter", "open-trees", "bagging"),
+    "boosted-trees": ("starter", "open-proposals", "open-trees", "bagging"),
     "private-trees": ("private-trees",),
-    "averaged-models": ("fedavg", "regression", "two-servers", "hierarchical", *VARIANTS_OF_FEDAVG),
+    "averaged-models": ("fedavg", "penalties", "regression", "two-servers", "hierarchical", *VARIANTS_OF_FEDAVG),
     "private-averaged-models": ("private-starter", "private-fedavg"),
     "scripts-drivers-and-flower-apps": ("script", "driver"),
     "gossip": ("gossip",),

@@ -31,11 +31,11 @@ def test_a_formula_that_leaves_the_patient_out_does_not_depend_on_her_values(ter
     assert first["coefficient"] == pytest.approx(second["coefficient"])
 
 
-@pytest.mark.parametrize("term", ["room:rare", "room:I(1 - rare)"])
-def test_a_patient_whom_a_term_sets_apart_is_left_out(term):
-    answer = ask(Regression(formula=f"cd4 ~ room + {term}"))
-    assert [name for name, value in answer["coefficient"].items() if not np.isnan(value)] == ["(intercept)", "room"]
-    assert "1 person is left out" in " ".join(answer.sentences)
+@pytest.mark.parametrize(("term", "named"), [("room:rare", "room:rare"), ("room:I(1 - rare)", "I(1 - rare)")])
+def test_a_term_with_a_rare_flag_is_refused_by_name(term, named):
+    refusal = ask(Regression(formula=f"cd4 ~ room + {term}"))
+    assert isinstance(refusal, str)
+    assert f"'{named}'" in refusal and "min_rows" in refusal
 
 
 def test_the_policy_sees_the_columns_and_the_arithmetic_of_a_formula():

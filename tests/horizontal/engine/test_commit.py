@@ -116,6 +116,7 @@ def test_adabests_drift_estimate_follows_the_clipped_update() -> None:
 
 @pytest.mark.slow
 @ALGORITHMS
+@pytest.mark.grid(cover=["compressor", lambda make_protocol: make_protocol])
 @pytest.mark.parametrize(
     "compressor",
     [hs.clip(0.3), hs.quantize(2), hs.top_k(0.3), hs.random_k(0.2)],

@@ -72,6 +72,7 @@ def test_vectorized_rounds_equal_coroutines(name, capacity):
 
 
 @pytest.mark.slow(except_for=["many scalars-central DP-3", "other scalars-clip-3", "zero weight-central DP-100"])
+@pytest.mark.grid(cover=["defect", "name, capacity"])
 @pytest.mark.parametrize("capacity", [3, 100])
 @pytest.mark.parametrize("name", ["mean", "clip", "central DP"])
 @pytest.mark.parametrize("defect", DEFECTS)
@@ -126,6 +127,7 @@ NETWORKS = {
 
 
 @pytest.mark.slow(except_for=["mean-3--crashes", "mean-3--partition"])
+@pytest.mark.grid(cover=["network", "name, capacity, defect"])
 @pytest.mark.parametrize("network", NETWORKS)
 @pytest.mark.parametrize(
     ("name", "capacity", "defect"),
