@@ -209,6 +209,9 @@ HARMLESS = {
     "GBK": (translate("否", "是"), {"encoding": "gbk"}),
     "further column": (lambda table: table.assign(fee=table.income % 7), {}),
 }
+# Without an ID, a row's content decides whether it is held out. Other words would hold out other rows, so these ways
+# are compared on a split by position.
+OTHER_WORDS = {"1", "TRUE", "Russian yes", "Russian true", "Chinese yes", "cp1251", "GBK"}
 # Each way has the change, and the column that a message must name.
 HARMFUL = {
     "outcome 1 and 2": (recode("denied", 1, 2), "denied"),
@@ -227,14 +230,15 @@ def run_command(words):
     return ending.value.code
 
 
-def start_and_simulate(folder, capsys, change, file_options):
+def start_and_simulate(folder, capsys, change, file_options, split_key="auto"):
     """Return what both commands print, and the probabilities for one site's rows if they have trained a model."""
     files = write_loans(folder, change, **file_options)
     small = ["--set", "protocol.rounds=3", "--set", "learner.max_depth=3"]
+    split = ["--set", f"preparation.split_key={split_key}"]
 
     with contextlib.chdir(folder), warnings.catch_warnings(record=True, action="always") as caught:
         code = run_command(["init", "--data", "sites/*", "--target", "denied"])
-        code = code or run_command(["simulate", "plan.toml", "--out", "run", *small])
+        code = code or run_command(["simulate", "plan.toml", "--out", "run", *small, *split])
 
     output = "\n".join([*capsys.readouterr(), *(str(warning.message) for warning in caught)])
     return output, None if code else list(hs.read_run(folder / "run").predict_proba(files["north"]).values())
@@ -242,8 +246,9 @@ def start_and_simulate(folder, capsys, change, file_options):
 
 @pytest.mark.parametrize("way", HARMLESS)
 def test_harmless_difference_gives_the_clean_result(tmp_path, capsys, way):
-    _, expected = start_and_simulate(tmp_path / "clean", capsys, pd.DataFrame.copy, {})
-    output, probabilities = start_and_simulate(tmp_path / "untidy", capsys, *HARMLESS[way])
+    split_key = "none" if way in OTHER_WORDS else "auto"
+    _, expected = start_and_simulate(tmp_path / "clean", capsys, pd.DataFrame.copy, {}, split_key)
+    output, probabilities = start_and_simulate(tmp_path / "untidy", capsys, *HARMLESS[way], split_key)
 
     assert "Classes: no, yes" in output, output
     assert "site 'west'" not in output
