@@ -1,6 +1,7 @@
 """The probe of GPUs and threads, against a mock of the CUDA driver."""
 
 import asyncio
+import os
 import re
 import shutil
 import subprocess
@@ -126,6 +127,27 @@ def test_device_of_a_bundled_learner_is_compared_with_the_launcher(device, warns
     report = hardware.describe_hardware("it", Hardware(threads=1, cores=8, gpus=("Mock",)), ALL_GPUS, [device])
     assert report.is_warning == warns
     assert "raises [limits] threads" in report.text
+
+
+def test_cancelled_probe_leaves_neither_a_process_nor_files(tmp_path):
+    pid_file = tmp_path / "pid"
+    hang = f"echo $$ > {pid_file}.new; mv {pid_file}.new {pid_file}; exec sleep 600"
+    settings = NodeSettings(bundles=BundleSettings(enabled=True, launcher=Program(("sh", "-c", hang, "{entry}"))))
+
+    async def scenario():
+        probe = asyncio.create_task(hardware.probe_launcher(tmp_path, settings, party="north", data=""))
+        while not pid_file.exists() and not probe.done():
+            await asyncio.wait([probe], timeout=0.02)
+        assert list((tmp_path / "exchange").iterdir())
+
+        probe.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await probe
+
+    drive(scenario())
+    assert not list((tmp_path / "exchange").iterdir())
+    with pytest.raises(ProcessLookupError):
+        os.kill(int(pid_file.read_text()), 0)
 
 
 async def list_answers(fed, run):

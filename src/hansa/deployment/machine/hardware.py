@@ -30,6 +30,7 @@ from hansa.deployment.worker.process import select_environment
 TIMEOUT: Final = 25.0
 """Seconds for one check; below the timeout of the owner's socket, and the hub's default join window."""
 _LAUNCHER_COMMAND: Final = (sys.executable, "-P", "-m", CHECK_MODULE)
+_STOP_TIMEOUT: Final = 4.0
 _MAX_CHARS: Final = 1000
 _MANUAL: Final = "docs/deploy/services.md#give-workers-a-gpu"
 
@@ -154,9 +155,21 @@ async def _run_as_worker(command: Sequence[str], settings: NodeSettings, request
         raise TimeoutError(f"did not answer within {TIMEOUT:g} s") from None
     finally:
         if process.returncode is None:
-            process.kill()
-            await process.wait()
+            await _stop_process(process)
 
     if process.returncode:
         raise ChildProcessError(errors.decode(errors="replace")[-300:])
     return output
+
+
+async def _stop_process(process: asyncio.subprocess.Process) -> None:
+    """End a check. SIGTERM comes first, so that it can end its launcher and delete its exchange folder."""
+    process.terminate()
+    try:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_STOP_TIMEOUT):
+                await process.wait()
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()

@@ -7,6 +7,7 @@ it would for the run, but with a file of Hansa's in place of the bundle, and an 
 from __future__ import annotations
 
 import os
+import signal
 import sys
 import tomllib
 from dataclasses import replace
@@ -34,6 +35,9 @@ class _Listing(Environment, frozen=True):
 
 def main() -> None:
     """Answer the request."""
+    # The default action would skip the cleanup, and the launcher would still write to the home of a stopped node.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("the node stopped the check"))
+
     request = msgspec.json.decode(sys.stdin.buffer.read(), type=Request)
     launcher = read_program("launcher", request.launcher)
     if request.is_driver and (python := os.environ.get(PYTHON_VARIABLE)):
