@@ -198,7 +198,9 @@ def test_epsilon_equals_the_simulators_and_composes_with_a_warm_start(fed, tmp_p
 
     assert list_epsilons(first.records) == list_epsilons(simulated.history)
     assert first.metrics["epsilon"] == pytest.approx(3.0, abs=0.05)
-    assert first.statement.summarize() == simulated.statement.summarize()
+    rehearsal_warning, *simulated_summary = simulated.statement.summarize()
+    assert rehearsal_warning.startswith("not private")
+    assert first.statement.summarize() == simulated_summary
     assert not first.statement.ancestors
 
     protocol = PROTOCOL | {"rounds": 1, "train": False}

@@ -100,7 +100,10 @@ def test_former_node_costs_only_the_models_with_an_extreme_value(tmp_path, forme
 
         assert_equals_simulation(federation, answer)
         assert answer.tables["extreme"].kind == answer.tables["converted"].kind == "withheld"
-        assert "once all machines have release 0.6.0" in answer.sentences[0]
+        assert "'troponin'" in answer.sentences[0] and "leverage" in answer.sentences[0]
+
+        # These policies have no edition, so they keep check_implied_counts, and an upgrade would not help.
+        assert "release" not in answer.sentences[0]
 
         for plan in (STUDY.replace("strata =", 'where = "age > 50", strata ='), f'{STUDY}[labels]\nage = "Age"\n'):
             assert "upgrade south" in federation.wait_for_run(federation.submit(CURRENT, plan)).cause
