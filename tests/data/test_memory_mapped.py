@@ -238,6 +238,8 @@ def test_partitions_and_trains_population_larger_than_memory(tmp_path: Path) -> 
     command = [sys.executable, "-c", MEMORY_LIMITED_SCRIPT, str(plan), str(tmp_path / "population")]
     # Arrow's own allocator reserves a gigabyte at once, which the limit would count.
     settings = {**os.environ, "OMP_NUM_THREADS": "1", "ARROW_DEFAULT_MEMORY_POOL": "system"}
+    # Without a fixed threshold, glibc keeps a varying amount of freed memory, which the limit would count too.
+    settings["MALLOC_MMAP_THRESHOLD_"] = str(128 << 10)
     process = subprocess.run(command, capture_output=True, text=True, check=False, env=settings)
     assert process.returncode == 0, process.stderr[-2000:]
     assert process.stdout.startswith("too large for memory\n") and process.stdout.endswith("completed\n")
