@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from pathlib import PurePath
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, final
 from urllib.parse import parse_qsl
 
 
@@ -113,19 +114,62 @@ def to_image_table(source: str) -> str:
     return f"images:{explicit.removeprefix('folder:')}" if is_folder else source
 
 
+@final
+@dataclass(frozen=True)
+class Source:
+    """A data source, which users write as ``scheme:location?query``, or as a bare path.
+
+    A plan or a binding parses its sources when it is read, and all other code gets this value.
+
+    Args:
+        scheme: the kind of source, such as ``csv`` or ``sql``.
+        location: a path, a pattern, a connection string or a name, as the scheme defines it.
+        query: the options that follow the question mark, as they were written.
+
+    >>> source = Source.parse("sql:postgresql://ann:why?@db/clinic?table=visits")
+    >>> source.scheme, source.location, source.query
+    ('sql', 'postgresql://ann:why?@db/clinic', 'table=visits')
+    >>> str(Source.parse("wards/*.sav?target=ill"))
+    'spss:wards/*.sav?target=ill'
+    """
+
+    scheme: str
+    location: str = ""
+    query: str = ""
+
+    @classmethod
+    def parse(cls, text: str) -> Source:
+        """Return the source that a user's text names."""
+        scheme, _, rest = add_scheme(text).partition(":")
+
+        # A database password may contain a question mark, so the query can only start after it.
+        user_info = _USER_INFO.search(rest) if scheme == "sql" else None
+        start = user_info.end() if user_info else 0
+        location, _, query = rest[start:].partition("?")
+        return cls(scheme, rest[:start] + location, query)
+
+    @property
+    def is_table(self) -> bool:
+        """Whether the scheme reads tables."""
+        return self.scheme in TABLE_SCHEMES
+
+    def __str__(self) -> str:
+        address = f"{self.scheme}:{self.location}"
+        return f"{address}?{self.query}" if self.query else address
+
+    def __repr__(self) -> str:
+        # A traceback or a log must not show a database's password.
+        return f"Source({redact(str(self))!r})"
+
+
 def split_source(source: str) -> tuple[str, str, str]:
     """Return the scheme, the location and the query string of ``scheme:location?query``, or of a bare path.
 
     >>> split_source("sql:postgresql://ann:why?@db/clinic?table=visits")
     ('sql', 'postgresql://ann:why?@db/clinic', 'table=visits')
     """
-    scheme, _, rest = add_scheme(source).partition(":")
-
-    # A database password may contain a question mark, so the query can only start after it.
-    user_info = _USER_INFO.search(rest) if scheme == "sql" else None
-    start = user_info.end() if user_info else 0
-    location, _, query = rest[start:].partition("?")
-    return scheme, rest[:start] + location, query
+    parsed = Source.parse(source)
+    return parsed.scheme, parsed.location, parsed.query
 
 
 def split_path(scheme: str, location: str) -> tuple[str, str]:
