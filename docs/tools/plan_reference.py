@@ -40,6 +40,7 @@ A plan is a TOML file, or the equal Python value. A table selects a component by
 | Key | Content | In the digest |
 |---|---|---|
 | `defaults` | The [edition of the defaults](../start/concepts.md#editions), `"0.7"` in a new plan | its values |
+| `starter` | Marks a linear model that `hansa init` chose, so that `--set` with a setting of trees selects trees | no |
 | `seed` | The seed of all public randomness | yes |
 | `published_constructions_only` | Selects [published constructions](cryptographic-constructions.md), and rejects the plan if it needs another | yes |
 | `[protocol]` | One of the [protocols](protocols/index.md) | yes |

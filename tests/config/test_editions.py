@@ -10,7 +10,8 @@ from hansa.core.editions import LATEST_EDITION
 from hansa.core.pipeline import stages
 from hansa.deployment.guard.policy import defaults as policy_defaults
 from hansa.errors import PlanError
-from hansa.plan import editions, parse
+from hansa.plan import parse
+from hansa.plan.editions import table as editions
 from hansa.remote.plan_source import pack, read_source
 from tests.releases.harness import ROOT
 
@@ -26,7 +27,7 @@ aggregation = [{{ name = "clip", clip_norm = 1.0 }}, {{ name = "secure_sum"{sett
 @pytest.fixture(autouse=True)
 def edition(monkeypatch):
     rows = (editions.Default("aggregation", ("secure_sum",), {"bits": 24}),)
-    monkeypatch.setitem(editions.EDITIONS, "test", editions.Edition({}, rows))
+    monkeypatch.setitem(editions.EDITIONS, "test", editions.Edition(rows))
 
 
 @pytest.mark.parametrize(("settings", "bits"), [("", 24), (", bits = 16", 16), (", bits = 32", 32)])
@@ -35,8 +36,8 @@ def test_a_stage_in_a_file_gets_the_values_that_its_table_lacks(settings, bits):
     assert stages(plan.aggregation) == [hs.clip(1.0), hs.secure_sum(bits=bits)]
 
 
-@pytest.mark.parametrize(("settings", "bits"), [({}, 24), ({"bits": 16}, 16)])
-def test_a_stage_object_gets_the_values_that_it_left_at_their_defaults(settings, bits):
+@pytest.mark.parametrize(("settings", "bits"), [({}, 24), ({"bits": 16}, 16), ({"bits": 32}, 32)])
+def test_a_stage_object_gets_the_values_that_it_was_not_given(settings, bits):
     aggregation = hs.clip(1.0) | hs.secure_sum(**settings)
     plan = hs.Plan(hs.FedAvg(cohort=4), hs.learners.Softmax(), aggregation, defaults="test")
     assert stages(plan.aggregation) == [hs.clip(1.0), hs.secure_sum(bits=bits)]
@@ -47,7 +48,7 @@ def test_plans_and_policies_end_with_the_same_edition():
 
 
 def test_unknown_edition_names_the_known_ones():
-    with pytest.raises(PlanError, match=r'defaults must be "0.5" or "0.6" or "0.7"'):
+    with pytest.raises(PlanError, match=r'defaults must be "0.5" or "0.6" or "0.7" or "0.8"'):
         parse(PLAN.format(settings="").replace('"test"', '"0.4"'), {})
 
 
@@ -76,7 +77,7 @@ def test_submitted_text_has_the_same_meaning_for_a_hub_of_0_5(tmp_path, monkeypa
     if has_new_rows:
         latest = editions.EDITIONS[LATEST_EDITION]
         rows = (editions.Default("protocol", (), {"rounds": 7}), editions.Default("learner", (), {"batch_size": 5}))
-        monkeypatch.setitem(editions.EDITIONS, LATEST_EDITION, latest._replace(components=latest.components + rows))
+        monkeypatch.setitem(editions.EDITIONS, LATEST_EDITION, latest._replace(rows=latest.rows + rows))
 
     file = tmp_path / "plan.toml"
     file.write_text(RECORDED_PLANS[name].replace('"0.5"', f'"{LATEST_EDITION}"'))

@@ -17,6 +17,7 @@ from hansa.core.protocol import Aggregation
 from hansa.core.protocol.coalitions import Coalitions
 from hansa.core.rng import Key
 from hansa.core.services import Service
+from hansa.core.stated_settings import RecordsSettings
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import PartyCount, PartyShare
 from hansa.core.update import Credit, Seen
@@ -86,7 +87,7 @@ class Evaluator:
 
 @final
 @dataclass(frozen=True)
-class Attribution:
+class Attribution(RecordsSettings):
     """Contribution valuation: each party's credit for the model, by which :func:`~hansa.incentives.payouts` divides a budget.
 
     ``"retraining"`` gives each party its Shapley value in the game where a coalition is worth the score of the model that

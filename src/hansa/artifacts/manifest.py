@@ -101,6 +101,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         portable: the digests of source text that then stand in for those of ``code``.
         checkpoint_key: identifies the checkpoints of this run.
         keeps_former_request: whether the rows were prepared as before 0.6.0, which is so for a manifest without this field.
+        predates_0_8: whether the run began under a release whose edition could replace a setting that was stated in Python.
     """
 
     plan: dict[str, Any] = {}
@@ -116,6 +117,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     portable: dict[str, str] = {}
     checkpoint_key: str = ""
     keeps_former_request: bool = msgspec.field(default=True, name="predates_0_6")
+    predates_0_8: bool = True
 
     def __repr__(self) -> str:
         unverified = f", unverified: {', '.join(self.unverified)}" if self.unverified else ""

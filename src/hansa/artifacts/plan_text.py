@@ -7,12 +7,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from hansa._compat.private_starter import switch_private_starter_to_trees
-from hansa._compat.vertical_starter import leave_starter_regression
-from hansa.config.respell import require_one_spelling
-from hansa.config.toml import inline, put, read_toml_text, restore_none, tables_of
+from hansa.config.toml import inline, read_toml_text, restore_none, tables_of
 from hansa.errors import ConfigError
 from hansa.plan import to_toml
+from hansa.plan.overrides import Override, override_settings
 
 
 def override_code(overrides: Sequence[str] | None, code: Path | None) -> list[str]:
@@ -39,20 +37,22 @@ def read_plan(file: Path, changes: Sequence[str]) -> tuple[str, dict[str, Any], 
     except ConfigError as error:
         raise ConfigError(f"{file}: {error}") from None
 
-    apply_overrides(table, changes)
+    apply_overrides(table, changes, file.parent)
     if changes:
         return (to_toml(table), table, f"{file} with --set")
     return (text, table, str(file))
 
 
-def apply_overrides(table: dict[str, Any], changes: Sequence[str]) -> None:
-    """Apply overrides to a plan's tables in place; see :func:`read_plan`."""
-    for change in changes:
-        _apply_override(table, change)
-    require_one_spelling(table, [change.partition("=")[0] for change in changes])
+def apply_overrides(table: dict[str, Any], changes: Sequence[str], folder: Path | None = None) -> None:
+    """Apply overrides in place to the tables of a plan, whose modules and files are in ``folder``; see :func:`read_plan`."""
+    overrides = [parse_override(change) for change in changes]
+    try:
+        override_settings(table, overrides, folder)
+    except ConfigError as error:
+        raise ConfigError(f"--set: {error}") from None
 
 
-def parse_override(change: str) -> tuple[str, Any]:
+def parse_override(change: str) -> Override:
     """Return the dotted path and the value of a ``--set``, or raise ``ConfigError`` if it has no value."""
     path, separator, text = change.partition("=")
     if not separator:
@@ -63,14 +63,4 @@ def parse_override(change: str) -> tuple[str, Any]:
     except tomllib.TOMLDecodeError:
         value = text  # a string needs no quotes on the command line
 
-    return path, value
-
-
-def _apply_override(table: dict[str, Any], change: str) -> None:
-    path, value = parse_override(change)
-    leave_starter_regression(table, path, value)
-    switch_private_starter_to_trees(table, path)
-    try:
-        put(table, path, value)
-    except ConfigError as error:
-        raise ConfigError(f"--set {change}: {error}") from None
+    return Override(path, value)

@@ -13,13 +13,14 @@ from typing import Any, Final
 
 from hansa.benchmarks.setting import Benchmark, Method
 from hansa.config import registry, schema
-from hansa.config.toml import inline, put, to_toml
+from hansa.config.toml import inline, to_toml
 from hansa.core.introspection import get_field_values, get_signature
 from hansa.core.pipeline import stages
 from hansa.core.protocol import Aggregation, Protocol
 from hansa.errors import ConfigError, PlanError
 from hansa.horizontal import Evaluation
 from hansa.plan import Plan, parse
+from hansa.plan.overrides import Override, override_settings
 
 MethodChoice = str | Protocol | Callable[..., Protocol]
 """A protocol's name, a protocol, or a class or function that makes one from ``rounds``, ``cohort`` and ``evaluation``."""
@@ -138,12 +139,14 @@ def _build_named_plan(benchmark: Benchmark, protocol_name: str, changes: Mapping
         "protocol": {"name": name, **accepted},
         "learner": {"name": "torch", **copy.deepcopy(dict(benchmark.learner))},
     }
+    overrides = []
     for path, value in {**benchmark.methods.get(name, Method()).settings, **changes}.items():
         is_inapplicable = (
             path == "protocol.cohort" and "cohort" not in accepted and value == benchmark.reduced.get(path)
         )
         if not is_inapplicable:
-            put(tables, path, schema.write(value))
+            overrides.append(Override(path, schema.write(value)))
+    override_settings(tables, overrides, None)
 
     try:
         return parse(to_toml(tables), {})[0]

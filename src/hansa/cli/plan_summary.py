@@ -9,7 +9,6 @@ from typing import Any
 
 import msgspec
 
-from hansa._compat.private_starter import add_former_settings
 from hansa.artifacts.ancestors import trace_plan
 from hansa.cli.training_summary import EffectiveSetting, list_effective_settings
 from hansa.config import registry, schema, spellings
@@ -306,7 +305,7 @@ def explanation(plan: Plan, *, daily_users: int | None = None) -> Explanation:
         name=plan.name,
         digest=str(plan.digest),
         protocol=spellings.get_former_class_name(protocol_class),
-        settings=add_former_settings(_add_own_stopping_rule(settings, plan), plan),
+        settings=_add_own_stopping_rule(settings, plan),
         waits=_describe_round(plan, plan.protocol.terms(), measured.population, measured.model_bytes, daily_users),
         disclosures=list(privacy.disclosures),
         protections=list(privacy.protections),

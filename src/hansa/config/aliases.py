@@ -141,7 +141,7 @@ def _adapt_subclasses(base: Any) -> None:
     def new(subclass: Any, /, *args: Any, **kwargs: Any) -> Any:
         if _IS_ADAPTED not in vars(subclass):
             _adapt_generated_methods(subclass)
-        return object.__new__(subclass)
+        return super(base, subclass).__new__(subclass)
 
     base.__init_subclass__ = classmethod(init_subclass)
     base.__new__ = staticmethod(new)

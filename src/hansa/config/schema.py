@@ -21,7 +21,7 @@ from typing import Annotated, Any, Final, Literal, Union, final, get_args, get_o
 import msgspec
 
 from hansa.config import registry, spellings
-from hansa.config.unstated import UnstatedInt
+from hansa.core.stated_settings import set_stated_names
 from hansa.core.terms import PartyCount, PartyShare, Quorum
 from hansa.errors import ConfigError, nearest
 
@@ -124,8 +124,6 @@ def write(value: Any, defaults: bool = False, *, spelling: spellings.Spelling = 
         return [write(item, defaults, spelling=spelling) for item in value]
     if isinstance(value, PartyShare):
         return value.to_plain()
-    if isinstance(value, UnstatedInt):
-        return int(value)
     if value is None or isinstance(value, str | int | float | bool):
         return value
     if callable(value) and getattr(value, "__qualname__", None):
@@ -246,10 +244,13 @@ def build(kind: Any, table: Mapping[str, Any], place: str, note: Note) -> Any:
         return MISSING
 
     try:
-        return kind(**values)
+        component = kind(**values)
     except ConfigError as error:
         note(place, str(error))
         return MISSING
+
+    set_stated_names(component, table)  # a FILE_DEFAULT was passed too, but not stated
+    return component
 
 
 @lru_cache(maxsize=1024)
@@ -408,9 +409,6 @@ def _read_tuple(arguments: tuple[Any, ...], data: Any, path: str, note: Note) ->
 
 def _is_default(field: dataclasses.Field[Any], value: Any, renames: spellings.Renames) -> bool:
     """Return whether ``value``, in its former spelling, is the field's default. A plain default must match in type too."""
-    if isinstance(value, UnstatedInt):
-        value = int(value)
-
     if FILE_DEFAULT in field.metadata:
         return bool(field.metadata[FILE_DEFAULT] == value)
     if field.default is not dataclasses.MISSING:

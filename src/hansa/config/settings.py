@@ -21,7 +21,6 @@ import numpy as np
 from hansa.config.docstrings import parse_descriptions
 from hansa.config.schema import list_setting_fields, resolve_hints
 from hansa.config.spellings import renames_of
-from hansa.config.unstated import UnstatedInt
 from hansa.core.capabilities import TrainingSetting
 from hansa.core.introspection import get_signature
 from hansa.core.terms import PartyCount, PartyShare, Quorum
@@ -87,7 +86,7 @@ def settings(part: Any) -> list[Setting]:
 def _read_defaults(part: Any) -> dict[str, Any]:
     """Return each setting's default or :data:`REQUIRED`, by the name that the component's code declares."""
     if dataclasses.is_dataclass(part):
-        return {field.name: _get_default(field) for field in list_setting_fields(part)}
+        return {field.name: get_default(field) for field in list_setting_fields(part)}
 
     defaults = {}
     parameters = list(get_signature(part).parameters.values())
@@ -160,7 +159,7 @@ def _coerce(hint: Any, value: Any) -> Any:
     Raises:
         _TypeMismatch: the value has an incompatible type.
     """
-    if type(value) is hint or (hint is int and isinstance(value, UnstatedInt)):
+    if type(value) is hint:
         return value
     if hint in _SCALARS:
         return _coerce_scalar(hint, value)
@@ -273,7 +272,7 @@ def _hints(kind: Hashable) -> tuple[tuple[str, Any], ...]:
     return tuple((renames_of(kind).standard(name), hints[name]) for name in fields)
 
 
-def _get_default(field: dataclasses.Field[Any]) -> Any:
+def get_default(field: dataclasses.Field[Any]) -> Any:
     """Return a field's default, or :data:`REQUIRED` if it has none."""
     if field.default_factory is dataclasses.MISSING:
         return field.default
@@ -324,4 +323,4 @@ def read_settings(learner: Any, *names: str) -> dict[str, TrainingSetting]:
 @lru_cache(maxsize=256)
 def _get_shared_default(field: dataclasses.Field[Any]) -> Any:
     """Return a field's default. Cached, because a factory builds and checks a whole component, such as an optimizer."""
-    return _get_default(field)
+    return get_default(field)

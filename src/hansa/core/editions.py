@@ -7,5 +7,5 @@ from __future__ import annotations
 
 from typing import Final
 
-LATEST_EDITION: Final = "0.7"
+LATEST_EDITION: Final = "0.8"
 """The edition that starters and new nodes get, and that messages advise."""

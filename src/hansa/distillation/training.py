@@ -27,6 +27,7 @@ from hansa.core.learner import Learner, LocalWork, example_release, uses_dp_sgd
 from hansa.core.params import Params
 from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key
+from hansa.core.stated_settings import RecordsSettings
 from hansa.core.tensor import Array, softmax
 from hansa.errors import DataError
 from hansa.learners.numpy import optimizer_step
@@ -44,7 +45,7 @@ _TINY: Final = 1e-30
 
 @final
 @dataclass(frozen=True, kw_only=True)
-class Distillation:
+class Distillation(RecordsSettings):
     """Settings of knowledge distillation, which minimizes the cross-entropy of teacher and student softmax outputs.
 
     The loss is scaled by the squared temperature, so that the gradient's magnitude does not depend on it.

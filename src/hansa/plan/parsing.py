@@ -27,14 +27,14 @@ from hansa.errors import ConfigError, PlanError
 from hansa.plan.bundled_code import names_user_code, wrap_learner
 from hansa.plan.data_spec import DataSpec
 from hansa.plan.defaults import add_implied_clip
-from hansa.plan.editions import apply_edition
-from hansa.plan.embeddings import adapt_data_to_embeddings
-from hansa.plan.pretrained import expand_pretrained, get_head_table
 
 BESIDE: Final = frozenset({"simulation", "deployment", "search", "grid"})
 """Tables that may appear in a plan file but are not part of the plan."""
 ATTACK: Final = "attack"
 """The name of the tables that configure Byzantine parties. Only a simulation accepts them."""
+STARTER: Final = "starter"
+"""The key by which ``hansa init`` marks a plan whose model it has chosen in place of trees. It is not part of the plan."""
+STARTER_MARK: Final = f"{STARTER} = true            # with this line, --set with a setting of trees selects trees\n"
 
 _PLAN_KEYS: Final = frozenset(
     {"name", "seed", "protocol", "learner", "aggregation", "data", "inputs", "codebook", "privacy", "code"}
@@ -83,20 +83,13 @@ def parse_file(text: str, tables: Mapping[str, Any], source: str, folder: Path |
     if errors:
         raise PlanError([message for _, message in sorted(errors)], source)
 
-    if expanded := expand_pretrained(values):
-        values |= expanded
-        document = {**document, "learner": get_head_table(document["learner"])}
-
-    values |= adapt_data_to_embeddings(values)
-    if "defaults" in values:
-        values |= apply_edition(values.pop("defaults"), values, document)
     return ParsedFile(values, extra_tables)
 
 
 def _check_keys(document: Mapping[str, Any], tables: Mapping[str, Any], note: schema.Note) -> None:
     """Report the top-level keys that belong neither to the plan nor to the tables beside it."""
     renames = renames_in(PLAN)
-    known = _PLAN_KEYS | BESIDE | set(tables)
+    known = _PLAN_KEYS | BESIDE | {STARTER, *tables}
     for key in document:
         standard = renames.standard(key)
         if key == ATTACK and key not in tables:
@@ -115,6 +108,9 @@ def _parse_fields(document: Mapping[str, Any], folder: Path | None, note: schema
         setting = renames_in(PLAN).standard(key)
         if setting in scalar_types:
             values[setting] = schema.read(scalar_types[setting], value, key, note)
+
+    if STARTER in document:
+        schema.read(bool, document[STARTER], STARTER, note)
 
     if "protocol" in document:
         values["protocol"] = schema.read(Protocol, document["protocol"], "protocol", note)

@@ -35,6 +35,7 @@ from hansa.core.pipeline_typing import compose
 from hansa.core.privacy.construction import Construction
 from hansa.core.privacy.events import Mechanism
 from hansa.core.protocol import Aggregation, Protocol, get_protocol_facts
+from hansa.core.stated_settings import RecordsSettings, get_stated_names
 from hansa.core.study import STUDY_KEYS, Study, parse_study
 from hansa.core.study.labels import separate_labels
 from hansa.core.table.column_survey import PrivateSetup
@@ -45,7 +46,9 @@ from hansa.plan.bundled_code import bind_learner, get_written_learner, names_use
 from hansa.plan.checkpoints import bind_digests, check_checkpoints
 from hansa.plan.data_spec import DataSpec
 from hansa.plan.defaults import NoLearner, add_implied_clip, make_plain_mean
-from hansa.plan.editions import apply_edition
+from hansa.plan.editions.draft import PlanDraft
+from hansa.plan.editions.filling import apply_edition
+from hansa.plan.editions.table import PARTS
 from hansa.plan.embeddings import adapt_data_to_embeddings, attach_checkpoints, check_embeddings
 from hansa.plan.parsing import parse_file
 from hansa.plan.party_counts import allow_two_parties, list_shares, resolve_shares
@@ -56,7 +59,6 @@ from hansa.plan.scaling import adapt_to_scaling
 from hansa.plan.study_outline import outline_study
 from hansa.plan.targets import adapt_to_targets, check_targets
 
-_ADAPTABLE_PARTS: Final = ("protocol", "learner", "aggregation", "privacy")
 _MAX_PURPOSE_CHARS: Final = 500  # a longer one would push the risks off an owner's screen
 _BUNDLE_LIMITS: Final = " (a model from a code bundle supports only plain local training, and no DP-SGD)"
 
@@ -95,7 +97,7 @@ class Budget(ABC):
 @final
 @accepts_former_spellings
 @dataclass(frozen=True)
-class Plan:
+class Plan(RecordsSettings):
     """The configuration of a run, which all its parties agree on.
 
     Args:
@@ -135,8 +137,8 @@ class Plan:
             the modelling options of a table source, such as ``{"drop": ["notes"], "missing": "drop"}``.
         checkpoints: the digest of each pretrained model that the run needs, by its name on the Hugging Face Hub or its
             folder. An empty digest is filled in when the plan is simulated or submitted.
-        defaults: the edition of the defaults, such as ``"0.6"``; empty for those before 0.5.0. The plan takes the edition's
-            value for each setting that has its class's default, and this field is then empty.
+        defaults: the edition of the defaults, such as ``"0.8"``; empty for those before 0.5.0. The plan takes the edition's
+            value for each setting that its components were not given, and this field is then empty.
         require_same_classes: whether sites that seem to code the outcome differently stop the run, or only cause a warning.
             No node acts on it, so the digest omits it, and a file has it in its ``[deployment]`` table.
         adapted_parts: each part that a plan may adapt, such as an aggregation that gains noise, as it was passed
@@ -196,11 +198,12 @@ class Plan:
 
         self._set(**expand_pretrained(vars(self)))
         self._set(**adapt_data_to_embeddings(vars(self)))
-        originals = {name: self.get_original(name) for name in _ADAPTABLE_PARTS}
+        originals = {name: self.get_original(name) for name in PARTS}
         if self.defaults and not self._check_types():
-            self._set(**originals)
-            self._set(**apply_edition(self.defaults, vars(self)), defaults="", adapted_parts={})
-            originals = {name: getattr(self, name) for name in _ADAPTABLE_PARTS}
+            given = PlanDraft.from_fields(vars(self) | originals)
+            filled = apply_edition(self.defaults, given, get_stated_names(self) or ())
+            self._set(**vars(filled), defaults="", adapted_parts={})
+            originals = {name: getattr(self, name) for name in PARTS}
 
         # Each of these checks relies on the ones before it.
         errors = self._check_types()

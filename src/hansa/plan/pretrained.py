@@ -67,13 +67,6 @@ def expand_pretrained(fields: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def get_head_table(learner: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings that a plan file's ``[learner]`` table gives the head. An edition must not replace them."""
-    head = learner.get("head")
-    settings = dict(head) if isinstance(head, Mapping) else {}
-    return settings | {name: learner[name] for name in ("dp_sgd", "private") if name in learner}
-
-
 def _choose_table_scheme(stated_format: str, location: str, data: DataSpec) -> str:
     """Return the scheme that reads the files of a ``text:`` source as tables."""
     paths = [f"texts.{stated_format}", location]

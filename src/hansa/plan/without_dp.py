@@ -15,7 +15,7 @@ from hansa.config import schema
 from hansa.config.toml import to_toml
 from hansa.core.protocol import get_protocol_facts
 from hansa.errors import ConfigError
-from hansa.plan.editions import EDITIONS
+from hansa.plan.editions.table import EDITIONS
 from hansa.plan.plan import Plan, parse
 
 _DP_SETTINGS: Final = {

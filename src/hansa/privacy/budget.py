@@ -21,6 +21,7 @@ from msgspec import structs
 
 from hansa.config import registry, schema
 from hansa.config.settings import coerce_fields
+from hansa.config.stated import is_stated
 from hansa.core.learner import Learner, SupportsDP
 from hansa.core.pipeline import Adaptive, Pipeline, stages
 from hansa.core.pipeline_typing import compose
@@ -28,6 +29,7 @@ from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.events import Correlated, Event, Mechanism
 from hansa.core.privacy.further_release import NoisedEvaluation
 from hansa.core.protocol import Aggregation, NoiseFacts, Protocol, get_protocol_facts
+from hansa.core.stated_settings import RecordsSettings
 from hansa.core.table.column_survey import PrivateSetup
 from hansa.core.terms import PartyCount, PartyShare, Terms
 from hansa.errors import ConfigError
@@ -46,8 +48,6 @@ from hansa.privacy.opacus_config import TrainsWithOpacus
 from hansa.privacy.renyi_filter import classify_noise
 from hansa.privacy.setup.budget import calibrate_setup
 
-_UNSTATED_UNIT: Final[Any] = "CLIENT".lower()
-"""It equals ``"client"``, but is another object than any that a caller passes."""
 _DIGITS: Final = 4
 """Significant digits of a calibrated multiplier, rounded up so that another machine's rounding stays in budget."""
 _EPSILON_EVALUATIONS: Final = 10
@@ -56,7 +56,7 @@ _EPSILON_EVALUATIONS: Final = 10
 
 @final
 @dataclass(frozen=True)
-class PrivacyBudget(Budget):
+class PrivacyBudget(RecordsSettings, Budget):
     """The (epsilon, delta) budget of a run: the ``[privacy]`` table of a plan.
 
     =======================  ==========================================================================
@@ -107,7 +107,7 @@ class PrivacyBudget(Budget):
 
     epsilon: float
     delta: float = 1e-5
-    unit: Literal["client", "example"] = _UNSTATED_UNIT
+    unit: Literal["client", "example"] = "client"
     population: PartyCount | None = None
     evaluation_share: float | None = field(default=None, kw_only=True, repr=False)
     setup_share: float | None = field(default=None, kw_only=True, repr=False)
@@ -115,7 +115,7 @@ class PrivacyBudget(Budget):
     @property
     def states_unit(self) -> bool:
         """Whether the unit was given. An edition of defaults must never weaken one that was."""
-        return self.unit is not _UNSTATED_UNIT
+        return is_stated(self, "unit")
 
     def __post_init__(self) -> None:
         coerce_fields(self)

@@ -19,8 +19,10 @@ from hansa.config.extras import plan_needs, require
 from hansa.config.plan_files import replace_files_by_digest
 from hansa.config.respell import to_canonical
 from hansa.config.settings import shown
+from hansa.config.stated import is_stated
 from hansa.config.toml import tables_of
 from hansa.core.capabilities import get_learner_facts
+from hansa.core.introspection import get_field_values
 from hansa.core.pipeline import stages
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.placement import Deployment, Placement
@@ -29,8 +31,9 @@ from hansa.errors import ConfigError, MissingExtra, PlanError
 from hansa.plan import Plan
 from hansa.plan.checkpoints import add_implied, check_checkpoints
 from hansa.plan.deadlines import find_deadline
-from hansa.plan.editions import EDITIONS, FIRST_EDITION
+from hansa.plan.editions.table import EDITIONS, FIRST_EDITION
 from hansa.plan.fleet_services import WRITE_EXPORT
+from hansa.plan.parsing import STARTER
 from hansa.plan.plan import pin_checkpoints
 from hansa.simulation.initial_model import save_bundle_model, save_initial_model
 from hansa.simulation.settings import Simulation, build_settings
@@ -183,12 +186,12 @@ def read_source(given: Plan | Path, overrides: Sequence[str], notify: Notify) ->
     own_learner = None
     if isinstance(given, Plan):
         table = _to_tables(given)
-        apply_overrides(table, overrides)
+        folder = (given.data and given.data.folder) or Path()
+        apply_overrides(table, overrides, folder)
         if _is_exported(given) and table["learner"] == _to_tables(given)["learner"]:
             own_learner = given.learner
         text = plans.to_toml(table)
         label = "the plan"
-        folder = (given.data and given.data.folder) or Path()
         name = ""
     else:
         text, table, label = read_plan(given, overrides)
@@ -222,6 +225,7 @@ def read_source(given: Plan | Path, overrides: Sequence[str], notify: Notify) ->
 
     portable_table = _replace_later_edition(table, plan)
     portable_table = {**portable_table, "checkpoints": checkpoints}
+    portable_table.pop(STARTER, None)  # an earlier hub rejects the mark, and only overrides need it
     if not checkpoints and (plan is not None or "checkpoints" not in table):
         del portable_table["checkpoints"]  # an earlier hub does not know this table
     if plan is not None and not plan.embed_whole:
@@ -280,11 +284,8 @@ def _replace_later_edition(table: dict[str, Any], plan: Plan | None) -> dict[str
         # An earlier hub or node ignores this table, and so still runs the plan.
         if plan is None or plan.require_same_classes:
             table = {**table, "deployment": {"require_same_classes": True, **table.get("deployment", {})}}
-        edition = edition._replace(require_same_classes=False)
 
-    if edition == EDITIONS[FIRST_EDITION]:
-        return {**table, "defaults": FIRST_EDITION}
-    if edition is None or plan is None:
+    if edition is None or plan is None or table["defaults"] == FIRST_EDITION:
         return table
 
     resolved = _to_tables(plan)
@@ -327,6 +328,13 @@ def _to_tables(plan: Plan) -> dict[str, Any]:
         ConfigError: the plan names code that no other machine can import.
     """
     table = tables_of(plan.to_toml())
+
+    # The text omits a value that equals its class's default, but the hub adapts these two unless they are stated.
+    protocol_settings = get_field_values(plan.protocol)
+    for setting in ("quorum", "deadline"):
+        if setting in protocol_settings and is_stated(plan.get_original("protocol"), setting):
+            table["protocol"].setdefault(setting, schema.write(protocol_settings[setting]))
+
     if plan.privacy is not None and plan.privacy.awaits_roster:  # its noise is calibrated again for the roster
         table["aggregation"] = [schema.write(stage) for stage in stages(plan.get_original("aggregation"))]
 

@@ -30,7 +30,7 @@ from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.placement import Deployment
 from hansa.deployment.wire.catalogue import NodeEntry
 from hansa.errors import ConfigError, NotAuthorized, VersionMismatch, join_names
-from hansa.plan.editions import FIRST_EDITION
+from hansa.plan.editions.table import FIRST_EDITION
 from hansa.plan.party_counts import allow_two_parties, list_shares, resolve_shares
 from hansa.plan.plan import avoid_retraining, count_population
 from hansa.plan.preparation import AUTO

@@ -49,7 +49,7 @@ class PlanTemplate:
         plan_changes = {path: value for path, value in changes.items() if path not in simulation_changes}
         plan = plan_changes.pop(WHOLE_PLAN, self.plan)
         if plan is None and is_plain(plan_changes):
-            return self._parse(_change_tables(self.tables, plan_changes)), settings
+            return self._parse(_change_tables(self.tables, plan_changes, self.file.parent)), settings
 
         if plan is None:
             plan = self._parse(self.tables)
@@ -70,23 +70,15 @@ def get_table_name(path: str) -> str:
     return path.partition(".")[0].partition("[")[0]
 
 
-def _change_tables(template: Mapping[str, Any], new_values: Mapping[str, Any]) -> dict[str, Any]:
+def _change_tables(template: Mapping[str, Any], changes: Mapping[str, Any], folder: Path) -> dict[str, Any]:
     tables = deepcopy(dict(template))
-    changes = deepcopy(dict(new_values))  # A longer path may write into the table of a shorter one.
-
     for part, group in SWITCHABLE.items():
         new_name = changes.get(f"{part}.name")
         if isinstance(new_name, str) and part in tables:
             tables[part] = _switch_table(part, tables[part], registry.find(group, new_name))
 
-    # A plan may choose a component by its name alone, but a setting needs the component's table.
-    for path in list(changes):
-        parent_path = path.rpartition(".")[0]
-        if isinstance(changes.get(parent_path), str):
-            changes[parent_path] = {"name": changes[parent_path]}
-        _expand_names(tables, path)
-
-    return {key: value for key, value in with_settings(tables, changes).items() if value is not None}
+    changed = with_settings(tables, changes, folder)
+    return {key: value for key, value in changed.items() if value is not None}
 
 
 def _switch_table(part: str, table: str | Mapping[str, Any], new_kind: type) -> dict[str, Any]:
@@ -97,14 +89,3 @@ def _switch_table(part: str, table: str | Mapping[str, Any], new_kind: type) -> 
     old_kind = registry.find(SWITCHABLE[part], table["name"])
     settings = [key for key in table if key != "name"]
     return {key: table[key] for key in select_kept_settings(part, old_kind, new_kind, settings)}
-
-
-def _expand_names(tables: dict[str, Any], path: str) -> None:
-    """Replace a name on the way to a setting by a table with that name."""
-    table: Any = tables
-    for key in path.split(".")[:-1]:
-        if not isinstance(table, dict) or key not in table:
-            return
-        if isinstance(table[key], str):
-            table[key] = {"name": table[key]}
-        table = table[key]

@@ -17,11 +17,10 @@ from typing import Any, final
 from msgspec import structs
 
 from hansa import plan as plans
-from hansa.config.respell import require_one_spelling
-from hansa.config.toml import put
 from hansa.core.privacy.claim import DPClaim
 from hansa.errors import ConfigError, HansaError, nearest
 from hansa.plan import Plan
+from hansa.plan.overrides import Override, override_settings
 from hansa.privacy.claims import list_claims
 from hansa.search.plan_warnings import hide_shown_warnings
 from hansa.search.pruner import MedianPruner
@@ -59,7 +58,7 @@ class TrialRunner:
         Raises:
             ConfigError: the settings give an invalid plan.
         """
-        text = plans.to_toml(with_settings(self.data, settings))
+        text = plans.to_toml(with_settings(self.data, settings, self.file.parent))
         return plans.parse(text, TABLES, f"{self.file}, trial {number}", self.file.parent)
 
     def prepare(self, number: int, settings: dict[str, Any]) -> Trial:
@@ -194,10 +193,8 @@ def _find_charged_claim(plan: Plan) -> DPClaim | None:
     return candidates[0] if candidates else None
 
 
-def with_settings(data: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a copy of a plan's tables with ``settings`` applied."""
+def with_settings(data: Mapping[str, Any], settings: Mapping[str, Any], folder: Path) -> dict[str, Any]:
+    """Return a copy of the tables of a plan in ``folder``, with ``settings`` applied."""
     changed = deepcopy(dict(data))
-    for name, value in settings.items():
-        put(changed, name, value)
-    require_one_spelling(changed, settings)
+    override_settings(changed, [Override(path, value) for path, value in settings.items()], folder)
     return changed

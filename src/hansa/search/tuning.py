@@ -150,7 +150,7 @@ def _samples_privacy_setting(search: Search) -> bool:
 
 def _write_best_plan(best: Trial, runner: TrialRunner, *, is_private: bool) -> str:
     """Write the plan with the best trial's settings into the search folder, and return its text."""
-    tables = to_standard(with_settings(runner.data, best.settings))
+    tables = to_standard(with_settings(runner.data, best.settings, runner.file.parent))
 
     # A later run adds the trials' epsilon to its own only if it names the data as they did, so a private plan keeps its paths.
     if not is_private:

@@ -168,6 +168,7 @@ class Resumption:
 
         return structs.replace(
             current,
+            predates_0_8=recorded.predates_0_8,
             inputs=inputs,
             simulation=simulation,
             weights=recorded.weights,

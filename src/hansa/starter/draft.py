@@ -27,6 +27,7 @@ from hansa.data.readers.formats.class_folders import LABEL, PATH, SUBFOLDER
 from hansa.data.signature.comparison import compare_sites
 from hansa.data.signature.site_values import SiteValues
 from hansa.errors import DataError, join_names, nearest
+from hansa.plan.parsing import STARTER_MARK
 from hansa.plan.plan import Plan, parse
 from hansa.plan.preparation import OUTCOME_OPTIONS
 from hansa.starter.choices import CONSTANT
@@ -169,6 +170,8 @@ class Draft:
             purpose = f"Train a model that predicts {format_count(len(self.findings.names), 'finding')}."
 
         head = to_toml({"defaults": LATEST_EDITION, "name": name, "purpose": purpose})
+        if self.private and self.is_linear and not self.model:
+            head += STARTER_MARK
         head += (
             _format_names("targets", self.findings.names) if self.findings else to_toml({"target": self.target.name})
         )

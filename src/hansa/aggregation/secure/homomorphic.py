@@ -22,6 +22,7 @@ from hansa.core.message import Message
 from hansa.core.party import Party
 from hansa.core.privacy.threat_model import THE_SERVER, Harm, Leak, ThreatModel
 from hansa.core.protocol import Aggregation, Collected, RoundContext
+from hansa.core.stated_settings import records_own_arguments
 from hansa.core.terms import Terms
 from hansa.core.update import Mean
 from hansa.core.wire_features import WireFeature
@@ -184,6 +185,7 @@ class EncryptedSum(CommitteeSum[S]):
 
 
 @accepts_spellings_of(EncryptedSum)
+@records_own_arguments
 def encrypted_sum(
     max_colluding_fraction: float = 0.2,
     key_holders: int | None = None,

@@ -94,6 +94,7 @@ from hansa.core.params import Layout
 from hansa.core.party import Party, broadcast, get_secure_sum_emulation
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import Aggregation, Collected, CollectRequest, Excused, RoundContext, StageState, Withdraw
+from hansa.core.stated_settings import records_own_arguments
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Discretized, Mean
 from hansa.core.wire_features import WireFeature
@@ -572,6 +573,7 @@ def _get_min_group_size(context: RoundContext, n_groups: int) -> int:
 
 
 @accepts_spellings_of(SecureSum)
+@records_own_arguments
 def secure_sum(
     max_colluding_fraction: float = 0.2,
     dropout_rate: float = 0.1,

@@ -61,6 +61,7 @@ from hansa.core.protocol import (
     RoundContext,
     StageState,
 )
+from hansa.core.stated_settings import RecordsSettings
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.core.update import Bounded, Discretized, Mean
@@ -131,7 +132,7 @@ class _GroupTotals(NamedTuple):
 
 @accepts_former_spellings
 @dataclass(frozen=True)
-class SecureSumBase(Stage, Aggregation[S, Mean[S]]):
+class SecureSumBase(RecordsSettings, Stage, Aggregation[S, Mean[S]]):
     """Base class of the aggregators that compute a mean by secure aggregation.
 
     Args:

@@ -47,6 +47,7 @@ from hansa.core.params import Layout
 from hansa.core.party import Party, broadcast
 from hansa.core.privacy.threat_model import Harm, Leak, ThreatModel
 from hansa.core.protocol import Aggregation, Collected, Excused, Numbered, Role, RoundContext, Withdraw
+from hansa.core.stated_settings import records_own_arguments
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Mean
 from hansa.crypto.primitives.key_agreement import agreed_key, public_key
@@ -383,6 +384,7 @@ def _check_query(me: Party, query: MaskQuery, contributors: Sequence[str]) -> No
 
 
 @accepts_spellings_of(TwoServerSum)
+@records_own_arguments
 def two_server_sum(
     max_colluding_fraction: float = 0.2,
     *,

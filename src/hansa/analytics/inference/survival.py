@@ -67,6 +67,7 @@ from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Support
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.query_facts.record import QueryFacts, drop_unset
+from hansa.core.stated_settings import RecordsSettings
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, RunError
 from hansa.presentation.answer_view import FULL_CURVE
@@ -99,7 +100,7 @@ _POOLED_TABLE: Final = "life table"
 
 @final
 @dataclass(frozen=True)
-class Survival(Weightable, FactorQuery):
+class Survival(RecordsSettings, Weightable, FactorQuery):
     """Each group's Kaplan-Meier survival curve and median, with 95% confidence intervals and the log-rank test.
 
     Each row of the answer has the number ``at_risk`` at its time, and the ``events`` and ``censored`` rows up to and

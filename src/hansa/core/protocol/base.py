@@ -24,12 +24,13 @@ from hansa.core.protocol.role import Role
 from hansa.core.protocol.round_context import (
     LocalStep,
 )
+from hansa.core.stated_settings import RecordsSettings
 from hansa.core.table import StudyOutline
 from hansa.core.terms import PartyShare, Terms
 from hansa.errors import ConfigError
 
 
-class Protocol(ABC):
+class Protocol(RecordsSettings, ABC):
     """A federated protocol: a frozen dataclass of settings that assigns a program to each role."""
 
     _study_outline = StudyOutline()
@@ -242,14 +243,14 @@ class Protocol(ABC):
         """
         return ""
 
-    def check_inputs(self, names: Collection[str]) -> None:  # noqa: B027 - most need none
+    def check_inputs(self, names: Collection[str]) -> None:
         """Check that a run can start from the plan's inputs, the named results of earlier runs.
 
         Raises:
             ConfigError: the inputs do not suit this protocol.
         """
 
-    def check(self, learner: Learner, metrics: Collection[str], tested: Callable[[], bool]) -> None:  # noqa: B027 - most need none
+    def check(self, learner: Learner, metrics: Collection[str], tested: Callable[[], bool]) -> None:
         """Check before the run that every setting refers to something that the run will measure.
 
         Args:

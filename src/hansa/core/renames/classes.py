@@ -141,7 +141,7 @@ def _keep_former_fields(base: Any, former_names: Mapping[str, str]) -> None:
     def new(kind: Any, /, *args: Any, **kwargs: Any) -> Any:
         if not hasattr(kind.__init__, "__signature__"):
             _accept_both_field_names(kind, former_names)
-        return object.__new__(kind)
+        return super(base, kind).__new__(kind)
 
     def set_state(self: Any, state: Mapping[str, Any]) -> None:
         # A pickle of an earlier release lacks the newer fields, and the class holds no default for one with a factory.

@@ -19,8 +19,9 @@ from hansa.core.renames.signatures import with_former_names
 
 Function: TypeAlias = Callable[..., Any]
 
-_FRAMES_TO_CALLER: Final = 4
-"""How far up the stack a constructor's caller can be, with this module's functions and an adapter for 0.1.0 between."""
+_FRAMES_TO_CALLER: Final = 5
+"""How far up the stack a constructor's caller can be. Between them are this module's functions, the wrapper that records the
+arguments, and an adapter for 0.1.0."""
 
 
 def accept_former_keywords(

@@ -51,7 +51,7 @@ NODE_HOME_FORMAT: Final = "hansa.home/2"
 """The format of a home with an edition of the policy's defaults. Earlier releases would ignore those, so they reject it."""
 _FIRST_DEFAULTS: Final = "0.3"
 _STRICTEST_DEFAULTS: Final = "0.4"
-_RECORDED_DEFAULTS: Final = ("", "0.4", "0.5", "0.6", "0.7")
+_RECORDED_DEFAULTS: Final = ("", "0.4", "0.5", "0.6", "0.7", "0.8")
 """The editions that ``hub.json`` may name."""
 _RENEW_AT: Final = 2 / 3
 """The share of its lifetime after which a certificate is renewed."""

@@ -23,7 +23,6 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.config import validation
-from hansa.config.unstated import MARKED, mark_unstated
 from hansa.core.capabilities import ClientWeights, Requirements, list_run_notes
 from hansa.core.frozen_tensors import FrozenTensors
 from hansa.core.learner import Learner, get_full_model
@@ -84,7 +83,6 @@ _LAST_RELEASE: Final = "last release"
 
 
 @final
-@mark_unstated
 @dataclass(frozen=True, kw_only=True)
 class Fleet(FleetProtocol):
     """Train or evaluate a model on anonymous devices, with secure aggregation and DP by default.
@@ -144,7 +142,7 @@ class Fleet(FleetProtocol):
     """
 
     rounds: int
-    min_separation: int = field(default=1, metadata={MARKED: True})
+    min_separation: int = 1
     server_optimizer: ServerSGD | ServerAdam | ServerYogi | ServerAdagrad = field(default_factory=ServerSGD)
     train: bool = True
     metrics_share: float = 0.1
@@ -185,7 +183,7 @@ class Fleet(FleetProtocol):
 
     @property
     def separation(self) -> int:
-        return int(self.min_separation)
+        return self.min_separation
 
     @property
     def evaluation(self) -> Evaluation:

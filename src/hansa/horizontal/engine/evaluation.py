@@ -33,6 +33,7 @@ from hansa.core.patterns.progress import (
 )
 from hansa.core.protocol import MAX_LISTED_PARTIES, OBSERVER, Aggregation, EvaluationFacts, Progress, Verdict
 from hansa.core.protocol import Protocol as FederatedProtocol
+from hansa.core.stated_settings import RecordsSettings
 from hansa.core.tensor import Tensor
 from hansa.core.terms import PartyCount
 from hansa.core.update import Credit
@@ -61,7 +62,7 @@ MAX_FEATURE_SCALE: Final = 20.0
 @final
 @accepts_former_spellings
 @dataclass(frozen=True)
-class Evaluation:
+class Evaluation(RecordsSettings):
     """The evaluation schedule. An enabled evaluation always runs after the last round too.
 
     Args:

@@ -24,6 +24,7 @@ from hansa.core.params import Params
 from hansa.core.party import Party, get_initial_model
 from hansa.core.rng import Key
 from hansa.core.site import uses_site
+from hansa.core.stated_settings import RecordsSettings
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError
@@ -49,7 +50,7 @@ _PRIOR_STRENGTHS: Final = (1.0, 10.0, 100.0)
 @final
 @accepts_former_spellings
 @dataclass(frozen=True)
-class PersonalizationBaselines:
+class PersonalizationBaselines(RecordsSettings):
     """The baseline models that each client evaluates alongside the protocol's model.
 
     - ``global``: the global model.

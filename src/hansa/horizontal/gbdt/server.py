@@ -72,6 +72,7 @@ from hansa.horizontal.gbdt.histogram_round import HistogramRound
 from hansa.horizontal.gbdt.local_rows import BoostingState, RowScores
 from hansa.horizontal.gbdt.pooled_checks import TreeRules, receive_notices
 from hansa.horizontal.gbdt.proposals import MIN_PEOPLE
+from hansa.horizontal.gbdt.proposals.limits import describe_limits
 from hansa.horizontal.gbdt.proposals.messages import ProposalTask, ProposedSplits
 from hansa.horizontal.gbdt.proposals.rounds import PATIENCE, ProposalRounds
 from hansa.horizontal.gbdt.public_ranges import REMEDY, PublicRanges
@@ -236,7 +237,8 @@ class FederatedGBDT(ValuesClients):
             totals in wide bands, as with ``defaults = "0.7"``. Each total then covers at least ten people, and a round is
             one sum. The first rounds fit an additive model. The run stops by itself once the loss on the sites' held-out
             rows no longer falls, and removes the trees that have clearly raised it. Otherwise, the server gets the exact
-            histograms of all nodes, and the trees equal those of the pooled rows.
+            histograms of all nodes, and the trees equal those of the pooled rows. With proposed trees, ``learning_rate`` is
+            at most 2 divided by the trees of a round, and ``min_samples_leaf`` at least 10; the run says if that applies.
         refit: whether to train again on all rows, for the number of rounds that the first training has kept. The run's
             figures then describe its best model, which is that of the first training. ``defaults = "0.7"`` sets it after a
             split by time.
@@ -726,6 +728,10 @@ class _Server:
         if self.learner.infers_loss and has_numeric_column and len(params["start"]) > _MAX_INFERRED_CLASSES:
             params = encode_trees(replace(self.learner.trees(params), start=np.zeros(1), is_loss_inferred=True))
 
+        notes = self._describe_loss()
+        if self.protocol.propose_trees:
+            notes |= describe_limits(self.learner, len(self.clients))
+
         best = await report(
             settings=self.protocol,
             learner=self.learner,
@@ -734,7 +740,7 @@ class _Server:
             params=params,
             best=Best(),
             metrics={},
-            notes=self._describe_loss(),
+            notes=notes,
             last=False,
             aggregation=self.aggregation,
         )

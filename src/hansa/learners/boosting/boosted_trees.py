@@ -20,6 +20,7 @@ from hansa.core.params import Params
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key, permutations
+from hansa.core.stated_settings import RecordsSettings
 from hansa.core.tensor import Array
 from hansa.core.update import Update
 from hansa.errors import ConfigError, DataError
@@ -45,7 +46,7 @@ _MIN_ADAPTIVE_BINS: Final = 16
 @accepts_former_spellings
 @keep_former_names(LEARNER)
 @dataclass(frozen=True)
-class BoostedTrees:
+class BoostedTrees(RecordsSettings):
     """Histogram-based gradient-boosted decision trees, for :class:`hansa.horizontal.FederatedGBDT`.
 
     It fills the role of XGBoost, LightGBM, CatBoost or scikit-learn's ``HistGradientBoostingClassifier``. Trees cannot be

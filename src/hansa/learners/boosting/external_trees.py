@@ -26,6 +26,7 @@ from hansa.core.params import Params
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
+from hansa.core.stated_settings import RecordsSettings
 from hansa.core.tensor import Array
 from hansa.core.update import Update
 from hansa.errors import ConfigError, nearest
@@ -104,7 +105,7 @@ class GrowsTrees(Protocol):
 
 @keep_former_names(LEARNER)
 @dataclass(frozen=True)
-class LibraryTrees(GrowsTrees):
+class LibraryTrees(RecordsSettings, GrowsTrees):
     """A learner that grows trees with another library; its :attr:`form` does everything else."""
 
     reads_float64: ClassVar[bool] = True

@@ -20,6 +20,7 @@ from hansa.config import validation
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.rng import Key
+from hansa.core.stated_settings import RecordsSettings
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError
 from hansa.learners.boosting import kernels
@@ -112,7 +113,7 @@ class Trees:
 @final
 @accepts_former_spellings
 @dataclass(frozen=True)
-class GradientBoosting:
+class GradientBoosting(RecordsSettings):
     """The hyperparameters of gradient-boosted decision trees.
 
     >>> x = np.arange(200.0).reshape(100, 2)

@@ -34,6 +34,7 @@ from hansa.core.privacy.events import DPSGDEvent
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
+from hansa.core.stated_settings import RecordsSettings
 from hansa.core.tensor import Array, Dense, Tensor, all_finite
 from hansa.core.update import Update
 from hansa.errors import ConfigError
@@ -63,7 +64,7 @@ _CLASS_METRICS: Final = ("top5_accuracy", "calibration_error", "pooled_roc_auc")
 
 @keep_former_names(LEARNER)
 @applies_scaling
-class NetworkLearner(ABC):
+class NetworkLearner(RecordsSettings, ABC):
     """A dense-network learner. Subclasses are frozen dataclasses that define these fields and the architecture."""
 
     __slots__ = ()

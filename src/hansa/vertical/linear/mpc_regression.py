@@ -269,6 +269,7 @@ class MPCRegression(ValuesHosts):
             linear. A missing value then has a band too. See :mod:`hansa.vertical.linear.bands`.
         scorecard: with ``bands`` and two classes, the scale of the points that each party gets for its own bands.
             Predictions then have points and reason codes.
+        security_level: as in the other vertical protocols, the security level of the keys. It replaces that of ``encryption``.
     """
 
     uses = frozenset()
@@ -292,9 +293,11 @@ class MPCRegression(ValuesHosts):
     infer_classes: bool = False
     bands: int = field(default=0, repr=False)
     scorecard: PointSettings | None = field(default=None, repr=False)
+    security_level: Level | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
         coerce_fields(self)
+        self._apply_security_level()
         check_split("MPCRegression", self.align.split, test=self.test, label_epsilon=self.label_epsilon)
         normalize_family(self, ("linear", "logistic", "poisson"))
         validation.not_negative("MPCRegression.ridge", self.ridge)
@@ -315,6 +318,20 @@ class MPCRegression(ValuesHosts):
             raise ConfigError("MPCRegression.scorecard needs bands, and a logistic regression of two classes")
 
         self.descent()  # validates the settings that the two protocols share
+
+    def _apply_security_level(self) -> None:
+        """Move the level into ``encryption``, where the digest has it and where earlier releases read it."""
+        if self.security_level is None:
+            return
+
+        validation.choice("MPCRegression.security_level", self.security_level, get_args(Level))
+        if self.encryption is None:
+            raise ConfigError(
+                "MPCRegression.security_level has no effect, because a regression with a dealer has no keys; to train"
+                f' with such keys and without a dealer, write encryption = "{self.security_level}" in its place'
+            )
+        object.__setattr__(self, "encryption", self.security_level)
+        object.__setattr__(self, "security_level", None)
 
     def descent(self) -> VerticalRegression:
         """Return the :class:`VerticalRegression` that runs the same mini-batch SGD, without dividing counts by their mean."""

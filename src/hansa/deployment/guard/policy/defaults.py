@@ -27,12 +27,14 @@ _SINCE_0_6: Final = {
     "allow_okamoto_uchiyama": True,
     "allow_vertical_models": True,
 }
+_SINCE_0_7: Final = {**_SINCE_0_6, "allow_split_learning": False}
 EDITIONS: Final[Mapping[str, Mapping[str, Any]]] = {
     "0.3": {},
     "0.4": {**_SINCE_0_4, "disclosure": {}},  # an empty table switches on every rule of the output checker
     "0.5": _SINCE_0_5,
     "0.6": _SINCE_0_6,
-    "0.7": {**_SINCE_0_6, "allow_split_learning": False},
+    "0.7": _SINCE_0_7,
+    "0.8": _SINCE_0_7,
 }
 """The settings that each edition adds to a ``[policy]`` table that lacks them, as TOML would give them.
 

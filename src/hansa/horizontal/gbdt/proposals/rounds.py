@@ -19,6 +19,7 @@ from hansa.core.tensor import Array, Tensor
 from hansa.errors import ConfigError, DeadlineExpired
 from hansa.horizontal.gbdt.proposal_state import ProposalState, Validation
 from hansa.horizontal.gbdt.proposals import MIN_PEOPLE
+from hansa.horizontal.gbdt.proposals.limits import CORRECTIONS_PER_ROUND, count_proposed_trees, limit_learning_rate
 from hansa.horizontal.gbdt.proposals.messages import AdditiveScores, ProposalTask, ProposedSplits, Totals
 from hansa.horizontal.gbdt.summation import GroveState, Summation
 from hansa.learners.boosting.additive import MAX_STEPS, AdditiveModel
@@ -31,12 +32,6 @@ from hansa.learners.boosting.leaf_shrinkage import compute_confirmed_shares, fit
 from hansa.learners.boosting.losses import LOG_LIKELIHOODS
 from hansa.learners.training.stopping import StoppingRule
 
-_MIN_TREES_PER_ROUND: Final = 3
-_MAX_TREES_PER_ROUND: Final = 10
-"""A round has one tree for each site that can propose one, within these limits."""
-_CORRECTIONS_PER_ROUND: Final = 3
-_MAX_TOTAL_RATE: Final = 2.0
-"""A bound on the sum of a round's learning rates. Trees that all took the same step would diverge beyond it."""
 PATIENCE: Final = 6
 """The training ends after this many rounds in which the loss on the held-out rows has not fallen by ``_MIN_IMPROVEMENT``."""
 _MIN_IMPROVEMENT: Final = 2e-3
@@ -242,8 +237,7 @@ class ProposalRounds:
 
     def _choose_rate(self, proposed: Sequence[Tree]) -> float:
         """Return the learning rate of a round with these trees."""
-        trees_per_output = len(proposed) // self._outputs + _CORRECTIONS_PER_ROUND
-        return min(self._learner.learning_rate, _MAX_TOTAL_RATE / trees_per_output)
+        return limit_learning_rate(self._learner.learning_rate, len(proposed) // self._outputs)
 
     def _fit_trees(self, proposed: Sequence[Tree], totals: Totals) -> list[Tree]:
         """Fit the proposed trees' leaves, add the correction trees, and drop the trees that only fit noise."""
@@ -269,7 +263,7 @@ class ProposalRounds:
         """Return trees that correct each output in the columns whose bands it fits worst."""
         steps, promised = self._additive.fit_columns_apart(gradients, hessians)
         scores = rate * compute_confirmed_shares(2 * promised, dispersions[:, None])[..., None] * steps
-        worst_columns = np.argsort(-promised, axis=1, kind="stable")[:, :_CORRECTIONS_PER_ROUND]
+        worst_columns = np.argsort(-promised, axis=1, kind="stable")[:, :CORRECTIONS_PER_ROUND]
 
         trees = []
         for columns in worst_columns.T.tolist():
@@ -298,7 +292,7 @@ def _choose_proposers(sites: Sequence[str], too_small: Sequence[str], number: in
     if not able:
         return {}
 
-    n_trees = min(max(len(able), _MIN_TREES_PER_ROUND), _MAX_TREES_PER_ROUND)
+    n_trees = count_proposed_trees(len(able))
     proposers: dict[str, int] = {}
     for turn in range(number * n_trees, (number + 1) * n_trees):
         site = able[turn % len(able)]

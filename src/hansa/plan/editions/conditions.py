@@ -1,0 +1,267 @@
+"""The conditions that the rows of an edition name under ``when``.
+
+Each is a question about the plan as the earlier rows have left it. It is asked only if the plan has a component that the row
+names, and if the row's earlier conditions hold. A released edition depends on the answers, so they must never change.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from hansa.config import schema
+from hansa.core.capabilities import get_learner_facts
+from hansa.core.introspection import get_field_values
+from hansa.core.learner import SupportsOutputScale, uses_dp_sgd
+from hansa.core.pipeline import stages
+from hansa.core.privacy.events import is_mechanism
+from hansa.core.terms import PartyShare
+from hansa.plan.editions.draft import PlanDraft
+from hansa.plan.preparation import may_read_table, read_source_options
+from hansa.plan.private_setup import explain_no_setup, lacks_entries
+from hansa.plan.role_options import list_source_options
+
+_MANY_PARTIES: Final = 100
+_MIN_EVALUATING_CLIENTS: Final = 500
+_WITH_ANY_OPTIMIZER: Final = (
+    *("fedavg", "fedprox", "fedavgm", "fedadagrad", "fedadam", "fedyogi", "fedexp", "fedsam", "fedlc", "moon", "fedex"),
+    *("ditto", "perfedavg", "fedper", "fedrep", "lg_fedavg", "fedbabu", "ifca", "afl", "term"),
+    *("fedbuff", "hierarchical", "cyclic", "cross_site", "federaser", "d_psgd", "push_sum", "gosgd", "choco"),
+)
+_FITS_ON_TRAINING_ROWS: Final = ("feature_selection", "information_value", "joint_correlation")
+
+
+# The data and the task
+
+
+def reads_table(plan: PlanDraft) -> bool:
+    """Return whether the plan names a table or one of its columns. Arrays and images keep their learner's defaults."""
+    names_data = bool(plan.data or plan.target or plan.targets)
+    return names_data and may_read_table(plan.data)
+
+
+def classifies(plan: PlanDraft) -> bool:
+    """Return whether the plan says that it predicts classes or findings."""
+    return plan.preparation.get("task") == "classification" or bool(plan.targets)
+
+
+def regresses(plan: PlanDraft) -> bool:
+    """Return whether the plan says that it predicts a number."""
+    return plan.preparation.get("task") == "regression"
+
+
+def holds_out_latest_rows(plan: PlanDraft) -> bool:
+    """Return whether the plan splits its rows by time, and holds some of them out."""
+    source_split = read_source_options(plan.data).get("split_by", "")
+    split_by = str(plan.preparation.get("split_by", source_split))
+    has_test_rows = plan.data is None or bool(plan.data.test)
+    return split_by.startswith("time") and has_test_rows
+
+
+# Horizontal training and its evaluation
+
+
+def accepts_any_optimizer(plan: PlanDraft) -> bool:
+    """Return whether the algorithm's formulas do not assume that the local optimizer is SGD."""
+    return plan.protocol_name in _WITH_ANY_OPTIMIZER
+
+
+def trains_once(plan: PlanDraft) -> bool:
+    """Return whether a party's one local training is all that it gets, and no number of steps sets its length."""
+    return plan.facts.trains_once and get_learner_facts(plan.learner).steps is None
+
+
+def can_refit(plan: PlanDraft) -> bool:
+    """Return whether nothing prevents a second training that includes the held-out rows."""
+    explain_no_refit = plan.facts.explain_no_refit
+    if explain_no_refit is None or plan.code:
+        return False
+    return not explain_no_refit(plan.learner, plan.aggregation)
+
+
+def reports_learner_metrics(plan: PlanDraft) -> bool:
+    """Return whether the sites report the learner's metrics. Fleets and vertical protocols have their own."""
+    return "evaluation" in get_field_values(plan.protocol)
+
+
+def can_pool_scores(plan: PlanDraft) -> bool:
+    """Return whether the sites evaluate, without noise, a learner that has scores and whose metrics are left open."""
+    evaluation = plan.facts.evaluation
+    if evaluation is None or not (evaluation.asks_parties or evaluation.n_held_out):
+        return False
+
+    # A bundle's model runs in another process, which returns only its metrics.
+    if plan.code or not isinstance(plan.learner, SupportsOutputScale):
+        return False
+
+    has_noise = uses_dp_sgd(plan.learner) or has_noise_stage(plan)
+    return get_learner_facts(plan.learner).metrics is None and not has_noise
+
+
+# Differential privacy
+
+
+def has_budget(plan: PlanDraft) -> bool:
+    """Return whether the plan has a ``[privacy]`` table."""
+    return plan.privacy is not None
+
+
+def has_no_budget(plan: PlanDraft) -> bool:
+    """Return whether the plan has no ``[privacy]`` table."""
+    return plan.privacy is None
+
+
+def has_noise_stage(plan: PlanDraft) -> bool:
+    """Return whether the aggregation has a stage that adds noise."""
+    return any(map(is_mechanism, stages(plan.aggregation)))
+
+
+def averages_dp_sgd(plan: PlanDraft) -> bool:
+    """Return whether FedAvg or FedProx trains under a budget that protects each example."""
+    return has_budget(plan) and plan.privacy.unit == "example" and plan.protocol_name in ("fedavg", "fedprox")
+
+
+def protects_devices(plan: PlanDraft) -> bool:
+    """Return whether the protocol is a fleet's, with DP."""
+    return plan.facts.fleet.uses_dp
+
+
+def adds_own_noise(plan: PlanDraft) -> bool:
+    """Return whether the protocol has record-level noise, or will get it from the plan's budget."""
+    noise = plan.facts.noise
+    if noise is None:
+        return False
+    return noise.budget is not None or (noise.with_budget is not None and has_budget(plan))
+
+
+def has_few_parties(plan: PlanDraft) -> bool:
+    """Return whether nothing suggests that each party is one person or device."""
+    terms = plan.protocol.terms()
+    if "unit" not in get_field_values(plan.privacy) or plan.privacy.population or terms.has_devices:
+        return False
+    return _count_stated_parties(plan) < _MANY_PARTIES and not has_noise_stage(plan)
+
+
+def samples_clients(plan: PlanDraft) -> bool:
+    """Return whether a client-level budget covers cohorts that may be a sample of the roster."""
+    terms = plan.protocol.terms()
+    cohort = plan.facts.cohort
+    is_everyone = isinstance(cohort, PartyShare) and cohort.fraction == 1
+    is_sampled = terms.sampling in ("uniform", "turns", "poisson") and not is_everyone
+    return plan.privacy.unit == "client" and is_sampled and not (terms.has_devices or plan.protocol.driver)
+
+
+def learns_codebook(plan: PlanDraft) -> bool:
+    """Return whether a private plan leaves columns undescribed. One that lists no features must have no codebook at all."""
+    noise = plan.facts.noise
+    if explain_no_setup(vars(plan)) or (noise is not None and noise.with_setup_share is None):
+        return False
+    return lacks_entries(vars(plan)) if plan.features else not plan.codebook
+
+
+def evaluates_privately(plan: PlanDraft) -> bool:
+    """Return whether a noised evaluation is possible, and can be worth its share of the budget."""
+    facts = plan.facts
+    if facts.can_evaluate_privately is None or facts.evaluation is None or not facts.evaluation.asks_parties:
+        return False
+    if plan.code or not facts.can_evaluate_privately(plan.learner):
+        return False
+
+    test_fraction = plan.preparation.get("test", None if plan.data is None else plan.data.test)
+    if test_fraction == 0:
+        return False
+
+    # The errors of a regression are bounded by its target's range.
+    has_range = plan.codebook or plan.privacy.setup_share
+    if get_learner_facts(plan.learner).loss == "mse" and not has_range:
+        return False
+
+    if plan.privacy.unit == "example":
+        return True
+
+    # Noise that hides a whole client drowns the scores of a few. A plan with its own noise would pay with rounds.
+    parties = max(_count_stated_parties(plan), plan.privacy.population or 0)
+    return parties >= _MIN_EVALUATING_CLIENTS and not has_noise_stage(plan)
+
+
+def _count_stated_parties(plan: PlanDraft) -> int:
+    """Return the larger of the cohort and the number of parties in ``[data]``; 0 if the plan states neither."""
+    population = None if plan.data is None else plan.data.population
+    return max(plan.protocol.terms().cohort or 0, population or 0)
+
+
+# Horizontal boosting
+
+
+def boosts_without_noise(plan: PlanDraft) -> bool:
+    """Return whether the server chooses the trees' bins from exact counts."""
+    return plan.protocol_name == "boosting" and plan.get_protocol_setting("record_level_dp") is None
+
+
+def splits_at_random(plan: PlanDraft) -> bool:
+    """Return whether private trees draw their splits. A plan without ``tight_noise`` is meant for earlier releases."""
+    return bool(plan.get_protocol_setting("tight_noise")) and not plan.get_protocol_setting("ranges")
+
+
+def can_propose_trees(plan: PlanDraft) -> bool:
+    """Return whether a plan's trees would otherwise be grown from exact histograms, and can do without them."""
+    has_other_mode = plan.get_protocol_setting("apart") or plan.get_protocol_setting("reveal_histograms")
+    if has_other_mode or not boosts_without_noise(plan):
+        return False
+
+    # The plan gives its learner the Cox loss only later.
+    has_survival_times = "event" in plan.preparation or "event" in read_source_options(plan.data)
+    can_propose = plan.facts.can_propose_trees
+    return not has_survival_times and can_propose is not None and can_propose(plan.learner)
+
+
+def proposes_trees(plan: PlanDraft) -> bool:
+    """Return whether the sites propose the trees."""
+    return plan.protocol_name == "boosting" and bool(plan.get_protocol_setting("propose_trees"))
+
+
+# Vertical protocols
+
+
+def has_numeric_guest(plan: PlanDraft) -> bool:
+    """Return whether a vertical plan states that its guest's target is a number."""
+    sources = {} if plan.data is None else {"roles": plan.data.roles, "options": plan.data.options}
+    guest_options = next(iter(list_source_options(sources, "guest").values()), {})
+    task = plan.preparation.get("task", guest_options.get("task"))
+    return task in ("regression", "real")  # a source has the second, canonical spelling
+
+
+def splits_aligned_rows(plan: PlanDraft) -> bool:
+    """Return whether a vertical protocol fits something on a part of the shared rows."""
+    return plan.facts.vertical.test_fraction is not None or plan.protocol_name in _FITS_ON_TRAINING_ROWS
+
+
+def has_own_split(plan: PlanDraft) -> bool:
+    """Return whether a PSI also divides the shared rows."""
+    return plan.get_protocol_setting("split") is not None
+
+
+def has_no_l1(plan: PlanDraft) -> bool:
+    """Return whether a regression has no lasso penalty."""
+    return not plan.get_protocol_setting("l1")
+
+
+def is_logistic(plan: PlanDraft) -> bool:
+    """Return whether a regression is a logistic one."""
+    return bool(plan.get_protocol_setting("family") == "logistic")
+
+
+def has_validation_rows(plan: PlanDraft) -> bool:
+    """Return whether a split network stops early."""
+    return bool(plan.get_protocol_setting("validation_fraction"))
+
+
+def has_exact_embeddings(plan: PlanDraft) -> bool:
+    """Return whether a split network's embeddings have no noise, which more epochs would average out."""
+    return not plan.get_protocol_setting("noise_multiplier")
+
+
+def splits_mlps(plan: PlanDraft) -> bool:
+    """Return whether a split network has only built-in MLPs, and no weight decay. Other models may be pretrained."""
+    models = [plan.get_protocol_setting("bottom"), plan.get_protocol_setting("top")]
+    are_mlps = all(schema.display_name(type(model)) == "mlp" for model in models)
+    return are_mlps and not plan.get_protocol_setting("optimizer").weight_decay

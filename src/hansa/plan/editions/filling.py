@@ -1,0 +1,116 @@
+"""Gives a plan its edition's values for the settings that it leaves open. A stated value always wins."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+from typing import Any
+
+from hansa.config import registry, schema
+from hansa.config.stated import is_stated
+from hansa.core.editions import LATEST_EDITION
+from hansa.core.pipeline import stages
+from hansa.core.pipeline_typing import compose
+from hansa.errors import PlanError
+from hansa.plan.checkpoints import add_implied
+from hansa.plan.editions import conditions
+from hansa.plan.editions.draft import PlanDraft
+from hansa.plan.editions.setting_paths import find_settings, states_setting, with_setting
+from hansa.plan.editions.table import EDITIONS, Default, Edition
+from hansa.plan.preparation import may_read_table, prepares_examples
+
+
+def apply_edition(name: str, given: PlanDraft, stated_fields: Collection[str]) -> PlanDraft:
+    """Return a plan with the values of an edition.
+
+    Args:
+        name: the edition.
+        given: the plan as its user wrote it. Its components know which of their settings were stated.
+        stated_fields: the names of the plan's own fields that were stated.
+
+    Raises:
+        PlanError: the edition is unknown.
+    """
+    if name not in EDITIONS:
+        known = " or ".join(f'"{edition}"' for edition in EDITIONS)
+        raise PlanError([f'defaults must be {known}, not {name!r}; write "{LATEST_EDITION}" in a new plan'])
+
+    edition = EDITIONS[name]
+    plan = _fill_own_fields(edition, given, stated_fields)
+    for row in edition.rows:
+        if _concerns(row, plan):
+            filled_part = _fill_part(row, getattr(plan, row.part), getattr(given, row.part))
+            plan = replace(plan, **{row.part: filled_part})
+
+    return _fill_budget(edition, plan)
+
+
+def _fill_own_fields(edition: Edition, plan: PlanDraft, stated_fields: Collection[str]) -> PlanDraft:
+    """Return the plan with the edition's values for its fields other than the components."""
+    is_horizontal = prepares_examples(plan.protocol)
+
+    preparation = dict(edition.preparation)
+    if is_horizontal and may_read_table(plan.data):
+        preparation |= edition.horizontal_preparation
+    changes: dict[str, Any] = {"preparation": {**preparation, **plan.preparation}}
+
+    if edition.require_same_classes and is_horizontal and "require_same_classes" not in stated_fields:
+        changes["require_same_classes"] = True
+    if edition.rehearses_sandbox and "rehearses_sandbox" not in stated_fields:
+        changes["rehearses_sandbox"] = True
+    if edition.embed_whole and plan.embeddings and plan.embed_whole is None:
+        changes["embed_whole"] = True
+
+    # An empty table leaves the models to each site. A fleet's model is exported, so no other machine loads its base.
+    declines_pinning = "checkpoints" in stated_fields and not plan.checkpoints
+    if edition.pins_checkpoints and not declines_pinning and not plan.facts.fleet.population:
+        changes["checkpoints"] = add_implied(vars(plan))
+
+    return replace(plan, **changes)
+
+
+def _fill_budget(edition: Edition, plan: PlanDraft) -> PlanDraft:
+    """Return the plan with the edition's budget, if its protocol needs DP and it has neither a budget nor noise."""
+    table = edition.budgets.get(plan.protocol_name)
+    has_dp = conditions.has_budget(plan) or conditions.has_noise_stage(plan)
+    if table is None or has_dp or not conditions.protects_devices(plan):
+        return plan
+
+    budget_class = registry.find("budgets", "privacy")
+    return replace(plan, privacy=budget_class(**table))
+
+
+def _concerns(row: Default, plan: PlanDraft) -> bool:
+    """Return whether the plan has a component that the row names, and meets the row's conditions."""
+    part = getattr(plan, row.part)
+    if part is None or not any(names_component(row, component) for component in stages(part)):
+        return False
+    return all(getattr(conditions, condition)(plan) for condition in row.when)
+
+
+def names_component(row: Default, component: object) -> bool:
+    """Return whether a row is meant for this component."""
+    return not row.names or schema.display_name(type(component)) in row.names
+
+
+def _fill_part(row: Default, part: Any, given_part: Any) -> Any:
+    """Return a part of the plan with a row's values. Only an aggregation consists of several components."""
+    components = []
+    for component, given in zip(stages(part), stages(given_part), strict=True):
+        is_named = names_component(row, component)
+        components.append(_fill_component(row, component, given) if is_named else component)
+
+    return compose(components) if len(components) > 1 else components[0]
+
+
+def _fill_component(row: Default, component: Any, given: Any) -> Any:
+    """Return a component with those of a row's values that ``given``, the component as the user wrote it, leaves open."""
+    if row.unless_stated and is_stated(given, row.unless_stated):
+        return component
+
+    copied_values = {setting: getattr(component, other) for setting, other in row.same_as.items()}
+    for path, value in {**row.values, **copied_values}.items():
+        for keys in list(find_settings(component, path)):
+            if not states_setting(given, keys):
+                component = with_setting(component, keys, value)
+    return component
