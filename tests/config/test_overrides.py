@@ -168,8 +168,5 @@ def test_security_level_without_keys_is_reported(tmp_path):
 
 
 def test_stage_of_a_default_aggregation_gets_the_value():
-    plan = read(
-        {"protocol": {"name": "analysis", "query": {"name": "statistics", "columns": ["age"]}}},
-        "aggregation[0].dropout_rate=0.2",
-    )
-    assert stages(plan.aggregation)[-1].dropout_rate == 0.2
+    plan = read(PLANS["no edition"], "aggregation[0].weights=uniform")
+    assert [stage.weights for stage in stages(plan.aggregation)] == ["uniform"]

@@ -189,7 +189,8 @@ def _read_component(tables: Mapping[str, Any], place: Place, folder: Path | None
     elif part == "learner" and (bundled_table := get_learner_facts(value).bundled_table) is not None:
         # A bundle's learner is not built here, and no edition changes it.
         learner_settings = settings(registry.find("learners", bundled_table["name"]))
-        value = SimpleNamespace(**{setting.name: setting.default for setting in learner_settings})
+        class_defaults = {setting.name: setting.default for setting in learner_settings}
+        value = SimpleNamespace(**{**class_defaults, **bundled_table})
 
     for key in place[1:]:
         value = getattr(value, key, None)

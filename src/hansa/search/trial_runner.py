@@ -193,7 +193,7 @@ def _find_charged_claim(plan: Plan) -> DPClaim | None:
     return candidates[0] if candidates else None
 
 
-def with_settings(data: Mapping[str, Any], settings: Mapping[str, Any], folder: Path) -> dict[str, Any]:
+def with_settings(data: Mapping[str, Any], settings: Mapping[str, Any], folder: Path | None = None) -> dict[str, Any]:
     """Return a copy of the tables of a plan in ``folder``, with ``settings`` applied."""
     changed = deepcopy(dict(data))
     override_settings(changed, [Override(path, value) for path, value in settings.items()], folder)

@@ -476,3 +476,11 @@ CHANGES = (
     | DRIVERS
 )
 """By pattern ``group:component:setting``. The last pattern that matches a case applies."""
+
+STATED_UNDER_EDITION = {
+    "stages:encrypted_sum:scheme": {
+        "stage.scheme": "rlwe"
+    },  # None would leave it to the edition, which chooses Paillier
+    "protocols:boosting:evaluation.pool_scores": {"learner.metrics": ("accuracy",)},  # the edition's list has an AUC
+}
+"""Further settings that a scenario states under an edition, because the edition's own value would hide the change."""

@@ -13,7 +13,7 @@ from hansa.core.editions import LATEST_EDITION
 from hansa.errors import ConfigError
 from hansa.plan.editions.table import EDITIONS
 from tests.generated.effects.cases import PAIRED_LEARNERS, build_scenario, find_entry, list_cases, matches, prepare
-from tests.generated.effects.changes import CHANGES, INVALID
+from tests.generated.effects.changes import CHANGES, INVALID, STATED_UNDER_EDITION
 from tests.generated.effects.exceptions import EXCEPTIONS
 from tests.generated.effects.scenario import ASPECTS
 from tests.generated.protocols.recipes import write_tables
@@ -54,6 +54,9 @@ def find_effect(case, folder, edition=""):
 
     if edition:  # it might otherwise fill in the very value to which the setting is changed
         scenario = scenario.change({"defaults": edition, path: scenario.get(path)})
+        scenario = scenario.change(find_entry(STATED_UNDER_EDITION, case) or {})
+        if matches("stages:encrypted_sum:bits", case):  # under Paillier, this small model fills the same ciphertexts
+            aspect = "models"
 
     before = scenario.run()
     after = scenario.change({path: value}).run()
