@@ -53,3 +53,57 @@ def test_no_file_imports_a_test_file():
         named = find_named_test_modules(path.read_text(encoding="utf-8"))
         violations += [f"{module} imports {other}" for other in named if other in modules and other != module]
     assert not violations
+
+
+SOURCE_BOUNDARIES = {
+    # A plan, or its tables before they are validated.
+    "config/extras.py",
+    "config/plan_files.py",
+    "config/respell.py",
+    "export/model_card.py",
+    "plan/checkpoints.py",
+    "plan/data_spec.py",
+    "search/plan_paths.py",
+    "simulation/plan_data.py",
+    # A binding, or its serialized form.
+    "data/linked_tables.py",
+    "data/readers/linked/source.py",
+    "data/site/binding.py",
+    "deployment/machine/effective_settings.py",
+    "deployment/worker/data/connections.py",
+    "deployment/worker/setup.py",
+    # An argument of a command or of a public function.
+    "cli/local/evaluate.py",
+    "cli/local/predict.py",
+    "cli/needs.py",
+    "data/readers/inference_rows.py",
+    "data/sources.py",
+    "deployment/machine/granting.py",
+    "simulation/joint_prediction.py",
+    "starter/data_table.py",
+    "starter/guesses.py",
+    "starter/vertical/tables.py",
+}
+"""The files that receive a data source as text. All others get a ``Source``."""
+SOURCE_SPLIT = re.compile(
+    r"""source["'\])]*\.(?:r?partition|r?split|startswith|removeprefix)\(+["'][^"']*[:?]"""
+    r"""|\.(?:startswith|removeprefix)\(+["'](?:csv|parquet|sql|npz|images|folder|text|site|loader|python):"""
+    r"""|\{[\w.]*scheme\}:[^"]*\?\{"""
+)
+"""Matches code that splits a source at a colon or a question mark, tests for a scheme's prefix, or joins all three parts."""
+
+
+def read_code_outside_source_parser():
+    paths = [path for path in SRC.rglob("*.py") if path != SRC / "config" / "source_strings.py"]
+    return {path.relative_to(SRC).as_posix(): path.read_text(encoding="utf-8") for path in paths}
+
+
+def test_only_the_parser_takes_a_source_apart():
+    """A bare path has no scheme in its text, and a password may hold a question mark, so other splits go wrong."""
+    code = read_code_outside_source_parser()
+    assert not [f"{name}: {match[0]}" for name, text in code.items() for match in SOURCE_SPLIT.finditer(text)]
+
+
+def test_sources_are_parsed_only_where_they_are_read():
+    code = read_code_outside_source_parser()
+    assert {name for name, text in code.items() if re.search(r"\bSource\.parse", text)} == SOURCE_BOUNDARIES

@@ -15,6 +15,7 @@ import pytest
 
 import hansa as hs
 from hansa.cli import main
+from hansa.config.source_strings import Source
 from hansa.data import IID, ByColumn, Dirichlet, FederatedData, Stored, arrays, from_function, load, write
 from hansa.data.read_context import WITHOUT_DP
 from hansa.data.readers import parquet_streaming
@@ -180,7 +181,7 @@ def write_parquet(folder: Path, rows: int, features: int, **columns: Any) -> str
 )
 def test_streamed_parquet_equals_in_memory_read(columns: dict[str, Any], tmp_path: Path) -> None:
     source = write_parquet(tmp_path, 2500, 2, **columns)
-    streamed = parquet_streaming.load(source, {}, tmp_path / "x.npy", WITHOUT_DP)
+    streamed = parquet_streaming.load(Source.parse(source), {}, tmp_path / "x.npy", WITHOUT_DP)
     assert streamed is not None
     assert_same_population(streamed.partition(ByColumn("who")), load(source).partition(ByColumn("who")))
 
@@ -193,14 +194,16 @@ def test_streaming_falls_back_or_rejects_missing_values(tmp_path: Path) -> None:
         (f"{categorical}&drop=twon", {}),
         ("sklearn:iris", {}),
     ):
-        assert parquet_streaming.load(source, options, tmp_path / "x.npy", WITHOUT_DP) is None
+        assert parquet_streaming.load(Source.parse(source), options, tmp_path / "x.npy", WITHOUT_DP) is None
     for columns, message in (
         ({"hole": [1.0, None, 2.0, 3.0]}, "column 'hole' has a missing .* in row 1"),
         ({"y": ["a", None, "b", "b"]}, "the first in column 'y'"),
         ({"who": ["north", None, "south", "south"]}, "the first in column 'who'"),
     ):
         with pytest.raises(DataError, match=message):
-            parquet_streaming.load(write_parquet(tmp_path, 4, 1, **columns), {}, tmp_path / "x.npy", WITHOUT_DP)
+            parquet_streaming.load(
+                Source.parse(write_parquet(tmp_path, 4, 1, **columns)), {}, tmp_path / "x.npy", WITHOUT_DP
+            )
 
 
 MEMORY_LIMITED_SCRIPT = """

@@ -15,7 +15,7 @@ import numpy as np
 
 import hansa as hs
 from hansa.artifacts import model_file
-from hansa.config.source_strings import TABLE_SCHEMES, split_source
+from hansa.config.source_strings import TABLE_SCHEMES
 from hansa.core.params import Params
 from hansa.deployment.guard.policy import HubPolicy
 from hansa.deployment.machine.settings import HubSettings, NodeSettings, load_new_node_policy
@@ -48,7 +48,7 @@ def ask_nodes(plan, folder):
     sites = [site for names in roles.values() for site in names]
 
     # A node compares the options of the plan's source with its binding, so that must be of the same kind.
-    scheme, _, _ = split_source(plan.data.source) if plan.data is not None and plan.data.source else ("csv", "", "")
+    scheme = plan.data.parsed_source.scheme if plan.data is not None and plan.data.source else "csv"
     source = f"{scheme}:{folder / 'rows'}" if scheme in (*TABLE_SCHEMES, "folder", "text", "npz") else "sklearn:iris"
     settings = NodeSettings({DATA: Binding(source)}, load_new_node_policy())
 

@@ -22,9 +22,9 @@ from hansa.config.extras import (
     tracker_needs,
 )
 from hansa.config.file_patterns import match_tables
-from hansa.config.plan_files import resolve_source_paths
+from hansa.config.plan_files import locate_source
 from hansa.config.respell import to_standard
-from hansa.config.source_strings import TABLE_SCHEMES, split_path, split_source
+from hansa.config.source_strings import TABLE_SCHEMES, Source
 from hansa.config.toml import read_toml_text, tables_of
 from hansa.errors import ConfigError, DataError
 
@@ -62,24 +62,22 @@ def local_plan_needs(table: Mapping[str, Any], folder: Path) -> Iterator[Need]:
         return
 
     for source in list_sources(table):
-        if split_source(str(source))[0] in TABLE_SCHEMES:
-            yield from _file_needs(resolve_source_paths(str(source), folder))
+        if source.is_table:
+            yield from _file_needs(locate_source(source, folder))
 
 
-def _file_needs(source: str) -> Iterator[Need]:
+def _file_needs(source: Source) -> Iterator[Need]:
     """Yield the extras that read the files of a table source. An unreadable file is left for its reader to report."""
     from hansa.data.readers.formats.sniffing import sniff_scheme
 
-    scheme, location, _ = split_source(source)
-    _, pattern = split_path(scheme, location)
-    for path in match_tables(pattern):
+    for path in match_tables(source.path):
         try:
             file_format = sniff_scheme(path)
         except DataError:
             continue
 
         if file_format:
-            yield from source_needs(f"{file_format}:")
+            yield from source_needs(Source(file_format))
 
 
 def simulation_needs(
@@ -112,7 +110,8 @@ def daemon_needs(file: Path) -> Iterator[Need]:
     # Data and learners are loaded for a run, so the daemon starts without their libraries.
     data = subtable(settings, "data")
     for name in data:
-        yield from optional(source_needs(subtable(data, name).get("source")))
+        source = Source.parse(str(subtable(data, name).get("source")))
+        yield from optional(source_needs(source))
 
     learners = subtable(settings, "policy").get("learners")
     if isinstance(learners, list):

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 from hansa.config import registry
 from hansa.config.built_in_entries import COMPONENTS
 from hansa.config.respell import to_standard
-from hansa.config.source_strings import TABLE_SCHEMES, list_linked_sources, split_source
+from hansa.config.source_strings import TABLE_SCHEMES, Source, list_linked_sources
 from hansa.errors import ConfigError, MissingExtra
 
 MODULES: Final[Mapping[str, tuple[str, ...]]] = {
@@ -192,20 +192,21 @@ def _vertical_needs(protocol: Mapping[str, Any], inputs: Mapping[str, Any]) -> I
     yield from_site("rbcl", optional=skips_psi)
 
 
-def list_sources(table: Mapping[str, Any]) -> list[object]:
-    """Return the values in a plan that may be source strings, and the source of each site that has its own path."""
+def list_sources(table: Mapping[str, Any]) -> list[Source]:
+    """Return the sources in a plan's tables, which need not be valid, and that of each site that has its own path."""
     data = subtable(table, "data")
     simulation = subtable(table, "simulation")
-    sources = [data.get("source"), simulation.get("server"), simulation.get("public")]
+    values = [simulation.get("server"), simulation.get("public")]
     for roles in _walk_tables(data.get("roles")):
-        sources += roles.values()
+        values += roles.values()
 
+    main = Source.parse(str(data.get("source")))
+    sources = [main, *(Source.parse(str(value)) for value in values)]
     sources += list_linked_sources(data.get("options"))
-    scheme, _, _ = split_source(str(data.get("source")))
     for options in subtable(data, "sites").values():
         sources += list_linked_sources(options)
         if isinstance(options, Mapping) and "path" in options:
-            sources.append(f"{scheme}:{options['path']}")
+            sources.append(main.without_query().with_site_path(options["path"]))
     return sources
 
 
@@ -228,14 +229,15 @@ def part_needs(group: str, name: object) -> Iterator[Need]:
             yield Need(component.extra, component.imports, component.extra_is_optional)
 
 
-def source_needs(source: object) -> Iterator[Need]:
+def source_needs(source: Source) -> Iterator[Need]:
     """Yield what a data source such as ``"excel:rows.xlsx"`` needs."""
-    scheme, location, _ = split_source(str(source))
+    scheme = source.scheme
+    location = source.location
     if scheme == "sql" and location.startswith("postgres"):
         yield from_site("psycopg")
     elif scheme == "sql" and "://" in location and not location.startswith("sqlite"):
         yield from_site("sqlalchemy")
-    elif scheme in TABLE_SCHEMES and TABLE_SCHEMES[scheme].library:
+    elif source.is_table and TABLE_SCHEMES[scheme].library:
         yield from_site(TABLE_SCHEMES[scheme].library)
     elif scheme == "hf" or (scheme == "sklearn" and location != "digits"):  # Hansa ships the digits itself
         yield Need(scheme)

@@ -15,6 +15,7 @@ import os
 import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from hashlib import file_digest
 from importlib.util import find_spec
 from pathlib import Path
@@ -22,7 +23,7 @@ from typing import Any, Final
 from urllib.parse import parse_qsl, unquote_plus, urlencode
 
 from hansa.config.file_patterns import match_paths
-from hansa.config.source_strings import FILE_OPTIONS, FILE_SCHEMES, split_path, split_source
+from hansa.config.source_strings import FILE_OPTIONS, FILE_SCHEMES, Source
 from hansa.core.initial_model import SCHEME
 from hansa.errors import ConfigError
 
@@ -136,32 +137,39 @@ def resolve_source_paths(source: str, folder: Path) -> str:
         source: ``"scheme:rest?option=value"``.
         folder: the plan's folder.
     """
-    scheme, location, query = split_source(source)
-    if not location and ":" not in source:
-        return source
-    if scheme in LAZY:
-        return resolve_lazy_source(source, folder, search_cwd=True)
-
-    # The location of an SQL source has a prefix, such as "sqlite:///", before its path.
-    prefix, path = split_path(scheme, location) if scheme in FILES else ("", location)
-    resolved = f"{scheme}:{prefix}{_resolve_path(path, folder, scheme)}"
-    if not query:
-        return resolved
-
-    options = []
-    for option in query.split("&"):
-        key, _, value = option.partition("=")
-        if key in FILE_OPTIONS and scheme in FILES:
-            option_path = _resolve_path(unquote_plus(value), folder, scheme)
-            options.append(f"{key}={_quote(option_path)}")
-        else:
-            options.append(option)
-    return f"{resolved}?{'&'.join(options)}"
+    return locate_source(Source.parse(source), folder).text
 
 
 def resolve_option_paths(source: str, options: Mapping[str, Any], folder: Path) -> dict[str, Any]:
     """Resolve the file paths in a source's options relative to the plan's folder, like :func:`resolve_source_paths`."""
-    scheme, _, _ = split_source(source)
+    return locate_options(Source.parse(source).scheme, options, folder)
+
+
+def locate_source(source: Source, folder: Path) -> Source:
+    """Do as :func:`resolve_source_paths` does, for a parsed source."""
+    scheme = source.scheme
+    if not source.is_well_formed:
+        return source
+    if scheme in LAZY:
+        return resolve_lazy_source(source, folder, search_cwd=True)
+    if scheme not in FILES:
+        return replace(source, location=_resolve_path(source.location, folder, scheme))
+
+    options = []
+    for option in source.query.split("&"):
+        key, _, value = option.partition("=")
+        if key in FILE_OPTIONS:
+            option_path = _resolve_path(unquote_plus(value), folder, scheme)
+            options.append(f"{key}={_quote(option_path)}")
+        else:
+            options.append(option)
+
+    located = source.with_path(_resolve_path(source.path, folder, scheme))
+    return replace(located, query="&".join(options))
+
+
+def locate_options(scheme: str, options: Mapping[str, Any], folder: Path) -> dict[str, Any]:
+    """Do as :func:`resolve_option_paths` does, for the options of a source with this scheme."""
     if scheme in LAZY:
         return resolve_lazy_options(scheme, options, folder, search_cwd=True)
 
@@ -187,19 +195,20 @@ def _resolve_linked_table(entry: Any, folder: Path) -> Any:
     return entry
 
 
-def resolve_lazy_source(source: str, folder: Path, search_cwd: bool = False) -> str:
-    """Make the paths in the string of a lazy source absolute; see :func:`resolve_lazy_options`."""
-    scheme, _, rest = source.partition(":")
-    location, separator, query = rest.partition("?")
+def resolve_lazy_source(source: Source, folder: Path, search_cwd: bool = False) -> Source:
+    """Make the paths in the location and the query of a lazy source absolute; see :func:`resolve_lazy_options`."""
+    scheme = source.scheme
+    located = source
     if scheme in LAZY_PATHS:
-        location = _resolve_lazy_option(scheme, "path", location, folder, search_cwd)
+        located = replace(source, location=_resolve_lazy_option(scheme, "path", source.location, folder, search_cwd))
 
-    # The query keeps its own quoting unless a path in it changes.
-    pairs = parse_qsl(query, keep_blank_values=True)
+    # The query keeps its own quoting unless a path in it changes, and an empty one keeps its question mark.
+    if not source.query and source.text.endswith("?"):
+        return Source.parse(f"{located}?")
+
+    pairs = parse_qsl(source.query, keep_blank_values=True)
     resolved = [(key, _resolve_lazy_option(scheme, key, value, folder, search_cwd)) for key, value in pairs]
-    if resolved != pairs:
-        query = urlencode(resolved)
-    return f"{scheme}:{location}{separator}{query}"
+    return located if resolved == pairs else replace(located, query=urlencode(resolved))
 
 
 def resolve_lazy_options(

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from hansa.config import registry, spellings
-from hansa.config.source_strings import TABLE_SCHEMES, add_scheme
+from hansa.config.source_strings import Source
 from hansa.config.spellings import Renames
 from hansa.errors import ConfigError
 
@@ -202,7 +202,7 @@ def _respell_sources(data: Mapping[str, Any], standard: bool) -> dict[str, Any]:
 
     # The options of other sources, such as a user's function, are free-form.
     sources = _list_strings([data.get("source"), data.get("roles")])
-    if not all(_is_table_source(source) for source in sources if source):
+    if not all(Source.parse(source).is_table for source in sources if source):
         return respelled
 
     def respell_options(options: Any) -> Any:
@@ -219,24 +219,23 @@ def _respell_source(source: Any, standard: bool) -> Any:
     """Respell the options in a source string, or in each string of a table of them."""
     if isinstance(source, Mapping):
         return {name: _respell_source(item, standard) for name, item in source.items()}
-    if not isinstance(source, str) or not _is_table_source(source):
+    if not isinstance(source, str):
+        return source
+
+    parsed = Source.parse(source)
+    if not parsed.is_table or not parsed.query:
         return source
 
     renames = spellings.renames_in(spellings.TABLE_SOURCE)
     respell_value = renames.standard_value if standard else renames.former_value
-    location, separator, query = source.partition("?")
 
     def respell_option(option: re.Match[str]) -> str:
         name, value = option.groups()
         return f"{name}={respell_value(name, value)}"
 
     # The pattern matches a whole NAME=VALUE between ampersands. All else in the query keeps its quoting.
-    query = re.sub(r"(?<![^&])(\w+)=(\w+)(?![^&])", respell_option, query)
-    return location + separator + query
-
-
-def _is_table_source(source: str) -> bool:
-    return add_scheme(source).partition(":")[0] in TABLE_SCHEMES
+    query = re.sub(r"(?<![^&])(\w+)=(\w+)(?![^&])", respell_option, parsed.query)
+    return parsed.rewrite_query(query)
 
 
 def _list_strings(value: Any) -> list[str]:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import os
 import re
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import PurePath
 from typing import Final, NamedTuple, final
 from urllib.parse import parse_qsl
+
+from hansa.config.connection_strings import SQLITE_URL, USER_INFO, is_connection_string, list_passwords, redact
 
 
 class TableScheme(NamedTuple):
@@ -45,30 +46,7 @@ COMPRESSION_SUFFIXES: Final = (".gz", ".bz2", ".xz", ".zip")
 _SUFFIXES: Final = {".npz": "npz"} | {end: name for name, scheme in TABLE_SCHEMES.items() for end in scheme.suffixes}
 """The scheme that each file suffix implies."""
 _SCHEME: Final = re.compile(r"[^:/\\?]{2,}:")  # one letter is a Windows drive
-SQLITE_URL: Final = re.compile(r"^sqlite(?:\+\w+)?:///")
-"""Matches what precedes the path in the URL of a SQLite file."""
-ODBC_STRING: Final = re.compile(r"(?:driver|dsn|server|data source|uid|pwd)\s*=[^;]*;", re.IGNORECASE)
-"""Matches the start of an ODBC connection string, such as ``Driver={...};Server=...``."""
 _DATABASE_URL: Final = re.compile(r"(?:postgres(?:ql)?|sqlite|mysql|mariadb|mssql|oracle)(?:\+\w+)?://")
-_PORT: Final = r"\d+(?:,[\w.-]+(?::\d+)?)*(?:/[^?@]*)?(?:\?|$)"
-_USER_INFO: Final = re.compile(rf"(://[^:/@]*(?:@[\w.-]+)?):(?!{_PORT})(?:[^?]*|[^@]*)@")
-"""Matches ``://user:password@`` in a URL, but not ``://host:port/`` or ``://host:port,host:port/``.
-
-The password may contain an ``@`` or a ``?``, and the user may be ``name@server``, as on Azure.
-"""
-_CREDENTIAL_KEY: Final = r"\w*(?:password|passwd|pwd|secret|token)"
-_ODBC_VALUE: Final = r"\{(?:[^}]|\}\})*\}|[^;]*"
-_PASSWORD_PATTERNS: Final = (
-    re.compile(r"(odbc_connect=)((?=[^&]*(?:pwd|password))[^&]*)", re.IGNORECASE),
-    re.compile(rf"(;\s*{_CREDENTIAL_KEY}\s*=\s*)({_ODBC_VALUE})", re.IGNORECASE),
-    re.compile(rf"(\bpwd\s*=\s*)({_ODBC_VALUE})(?=;)", re.IGNORECASE),  # the first entry of an ODBC string
-    re.compile(r"(oracle[\w+]*://[^:/@]+/)([^@?]*)(?=@)"),  # user/password@host, as in SQL*Plus
-    re.compile(r"((?:password|passwd|pwd)\s*=\s*)('(?:[^'\\]|\\.)*'|[^&\s]*)", re.IGNORECASE),
-)
-"""The other places of a password in a connection string. The first group precedes it, and the second is the password."""
-_LIBPQ_KEYWORD: Final = re.compile(r"(?:host|hostaddr|dbname|service|user|password|port)\s*=")
-
-_provided_variables: dict[str, str] = {}
 
 
 def find_scheme(path: str) -> str:
@@ -119,7 +97,8 @@ def to_image_table(source: str) -> str:
 class Source:
     """A data source, which users write as ``scheme:location?query``, or as a bare path.
 
-    A plan or a binding parses its sources when it is read, and all other code gets this value.
+    A plan or a binding parses its sources when it is read, and all other code gets this value. ``str()`` gives its full
+    spelling, and :attr:`text` the user's own.
 
     Args:
         scheme: the kind of source, such as ``csv`` or ``sql``.
@@ -129,29 +108,129 @@ class Source:
     >>> source = Source.parse("sql:postgresql://ann:why?@db/clinic?table=visits")
     >>> source.scheme, source.location, source.query
     ('sql', 'postgresql://ann:why?@db/clinic', 'table=visits')
-    >>> str(Source.parse("wards/*.sav?target=ill"))
-    'spss:wards/*.sav?target=ill'
+    >>> source = Source.parse("wards/*.sav?target=ill")
+    >>> str(source), source.text
+    ('spss:wards/*.sav?target=ill', 'wards/*.sav?target=ill')
     """
 
     scheme: str
     location: str = ""
     query: str = ""
+    _written: str | None = field(default=None, init=False, compare=False)  # `replace` resets it
 
     @classmethod
     def parse(cls, text: str) -> Source:
-        """Return the source that a user's text names."""
+        """Return the source that a user's text names. Any text is accepted; see :attr:`is_well_formed`."""
         scheme, _, rest = add_scheme(text).partition(":")
 
         # A database password may contain a question mark, so the query can only start after it.
-        user_info = _USER_INFO.search(rest) if scheme == "sql" else None
+        user_info = USER_INFO.search(rest) if scheme == "sql" else None
         start = user_info.end() if user_info else 0
         location, _, query = rest[start:].partition("?")
-        return cls(scheme, rest[:start] + location, query)
+        return cls(scheme, rest[:start] + location, query)._remember(text)
+
+    @classmethod
+    def parse_argument(cls, text: str) -> Source:
+        """Parse the argument of a command that inspects the files itself. A path of unknown format gets no scheme.
+
+        >>> source = Source.parse_argument("sites/*?target=ill")
+        >>> source.scheme, source.location, source.query
+        ('', 'sites/*', 'target=ill')
+        """
+        if _SCHEME.match(add_scheme(text)):
+            return cls.parse(text)
+
+        path, _, query = text.partition("?")
+        return cls("", path, query)._remember(text)
+
+    def _remember(self, text: str) -> Source:
+        object.__setattr__(self, "_written", text)
+        return self
+
+    @property
+    def text(self) -> str:
+        """The text as the user wrote it, for messages and stored settings. A changed source has its full spelling."""
+        return str(self) if self._written is None else self._written
+
+    @property
+    def is_well_formed(self) -> bool:
+        """Whether the text has or implies the form ``scheme:location``. Otherwise all of it counts as the scheme."""
+        return ":" in add_scheme(self.text)
+
+    @property
+    def written_scheme(self) -> str:
+        """The scheme if the text begins with it and a colon; empty if it is only implied."""
+        return self.scheme if self.text.startswith(f"{self.scheme}:") else ""
 
     @property
     def is_table(self) -> bool:
         """Whether the scheme reads tables."""
         return self.scheme in TABLE_SCHEMES
+
+    @property
+    def options(self) -> dict[str, str]:
+        """The options in the query that have a value."""
+        return dict(parse_qsl(self.query))
+
+    @property
+    def options_with_blanks(self) -> dict[str, str]:
+        """All options in the query, also those without a value, such as a flag."""
+        return dict(parse_qsl(self.query, keep_blank_values=True))
+
+    @property
+    def path(self) -> str:
+        """The file or the pattern at the end of the location; empty if the location names no file.
+
+        >>> Source("sql", "file:dsn.txt").path, Source("sql", "env:DSN").path, Source("csv", "a.csv").path
+        ('dsn.txt', '', 'a.csv')
+        """
+        if self.scheme == "sql":
+            prefix = re.match("file:", self.location) or SQLITE_URL.match(self.location)
+            if prefix:
+                return self.location[prefix.end() :]
+            if self.location.startswith("env:") or is_connection_string(self.location):
+                return ""
+        return self.location if self.scheme in FILE_SCHEMES else ""
+
+    @property
+    def has_password(self) -> bool:
+        """Whether the source is a connection string with a password."""
+        if self.scheme != "sql" and not self.scheme.startswith("postgres"):
+            return False
+
+        is_in_query = "&password=" in f"&{self.query}" or bool(list_passwords(f"?{self.query}"))
+        return is_in_query or redact(self.location) != self.location
+
+    @property
+    def site_path(self) -> str:
+        """What follows the scheme, which is how an entry of ``[data.sites]`` writes this source as its ``path``."""
+        return self.text.removeprefix(f"{self.scheme}:")
+
+    def with_path(self, path: str) -> Source:
+        """Return the source with another :attr:`path`, after the same prefix.
+
+        >>> Source("sql", "sqlite:///*.db", "table=visits").with_path("north.db")
+        Source('sql:sqlite:///north.db?table=visits')
+        """
+        prefix = self.location.removesuffix(self.path)
+        return replace(self, location=prefix + path)
+
+    def with_site_path(self, path: object) -> Source:
+        """Return the source at the ``path`` of an entry of ``[data.sites]``, which is parsed because it may have options."""
+        return Source.parse(str(replace(self, location=str(path))))
+
+    def without_query(self) -> Source:
+        """Return the source without its options."""
+        return replace(self, query="")
+
+    def rewrite_query(self, query: str) -> str:
+        """Return the user's text with another query, or with none. What precedes the query keeps its spelling.
+
+        >>> Source.parse("a.csv?target=ill").rewrite_query("target=age")
+        'a.csv?target=age'
+        """
+        start = self.text.removesuffix(f"?{self.query}")
+        return f"{start}?{query}" if query else start
 
     def __str__(self) -> str:
         address = f"{self.scheme}:{self.location}"
@@ -162,119 +241,13 @@ class Source:
         return f"Source({redact(str(self))!r})"
 
 
-def split_source(source: str) -> tuple[str, str, str]:
-    """Return the scheme, the location and the query string of ``scheme:location?query``, or of a bare path.
-
-    >>> split_source("sql:postgresql://ann:why?@db/clinic?table=visits")
-    ('sql', 'postgresql://ann:why?@db/clinic', 'table=visits')
-    """
-    parsed = Source.parse(source)
-    return parsed.scheme, parsed.location, parsed.query
-
-
-def split_path(scheme: str, location: str) -> tuple[str, str]:
-    """Split a location into a prefix and the path that follows it, which is empty if the location names no file.
-
-    >>> split_path("sql", "file:dsn.txt"), split_path("sql", "env:DSN"), split_path("csv", "a.csv")
-    (('file:', 'dsn.txt'), ('env:DSN', ''), ('', 'a.csv'))
-    """
-    if scheme == "sql":
-        prefix = re.match("file:", location) or SQLITE_URL.match(location)
-        if prefix:
-            return prefix.group(), location[prefix.end() :]
-        if location.startswith("env:") or is_connection_string(location):
-            return location, ""
-    return ("", location) if scheme in FILE_SCHEMES else (location, "")
-
-
-def list_linked_sources(options: object) -> list[str]:
-    """Return the source strings of the linked tables among a source's options, which need not be valid.
+def list_linked_sources(options: object) -> list[Source]:
+    """Return the sources of the linked tables among a source's options, which need not be valid.
 
     >>> list_linked_sources({"tables": {"labs": "labs.csv", "drugs": {"source": "sql:env:DSN"}}})
-    ['labs.csv', 'sql:env:DSN']
+    [Source('csv:labs.csv'), Source('sql:env:DSN')]
     """
     tables = options.get("tables") if isinstance(options, Mapping) else None
     entries = tables.values() if isinstance(tables, Mapping) else ()
-    sources = [entry.get("source") if isinstance(entry, Mapping) else entry for entry in entries]
-    return [source for source in sources if isinstance(source, str)]
-
-
-def list_variables(sources: Iterable[str]) -> list[str]:
-    """Return the environment variables that ``sql:env:NAME`` sources read."""
-    variables = []
-    for source in sources:
-        if source.startswith("sql:env:"):
-            _, location, _ = split_source(source)
-            variables.append(location.removeprefix("env:"))
-    return variables
-
-
-def provide_variables(values: Mapping[str, str]) -> None:
-    """Give ``sql:env:NAME`` sources these values in place of any earlier ones. No child process inherits them."""
-    _provided_variables.clear()
-    _provided_variables.update(values)
-
-
-def read_variable(name: str) -> str:
-    """Return the value for a ``sql:env:NAME`` source: the provided one, or else the environment's; empty for neither."""
-    return _provided_variables.get(name) or os.environ.get(name, "")
-
-
-def is_connection_string(location: str) -> bool:
-    """Return whether a location is a database URL, a libpq keyword string or an ODBC string."""
-    return "://" in location or bool(_LIBPQ_KEYWORD.match(location) or ODBC_STRING.match(location))
-
-
-def redact(source: str) -> str:
-    """Return a source or a connection string without its password.
-
-    >>> redact("sql:postgresql://ann:s3cr@t@db:5432/clinic"), redact("host=db password='a b' user=ann")
-    ('sql:postgresql://ann:***@db:5432/clinic', 'host=db password=*** user=ann')
-    """
-    redacted = _USER_INFO.sub(r"\1:***@", source)
-    for pattern in _PASSWORD_PATTERNS:
-        redacted = pattern.sub(r"\1***", redacted)
-
-    # Outside a URL, an option such as pad_token is no secret.
-    if "://" in source:
-        redacted = re.sub(rf"(?i)([?&]{_CREDENTIAL_KEY}=)[^&\s]*", r"\1***", redacted)
-    return redacted
-
-
-def list_passwords(connection_string: str) -> list[str]:
-    """Return the secrets among the parameters of a database URL, as its driver receives them.
-
-    >>> list_passwords("mssql+pyodbc:///?odbc_connect=UID%3Dann%3BPWD%3D%7Ba%3Bb%7D&access_token=c+d")
-    ['a;b', 'c d']
-    """
-    passwords = []
-    for key, value in parse_qsl(connection_string.partition("?")[2]):
-        if re.fullmatch(_CREDENTIAL_KEY, key, re.IGNORECASE):
-            passwords.append(value)
-        elif key == "odbc_connect":
-            entries = re.findall(rf"(?:^|;)\s*{_CREDENTIAL_KEY}\s*=\s*({_ODBC_VALUE})", value, re.IGNORECASE)
-            passwords += [entry.removeprefix("{").removesuffix("}") for entry in entries]
-    return passwords
-
-
-def describe_database_error(error: BaseException, passwords: Iterable[str]) -> str:
-    """Return the first line of a driver's error, without any of the connection's passwords."""
-    text = type(error).__name__ if isinstance(error, UnicodeError) else str(error)  # that one quotes a character
-    for password in sorted(filter(None, passwords), key=len, reverse=True):
-        text = text.replace(password, "***").replace(repr(password)[1:-1], "***")
-
-    lines = text.splitlines()
-    return redact(lines[0]) if lines else type(error).__name__
-
-
-def has_password(value: object) -> bool:
-    """Return whether a source, or any string in nested lists and mappings, is a connection string with a password."""
-    if isinstance(value, Mapping):
-        value = list(value.values())
-    if isinstance(value, list):
-        return any(has_password(item) for item in value)
-
-    scheme, location, query = split_source(str(value))
-    if scheme.startswith("postgres") or scheme == "sql":
-        return redact(location) != location or "&password=" in f"&{query}" or bool(list_passwords(f"?{query}"))
-    return False
+    texts = [entry.get("source") if isinstance(entry, Mapping) else entry for entry in entries]
+    return [Source.parse(text) for text in texts if isinstance(text, str)]

@@ -13,11 +13,10 @@ from math import inf, isfinite
 from pathlib import Path
 from typing import Any, Final, final
 from unicodedata import normalize
-from urllib.parse import parse_qsl
 
 from hansa.config import schema
 from hansa.config.aliases import accepts_former_spellings
-from hansa.config.source_strings import TABLE_SCHEMES, split_source
+from hansa.config.source_strings import Source
 from hansa.config.text_files import explain_syntax_error
 from hansa.config.toml import read_toml_text, tables_of
 from hansa.data.dataset import Dataset
@@ -159,23 +158,22 @@ def codebook_of(dataset: Dataset) -> dict[str, dict[str, Any]]:
     return codebook
 
 
-def add_plan_codebook(source: str, options: Mapping[str, Any], codebook: Mapping[str, Any]) -> dict[str, Any]:
+def add_plan_codebook(source: Source, options: Mapping[str, Any], codebook: Mapping[str, Any]) -> dict[str, Any]:
     """Add a plan's codebook to a source's options, if the source reads one and has none of its own.
 
     The plan's author need not own the rows, so this codebook never fails on a value: it adjusts the value, and warns.
 
-    >>> add_plan_codebook("csv:a.csv?target=y", {}, {"dose": {"mean": 2.0}}), add_plan_codebook("sklearn:iris", {}, {"dose": {"mean": 2.0}})
+    >>> add_plan_codebook(Source("csv", "a.csv"), {}, {"dose": {"mean": 2.0}}), add_plan_codebook(Source("sklearn", "iris"), {}, {"dose": {"mean": 2.0}})
     ({'codebook': {'dose': {'mean': 2.0}}, 'codebook_mismatch': 'adjust'}, {})
     """
-    scheme, _, query = split_source(source)
-    reads_codebook = scheme in (*TABLE_SCHEMES, "folder", "text")
-    has_codebook = "codebook" in options or "codebook" in dict(parse_qsl(query))
+    reads_codebook = source.is_table or source.scheme in ("folder", "text")
+    has_codebook = "codebook" in options or "codebook" in source.options
     if codebook and reads_codebook and not has_codebook:
         return {**options, "codebook": codebook, "codebook_mismatch": "adjust"}
     return dict(options)
 
 
-def replace_plan_codebook(source: str, options: Mapping[str, Any], codebook: Mapping[str, Any]) -> dict[str, Any]:
+def replace_plan_codebook(source: Source, options: Mapping[str, Any], codebook: Mapping[str, Any]) -> dict[str, Any]:
     """Do as :func:`add_plan_codebook` does, for options to which an earlier form of the plan's codebook may have been added."""
     if options.get("codebook_mismatch") == "adjust" and isinstance(options.get("codebook"), Mapping):
         return {**options, "codebook": {**codebook, **options["codebook"]}}

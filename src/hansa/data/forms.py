@@ -29,7 +29,7 @@ import numpy as np
 import numpy.typing as npt
 from msgspec import structs
 
-from hansa.config.source_strings import TABLE_SCHEMES, add_scheme
+from hansa.config.source_strings import Source
 from hansa.core.capabilities import (
     OPTIONS,
     DataDescription,
@@ -252,9 +252,9 @@ def _attach_tables(data: FederatedData) -> FederatedData:
     return data if isinstance(data, Tables) else Tables(data, tables)
 
 
-def add_plan_study(source: str, options: Mapping[str, Any], study: Study) -> dict[str, Any]:
+def add_plan_study(source: Source, options: Mapping[str, Any], study: Study) -> dict[str, Any]:
     """Add a plan's study to the options of a table source. Any other source fails :func:`prepare_for` later."""
-    if study != Study() and add_scheme(source).partition(":")[0] in TABLE_SCHEMES:
+    if study != Study() and source.is_table:
         return {**options, "study": study}
     return dict(options)
 
@@ -385,13 +385,13 @@ def _find_altering_option(data: FederatedData) -> str:
 
 
 def adapt_to_query(
-    context: ReadContext, source: str, partitioner: Partitioner | None, *, prefers_features: bool = False
+    context: ReadContext, source: Source, partitioner: Partitioner | None, *, prefers_features: bool = False
 ) -> ReadContext:
     """Return a context that skips the features of a tabular ``source``, unless the caller or partitioner may need them.
 
     A table that yields no features can still be queried. It is then divided with :func:`add_partition_keys`.
     """
-    if add_scheme(source).partition(":")[0] not in TABLE_SCHEMES:
+    if not source.is_table:
         return context
     return replace(context, for_query=True, prefers_features=prefers_features or _reads_values(partitioner))
 

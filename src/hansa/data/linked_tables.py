@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from hansa.config.source_strings import TABLE_SCHEMES, add_scheme, redact, split_source
+from hansa.config.connection_strings import redact
+from hansa.config.source_strings import TABLE_SCHEMES, Source, add_scheme
 from hansa.data.option_values import parse_mapping
-from hansa.data.raw import Address
 from hansa.errors import DataError, nearest
 
 _KEYS: Final = ("source", "person", "options", "columns")
@@ -57,16 +57,19 @@ def _normalize_entry(entry: Mapping[str, Any]) -> dict[str, Any]:
         raise DataError('options must be a table, such as { drop = "name" }')
 
     source = entry.get("source", "")
+    in_query: Mapping[str, str] = {}
     if isinstance(source, Path) or not hasattr(source, "columns"):  # a data frame stays as it is
         source = add_scheme(str(source))
-        if split_source(source)[0] not in TABLE_SCHEMES:
+        parsed = Source.parse(source)
+        if not parsed.is_table:
             raise DataError(f"source must be a table ({', '.join(TABLE_SCHEMES)}), not {redact(source)!r}")
+        in_query = parsed.options
 
     options = dict(entry.get("options", {}))
     for key in ("person", "columns"):
         if key in entry and options.setdefault(key, entry[key]) != entry[key]:
             raise DataError(f"{key} and options.{key} are both set; remove one")
-    for option in Address(source, options).all_options:
+    for option in (*in_query, *options):
         if option in _MAIN_OPTIONS:
             raise DataError(f"the option {option} applies only to the main table; remove it")
 

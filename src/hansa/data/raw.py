@@ -11,11 +11,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import Any, Final, NamedTuple, TypeAlias, final
-from urllib.parse import parse_qsl
 
 import numpy as np
 
-from hansa.config.source_strings import split_source
+from hansa.config.source_strings import Source
 from hansa.core.examples import Examples
 from hansa.core.study import Study
 from hansa.core.table import Column, Table
@@ -36,7 +35,7 @@ _HUGE: Final = 1e38
 
 
 class Address(NamedTuple):
-    """A source string or a data frame, and the options with which it is read."""
+    """A :class:`~hansa.config.source_strings.Source` or a data frame, and the options with which it is read."""
 
     source: Any
     options: Mapping[str, Any]
@@ -44,8 +43,8 @@ class Address(NamedTuple):
     @property
     def all_options(self) -> dict[str, Any]:
         """The options, with those in the source's query string."""
-        query = split_source(self.source)[2] if isinstance(self.source, str) else ""
-        return {**dict(parse_qsl(query)), **self.options}
+        in_query = self.source.options if isinstance(self.source, Source) else {}
+        return {**in_query, **self.options}
 
 
 @final

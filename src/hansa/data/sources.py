@@ -23,7 +23,8 @@ from zipfile import BadZipFile
 import numpy as np
 
 from hansa.config import registry
-from hansa.config.source_strings import TABLE_SCHEMES, add_scheme, list_linked_sources, redact, split_path, split_source
+from hansa.config.connection_strings import redact
+from hansa.config.source_strings import TABLE_SCHEMES, Source, list_linked_sources
 from hansa.core.introspection import get_signature
 from hansa.core.study import Study
 from hansa.data.dataset import NO_TARGETS, Dataset, arrays
@@ -55,7 +56,7 @@ from hansa.data.readers.torch_and_hf import convert_foreign, from_splits, is_for
 from hansa.data.train_test_split import get_split_column
 from hansa.errors import DataError, MissingExtra, nearest
 
-Source = Callable[..., Any]
+Reader = Callable[..., Any]
 
 BUNDLED = ("breast_cancer", "diabetes", "digits", "iris", "wine")
 _LIBPQ_PARAMETER = re.compile(
@@ -92,40 +93,45 @@ def load(source: object, **options: Any) -> Dataset:
 
 
 def load_source(source: object, options: Mapping[str, Any], context: ReadContext) -> Loaded[Any]:
-    """Load a source as :func:`load` does, but with a given context. Return a dataset, lazy data or federated data."""
-    if isinstance(source, Path):
-        source = str(source)
+    """Load a source as :func:`load` does, but with a given context. Return a dataset, lazy data or federated data.
+
+    Only a user's own argument arrives as a string or a path. Plans and bindings pass a parsed ``Source``.
+    """
+    if isinstance(source, str | Path):
+        source = Source.parse(str(source))
 
     if _is_user_object(source, options):
         with calling_user_code(context) as reports:
             data = _load_user_object(source, options)
         return Loaded(data, combine_reports(reports))
 
-    parsed = _parse_source(source, options)
-    with report_memory_error(parsed.name):
-        if parsed.scheme in TABLE_SCHEMES:
-            dataset, report = _load_table(parsed, context)
+    checked = _check_source(source, options)
+    with report_memory_error(checked.name):
+        if checked.scheme in TABLE_SCHEMES:
+            dataset, report = _load_table(checked, context)
             return Loaded(_remember_source(dataset, source, options), report)
 
-        if parsed.scheme == "npz":
-            return _read_npz(parsed.location, context, **parsed.options)
+        if checked.scheme == "npz":
+            return _read_npz(checked.location, context, **checked.options)
 
         # No other scheme screens rows itself, but `python:` or a plugin may call back into one that does.
-        read = registry.find("sources", parsed.scheme)
+        read = registry.find("sources", checked.scheme)
         with calling_user_code(context) as reports:
-            data = read(parsed.location, **parsed.options)
+            data = read(checked.location, **checked.options)
         return Loaded(data, combine_reports(reports))
 
 
 def read_table_source(source: object, options: Mapping[str, Any], context: ReadContext) -> RawSource:
-    """Return the raw tables of a source with a table scheme, or of data frames, without building a dataset."""
-    parsed = _parse_source(source, options)
-    with report_memory_error(parsed.name):
-        return read_raw_tables(_describe_table(parsed, context), context)
+    """Return the raw tables of a parsed source with a table scheme, or of data frames, without building a dataset."""
+    checked = _check_source(source, options)
+    with report_memory_error(checked.name):
+        return read_raw_tables(_describe_table(checked, context), context)
 
 
 def _is_user_object(source: object, options: Mapping[str, Any]) -> bool:
-    """Return whether a source is a function or another library's dataset, as opposed to a string or data frames."""
+    """Return whether a source is a function or another library's dataset, as opposed to a parsed string or data frames."""
+    if isinstance(source, Source):
+        return False
     if (not options and is_lazy(source)) or is_foreign(source):
         return True
     return callable(source) and not _holds_frames(source)
@@ -143,7 +149,7 @@ def _load_user_object(source: Any, options: Mapping[str, Any]) -> Dataset:
     return _to_dataset(source(**options), getattr(source, "__name__", "callable"))
 
 
-class _ParsedSource(NamedTuple):
+class _CheckedSource(NamedTuple):
     """A source's scheme, its location or data frames, its options with those of its query string, and its name in errors."""
 
     scheme: str
@@ -152,59 +158,60 @@ class _ParsedSource(NamedTuple):
     name: str
 
 
-def _parse_source(source: object, options: Mapping[str, Any]) -> _ParsedSource:
-    """Split a source into its parts, and check that its scheme exists and has all the options."""
+def _check_source(source: object, options: Mapping[str, Any]) -> _CheckedSource:
+    """Check that a source's scheme exists and has all the options, and merge these with those of its query."""
     if _holds_frames(source):
         _require_options("a data frame", parquet, options)
-        return _ParsedSource("parquet", source, options, "the data frame")
+        return _CheckedSource("parquet", source, options, "the data frame")
 
-    if not isinstance(source, str):
+    if not isinstance(source, Source):
         raise DataError(
             f"a source must be a string such as 'csv:table.csv', a data frame or a function, not {type(source).__name__};"
             " for arrays, use hs.data.arrays(x, y)"
         )
-    if ":" not in add_scheme(source):
+    if not source.is_well_formed:
         raise DataError(
-            f"'{redact(source)}' is not a data source; use the form scheme:location, such as sklearn:digits or csv:table.csv"
+            f"'{redact(source.text)}' is not a data source; use the form scheme:location, such as sklearn:digits or csv:table.csv"
         )
 
-    scheme, rest, query = split_source(source)
+    scheme = source.scheme
     schemes = registry.names("sources")
     if scheme not in schemes:
         raise DataError(f"unknown data source '{scheme}': {nearest(scheme, schemes)}")
 
     if scheme == "sql":
-        rest, pairs = _parse_sql_options(rest, query)
+        location, pairs = _parse_sql_options(source.location, source.query)
     else:
-        pairs = parse_qsl(query, keep_blank_values=True)
+        location = source.location
+        pairs = parse_qsl(source.query, keep_blank_values=True)
 
     merged_options: dict[str, object] = {}
     for key, value in [*pairs, *options.items()]:
         if key in merged_options:
-            raise DataError(f"option '{key}' of '{redact(source)}' is given twice")
+            raise DataError(f"option '{key}' of '{redact(source.text)}' is given twice")
         merged_options[key] = value
 
-    function: Source = registry.find("sources", scheme)
+    function: Reader = registry.find("sources", scheme)
     _require_options(f"source '{scheme}'", function, merged_options)
-    return _ParsedSource(scheme, rest, merged_options, redact(f"{scheme}:{rest}"))
+    return _CheckedSource(scheme, location, merged_options, redact(str(Source(scheme, location))))
 
 
-def _load_table(parsed: _ParsedSource, context: ReadContext) -> Loaded[Dataset]:
+def _load_table(checked: _CheckedSource, context: ReadContext) -> Loaded[Dataset]:
     """Read a table source and build its dataset, with the options that a vertical study has for this party."""
-    study = parsed.options.get("study")
+    study = checked.options.get("study")
     if not isinstance(study, Study) or not study.is_vertical:
-        return build_dataset(read_raw_tables(_describe_table(parsed, context), context), context)
+        return build_dataset(read_raw_tables(_describe_table(checked, context), context), context)
 
-    options, planned = merge_party_options(parsed.options, study, parsed.name)
-    source = _describe_table(parsed._replace(options=options), context)
+    options, planned = merge_party_options(checked.options, study, checked.name)
+    source = _describe_table(checked._replace(options=options), context)
     source = replace(source, options=replace(source.options, planned=planned))
     dataset, report = build_dataset(read_raw_tables(source, context), context)
     return Loaded(replace(dataset, raw=replace(dataset.raw, study=study)), report)
 
 
-def _describe_table(parsed: _ParsedSource, context: ReadContext) -> TableSource:
-    options = _open_linked_tables(parsed.options, context)
-    return table_sources.describe_source(parsed.scheme, parsed.location, options)
+def _describe_table(checked: _CheckedSource, context: ReadContext) -> TableSource:
+    options = _open_linked_tables(checked.options, context)
+    return table_sources.describe_source(checked.scheme, checked.location, options)
 
 
 def _open_linked_tables(options: Mapping[str, Any], context: ReadContext) -> Mapping[str, Any]:
@@ -236,26 +243,21 @@ def list_addresses(source: Any, options: Mapping[str, Any]) -> dict[str, Address
         return {}
     if isinstance(source, Mapping):
         return {str(name): Address(source[name], options) for name in sorted(source, key=str)}
-    if not isinstance(source, str):
+    if not isinstance(source, Source) or not source.is_table or not glob.has_magic(source.path):
         return {"": whole}
 
-    scheme, location, query = split_source(source)
-    prefix, pattern = split_path(scheme, location)
-    if scheme not in TABLE_SCHEMES or not glob.has_magic(pattern):
-        return {"": whole}
-
+    pattern_name = str(Source(source.scheme, source.path))
     for linked in list_linked_sources(options):
-        if glob.has_magic(split_path(*split_source(linked)[:2])[1]):
+        if glob.has_magic(linked.path):
             raise DataError(
-                f"{scheme}:{pattern} and its linked table {redact(linked)} are both patterns, so one site's people could"
+                f"{pattern_name} and its linked table {redact(linked.text)} are both patterns, so one site's people could"
                 " get another's rows; give each site its own path and tables under [data.sites]"
             )
 
-    paths = expand_glob(pattern, scheme)
-    names = name_files([get_stem(path) for path in paths], paths, f"{scheme}:{pattern}")
-    suffix = f"?{query}" if query else ""
+    paths = expand_glob(source.path, source.scheme)
+    names = name_files([get_stem(path) for path in paths], paths, pattern_name)
     named_paths = sorted(zip(names, paths, strict=True))
-    return {name: Address(f"{scheme}:{prefix}{path}{suffix}", options) for name, path in named_paths}
+    return {name: Address(source.with_path(str(path)), options) for name, path in named_paths}
 
 
 def _load_with_study(source: object, options: Mapping[str, Any], study: Study, context: ReadContext) -> Dataset:
@@ -287,7 +289,7 @@ def _is_sql_option(key: str) -> bool:
     return bool(difflib.get_close_matches(key, options, n=1, cutoff=_MISSPELLING_SIMILARITY))
 
 
-def _require_options(source_name: str, function: Source, names: Collection[str]) -> None:
+def _require_options(source_name: str, function: Reader, names: Collection[str]) -> None:
     """Raise a :class:`DataError` unless a reader accepts every option. Its first parameter is the location, not an option."""
     parameters = list(get_signature(function).parameters.values())[1:]
     if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters):
@@ -299,7 +301,7 @@ def _require_options(source_name: str, function: Source, names: Collection[str])
             raise DataError(f"{source_name} has no option '{key}': {nearest(key, accepted)}")
 
 
-def load_one(source: str, options: Mapping[str, Any], context: ReadContext) -> Loaded[Dataset]:
+def load_one(source: Source, options: Mapping[str, Any], context: ReadContext) -> Loaded[Dataset]:
     """Like :func:`load_source`, but require a single dataset, and read it into arrays.
 
     Raises:
@@ -307,7 +309,7 @@ def load_one(source: str, options: Mapping[str, Any], context: ReadContext) -> L
     """
     dataset, report = load_party(source, options, context)
     if isinstance(dataset, LocalDataset):
-        raise DataError(f"{source} is read lazily, but arrays are needed here; use an npz, csv or parquet source")
+        raise DataError(f"{source.text} is read lazily, but arrays are needed here; use an npz, csv or parquet source")
     if not isinstance(dataset, DeferredDataset):
         return Loaded(dataset, report)
 
@@ -316,17 +318,17 @@ def load_one(source: str, options: Mapping[str, Any], context: ReadContext) -> L
     return Loaded(in_memory, combine_reports([report, *later_reports]))
 
 
-def load_party(source: str, options: Mapping[str, Any], context: ReadContext) -> Loaded[Dataset | LocalDataset]:
+def load_party(source: Source, options: Mapping[str, Any], context: ReadContext) -> Loaded[Dataset | LocalDataset]:
     """Like :func:`load_one`, but also accept data that only the learner opens."""
     data, report = load_source(source, options, context)
     return Loaded(require_one_party(data, source), report)
 
 
-def require_one_party(dataset: object, source: str) -> Dataset | LocalDataset:
+def require_one_party(dataset: object, source: Source) -> Dataset | LocalDataset:
     """Return what was loaded from a source, or raise a :class:`DataError` if it is the data of several parties."""
     if not isinstance(dataset, Dataset | LocalDataset):
         raise DataError(
-            f"{source} is already partitioned among parties, which only a simulation's [data] accepts; use a single dataset here"
+            f"{source.text} is already partitioned among parties, which only a simulation's [data] accepts; use a single dataset here"
         )
 
     return dataset
@@ -584,7 +586,7 @@ def _read_dataset(value: Any, name: str) -> Dataset:
     raise DataError(f"{name} must return (x, y), (x, y, x_test, y_test) or a Dataset, not {type(value).__name__}")
 
 
-SOURCES: dict[str, Source] = {
+SOURCES: dict[str, Reader] = {
     "csv": csv,
     **{scheme: getattr(table_sources, scheme) for scheme in TABLE_SCHEMES},
     "folder": read_folder,

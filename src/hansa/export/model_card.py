@@ -16,6 +16,7 @@ from hansa.artifacts.assessment_text import describe_assessment
 from hansa.artifacts.metric_text import format_metric
 from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
+from hansa.config.source_strings import Source
 from hansa.core.assessment import Assessment
 from hansa.core.escaping import printable
 from hansa.core.folder_digests import hash_file
@@ -167,7 +168,8 @@ def _render_data(run: SavedRun) -> list[str]:
     lines = []
 
     # A Hugging Face id is owner/name, not a local path.
-    names = [name if name.startswith("hf:") else _FOLDERS.sub("", name) for name in facts.list_datasets(run)]
+    sources = map(Source.parse, facts.list_datasets(run))
+    names = [source.text if source.scheme == "hf" else _FOLDERS.sub("", source.text) for source in sources]
     is_simulated = run.virtual
     source = ", ".join(names) if is_simulated and names else facts.describe_data(run)
     if source:

@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass, replace
 from typing import Any, Final
-from urllib.parse import parse_qsl
 
 from hansa.config.bundles.format import DIGEST
 from hansa.config.checkpoints.names import format_pinned, split_digest
 from hansa.config.registry import PRETRAINED
-from hansa.config.source_strings import split_source
+from hansa.config.source_strings import Source
 
 MAX_CHECKPOINTS: Final = 16
 _MAX_NAME_CHARS: Final = 300
@@ -38,9 +37,9 @@ def add_implied(parts: Mapping[str, Any]) -> dict[str, str]:
     references = list(_list_bases(parts.get("learner")))
 
     data = _get_settings(parts.get("data"))
-    if str(data.get("source")).startswith("text:"):
-        _, _, query = split_source(data["source"])
-        tokenizer = {**dict(parse_qsl(query)), **data.get("options", {})}.get("tokenizer")
+    source = Source.parse(str(data.get("source")))
+    if source.written_scheme == "text":
+        tokenizer = {**source.options, **data.get("options", {})}.get("tokenizer")
         if tokenizer and isinstance(tokenizer, str):
             references.append(tokenizer)
 

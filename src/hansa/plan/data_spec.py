@@ -9,7 +9,7 @@ from typing import Any, final
 
 from hansa.config import schema
 from hansa.config.respell import to_canonical
-from hansa.config.source_strings import has_password, list_linked_sources
+from hansa.config.source_strings import Source, list_linked_sources
 from hansa.errors import ConfigError
 
 
@@ -42,7 +42,8 @@ class DataSpec:
     sites: Mapping[str, Mapping[str, Any]] = field(default_factory=dict, kw_only=True)
 
     def __post_init__(self) -> None:
-        if has_password([self.source, self.roles, self.sites, list_linked_sources(self.options)]):
+        linked_has_password = any(source.has_password for source in list_linked_sources(self.options))
+        if linked_has_password or _has_password([self.source, self.roles, self.sites]):
             raise ConfigError(
                 "a plan is stored and shared, so it cannot hold a password; use sql:env:NAME or sql:file:PATH"
             )
@@ -56,3 +57,23 @@ class DataSpec:
     def population(self) -> int | None:
         """The number of parties, if the table states it."""
         return len(self.sites) or self.parties
+
+    @property
+    def parsed_source(self) -> Source:
+        """The scheme, the location and the query of ``source``."""
+        return Source.parse(self.source)
+
+
+def parse_role_sources(role: str, sources: str | Mapping[str, str]) -> dict[str, Source]:
+    """Return an entry of ``[data.roles]`` by party. A role with a single source has one party, which bears its name."""
+    texts = {role: sources} if isinstance(sources, str) else sources
+    return {party: Source.parse(text) for party, text in texts.items()}
+
+
+def _has_password(value: object) -> bool:
+    """Return whether a source, or any string in nested lists and mappings, is a connection string with a password."""
+    if isinstance(value, Mapping):
+        value = list(value.values())
+    if isinstance(value, list):
+        return any(_has_password(item) for item in value)
+    return Source.parse(str(value)).has_password

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 from urllib.parse import quote
 
+from hansa.config.source_strings import Source
 from hansa.plan.preparation import AUTO, list_names
 from hansa.plan.role_options import list_source_options
 
@@ -51,5 +52,6 @@ def _keep_ids(data: Mapping[str, Any], role: str) -> dict[str, str]:
     sources = {}
     for party, options in list_source_options(data, role).items():
         ids = ",".join(list_names(options.get("ids", ())))
-        sources[party] = f"csv:{party}.csv?ids={quote(ids, safe=',')}" if ids else f"csv:{party}.csv"
+        query = f"ids={quote(ids, safe=',')}" if ids else ""
+        sources[party] = str(Source("csv", f"{party}.csv", query))
     return sources

@@ -10,9 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Final, TypeAlias
-from urllib.parse import parse_qsl
 
-from hansa.config.source_strings import TABLE_SCHEMES, add_scheme, split_source
 from hansa.core.capabilities import get_learner_facts
 from hansa.core.learner import Learner, TreeLearner
 from hansa.core.protocol import Protocol, get_protocol_facts
@@ -109,7 +107,7 @@ def list_selecting_options(plan: PlanParts) -> dict[str, tuple[str, ...]]:
 
 def may_read_table(data: DataSpec | None) -> bool:
     """Return whether a plan with this ``[data]`` table trains on the rows of tables, or leaves that open."""
-    return data is None or split_source(add_scheme(data.source))[0] in TABLE_SCHEMES
+    return data is None or data.parsed_source.is_table
 
 
 def read_source_options(data: DataSpec | None) -> dict[str, Any]:
@@ -117,8 +115,8 @@ def read_source_options(data: DataSpec | None) -> dict[str, Any]:
     if data is None:
         return {}
 
-    scheme, _, query = split_source(add_scheme(data.source))
-    return {**dict(parse_qsl(query)), **data.options} if scheme in TABLE_SCHEMES else {}
+    source = data.parsed_source
+    return {**source.options, **data.options} if source.is_table else {}
 
 
 def get_stated_options(plan: PlanParts) -> dict[str, Any]:

@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Final
-from urllib.parse import parse_qsl
 
 from hansa.config.source_options import RECIPES
-from hansa.config.source_strings import find_scheme, split_source
+from hansa.config.source_strings import Source, find_scheme
 from hansa.core.capabilities import get_learner_facts
 from hansa.errors import PlanError
 from hansa.plan.data_spec import DataSpec
@@ -26,15 +25,15 @@ def expand_pretrained(fields: Mapping[str, Any]) -> dict[str, Any]:
     if not isinstance(data, DataSpec) or fields.get("embeddings") or isinstance(fields.get("learner"), type | None):
         return {}
 
-    scheme, location, query = split_source(data.source)
-    if scheme not in ("folder", "text", "images"):
+    source = data.parsed_source
+    if source.scheme not in ("folder", "text", "images"):
         return {}
 
     base = get_learner_facts(fields["learner"]).frozen_base
     if base is None or not base.checkpoint:
         return {}
 
-    options: dict[str, Any] = {**dict(parse_qsl(query)), **data.options}
+    options: dict[str, Any] = {**source.options, **data.options}
     if f"hf:{options.get('tokenizer')}" == base.checkpoint:
         del options["tokenizer"]
 
@@ -49,10 +48,10 @@ def expand_pretrained(fields: Mapping[str, Any]) -> dict[str, Any]:
     if errors:
         raise PlanError(errors)
 
-    if scheme == "text":
+    if source.scheme == "text":
         column = options.pop("text", "text")
         target = options.pop("label", "label")
-        scheme = _choose_table_scheme(options.pop("format", ""), location, data)
+        scheme = _choose_table_scheme(options.pop("format", ""), source.location, data)
     else:
         column = "path"
         target = "label"
@@ -63,7 +62,7 @@ def expand_pretrained(fields: Mapping[str, Any]) -> dict[str, Any]:
         "embeddings": {column: base.checkpoint},
         "target": fields.get("target") or ("" if fields.get("targets") else target),
         "features": fields.get("features") or [column],
-        "data": replace(data, source=f"{scheme}:{location}", options=options),
+        "data": replace(data, source=str(Source(scheme, source.location)), options=options),
     }
 
 

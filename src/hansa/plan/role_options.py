@@ -11,12 +11,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any, Final
-from urllib.parse import parse_qsl
 
 from hansa.config.source_options import USES, Use, get_use
-from hansa.config.source_strings import TABLE_SCHEMES, add_scheme, split_source
+from hansa.config.source_strings import Source
 from hansa.core.table.spelling import fold
 from hansa.errors import ConfigError
+from hansa.plan.data_spec import parse_role_sources
 from hansa.plan.preparation import AUTO, ENCODING_OPTIONS, OPTIONS, OUTCOME_OPTIONS, list_names
 
 ROLE_OPTIONS: Final = ("ids", "target", "person", "features", *OPTIONS)
@@ -37,12 +37,13 @@ def list_source_options(data: Mapping[str, Any], role: str) -> dict[str, dict[st
     options_by_party = {}
     for party, source in _list_sources(data, role).items():
         options = _read_options(source, data)
-        is_table = split_source(add_scheme(source))[0] in TABLE_SCHEMES
-        options_by_party[party] = {key: value for key, value in options.items() if is_table and key in ROLE_OPTIONS}
+        options_by_party[party] = {
+            key: value for key, value in options.items() if source.is_table and key in ROLE_OPTIONS
+        }
     return options_by_party
 
 
-def find_unapplied_options(data: Mapping[str, Any], role: str, party: str) -> list[tuple[str, dict[str, Any]]]:
+def find_unapplied_options(data: Mapping[str, Any], role: str, party: str) -> list[tuple[Source, dict[str, Any]]]:
     """Return the options in the plan that would change a party's examples, but that its node does not take from a plan.
 
     Only the owner's binding can set such an option. The result pairs each candidate source with its options. The
@@ -58,15 +59,14 @@ def find_unapplied_options(data: Mapping[str, Any], role: str, party: str) -> li
     return candidates
 
 
-def _list_sources(data: Mapping[str, Any], role: str) -> Mapping[str, str]:
-    sources = data.get("roles", {}).get(role, {})
-    return {role: sources} if isinstance(sources, str) else sources
+def _list_sources(data: Mapping[str, Any], role: str) -> Mapping[str, Source]:
+    return parse_role_sources(role, data.get("roles", {}).get(role, {}))
 
 
-def _read_options(source: str, data: Mapping[str, Any]) -> dict[str, Any]:
+def _read_options(source: Source, data: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options of a role's source, without those that locate or parse the submitter's own file."""
-    scheme, _, query = split_source(add_scheme(source))
-    options = {**dict(parse_qsl(query, keep_blank_values=True)), **data.get("options", {})}
+    scheme = source.scheme
+    options = {**source.options_with_blanks, **data.get("options", {})}
     if scheme == "sql":  # the rest of its query string belongs to the database's URL
         options = {key: value for key, value in options.items() if key in USES[scheme]}
     if options.get("drop_first") == "":  # a flag without a value is set

@@ -8,13 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any, final
-from urllib.parse import parse_qsl
 
 import msgspec
 
 from hansa.config.checkpoints.names import format_pinned
 from hansa.config.source_options import RECIPES, USES, Use, describe_recipe, get_use
-from hansa.config.source_strings import TABLE_SCHEMES, split_source
+from hansa.config.source_strings import TABLE_SCHEMES, Source
 from hansa.plan.data_spec import DataSpec
 from hansa.plan.plan import Plan
 from hansa.plan.preparation import AUTO, OPTIONS, get_stated_options, is_vertical
@@ -67,12 +66,13 @@ class StatedSource(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(self, options=options)
 
 
-def get_loader_name(source: str) -> str:
+def get_loader_name(source: Source) -> str:
     """Return the function or the scheme that receives a source's options; empty if Hansa reads the source itself."""
-    scheme, location, _ = split_source(source)
-    if scheme in USES:
+    if source.scheme in USES:
         return ""
-    return f"{scheme}:{location}" if scheme in ("python", "loader") else f"{scheme}:"
+
+    location = source.location if source.scheme in ("python", "loader") else ""
+    return str(Source(source.scheme, location))
 
 
 def find_stated_source(plan: Plan) -> StatedSource | None:
@@ -81,13 +81,14 @@ def find_stated_source(plan: Plan) -> StatedSource | None:
         return None
 
     spec = plan.data if plan.data is not None and plan.data.source else DataSpec("csv:")
-    scheme, _, _ = split_source(spec.source)
-    code = get_loader_name(spec.source)
+    source = spec.parsed_source
+    scheme = source.scheme
+    code = get_loader_name(source)
     trains = "learner" in plan.protocol.uses
 
-    options = _read_written_options(spec)
+    options = _read_written_options(source, spec.options)
     resolved = get_stated_options(plan) if trains else {}
-    if trains and scheme in TABLE_SCHEMES:
+    if trains and source.is_table:
         options = _apply_resolved_options(options, resolved, has_target=bool(plan.study.predicted))
 
     shared, by_site = _split_by_site(scheme, options, spec.sites)
@@ -103,20 +104,19 @@ def find_stated_source(plan: Plan) -> StatedSource | None:
         code=code,
         options=shared,
         by_site=by_site,
-        in_study=tuple(resolved) if plan.preparation and scheme in TABLE_SCHEMES else (),
+        in_study=tuple(resolved) if plan.preparation and source.is_table else (),
         target=plan.target,
         trains=trains,
     )
 
 
-def _read_written_options(spec: DataSpec) -> dict[str, Any]:
+def _read_written_options(source: Source, in_table: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options in a source's query string and in its table of options, which takes precedence."""
-    scheme, _, query = split_source(spec.source)
-    in_query = dict(parse_qsl(query, keep_blank_values=True))
-    if scheme == "sql":  # the rest of its query string belongs to the database's URL
-        in_query = {option: value for option, value in in_query.items() if option in USES[scheme]}
+    in_query = source.options_with_blanks
+    if source.scheme == "sql":  # the rest of its query string belongs to the database's URL
+        in_query = {option: value for option, value in in_query.items() if option in USES[source.scheme]}
 
-    options = {**in_query, **spec.options}
+    options = {**in_query, **in_table}
     if options.get("drop_first") == "":  # a flag without a value is set
         options["drop_first"] = "yes"
     return options

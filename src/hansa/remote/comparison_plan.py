@@ -149,7 +149,7 @@ def _describe_split(plan: Plan) -> tuple[object, ...]:
 
 
 def _names_person(plan: Plan) -> bool:
-    return plan.data is not None and bool(Address(plan.data.source, plan.data.options).all_options.get("person"))
+    return plan.data is not None and bool(Address(plan.data.parsed_source, plan.data.options).all_options.get("person"))
 
 
 def _list_features(model: FinishedModel) -> list[str]:

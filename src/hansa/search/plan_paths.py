@@ -7,8 +7,8 @@ from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
-from hansa.config.plan_files import resolve_option_paths, resolve_source_paths
-from hansa.config.source_strings import split_source
+from hansa.config.plan_files import locate_options, locate_source, resolve_source_paths
+from hansa.config.source_strings import Source
 
 
 def make_paths_absolute(tables: Mapping[str, Any], folder: Path) -> dict[str, Any]:
@@ -41,11 +41,11 @@ def make_paths_absolute(tables: Mapping[str, Any], folder: Path) -> dict[str, An
 
 def _resolve_data(data: dict[str, Any], folder: Path) -> None:
     """Resolve the paths of a ``[data]`` table in place."""
-    source = data.get("source", "")
-    if source:
-        data["source"] = resolve_source_paths(source, folder)
+    source = Source.parse(data.get("source", ""))
+    if source.text:
+        data["source"] = locate_source(source, folder).text
     if "options" in data:
-        data["options"] = resolve_option_paths(source, data["options"], folder)
+        data["options"] = locate_options(source.scheme, data["options"], folder)
 
     roles = data.get("roles", {})
     for role, sources in roles.items():
@@ -54,12 +54,11 @@ def _resolve_data(data: dict[str, Any], folder: Path) -> None:
         else:
             roles[role] = {party: resolve_source_paths(own, folder) for party, own in sources.items()}
 
-    scheme, _, _ = split_source(source)
     sites = data.get("sites", {})
     for party, options in sites.items():
-        sites[party] = resolve_option_paths(source, options, folder)
+        sites[party] = locate_options(source.scheme, options, folder)
 
         # For the other schemes, a party's path takes the place of the source's location.
-        if "path" in options and scheme not in ("loader", "python"):
-            located = resolve_source_paths(f"{scheme}:{options['path']}", folder)
-            sites[party]["path"] = located.removeprefix(f"{scheme}:")
+        if "path" in options and source.scheme not in ("loader", "python"):
+            located = locate_source(source.without_query().with_site_path(options["path"]), folder)
+            sites[party]["path"] = located.site_path

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
-from urllib.parse import parse_qsl, quote, urlencode
+from urllib.parse import quote, urlencode
 
 from hansa import plan as plans
 from hansa.artifacts.plan_text import apply_overrides
 from hansa.artifacts.saved_run import SavedRun
 from hansa.config.source_options import Use, get_use
-from hansa.config.source_strings import split_source
+from hansa.config.source_strings import Source
 from hansa.config.toml import tables_of
 from hansa.errors import ConfigError
+from hansa.plan.data_spec import parse_role_sources
 from hansa.plan.prediction import derive_prediction_plan
 from hansa.plan.role_options import ROLE_OPTIONS
 from hansa.simulation.inputs import read_earlier_run
@@ -42,14 +44,16 @@ def simulate_prediction(training: SavedRun, table: str, overrides: Sequence[str]
             f' joint_prediction with [inputs] model = "run:{name}"'
         )
 
-    roles: dict[str, dict[str, str]] = {}
+    roles: dict[str, dict[str, Source]] = {}
     for role, sources in data["roles"].items():
-        sources_by_party = {role: sources} if isinstance(sources, str) else sources
+        sources_by_party = parse_role_sources(role, sources)
         roles[role] = {party: _remove_stored_options(source) for party, source in sources_by_party.items()}
-    roles["guest"] = {party: _replace_table(source, table) for party, source in roles["guest"].items()}
+    guest_table = Source.parse(table)
+    roles["guest"] = {party: _replace_table(source, guest_table) for party, source in roles["guest"].items()}
+    texts = {role: {party: str(source) for party, source in sources.items()} for role, sources in roles.items()}
 
     tables = derive_prediction_plan(training_plan, "joint", "training")
-    tables["data"] = {"roles": roles, "options": _select_unstored(data.get("options", {}))}
+    tables["data"] = {"roles": texts, "options": _select_unstored(data.get("options", {}))}
     apply_overrides(tables, overrides)
 
     plan, _ = plans.parse(plans.to_toml(tables), {}, f"the prediction with {training.folder}", Path())
@@ -70,29 +74,19 @@ def _select_unstored(options: Mapping[str, Any]) -> dict[str, Any]:
     return {option: value for option, value in options.items() if option == "ids" or option not in ROLE_OPTIONS}
 
 
-def _remove_stored_options(source: str) -> str:
-    scheme, location, options = _split(source)
-    return _join(scheme, location, _select_unstored(options))
+def _remove_stored_options(source: Source) -> Source:
+    return _replace_options(source, _select_unstored(source.options_with_blanks))
 
 
-def _replace_table(training_source: str, table: str) -> str:
+def _replace_table(training_source: Source, table: Source) -> Source:
     """Return the source ``table`` with the training's ID columns, and its spelling if both are files of one format."""
-    training_scheme, _, training_options = _split(training_source)
-    scheme, location, own_options = _split(table)
-
     inherited = {}
-    for option, value in training_options.items():
-        is_spelling = get_use(scheme, option, value) is Use.OWNER and option not in _LOCATING_OPTIONS
-        if option == "ids" or (is_spelling and scheme == training_scheme):
+    for option, value in training_source.options_with_blanks.items():
+        is_spelling = get_use(table.scheme, option, value) is Use.OWNER and option not in _LOCATING_OPTIONS
+        if option == "ids" or (is_spelling and table.scheme == training_source.scheme):
             inherited[option] = value
-    return _join(scheme, location, inherited | own_options)
+    return _replace_options(table, inherited | table.options_with_blanks)
 
 
-def _split(source: str) -> tuple[str, str, dict[str, str]]:
-    scheme, location, query = split_source(source)
-    return scheme, location, dict(parse_qsl(query, keep_blank_values=True))
-
-
-def _join(scheme: str, location: str, options: Mapping[str, str]) -> str:
-    query = urlencode(options, safe=",", quote_via=quote)
-    return f"{scheme}:{location}?{query}" if query else f"{scheme}:{location}"
+def _replace_options(source: Source, options: Mapping[str, str]) -> Source:
+    return replace(source, query=urlencode(options, safe=",", quote_via=quote))

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from hansa.artifacts.manifest import Manifest
-from hansa.config.plan_files import resolve_option_paths, resolve_source_paths
-from hansa.config.source_strings import TABLE_SCHEMES, split_source
+from hansa.config.plan_files import locate_options, locate_source
+from hansa.config.source_strings import Source
 from hansa.core import fitted_steps
 from hansa.core.capabilities import get_learner_facts
 from hansa.core.disclosure.checker import NEW_NODE_CHECKER
@@ -61,6 +61,7 @@ from hansa.data.sources import list_addresses, load_one, load_party, load_source
 from hansa.data.standardization import PooledMomentsWarning
 from hansa.errors import ConfigError, DataError, nearest
 from hansa.plan import DataSpec, Plan
+from hansa.plan.data_spec import parse_role_sources
 from hansa.plan.plan import pin_checkpoints
 from hansa.plan.preparation import AUTO, get_stated_options, is_vertical, list_names
 from hansa.plan.queries import trains_and_queries
@@ -83,11 +84,9 @@ def load_role_data(plan: Plan) -> FederatedData | Mapping[str, FederatedData]:
 
     loaded = {}
     for role, sources in plan.data.roles.items():
-        # A role with a single source has one party, which bears the role's name.
-        sources_by_party = {role: sources} if isinstance(sources, str) else sources
         tables = {
             party: read_source(plan, source, plan.data.options, WITHOUT_DP, read=load_one, role=role).data
-            for party, source in sources_by_party.items()
+            for party, source in parse_role_sources(role, sources).items()
         }
         loaded[role] = Columns(tables)
         loaded[role].spec = plan.data
@@ -173,7 +172,7 @@ def _read_data(plan: Plan, scratch: Path | None) -> FederatedData:
     addresses = _list_site_addresses(spec)
     resolved = {name: _resolve_paths(plan, address) for name, address in addresses.items()}
     if plan.preparation and not spec.sites and spec.partition is None and spec.parties is None:
-        resolved = list_addresses(*_resolve_paths(plan, Address(spec.source, spec.options)))
+        resolved = list_addresses(*_resolve_paths(plan, Address(spec.parsed_source, spec.options)))
     if "" not in resolved and can_rehearse(plan, resolved):
         return _read_sites(plan, resolved, spec.test, spec.seed, NEW_NODE_CHECKER.min_rows)
     if plan.awaits_codebook:
@@ -185,12 +184,12 @@ def _read_data(plan: Plan, scratch: Path | None) -> FederatedData:
         return _load_sites(plan, spec, addresses)
 
     if choose_form(plan) == "table":
-        context = adapt_to_query(WITHOUT_DP, spec.source, spec.partition, prefers_features=scratch is not None)
-        source, report = read_source(plan, spec.source, spec.options, context)
+        context = adapt_to_query(WITHOUT_DP, spec.parsed_source, spec.partition, prefers_features=scratch is not None)
+        source, report = read_source(plan, spec.parsed_source, spec.options, context)
         if report.skipped_features:
             source = add_partition_keys(source, spec.partition)
     else:
-        source = read_source(plan, spec.source, spec.options, WITHOUT_DP, scratch).data
+        source = read_source(plan, spec.parsed_source, spec.options, WITHOUT_DP, scratch).data
     return _partition_source(source, spec)
 
 
@@ -204,7 +203,7 @@ def _read_for_survey(
         )
 
     request = DataRequest.of(plan)
-    source = read_source(plan, spec.source, spec.options, adapt_to_survey(WITHOUT_DP, request)).data
+    source = read_source(plan, spec.parsed_source, spec.options, adapt_to_survey(WITHOUT_DP, request)).data
     data = count_groups_as_persons(_partition_source(source, spec), request, warns=False)
     for index, name in enumerate(data.names):
         yield name, data, index
@@ -271,40 +270,40 @@ def _partition_source(source: Dataset | LocalDataset | FederatedData, spec: Data
 
 def _list_site_addresses(spec: DataSpec) -> dict[str, Address]:
     """Return the source and the options of each party in ``[data.sites]``."""
-    scheme, location, query = split_source(spec.source)
-    query_suffix = f"?{query}" if query else ""
+    source = spec.parsed_source
     addresses = {}
     for name, party_options in spec.sites.items():
         options = {**spec.options, **party_options}
 
         # For these two schemes the location names code, which receives `path` as an ordinary option.
-        path = location if scheme in ("loader", "python") else options.pop("path", location)
-        addresses[name] = Address(f"{scheme}:{path}{query_suffix}", options)
+        path = source.location if source.scheme in ("loader", "python") else options.pop("path", source.location)
+        addresses[name] = Address(source.with_site_path(path), options)
     return addresses
 
 
 def _load_sites(plan: Plan, spec: DataSpec, addresses: Mapping[str, Address]) -> FederatedData:
     """Read each party's source, and federate them as :func:`~hansa.data.from_parties` does."""
+    scheme = spec.parsed_source.written_scheme
+
     # As at a node, a script gets only the path of a folder.
-    if spec.source.startswith("folder:") and DataRequest.of(plan).passes_path:
-        paths = {name: split_source(address.source)[1] for name, address in addresses.items()}
-        addresses = {name: Address(f"site:{path}", {}) for name, path in paths.items()}
-        spec = replace(spec, source="site:")
+    if scheme == "folder" and DataRequest.of(plan).passes_path:
+        scheme = "site"
+        addresses = {name: Address(Source(scheme, address.source.location), {}) for name, address in addresses.items()}
 
     parties = {}
     for name, (source, options) in addresses.items():
         context = adapt_to_query(WITHOUT_DP, source, None) if choose_form(plan) == "table" else WITHOUT_DP
         parties[name] = read_source(plan, source, options, context, read=load_party).data
 
-    if spec.source.startswith(("loader:", "site:")):  # as hs.data.local: the parties' code runs only at the parties
+    if scheme in ("loader", "site"):  # as hs.data.local: the parties' code runs only at the parties
         return LocalParties(parties)
     return from_parties(parties, seed=spec.seed, test=spec.test)
 
 
 def can_rehearse(plan: Plan, addresses: Mapping[str, Address]) -> bool:
     """Return whether a plan decides how tables become examples, and these are a few sites' own tables."""
-    sources = [address.source for address in addresses.values() if isinstance(address.source, str)]
-    are_tables = all(split_source(source)[0] in TABLE_SCHEMES for source in sources)
+    sources = [address.source for address in addresses.values() if isinstance(address.source, Source)]
+    are_tables = all(source.is_table for source in sources)
     is_for_nodes = not is_vertical(plan.protocol) and not plan.protocol.terms().has_devices
     return bool(plan.preparation) and is_for_nodes and are_tables and 0 < len(addresses) <= MAX_SITES
 
@@ -576,7 +575,7 @@ def require_stable_preprocessing(plan: Plan, data: FederatedData) -> None:
 
 def _find_target_column(plan: Plan) -> str:
     """Return the target column of the plan's table, or an empty string if its data are no table."""
-    if plan.data is None or split_source(plan.data.source)[0] not in TABLE_SCHEMES:
+    if plan.data is None or not plan.data.parsed_source.is_table:
         return ""
 
     return plan.target or str(get_stated_options(plan).get("target", ""))
@@ -584,21 +583,22 @@ def _find_target_column(plan: Plan) -> str:
 
 def read_shared_examples(plan: Plan, settings: Simulation) -> dict[str, Examples | None]:
     """Return the examples that the settings ``server`` and ``public`` name; None for one that is unset."""
-    server = load_one(settings.server, {}, WITHOUT_DP).data.all_rows if settings.server else None
-    public_context = replace(WITHOUT_DP, allows_unlabelled=True)
-    public = (
-        read_source(plan, settings.public, {}, public_context, read=load_one).data.all_rows if settings.public else None
-    )
-    return {"server": server, "public": public}
+    examples: dict[str, Examples | None] = {"server": None, "public": None}
+    if settings.server:
+        examples["server"] = load_one(Source.parse(settings.server), {}, WITHOUT_DP).data.all_rows
+    if settings.public:
+        context = replace(WITHOUT_DP, allows_unlabelled=True)
+        examples["public"] = read_source(plan, Source.parse(settings.public), {}, context, read=load_one).data.all_rows
+    return examples
 
 
 def read_source(
     plan: Plan,
-    source: str,
+    source: Source,
     options: Mapping[str, Any],
     context: ReadContext,
     scratch: Path | None = None,
-    read: Callable[[str, Mapping[str, Any], ReadContext], Loaded[Any]] = load_source,
+    read: Callable[[Source, Mapping[str, Any], ReadContext], Loaded[Any]] = load_source,
     *,
     role: str = "",
 ) -> Loaded[Any]:
@@ -622,4 +622,6 @@ def _resolve_paths(plan: Plan, address: Address) -> Address:
     folder = None if plan.data is None else plan.data.folder
     if folder is None:
         return address
-    return Address(resolve_source_paths(address.source, folder), resolve_option_paths(*address, folder))
+
+    source, options = address
+    return Address(locate_source(source, folder), locate_options(source.scheme, options, folder))

@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from hansa.config.source_strings import Source
 from hansa.core.disclosure.tallies import UNIDENTIFIED
 from hansa.core.table import Table
 from hansa.core.table.run_schema import RunSchema
@@ -96,9 +97,9 @@ def _prepare_each(
 ) -> Iterator[tuple[str, PreparedSite]]:
     request = DataRequest.of(plan)
     for name, address in addresses.items():
-        frame = None if isinstance(address.source, str) else {name: address.source}
-        source = "parquet:" if frame else address.source
-        binding = Binding(source, test, seed, add_plan_codebook(source, address.options, plan.codebook))
+        frame = None if isinstance(address.source, Source) else {name: address.source}
+        source = Source("parquet") if frame else address.source
+        binding = Binding(source.text, test, seed, add_plan_codebook(source, address.options, plan.codebook))
 
         # A node's secret is its own, so under DP a rehearsal draws another split of the same kind.
         with _naming_site(name):

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, NamedTuple
-from urllib.parse import parse_qsl
 
 from hansa.config.file_patterns import match_paths, match_tables
-from hansa.config.source_strings import TABLE_SCHEMES, add_scheme, find_scheme, split_path, split_source, to_image_table
+from hansa.config.source_strings import Source, find_scheme, to_image_table
 from hansa.data.images.listing import find_files, is_image_file
 from hansa.data.readers.formats.files import expand_glob
 from hansa.errors import DataError
@@ -50,11 +50,11 @@ def name_image_folders(arguments: Sequence[str]) -> Sequence[str]:
 
     Any other source is returned unchanged.
     """
-    scheme, pattern, _ = split_source(to_image_table(arguments[0]))
-    if scheme != "images" and len(arguments) == 1:
+    source = Source.parse(to_image_table(arguments[0]))
+    if source.scheme != "images" and len(arguments) == 1:
         return arguments
 
-    matches = arguments if len(arguments) > 1 else match_paths(pattern)
+    matches = arguments if len(arguments) > 1 else match_paths(source.location)
     has_tables = any(map(find_scheme, matches))
     if has_tables or not any(holds_images(Path(match)) for match in matches):
         return arguments
@@ -73,39 +73,41 @@ def locate_tables(arguments: Sequence[str], folder: Path) -> Located:
         ConfigError: a file does not exist, or the source is no table or holds a password.
     """
     arguments = name_image_folders(arguments)
-    source = add_scheme(arguments[0])
-    scheme, location, query = split_source(source if ":" in source[2:] else f"csv:{source}")
-    if scheme not in TABLE_SCHEMES:
-        problem = f"{location} has no images" if scheme == "folder" else f"{scheme}: is no table format"
+    given = Source.parse_argument(arguments[0])
+    source = replace(given, scheme=given.scheme or "csv")
+    if not source.is_table:
+        is_folder = source.scheme == "folder"
+        problem = f"{source.location} has no images" if is_folder else f"{source.scheme}: is no table format"
         raise DataError(
             f"a starter plan needs tables, such as 'sites/*.csv', or folders of images, such as 'sites/*', but {problem}"
         )
-    DataSpec(source)  # rejects a password
+    DataSpec(arguments[0])  # rejects a password
 
-    options = {key: value for key, value in parse_qsl(query) if key in (*OPTIONS, "target", "features")}
-    reading = "&".join(entry for entry in query.split("&") if entry.partition("=")[0] not in options)
-    suffix = f"?{reading}" if reading else ""
+    options = {key: value for key, value in source.options.items() if key in (*OPTIONS, "target", "features")}
+    reading = "&".join(entry for entry in source.query.split("&") if entry.partition("=")[0] not in options)
+    source = replace(source, query=reading)
 
-    prefix, pattern = split_path(scheme, location)
-    paths = [path for text in (pattern, *arguments[1:]) if text for path in expand_glob(text, scheme)]
+    pattern = source.path
+    paths = [path for text in (pattern, *arguments[1:]) if text for path in expand_glob(text, source.scheme)]
     if len(arguments) > 1:  # a shell has probably expanded this pattern
         pattern = str(paths[0].with_name(f"*{paths[0].suffix}"))
-    if paths and ":" not in source[2:]:
-        scheme = find_scheme(paths[0].name) or scheme
+    if paths and not given.scheme:
+        source = replace(source, scheme=find_scheme(paths[0].name) or source.scheme)
 
-    start = f"{scheme}:{prefix}"
-    data: dict[str, Any] = {"source": f"{start}{relate_path(pattern, folder)}{suffix}"}
-    if len(arguments) > 1 and _match(pattern, scheme) != set(paths):
+    plan_source = source.with_path(relate_path(pattern, folder))
+    data: dict[str, Any] = {"source": str(plan_source)}
+    if len(arguments) > 1 and _match(pattern, source.scheme) != set(paths):
         sites = {
             name: {"path": relate_path(str(path), folder)} for name, path in zip(name_sites(paths), paths, strict=True)
         }
-        data = {"source": f"{start}{suffix}", "sites": sites}
-    elif len(paths) <= 1 and "party" not in dict(parse_qsl(reading)):
+        data = {"source": str(source.with_path("")), "sites": sites}
+    elif len(paths) <= 1 and "party" not in source.options:
         data |= {"partition": "iid", "parties": STAND_IN_SITES}
 
-    sources = {name: f"{start}{path}{suffix}" for name, path in zip(name_sites(paths), paths, strict=True)}
+    sources = {name: source.with_path(str(path)) for name, path in zip(name_sites(paths), paths, strict=True)}
     folders = {name: path.parent for name, path in zip(sources, paths, strict=True)}
-    return Located(sources or {"site-1": data["source"]}, data, options, folders, are_class_folders=scheme == "images")
+    are_class_folders = source.scheme == "images"
+    return Located(sources or {"site-1": plan_source}, data, options, folders, are_class_folders)
 
 
 def _match(pattern: str, scheme: str) -> set[Path]:

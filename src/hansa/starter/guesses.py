@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
-from urllib.parse import parse_qsl, urlencode
+from urllib.parse import urlencode
 
 from hansa._installation import join_command
+from hansa.config.source_strings import Source
 from hansa.plan.role_options import COLUMN_LISTS
 
 
@@ -34,15 +35,15 @@ class Guess(NamedTuple):
     def reverse(self, tables: Sequence[str]) -> list[str]:
         """Return the arguments of ``--data`` with the option that reverses this choice."""
         index = self._find_argument(tables)
-        location, _, query = tables[index].partition("?")
-        options = dict(parse_qsl(query, keep_blank_values=True))
+        source = Source.parse_argument(tables[index])
+        options = source.options_with_blanks
 
         value = self.value
         if self.option in COLUMN_LISTS and options.get(self.option):
             value = f"{options[self.option]},{value}"
 
         new_query = urlencode({**options, self.option: value}, safe=",:/ ")
-        return [*tables[:index], f"{location}?{new_query}", *tables[index + 1 :]]
+        return [*tables[:index], source.rewrite_query(new_query), *tables[index + 1 :]]
 
     def summarize(self, tables: Sequence[str]) -> str:
         """Return the line that states the choice, given the arguments of ``--data``."""
@@ -57,8 +58,7 @@ class Guess(NamedTuple):
     def _find_argument(self, tables: Sequence[str]) -> int:
         """Return the position of the argument that names the table. Otherwise, the options of the first one apply to it."""
         for index, table in enumerate(tables):
-            location, _, _ = table.partition("?")
-            if self.file in (Path(location), Path(location.partition(":")[2])):
+            if self.file == Path(Source.parse_argument(table).location):
                 return index
         return 0
 

@@ -70,7 +70,7 @@ class SiteColumn:
 
 
 def read_columns(sources: Mapping[str, Any], target: str, *, skipped: Collection[str] = ()) -> dict[str, SiteColumn]:
-    """Read one source string or data frame per site, and return the columns by their folded names.
+    """Read one source or data frame per site, and return the columns by their folded names.
 
     Raises:
         DataError: a table cannot be read, or lacks the target or a header.

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 import hansa as hs
+from hansa.config.source_strings import Source
 from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
 from hansa.data.codebook import add_plan_codebook
@@ -28,7 +29,7 @@ def write_table(folder, first_row):
 
 
 def load_with_plan_codebook(source, codebook):
-    return hs.data.load(source, **add_plan_codebook(source, {}, codebook))
+    return hs.data.load(source, **add_plan_codebook(Source.parse(source), {}, codebook))
 
 
 def test_overflow_is_clipped(tmp_path):

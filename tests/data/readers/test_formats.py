@@ -12,8 +12,9 @@ import pytest
 
 import hansa as hs
 from bench.deployment.postgresql import Unavailable, cluster
+from hansa.config.connection_strings import redact
 from hansa.config.plan_files import resolve_source_paths
-from hansa.config.source_strings import TABLE_SCHEMES, redact
+from hansa.config.source_strings import TABLE_SCHEMES
 from hansa.data.entry_points import calling_user_code
 from hansa.data.read_context import ReadContext
 from hansa.data.readers import inference_rows

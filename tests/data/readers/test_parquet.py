@@ -10,6 +10,7 @@ import pytest
 
 import hansa as hs
 from hansa.config.plan_files import resolve_source_paths
+from hansa.config.source_strings import Source
 from hansa.data.entry_points import calling_user_code
 from hansa.data.read_context import WITHOUT_DP, ReadContext
 from hansa.data.readers import inference_rows, parquet_streaming
@@ -316,7 +317,7 @@ def test_streaming_equals_the_read_in_memory(source, tmp_path):
     frame.index = pd.Index([900 + row**2 for row in range(12)], name="patient")
     frame.to_parquet("t", partition_cols=["ward"], basename_template="part-{i}.parquet")
 
-    streamed = parquet_streaming.load(source, {}, tmp_path / "x.npy", WITHOUT_DP)
+    streamed = parquet_streaming.load(Source.parse(source), {}, tmp_path / "x.npy", WITHOUT_DP)
     expected = hs.data.load(source)
     assert expected.features == ("vector.0", "vector.1")
     assert_same(streamed, expected)

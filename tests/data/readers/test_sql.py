@@ -15,7 +15,8 @@ import pytest
 
 import hansa as hs
 from bench.deployment.postgresql import Unavailable, cluster
-from hansa.config.source_strings import has_password, redact
+from hansa.config.connection_strings import redact
+from hansa.config.source_strings import Source
 from hansa.data.entry_points import calling_user_code
 from hansa.data.read_context import WITHOUT_DP, ReadContext
 from hansa.data.readers import inference_rows
@@ -390,7 +391,7 @@ def test_url_parameters_reach_the_driver_through_a_binding(odbc_strings, tmp_pat
 def test_password_stays_out_of_errors_and_plans(connection, odbc_strings, monkeypatch):
     separator = "&" if "?" in connection.rpartition("@")[2] else "?"
     source = f"sql:{connection}{separator}table=visits&target=ill"
-    assert has_password(source)
+    assert Source.parse(source).has_password
 
     monkeypatch.setenv("CLINIC", connection)
     for bound in (binding.Binding(source), binding.Binding("sql:env:CLINIC?table=visits&target=ill")):
@@ -408,4 +409,4 @@ def test_password_stays_out_of_errors_and_plans(connection, odbc_strings, monkey
     ],
 )
 def test_source_without_a_password_may_stand_in_a_plan(source):
-    assert not has_password(source)
+    assert not Source.parse(source).has_password

@@ -8,6 +8,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 import hansa as hs
+from hansa.config.source_strings import Source
 from hansa.data.raw import Address
 from hansa.data.readers import csv as csv_reader
 from hansa.data.readers import limits
@@ -149,7 +150,7 @@ def test_trees_never_build_the_matrix(tmp_path, short_and_long, monkeypatch):
 
 def test_rehearsal_pools_the_same_features(tmp_path, short_and_long):
     wards = {"a": ("east", "west"), "b": ("annex", "east", "")}
-    sites = {name: Address(write_table(tmp_path / f"{name}.csv", wards[name]), {}) for name in wards}
+    sites = {name: Address(Source.parse(write_table(tmp_path / f"{name}.csv", wards[name])), {}) for name in wards}
     plan = hs.Plan(hs.FederatedGBDT(), hs.learners.BoostedTrees(), hs.secure_sum(), target="ill", defaults="0.5")
 
     short, long = short_and_long(lambda: read_sites(plan, sites, test=0.2, seed=0, min_rows=5))

@@ -19,6 +19,7 @@ from hansa.cli.model_choice import Best, TrustCode
 from hansa.cli.needs import model_needs
 from hansa.cli.output import Json, Quiet, emit, show
 from hansa.config.extras import require, source_needs
+from hansa.config.source_strings import Source
 from hansa.core.initial_model import OTHER_MODEL, digest_weights
 from hansa.errors import ConfigError, HansaError
 from hansa.horizontal.model_evaluation import Rows
@@ -75,7 +76,7 @@ def evaluate(
     with TemporaryDirectory(prefix="hansa-") as scratch:
         paths = [path if path.exists() else _fetch(str(path), Path(scratch), home) for path in references]
         needs = [need for path in paths for need in model_needs(path)]
-        require("hansa evaluate", [*needs, *(source_needs(local_table.name) if local_table else ())])
+        require("hansa evaluate", [*needs, *(source_needs(Source.parse(local_table.name)) if local_table else ())])
 
         may_hold_out = rows == "held_out" or (rows == "auto" and local_table is None)
         models = [_read(path, best, trust_code, may_hold_out, is_compared=len(paths) > 1) for path in paths]

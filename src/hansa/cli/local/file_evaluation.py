@@ -11,7 +11,7 @@ from typing import Any
 from msgspec import structs
 
 from hansa.config.file_patterns import match_paths, match_tables
-from hansa.config.source_strings import split_source
+from hansa.config.source_strings import Source
 from hansa.core.assessment import Assessment
 from hansa.core.examples import RowProblems
 from hansa.core.table.spelling import fold
@@ -57,7 +57,7 @@ def evaluate_file(
     is_held_out = rows == "held_out"
     recipe = model.artifact.inference_recipe
     if is_class_folder:
-        site = prepare_site(Binding(f"images:{file}"), DataRequest.of(plan))
+        site = prepare_site(Binding(str(Source("images", str(file)))), DataRequest.of(plan))
     else:
         site = _prepare_table(plan, file, recipe, is_held_out)
 
@@ -114,7 +114,7 @@ def _find_person(plan: Plan, columns: set[str]) -> str:
     if plan.data is None:
         return ""
 
-    person = str(Address(plan.data.source, plan.data.options).all_options.get("person", ""))
+    person = str(Address(plan.data.parsed_source, plan.data.options).all_options.get("person", ""))
     return person if fold(person) in columns else ""
 
 
@@ -146,7 +146,7 @@ def _is_training_file(model: FinishedModel, file: Path) -> bool:
     if model.training is None or model.training.data is None or not file.exists():
         return False
 
-    _, pattern, _ = split_source(model.training.data.source)
+    pattern = model.training.data.parsed_source.location
     if file.is_dir():
         return file.resolve() in (Path(match).resolve() for match in match_paths(pattern))
     return any(filecmp.cmp(file, other, shallow=False) for other in match_tables(pattern))

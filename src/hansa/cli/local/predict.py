@@ -15,6 +15,7 @@ from hansa.cli.model_choice import Best, Party, TrustCode, choose_model
 from hansa.cli.needs import model_needs
 from hansa.cli.output import Json, Quiet, emit, show_step, write
 from hansa.config.extras import NET, require, source_needs
+from hansa.config.source_strings import Source
 from hansa.core.csv_output import format_csv
 from hansa.core.editions import LATEST_EDITION
 from hansa.core.platforms import require_posix
@@ -127,7 +128,7 @@ def predict(
             raise ConfigError(
                 f"{run} holds a vertical model, to which --id, --data, --party, --best, --strict and --threshold do not apply"
             )
-        require("hansa predict", source_needs(table.name))
+        require("hansa predict", source_needs(Source.parse(table.name)))
         predict_in_simulation(run, table, overrides or (), out=out, json=json)
     elif is_simulated_vertical and (len(run.parts) > 1 or not (is_submission or ids)):  # a bare name may be a run's too
         raise ConfigError(f"{run} is a simulation, so name the file with the guest's rows: hansa predict {run} TABLE")
@@ -136,7 +137,7 @@ def predict(
     elif table is None and ids and not data and not has_table_options:
         query_service(str(run), ids, values, home_of(home, "hansa predict"), json)
     elif table is not None and not ids:
-        needs = [*model_needs(run), *source_needs(table.name)]
+        needs = [*model_needs(run), *source_needs(Source.parse(table.name))]
         if data:
             require_posix("hansa predict --data")
             needs.append(NET)

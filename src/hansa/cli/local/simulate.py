@@ -217,8 +217,7 @@ def _check_data(plan: Plan, data: FederatedData) -> None:
     if spec is None:
         return
 
-    source_path, _, _ = spec.source.partition("?")  # the options follow the question mark
-    has_several_files = "*" in source_path
+    has_several_files = "*" in spec.parsed_source.location
     is_repartitioned = not isinstance(spec.partition, ByColumn | None)
     if has_several_files and is_repartitioned:
         hint(

@@ -18,7 +18,6 @@ from hansa.cli.privacy_audit.common import (
     verdict_to_json,
 )
 from hansa.config.extras import from_site
-from hansa.config.source_strings import split_path, split_source
 from hansa.core.learner import uses_dp_sgd
 from hansa.errors import ConfigError
 from hansa.plan import Plan
@@ -116,9 +115,8 @@ def _load_neighbour(plan: Plan, data: FederatedData, neighbour: str) -> Federate
 
     spec = plan.data
     assert spec is not None
-    scheme, location, query = split_source(spec.source)
-    non_path_prefix, _ = split_path(scheme, location)
-    if non_path_prefix:
+    source = spec.parsed_source
+    if source.path != source.location:
         raise ConfigError(f"[data] source must be a table or npz: file to have a neighbour, not {spec.source}")
     if len(data) > 1 and not isinstance(spec.partition, ByColumn | None):
         raise ConfigError(
@@ -126,10 +124,8 @@ def _load_neighbour(plan: Plan, data: FederatedData, neighbour: str) -> Federate
             "use a party column, one file per party, or parties = 1"
         )
 
-    source = f"{scheme}:{Path(neighbour).absolute()}"
-    if query:
-        source += f"?{query}"
-    return load_data(replace(plan, data=replace(spec, source=source)))
+    neighbour_source = replace(source, location=str(Path(neighbour).absolute()))
+    return load_data(replace(plan, data=replace(spec, source=str(neighbour_source))))
 
 
 def _report_finding(scope: str, finding: AuditResult, json: bool) -> None:

@@ -8,8 +8,8 @@ from typing import Any
 from markupsafe import Markup
 
 from hansa.config import schema
+from hansa.config.connection_strings import redact
 from hansa.config.docstrings import parse_descriptions
-from hansa.config.source_strings import redact
 from hansa.config.toml import inline
 from hansa.core.disclosure import DisclosureRules
 from hansa.deployment.guard.policy.defaults import SAFE_POLICY

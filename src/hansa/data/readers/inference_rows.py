@@ -31,13 +31,12 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
-from urllib.parse import parse_qsl
 
 import numpy as np
 import numpy.typing as npt
 
 from hansa.config import schema
-from hansa.config.source_strings import find_scheme
+from hansa.config.source_strings import Source, find_scheme
 from hansa.core.table.spelling import fold
 from hansa.core.tensor import Array
 from hansa.data.codebook import EMPTY_ENTRY
@@ -265,11 +264,11 @@ def _read_table(
         reader_options = {**recipe.get("formats", {}), "csv": {"layout": layout}}
         return read_new_rows(source, options, reader_options, context), source.name
 
-    if str(source).startswith("sql:"):
+    database = Source.parse(str(source))
+    if database.written_scheme == "sql":
         from hansa.data.readers.formats.sql import read_query
 
-        location, _, query = str(source).removeprefix("sql:").partition("?")
-        return read_query(location, dict(parse_qsl(query)), replace(options, drop=()), context), "the query"
+        return read_query(database.location, database.options, replace(options, drop=()), context), "the query"
 
     if re.match(r"[\w+]{2,}:/", source.as_posix()):  # a URL, whose password the next error would quote
         raise DataError("to predict from a database, write sql:env:NAME or sql:file:PATH with table= or query_file=")

@@ -6,13 +6,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
-from urllib.parse import parse_qsl
 
 import numpy as np
 import numpy.typing as npt
 
 from hansa.config.file_patterns import get_root
-from hansa.config.source_strings import split_source
+from hansa.config.source_strings import Source
 from hansa.data.dataset import Dataset
 from hansa.data.memory_mapped import write_npy_header
 from hansa.data.read_context import ReadContext
@@ -32,7 +31,7 @@ _SAMPLE_ROWS: Final = 256
 """The number of leading rows from which the features' names and types are taken."""
 
 
-def load(source: str, options: Mapping[str, Any], features_path: Path, context: ReadContext) -> Dataset | None:
+def load(source: Source, options: Mapping[str, Any], features_path: Path, context: ReadContext) -> Dataset | None:
     """Load a source with memory-mapped features, or return None if the source cannot be streamed.
 
     *Guarantees*: the dataset equals the result of :func:`hansa.data.load`, except that its features are on disk.
@@ -46,14 +45,14 @@ def load(source: str, options: Mapping[str, Any], features_path: Path, context: 
     Raises:
         DataError: a value is missing, or the files have different columns.
     """
-    scheme, pattern, query = split_source(source)
-    merged_options = {**dict(parse_qsl(query)), **options}
+    pattern = source.location
+    merged_options = {**source.options, **options}
     has_supported_options = merged_options.get("target") and merged_options.keys() <= {"target", "party", "drop"}
-    if scheme != "parquet" or not has_supported_options:
+    if source.scheme != "parquet" or not has_supported_options:
         return None
 
-    paths = expand_glob(pattern, scheme)
-    if any(detect_scheme(path, scheme) != scheme for path in paths):
+    paths = expand_glob(pattern, source.scheme)
+    if any(detect_scheme(path, source.scheme) != source.scheme for path in paths):
         return None
 
     drop = merged_options.get("drop", ())
@@ -77,7 +76,8 @@ def load(source: str, options: Mapping[str, Any], features_path: Path, context: 
     if not features:
         return None
 
-    skeleton = _build_skeleton(f"parquet:{pattern}", tables, features[0], replace(table_options, drop=()), context)
+    source_name = str(source.without_query())
+    skeleton = _build_skeleton(source_name, tables, features[0], replace(table_options, drop=()), context)
     try:
         _copy_features(tables, columns, features, features_path, context)
         x = np.load(features_path, mmap_mode="r", allow_pickle=False)

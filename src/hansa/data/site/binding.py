@@ -11,7 +11,8 @@ from typing import Any, Final, Literal, final
 from hansa._compat.data_requests import select_fallbacks
 from hansa.config import schema
 from hansa.config.checkpoints.names import is_pinned
-from hansa.config.source_strings import TABLE_SCHEMES, add_scheme, redact, split_source
+from hansa.config.connection_strings import redact
+from hansa.config.source_strings import TABLE_SCHEMES, Source, add_scheme
 from hansa.core.study import Study
 from hansa.core.table.run_schema import MAX_DESCRIPTION_CHARS, MAX_LABEL_CHARS, SHAREABLE, Shareable
 from hansa.core.table.spelling import fold
@@ -137,7 +138,7 @@ class Binding:
         for name in ("source", "train", "public"):
             object.__setattr__(self, name, add_scheme(getattr(self, name)))
 
-        if ":" not in self.source:
+        if not self.parsed_source.is_well_formed:
             raise DataError(
                 f"invalid data source {redact(self.source)!r}; write scheme:location, such as sklearn:digits or csv:table.csv"
             )
@@ -170,7 +171,7 @@ class Binding:
         if self.parties is not None and self.parties < 1:
             raise DataError(f"parties must be at least 1, not {self.parties}")
 
-        is_table = self.source.partition(":")[0] in TABLE_SCHEMES
+        is_table = self.parsed_source.is_table
         if is_table and "study" in self.source_options and self.study == Study():
             raise DataError("each plan sets the option study; to offer only some rows, bind a file or query with those")
 
@@ -193,10 +194,12 @@ class Binding:
 
     def _pass_columns_to_source(self) -> None:
         """Move the mapping to the source's options, as JSON text, because a message would sort the keys of a table."""
-        scheme, _, _ = self.source.partition(":")
-        if scheme not in TABLE_SCHEMES:
+        source = self.parsed_source
+        if not source.is_table:
             if self.columns:
-                raise DataError(f"columns maps the columns of a table, and a {scheme}: source has none; bind a table")
+                raise DataError(
+                    f"columns maps the columns of a table, and a {source.scheme}: source has none; bind a table"
+                )
             return  # the option belongs to the user's own code
         if self.columns and "columns" in self.options:
             raise DataError("columns and options.columns are both set; remove one")
@@ -210,10 +213,10 @@ class Binding:
 
     def _pass_person_to_source(self) -> None:
         """Add ``person`` to the source's options."""
-        scheme, _, _ = self.source.partition(":")
-        if scheme not in TABLE_SCHEMES:
+        source = self.parsed_source
+        if not source.is_table:
             raise DataError(
-                f"person names a column of a table, and a {scheme}: source has no such columns; bind a table"
+                f"person names a column of a table, and a {source.scheme}: source has no such columns; bind a table"
                 f" ({', '.join(TABLE_SCHEMES)}), or remove person, so that each row counts as one person"
             )
         if self.options.get("person", self.person) != self.person:
@@ -225,14 +228,25 @@ class Binding:
         return f"Binding({redact(repr(vars(self)))})"
 
     @property
+    def parsed_source(self) -> Source:
+        """The scheme, the location and the query of ``source``."""
+        return Source.parse(self.source)
+
+    @property
+    def extra_sources(self) -> dict[str, Source]:
+        """The sources in ``train`` and ``public``, by the name of each setting that is set."""
+        texts = {"train": self.train, "public": self.public}
+        return {setting: Source.parse(text) for setting, text in texts.items() if text}
+
+    @property
     def source_options(self) -> dict[str, Any]:
         """The source's options, from its query string and from ``options``."""
-        return Address(self.source, self.options).all_options
+        return Address(self.parsed_source, self.options).all_options
 
     @property
     def linked(self) -> dict[str, Binding]:
         """The source and the options of each linked table."""
-        is_table = self.source.partition(":")[0] in TABLE_SCHEMES  # otherwise the option belongs to the user's own code
+        is_table = self.parsed_source.is_table  # otherwise the option belongs to the user's own code
         tables = self.options.get("tables") if is_table else None
         return {name: Binding(**entry) for name, entry in (tables or {}).items()}
 
@@ -246,23 +260,23 @@ class Binding:
         """Whether the source is a folder with a setting that may hide something, such as a transform that masks a name."""
         harmless = {"size", "channels", "normalize", "mean", "std", "augment", "corrupt", "test", "classes", "codebook"}
         is_whole = self.partition is None and self.source_options.keys() <= harmless
-        return self.source.startswith("folder:") and not is_whole
+        return self.parsed_source.scheme == "folder" and not is_whole
 
     def passes_folder(self, request: DataRequest) -> bool:
         """Return whether the source is a folder that Hansa does not read, because the learner's program gets its path."""
-        return request.passes_path and self.source.startswith("folder:") and not self.restricts_folder
+        return request.passes_path and self.parsed_source.scheme == "folder" and not self.restricts_folder
 
     def for_request(self, request: DataRequest) -> Binding:
         """Return the binding as a run with this request reads it."""
-        if request.study.embeddings and self.source.startswith("folder:"):
+        if request.study.embeddings and self.parsed_source.scheme == "folder":
             return self.as_table().for_request(request)
         if request.source is not None and self.is_read_as_text(request.source):
             return self.as_text(request.source).for_request(request)
         if self.passes_folder(request):
             return replace(self, classes=(), study=request.study)  # the program numbers the labels itself
 
-        own = Address(self.source, self.options)
-        if self.source.partition(":")[0] in TABLE_SCHEMES:
+        own = Address(self.parsed_source, self.options)
+        if self.parsed_source.is_table:
             if request.source is None:
                 options = select_fallbacks(request.fallbacks, own.all_options)
             else:
@@ -278,7 +292,7 @@ class Binding:
         options = dict(merged.options)
         if request.uses_stand_ins and is_pinned(str(options.get("tokenizer"))):
             options["tokenizer"] = StandInTokenizer()
-        return replace(self, source=merged.source, options=options, study=request.study, **request.split)
+        return replace(self, source=str(merged.source), options=options, study=request.study, **request.split)
 
     def as_table(self) -> Binding:
         """Return a ``folder:`` binding as a plan with embeddings reads it, and any other unchanged.
@@ -288,8 +302,8 @@ class Binding:
         Raises:
             DataError: an option would be lost on which the owner may rely, such as a transform that masks a name.
         """
-        scheme, location, _ = split_source(self.source)
-        if scheme != "folder":
+        source = self.parsed_source
+        if source.scheme != "folder":
             return self
 
         own = self.source_options
@@ -303,12 +317,13 @@ class Binding:
             option: own[option] for option in ("test", "codebook", "codebook_mismatch") if option in own
         }
         classes = self.classes or parse_list(own.get("classes", ()))
-        return replace(self, source=f"images:{location}", options={**options, "target": "label"}, classes=classes)
+        images = Source("images", source.location)
+        return replace(self, source=str(images), options={**options, "target": "label"}, classes=classes)
 
     def is_read_as_text(self, stated: StatedSource) -> bool:
         """Return whether this is a table, although the plan trains on the tokens of a ``text:`` source."""
         needs_tokens = stated.trains and stated.scheme == "text" and "tokenizer" in stated.options
-        return needs_tokens and self.source.partition(":")[0] in TABLE_SCHEMES
+        return needs_tokens and self.parsed_source.is_table
 
     def as_text(self, stated: StatedSource) -> Binding:
         """Return the binding of a table as a plan with a ``text:`` source reads it.
@@ -319,8 +334,8 @@ class Binding:
             DataError: ``text:`` cannot read the file, or would ignore an option on which the owner may rely, such as
                 one that hides a column or names the persons.
         """
-        scheme, location, _ = split_source(self.source)
-        if scheme not in _TEXT_FORMATS or os.path.isdir(location):
+        source = self.parsed_source
+        if source.scheme not in _TEXT_FORMATS or os.path.isdir(source.location):
             raise DataError(
                 "the plan's source text: reads only txt, jsonl, json and csv files; the owner can offer one with:"
                 " hansa node --data NAME=text:FILE"
@@ -334,7 +349,8 @@ class Binding:
             )
 
         fields: dict[str, Any] = {option: stated.options[option] for option in _TEXT_FIELDS if option in stated.options}
-        return replace(self, source=f"text:{location}", options={**local_options, **fields, "format": scheme})
+        texts = Source("text", source.location)
+        return replace(self, source=str(texts), options={**local_options, **fields, "format": source.scheme})
 
     def for_study(self, study: Study) -> Binding:
         """Return the binding with a study among its source's options."""
@@ -342,7 +358,8 @@ class Binding:
         party_target = str(dict(study.options).get("target", self.target))
         is_replaced = study.replaces_target(self.target) or fold(party_target) != fold(self.target)
         classes = () if is_replaced else self.classes
-        return replace(self, options=add_plan_study(self.source, self.options, study), classes=classes, study=study)
+        options = add_plan_study(self.parsed_source, self.options, study)
+        return replace(self, options=options, classes=classes, study=study)
 
     def shares(self, kind: Shareable) -> bool:
         """Return whether an accepted run may learn the names of the table's columns, categories or classes."""
@@ -354,6 +371,6 @@ class Binding:
         Args:
             codebook: the plan's codebook, applied to a table unless the binding has its own.
         """
-        options = add_plan_codebook(self.source, self.options, codebook or {})
+        options = add_plan_codebook(self.parsed_source, self.options, codebook or {})
         table: dict[str, Any] = schema.write(replace(self, options=options))
         return table

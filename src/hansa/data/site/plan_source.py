@@ -6,6 +6,7 @@ import os
 import re
 from collections.abc import Collection, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import PurePath
 from typing import Any, Final
 from urllib.parse import unquote_plus
@@ -13,7 +14,6 @@ from urllib.parse import unquote_plus
 from hansa.config import registry
 from hansa.config.checkpoints.names import format_pinned, is_pinned, split_digest
 from hansa.config.source_options import RECIPES, USES, Use, format_value, get_use, is_explicit_path
-from hansa.config.source_strings import TABLE_SCHEMES, split_source
 from hansa.core.table.spelling import fold
 from hansa.data import codebook
 from hansa.data.raw import Address
@@ -38,16 +38,14 @@ _SYNONYMS: Final = {
 
 def list_differences(stated: StatedSource, options: Mapping[str, Any], own: Address) -> dict[str, Any]:
     """Return those of a plan's ``options`` that neither the owner's source nor the plan's study puts into effect."""
-    scheme, _, _ = split_source(own.source)
-    if stated.code and stated.code != get_loader_name(
-        own.source
-    ):  # they are arguments of the code that makes the sample
-        return {}
+    if stated.code and stated.code != get_loader_name(own.source):
+        return {}  # they are arguments of the code that makes the sample
 
+    scheme = own.source.scheme
     own_options = {**_DEFAULTS, **_DEFAULTS_BY_SCHEME.get(scheme, {}), **get_own_options(stated, own)}
-    if scheme not in TABLE_SCHEMES:  # for a table, the learner decides the default
+    if not own.source.is_table:  # for a table, the learner decides the default
         own_options.setdefault("missing", "error")
-    may_be_table = scheme in TABLE_SCHEMES or scheme not in (*USES, "loader", "site")
+    may_be_table = own.source.is_table or scheme not in (*USES, "loader", "site")
 
     differences = {}
     for option, value in options.items():
@@ -120,7 +118,7 @@ def select_applicable(stated: StatedSource, own: Address) -> dict[str, Any]:
     if not stated.trains or stated.code:
         return {}
 
-    uses = USES.get(split_source(own.source)[0], {})
+    uses = USES.get(own.source.scheme, {})
     applicable: dict[str, Any] = {}
     for option, value in list_differences(stated, stated.options, own).items():
         use = uses.get(option, Use.MATCHED)
@@ -159,7 +157,7 @@ def explain_unsafe(option: str, value: Any, allowed_code: Collection[str]) -> st
 
 def use_pinned_tokenizer(address: Address, checkpoints: Mapping[str, str]) -> Address:
     """Return a plan's own source with the digest of its tokenizer, so that a simulation reads the files that nodes get."""
-    name = str(address.all_options.get("tokenizer")) if address.source.startswith("text:") else ""
+    name = str(address.all_options.get("tokenizer")) if address.source.written_scheme == "text" else ""
     if not checkpoints.get(name):
         return address
     return override_options(address, {"tokenizer": format_pinned(name, checkpoints[name])}, ())
@@ -178,7 +176,7 @@ def override_options(own: Address, options: Mapping[str, Any], allowed_code: Col
         if reason:
             raise DataError(f"the plan's option {option} cannot apply, because {reason}; set it in the binding")
 
-    location, _, query = own.source.partition("?")
-    kept = [entry for entry in query.split("&") if entry and unquote_plus(entry.partition("=")[0]) not in options]
-    source = f"{location}?{'&'.join(kept)}" if kept else location
+    entries = own.source.query.split("&")
+    kept = [entry for entry in entries if entry and unquote_plus(entry.partition("=")[0]) not in options]
+    source = replace(own.source, query="&".join(kept))
     return Address(source, {**own.options, **options})

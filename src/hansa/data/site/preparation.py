@@ -20,7 +20,7 @@ from typing import Any, final
 import numpy as np
 from msgspec import structs
 
-from hansa.config.source_strings import redact
+from hansa.config.connection_strings import redact
 from hansa.core.editions import LATEST_EDITION
 from hansa.core.examples import Examples, RowProblems, Shard
 from hansa.core.protocol import get_protocol_facts

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from hansa.config.source_strings import TABLE_SCHEMES, split_source
+from hansa.config.source_strings import Source
 from hansa.core.study import Study
 from hansa.data.dataset import Dataset
 from hansa.data.entry_points import calling_user_code
@@ -29,21 +29,21 @@ def make_context(binding: Binding, request: DataRequest) -> ReadContext:
 
     # Only trees keep gaps, and they read one feature at a time. Other sources, partitioners and DP need an array.
     keeps_gaps = request.handles_gaps and request.is_horizontal
-    is_table = split_source(binding.source)[0] in TABLE_SCHEMES
-    reads_columns = keeps_gaps and is_table and not request.dp_unit and binding.partition is None
+    source = binding.parsed_source
+    reads_columns = keeps_gaps and source.is_table and not request.dp_unit and binding.partition is None
 
     context = replace(
         ReadContext.for_unit(dp_unit),
         classes=tuple(binding.classes),
         keeps_gaps=keeps_gaps,
         task="classification" if request.task and binding.classes else request.task,
-        falls_back_to_gaps=may_keep_gaps(Address(binding.source, binding.options), request),
+        falls_back_to_gaps=may_keep_gaps(Address(source, binding.options), request),
         allows_lazy_matrix=reads_columns,
         digests_unscreened=request.setup is not None,
         uses_stand_ins=request.uses_stand_ins,
     )
     context = adapt_to_survey(context, request)
-    return adapt_to_query(context, binding.source, binding.partition) if request.form == "table" else context
+    return adapt_to_query(context, source, binding.partition) if request.form == "table" else context
 
 
 def adapt_to_survey(context: ReadContext, request: DataRequest) -> ReadContext:
@@ -64,7 +64,7 @@ def adapt_to_survey(context: ReadContext, request: DataRequest) -> ReadContext:
 
 def may_keep_gaps(address: Address, request: DataRequest) -> bool:
     """Return whether the learner can take a table's empty cells, and neither the source nor the plan says otherwise."""
-    if not request.handles_gaps or split_source(address.source)[0] not in TABLE_SCHEMES:
+    if not request.handles_gaps or not address.source.is_table:
         return False
     return "missing" not in address.all_options and "missing" not in dict(request.study.options)
 
@@ -73,18 +73,18 @@ def read_site(
     binding: Binding, request: DataRequest, context: ReadContext, *, frame: Any = None
 ) -> Loaded[Dataset | LocalDataset]:
     """Read a binding's source, or a data frame in its place, with the plan's study that the binding holds."""
+    source = binding.parsed_source
     if binding.passes_folder(request):
-        _, location, _ = split_source(binding.source)
-        return load_source(f"site:{location}", {}, context)
+        return load_source(Source("site", source.location), {}, context)
 
-    data, report = load_source(binding.source if frame is None else frame, binding.options, context)
+    data, report = load_source(source if frame is None else frame, binding.options, context)
     if report.skipped_features:
         data = add_partition_keys(data, binding.partition)
     if not isinstance(data, DeferredDataset):
-        data = require_one_party(data, binding.source)
+        data = require_one_party(data, source)
         if request.reads_former_images and isinstance(data, LocalDataset):
             data = data.restore_former()
-        if request.source is not None and get_loader_name(binding.source):
+        if request.source is not None and get_loader_name(source):
             data = _apply_study(data, binding.study, request.source, context)
         return Loaded(data, report)
 

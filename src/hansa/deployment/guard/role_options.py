@@ -12,7 +12,6 @@ from typing import Any
 
 from msgspec import structs
 
-from hansa.config.source_strings import add_scheme
 from hansa.core.table.spelling import fold
 from hansa.data.site.binding import Binding
 from hansa.data.site.plan_source import is_same
@@ -60,7 +59,7 @@ def require_matching_binding(described: Described, party: str, binding: Binding)
     differences = []
     for source, options in find_unapplied_options(data, described.cast[party], party):
         # The arguments of the code that makes the submitter's sample mean nothing to another source.
-        is_sample_code = get_loader_name(add_scheme(source)) not in ("", get_loader_name(binding.source))
+        is_sample_code = get_loader_name(source) not in ("", get_loader_name(binding.parsed_source))
         differing = [option for option, value in options.items() if not is_same(option, value, own.get(option))]
         differences.append([] if is_sample_code else differing)
 

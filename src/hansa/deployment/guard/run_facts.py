@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
-from urllib.parse import parse_qsl
+from typing import Final
 
 import msgspec
 
-from hansa.config.source_strings import redact, split_source
+from hansa.config.connection_strings import redact
 from hansa.data.site.binding import Binding
 from hansa.deployment.guard.ledger.freezing import describe_gaps
 from hansa.deployment.guard.offer_checks import find_data_owner, select_policy
@@ -403,9 +402,7 @@ def _locate_role(node: str, role: str, offer: Offer, plan: Described) -> RoleFac
 
 def find_column_options(binding: Binding) -> dict[str, list[str]]:
     """Return the columns that a binding names besides its features, by option: ``target``, ``ids`` and so on."""
-    _, _, query = split_source(binding.source)
-    options: dict[str, Any] = dict(parse_qsl(query))
-    options.update(binding.options)
+    options = binding.source_options
 
     column_options = {}
     for key in _COLUMN_OPTIONS:

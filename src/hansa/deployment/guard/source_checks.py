@@ -14,7 +14,6 @@ from typing import Any, Final
 from msgspec import structs
 
 from hansa.config.source_options import RECIPES, USES, Use, format_value
-from hansa.config.source_strings import TABLE_SCHEMES, split_source
 from hansa.core.editions import LATEST_EDITION
 from hansa.core.table.spelling import fold
 from hansa.data import codebook
@@ -47,7 +46,7 @@ _ONLY_FOR_TRAINING: Final = frozenset(
 
 def list_source_obstacles(policy: Policy, binding: Binding, plan: Described, site: str) -> Iterator[str]:
     """Yield a sentence for each option with which the node ``site`` would make other examples than a simulation."""
-    scheme, _, _ = split_source(binding.source)
+    scheme = binding.parsed_source.scheme
     kinds = (scheme, RESTRICTED_FOLDER) if binding.restricts_folder else (scheme,)
     for kind, remedy in (plan.unreadable_sources or {}).items():
         if kind in kinds:
@@ -65,7 +64,7 @@ def list_source_obstacles(policy: Policy, binding: Binding, plan: Described, sit
             yield str(error)
             return
 
-        if split_source(binding.source)[0] not in TABLE_SCHEMES:
+        if not binding.parsed_source.is_table:
             yield "the plan's [embeddings] need a table or a folder of classes; ask the node's owner to bind one"
             return
 
@@ -74,7 +73,7 @@ def list_source_obstacles(policy: Policy, binding: Binding, plan: Described, sit
         return
 
     options = {**binding.options, "classes": binding.classes} if binding.classes else binding.options
-    own = Address(binding.source, options)
+    own = Address(binding.parsed_source, options)
 
     faults = dict(_check_site_options(stated, own, site))
     faults |= dict(_check_query_options(stated, own, plan))
@@ -96,7 +95,7 @@ def has_embeddings(plan: Described) -> bool:
 
 def names_persons(binding: Binding, plan: Described) -> bool:
     """Return whether a plan's rows may belong to persons: by the binding's column, or by the layout of a class folder."""
-    scheme, _, _ = split_source(binding.source)
+    scheme = binding.parsed_source.scheme
     is_class_folder = scheme == "images" or (scheme == "folder" and has_embeddings(plan))
     return is_class_folder or bool(binding.source_options.get("person"))
 
@@ -127,19 +126,18 @@ def _quote(option: str, value: Any) -> str:
 
 def _explain(option: str, value: Any, stated: StatedSource, binding: Binding, policy: Policy) -> str:
     """Return why an option in which the plan differs from the binding cannot apply, and the remedy; empty if it can."""
-    scheme, _, _ = split_source(binding.source)
-    use = Use.MATCHED if stated.code else USES.get(scheme, {}).get(option, Use.OWNER)
+    source = binding.parsed_source
+    use = Use.MATCHED if stated.code else USES.get(source.scheme, {}).get(option, Use.OWNER)
     if use is Use.OWNER:
         return f"the dataset's source has no such option; {_REMOVE}, or ask the owner to bind a {stated.scheme}: source"
     if use is Use.MATCHED:
         return f"only a binding can set it; {_ALTERNATIVES.get(option, _REMOVE)}, or {_ASK_OWNER}"
 
-    is_table = scheme in TABLE_SCHEMES
-    alternative = f'state it for all sites in a plan with defaults = "{LATEST_EDITION}"' if is_table else _REMOVE
+    alternative = f'state it for all sites in a plan with defaults = "{LATEST_EDITION}"' if source.is_table else _REMOVE
     if (option, value) == ("standardize", "global") and binding.partition is None:
         return f"a node has only its own rows; {alternative}, or use standardize=party"
 
-    is_bound = option in get_own_options(stated, Address(binding.source, binding.options))
+    is_bound = option in get_own_options(stated, Address(source, binding.options))
     if is_bound and use in (Use.COMPLETES, Use.SELECTS, Use.LOADS):
         return f"the binding sets another value; {alternative}, or {_ASK_OWNER}"
     if use is Use.SELECTS and not follows_plan_source(policy):
@@ -187,7 +185,7 @@ def _check_query_options(stated: StatedSource, own: Address, plan: Described) ->
 
 def _check_recipe(stated: StatedSource, own: Address) -> Iterator[str]:
     """Find the steps that the binding would add to the plan's recipe, which the model's file must describe in full."""
-    if not stated.recipe or split_source(own.source)[0] != stated.scheme:
+    if not stated.recipe or own.source.scheme != stated.scheme:
         return
 
     for option, default in RECIPES[stated.scheme].items():
@@ -200,7 +198,7 @@ def _check_recipe(stated: StatedSource, own: Address) -> Iterator[str]:
 
 def _check_codebook(entries: Mapping[str, Any], own: Address) -> Iterator[str]:
     """Find the entries of the plan's ``[codebook]`` that the binding's own codebook would silently replace."""
-    if not entries or "codebook" not in own.all_options or split_source(own.source)[0] not in USES:
+    if not entries or "codebook" not in own.all_options or own.source.scheme not in USES:
         return
 
     with suppress(DataError):  # the data review tells the owner of an invalid file

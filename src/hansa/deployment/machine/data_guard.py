@@ -17,7 +17,8 @@ import msgspec
 from msgspec import UNSET
 
 from hansa.config import schema
-from hansa.config.source_strings import FILE_OPTIONS, TABLE_SCHEMES, redact
+from hansa.config.connection_strings import redact
+from hansa.config.source_strings import FILE_OPTIONS
 from hansa.core.codes import encode_code
 from hansa.data.site.binding import Binding
 from hansa.deployment.audit_log.writer import AuditLog
@@ -190,8 +191,9 @@ def _digest_settings(binding: Binding) -> str:
         if not source:
             continue
 
-        options = Binding(source, options=binding.options if setting == "source" else {}).source_options
-        if source.partition(":")[0] in TABLE_SCHEMES:
+        redacted = Binding(source, options=binding.options if setting == "source" else {})
+        options = redacted.source_options
+        if redacted.parsed_source.is_table:
             options = {key: value for key, value in options.items() if not _is_path(key, value)}
         if setting == "source" and binding.linked:
             options["tables"] = {name: _digest_settings(linked) for name, linked in binding.linked.items()}

@@ -14,7 +14,8 @@ from typing import Any, Final, final, get_args
 import tomlkit
 
 from hansa.config import schema, units
-from hansa.config.source_strings import TABLE_SCHEMES, redact
+from hansa.config.connection_strings import redact
+from hansa.config.source_strings import Source
 from hansa.config.spellings import renames_of
 from hansa.config.toml import inline, read_toml_text
 from hansa.data.site.binding import Binding
@@ -137,16 +138,14 @@ def _mask(settings: Any, path: str, value: Any) -> Any:
         return [value[0], _MASK]
 
     # Hansa knows the options of a table. Those of other sources may go to the site's own code.
-    if name == "environment" or (name == "options" and not _is_table(settings.source)):
+    if name == "environment" or (name == "options" and not settings.parsed_source.is_table):
         return dict.fromkeys(value, _MASK)
-    if name in ("source", "train", "public") and "?" in value and not _is_table(value):
-        value = f"{redact(value).partition('?')[0]}?{_MASK}"
+    if name in ("source", "train", "public") and "?" in value:
+        source = Source.parse_argument(redact(value))
+        if not source.is_table:
+            value = source.rewrite_query(_MASK)
 
     return _mask_passwords(value)
-
-
-def _is_table(source: str) -> bool:
-    return source.partition(":")[0] in TABLE_SCHEMES
 
 
 def _mask_passwords(value: Any) -> Any:

@@ -15,7 +15,8 @@ from typing import Any
 import tomlkit
 
 from hansa.config import registry
-from hansa.config.source_strings import add_scheme, redact, split_source
+from hansa.config.connection_strings import redact
+from hansa.config.source_strings import Source, add_scheme
 from hansa.config.toml import read_toml_text
 from hansa.data.site.binding import Binding
 from hansa.deployment.guard.policy import ANY, PARTY, Policy
@@ -74,12 +75,12 @@ def _parse_binding(entry: str) -> tuple[str, Binding]:
         raise ConfigError(f"--data takes NAME=FILE, such as rows=north.csv, with {rule}; got {redact(entry)!r}")
 
     source = add_scheme(os.path.expanduser(source))
-    path = Path(source.partition("?")[0])
+    path = Path(Source.parse_argument(source).rewrite_query(""))
     if os.path.isdir(path) and not any(path.glob("*.parquet")):
         source = f"folder:{source}"
 
-    scheme, colon, _ = source.partition(":")
-    if not colon or scheme not in registry.names("sources"):
+    parsed = Source.parse(source)
+    if not parsed.is_well_formed or parsed.scheme not in registry.names("sources"):
         raise ConfigError(
             f"--data {name}: the format of {redact(source)!r} is unknown; name it, as in {name}=csv:FILE or"
             f" {name}=text:FILE (see: hansa list sources)"
@@ -90,12 +91,12 @@ def _parse_binding(entry: str) -> tuple[str, Binding]:
 def _needs_binding(name: str, binding: Binding, current: Binding | None, file: Path) -> bool:
     """Return whether a dataset's source must be written, after checking that it can be."""
     if current is not None:
-        scheme, location, options = split_source(binding.source)
-        current_scheme, current_location, current_options = split_source(current.source)
-        is_same_place = (scheme, os.path.realpath(location)) == (current_scheme, os.path.realpath(current_location))
-        if is_same_place and options in ("", current_options):
+        new = binding.parsed_source
+        old = current.parsed_source
+        is_same_place = (new.scheme, os.path.realpath(new.location)) == (old.scheme, os.path.realpath(old.location))
+        if is_same_place and new.query in ("", old.query):
             return False
-        if current_options not in ("", options):  # they may hide columns or rows
+        if old.query not in ("", new.query):  # they may hide columns or rows
             raise ConfigError(
                 f"--data would discard the options in the source of [data.{name}]; change it in {file}, or use another name"
             )

@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, Generic, TypeVar, final
 
-from hansa.config.source_strings import list_variables
+from hansa.config.source_variables import list_variables
 from hansa.config.spellings import list_standard_fields
 from hansa.config.toml import read_toml_text
 from hansa.deployment.machine.settings import HubSettings, NodeSettings, find_overrides, parse
@@ -168,10 +168,9 @@ class SettingsReloader(Generic[S]):
 
 def list_secrets(settings: HubSettings | NodeSettings) -> list[str]:
     """Return the environment variables that hold the credentials of a machine's data sets and services."""
-    sources = [
-        source for binding in settings.data.values() for source in (binding.source, binding.train, binding.public)
-    ]
-    sources += [linked.source for binding in settings.data.values() for linked in binding.linked.values()]
+    bindings = settings.data.values()
+    sources = [source for binding in bindings for source in (binding.parsed_source, *binding.extra_sources.values())]
+    sources += [linked.parsed_source for binding in bindings for linked in binding.linked.values()]
     variables = [*list_variables(sources), settings.notifications.secret_variable, settings.oidc.client_secret_variable]
     if isinstance(settings, NodeSettings):
         variables.append(settings.gateway.token_secret_variable)

@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from hansa.config import registry
-from hansa.config.source_strings import TABLE_SCHEMES
 from hansa.core.examples import LocalData, Shard
 from hansa.core.plurals import format_count
 from hansa.core.table.table import LinkedTable
@@ -124,7 +123,7 @@ def _inspect_tables(table: Mapping[str, Any]) -> list[Finding]:
     """Warn if a node's binding offers a likely identifier, and check its linked tables, which loading does not read."""
     try:
         bound = binding.read(table)
-        if bound.source.partition(":")[0] not in TABLE_SCHEMES:
+        if not bound.parsed_source.is_table:
             return []
         offered = loading.load(bound, True, DataRequest(form="table")).table
     except HansaError:
@@ -155,10 +154,10 @@ def _check_linked(name: str, linked: LinkedTable) -> list[Finding]:
 
 def _leaves_target_to_plans(bound: Binding) -> bool:
     """Return whether a binding is a horizontal table without a target, which a plan must then name to train."""
-    scheme, _, _ = bound.source.partition(":")
-    has_builtin_target = scheme == "libsvm"
+    source = bound.parsed_source
+    has_builtin_target = source.scheme == "libsvm"
     has_role = bound.target or bound.source_options.get("ids")
-    return scheme in TABLE_SCHEMES and not has_builtin_target and not has_role
+    return source.is_table and not has_builtin_target and not has_role
 
 
 def _describe_table(shard: Shard) -> LoadResult:

@@ -28,6 +28,7 @@ from typing import Any, Final, TypeVar, final
 from msgspec.structs import replace
 
 from hansa._installation import MACHINE_VARIABLE
+from hansa.config.source_strings import Source
 from hansa.core.assessment import OwnComparison
 from hansa.core.embedding_progress import report_progress
 from hansa.core.message import Message, decode
@@ -585,7 +586,7 @@ class _Child:
         self.runs = 0  # the number of runs that it has finished
         self.is_reusable = True  # whether all its requests so far allow it to serve several runs
         self.plans: set[str] = set()  # the forms of the plan whose code the process may have imported
-        self.sources: set[str] = set()  # those whose rows, credentials and cache key may still be in its memory
+        self.sources: set[Source] = set()  # those whose rows, credentials and cache key may still be in its memory
 
     def suits(self, plan: str, data: Mapping[str, Any], *, is_reusable: bool) -> bool:
         """Return whether the process may serve a plan and a serialized binding.

@@ -18,7 +18,6 @@ from collections.abc import Mapping
 from hashlib import sha256
 from typing import Any, Final, final
 
-from hansa.config.source_strings import TABLE_SCHEMES, add_scheme
 from hansa.deployment.wire.worker_messages import Described
 from hansa.deployment.worker.data.connections import list_sources
 
@@ -43,8 +42,8 @@ class CodeFreeQueries:
 
     def allows_reuse(self, plan: str, data: Mapping[str, Any]) -> bool:
         """Return whether a plan and a serialized binding may share their process with other runs."""
-        schemes = {add_scheme(source).partition(":")[0] for source in list_sources(data)}
-        return schemes.issubset(TABLE_SCHEMES) and _digest(plan) in self._digests
+        reads_only_tables = all(source.is_table for source in list_sources(data))
+        return reads_only_tables and _digest(plan) in self._digests
 
 
 def _digest(plan: str) -> bytes:

@@ -29,7 +29,7 @@ from typing import Any, Final, NoReturn, final
 
 from hansa._installation import MACHINE_VARIABLE, name_machine
 from hansa.config import registry
-from hansa.config.source_strings import provide_variables
+from hansa.config.source_variables import provide_variables
 from hansa.core.embedding_progress import watch_progress
 from hansa.core.examples import Shard
 from hansa.core.message import Message

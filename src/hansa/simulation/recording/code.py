@@ -39,6 +39,7 @@ import numpy as np
 
 from hansa.config import schema
 from hansa.config.programs import Program
+from hansa.config.source_strings import Source
 from hansa.simulation.recording.hashing import digest, digest_array, list_files, sample_indices
 
 _IMPORT_PATH: Final = re.compile(r"[A-Za-z_][\w.]*:[A-Za-z_][\w.]*")
@@ -271,6 +272,8 @@ class _Walk:
             return str(value)
         if isinstance(value, _SCALARS):
             return value
+        if isinstance(value, Source):  # in a dataset that the code refers to; stored runs have the digest of its text
+            return value.text
         if isinstance(value, np.ndarray) or _is_torch_instance(value, "Tensor"):
             return digest_array(value)
         if depth > _MAX_DEPTH:

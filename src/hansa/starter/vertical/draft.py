@@ -109,9 +109,9 @@ class VerticalDraft:
     @property
     def data(self) -> dict[str, str]:
         """Each party's source, by its node."""
-        sources = {table.node: table.file.to_source(options, self.folder) for table, _, options in self.parties}
+        sources = {table.node: str(table.file.to_source(options, self.folder)) for table, _, options in self.parties}
         return sources | {
-            host.outline.node: host.outline.file.to_source(host.options, self.folder) for host in self.outlined
+            host.outline.node: str(host.outline.file.to_source(host.options, self.folder)) for host in self.outlined
         }
 
     @property

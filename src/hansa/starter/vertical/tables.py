@@ -7,11 +7,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, NamedTuple
-from urllib.parse import parse_qsl
 
 import numpy as np
 
-from hansa.config.source_strings import TABLE_SCHEMES, add_scheme, find_scheme, split_path, split_source
+from hansa.config.source_strings import Source, find_scheme
 from hansa.core.table.spelling import fold
 from hansa.core.tensor import Array
 from hansa.data.read_context import FOR_QUERY
@@ -33,20 +32,19 @@ _ROLES: Final = ("guest", "host", "dealer", "coordinator")
 
 
 class TableFile(NamedTuple):
-    """A file, the start of its source string, and the options that the user gave for it or for several files."""
+    """A file, its source without a path or options, and the options that the user gave for it or for several files."""
 
     path: Path
-    start: str
+    start: Source
     reading: Mapping[str, str]
     modelling: Mapping[str, str]
     shares_options: bool
 
-    def to_source(self, options: Mapping[str, str], folder: Path = Path()) -> str:
-        """Return the source string with these modelling options, for a plan in ``folder``."""
+    def to_source(self, options: Mapping[str, str], folder: Path = Path()) -> Source:
+        """Return the source with these modelling options, for a plan in ``folder``."""
         escapes = str.maketrans({"%": "%25", "&": "%26", "+": "%2B"})
         query = "&".join(f"{key}={value.translate(escapes)}" for key, value in {**options, **self.reading}.items())
-        location = self.start + relate_path(str(self.path), folder)
-        return f"{location}?{query}" if query else location
+        return replace(self.start.with_path(relate_path(str(self.path), folder)), query=query)
 
 
 class Outline(NamedTuple):
@@ -148,7 +146,7 @@ def _outline_dataset(node: str, dataset: DatasetEntry) -> Outline:
     ids = [column.name for column in dataset.columns if column.role == "id"]
     columns = [column.name for column in dataset.columns if column.role in ("id", "feature")]
     options = {"ids": ",".join(ids)} if ids else {}
-    return Outline(node, TableFile(Path(f"{node}.csv"), "csv:", {}, options, shares_options=False), columns)
+    return Outline(node, TableFile(Path(f"{node}.csv"), Source("csv"), {}, options, shares_options=False), columns)
 
 
 def _list_files(given: Sequence[str]) -> list[TableFile]:
@@ -156,29 +154,27 @@ def _list_files(given: Sequence[str]) -> list[TableFile]:
 
     As in a horizontal plan, a path without options is parsed like the first one of its format.
     """
-    if split_source(name_image_folders(given)[0])[0] == "images":
+    if Source.parse(name_image_folders(given)[0]).scheme == "images":
         return []
 
     files = []
     first_reading: dict[str, dict[str, str]] = {}
     for text in given:
-        has_scheme = ":" in add_scheme(text)[2:]
-        scheme, location, query = split_source(text if has_scheme else f"csv:{text}")
-        prefix, pattern = split_path(scheme, location)
-        if scheme not in TABLE_SCHEMES or not pattern:
+        argument = Source.parse_argument(text)
+        source = replace(argument, scheme=argument.scheme or "csv")
+        if not source.is_table or not source.path:
             return []
 
-        options = dict(parse_qsl(query, keep_blank_values=True))
+        options = source.options_with_blanks
         modelling = {key: value for key, value in options.items() if key in ROLE_OPTIONS}
         reading = {key: value for key, value in options.items() if key not in ROLE_OPTIONS}
-        inherited = first_reading.setdefault(scheme, reading)
+        inherited = first_reading.setdefault(source.scheme, reading)
 
-        paths = expand_glob(pattern, scheme)
+        paths = expand_glob(source.path, source.scheme)
         for path in paths:
-            own_scheme = scheme if has_scheme else find_scheme(path.name) or scheme
-            files.append(
-                TableFile(path, f"{own_scheme}:{prefix}", reading if query else inherited, modelling, len(paths) > 1)
-            )
+            own_scheme = argument.scheme or find_scheme(path.name) or source.scheme
+            start = replace(source.with_path(""), scheme=own_scheme, query="")
+            files.append(TableFile(path, start, reading if source.query else inherited, modelling, len(paths) > 1))
     return files
 
 

@@ -10,6 +10,7 @@ import pytest
 
 import hansa as hs
 from hansa.analytics import Analysis, Statistics
+from hansa.config.source_strings import Source
 from hansa.core.study import Study
 from hansa.data.site.request import DataRequest
 from hansa.deployment.guard.policy.definition_checks import check_definitions
@@ -181,7 +182,7 @@ def test_the_node_knows_the_linked_files_and_credentials():
     binding = bindings.read({"source": "people.csv", "person": "id", "tables": tables})
 
     assert "/no/labs.csv" in bindings.missing_files(binding)
-    assert tables["drugs"] in list_sources(binding.plain())
+    assert Source.parse(tables["drugs"]) in list_sources(binding.plain())
     with pytest.raises(ConfigError, match="set person"):
         bindings.read({"source": "people.csv", "tables": tables})
 

@@ -7,7 +7,8 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
-from hansa.config.source_strings import ODBC_STRING, SQLITE_URL, is_connection_string, read_variable, redact
+from hansa.config.connection_strings import ODBC_STRING, SQLITE_URL, is_connection_string, redact
+from hansa.config.source_variables import read_variable
 from hansa.config.text_files import read_text
 from hansa.data.read_context import ReadContext
 from hansa.data.readers.formats.sql_alchemy import fetch_with_sqlalchemy

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from hansa._installation import describe_machine
-from hansa.config.source_strings import describe_database_error, list_passwords
+from hansa.config.connection_strings import describe_database_error, list_passwords
 from hansa.data.readers.formats.columns import import_library
 from hansa.data.readers.formats.sql_result import ROWS_PER_BATCH, QueryResult, make_unreadable_date, strip_literals
 from hansa.errors import DataError, HansaError

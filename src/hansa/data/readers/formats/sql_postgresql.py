@@ -11,7 +11,7 @@ from itertools import islice
 from typing import Any, Final
 from urllib.parse import unquote
 
-from hansa.config.source_strings import describe_database_error
+from hansa.config.connection_strings import describe_database_error
 from hansa.data.readers.formats.columns import import_library
 from hansa.data.readers.formats.sql_result import ROWS_PER_BATCH, QueryResult, UnreadableValue, make_unreadable_date
 from hansa.errors import DataError

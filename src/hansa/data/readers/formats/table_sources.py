@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from functools import wraps
 from typing import Any, Final
 
-from hansa.config.source_strings import is_connection_string, redact
+from hansa.config.connection_strings import is_connection_string, redact
 from hansa.data.dataset import Dataset
 from hansa.data.entry_points import get_caller_context, return_to_user
 from hansa.data.option_values import Names, parse_count, parse_list

@@ -19,7 +19,7 @@ import numpy as np
 from blake3 import blake3
 
 from hansa.config.file_patterns import iter_folder
-from hansa.config.source_strings import split_source
+from hansa.config.source_strings import Source
 from hansa.core.disclosure.tallies import UNIDENTIFIED
 from hansa.core.study.definitions import fold_name
 from hansa.core.table import Column, Table
@@ -63,7 +63,8 @@ class LinkedSource(Linkable):
     ) -> None:
         self._read_raw = read_raw
         self.name = name
-        self._address = Address(entry["source"], entry["options"])
+        source = Source.parse(entry["source"]) if isinstance(entry["source"], str) else entry["source"]
+        self._address = Address(source, entry["options"])
         self._person = str(self._address.all_options.get("person", person))
         self._mapping = parse_mapping(self._address.all_options.get("columns", ""))
         self._hashed_files: list[tuple[object, ...]] | None = None
@@ -156,10 +157,10 @@ class LinkedSource(Linkable):
     @property
     def _paths(self) -> list[Path]:
         """The table's files or Parquet folders; none for a database or a data frame."""
-        if not isinstance(self._address.source, str):
+        source = self._address.source
+        if not isinstance(source, Source) or source.scheme == "sql":
             return []
-        scheme, location, _ = split_source(self._address.source)
-        return [] if scheme == "sql" else expand_glob(location, scheme)
+        return expand_glob(source.location, source.scheme)
 
     def _list_files(self) -> list[Path]:
         files = [file for path in self._paths for file in (iter_folder(path) if path.is_dir() else [path])]

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from hansa.config.source_strings import TABLE_SCHEMES, redact, split_source
+from hansa.config.connection_strings import redact
 from hansa.data.site.binding import Binding
 from hansa.deployment.guard.ledger.copies import CONTENT_KEY, Ledger
 from hansa.deployment.machine.settings import NodeSettings
@@ -77,18 +77,19 @@ def list_keys(bindings: Mapping[str, Binding]) -> set[tuple[str, str]]:
 
 
 def _make_keys(binding: Binding) -> list[str]:
-    scheme, location, _ = split_source(binding.source)
+    source = binding.parsed_source.without_query()
+    location = source.location
     options = binding.source_options
 
     paths: list[str] = []
     with contextlib.suppress(OSError):  # no run can use a folder that the node may not read
-        paths = [os.path.realpath(path) for path, _, _ in stat_files(Binding(f"{scheme}:{location}"))]
+        paths = [os.path.realpath(path) for path, _, _ in stat_files(Binding(str(source)))]
 
     # The options of a file say how it is read, whereas those of a site's own code may choose any data.
-    is_stored = bool(paths) or scheme in TABLE_SCHEMES
+    is_stored = bool(paths) or source.is_table
     selection = sorted((name, str(value)) for name, value in options.items() if name in _SELECTORS or not is_stored)
 
-    places = paths or [os.path.realpath(location) if os.path.isabs(location) else redact(f"{scheme}:{location}")]
+    places = paths or [os.path.realpath(location) if os.path.isabs(location) else redact(str(source))]
     keys = [f"place:{_digest(place, selection)}" for place in places]
 
     samples = sorted(filter(None, map(_sample_content, paths[:_SAMPLED_FILES])))

@@ -12,7 +12,6 @@ from typing import Any, Final
 
 from hansa import plan as plans
 from hansa.config import registry
-from hansa.config.source_strings import TABLE_SCHEMES
 from hansa.core.initial_model import SCHEME
 from hansa.data.site.binding import Binding
 from hansa.deployment.operations.doctor.diagnostic import Diagnostic
@@ -77,8 +76,7 @@ def check_data(
         yield Diagnostic("warning", "data", "node.toml binds no dataset; a run that needs data cannot use this node")
 
     for name, binding in bindings.items():
-        scheme, _, _ = binding.source.partition(":")
-        if scheme in TABLE_SCHEMES and (codebook or "columns" in binding.source_options):
+        if binding.parsed_source.is_table and (codebook or "columns" in binding.source_options):
             mapping = try_mapping(binding.plain(), codebook or {}, timeout)
             for verdict, text in mapping.findings:
                 yield Diagnostic(verdict, f"data.{name}", text)

@@ -29,7 +29,7 @@ import msgspec
 from hansa.config import schema
 from hansa.config.file_patterns import iter_folder, match_paths, match_tables
 from hansa.config.plan_files import LAZY, resolve_lazy_options, resolve_lazy_source
-from hansa.config.source_strings import FILE_OPTIONS, TABLE_SCHEMES, split_path, split_source
+from hansa.config.source_strings import FILE_OPTIONS, TABLE_SCHEMES, Source
 from hansa.core.site import SIGNATURE_FOLDER
 from hansa.core.table.run_schema import RunSchema
 from hansa.data.site.binding import Binding
@@ -127,43 +127,39 @@ def resolve_paths(binding: Binding, folder: Path) -> Binding:
     if binding.public:
         binding = replace(binding, public=resolve_paths(Binding(binding.public), folder).source)
 
-    scheme, rest, query = split_source(binding.source)
-    if scheme in LAZY:
-        resolved = resolve_lazy_options(scheme, binding.options, folder)
-        return replace(binding, source=resolve_lazy_source(binding.source, folder), options=resolved)
+    source = binding.parsed_source
+    if source.scheme in LAZY:
+        resolved = resolve_lazy_options(source.scheme, binding.options, folder)
+        return replace(binding, source=resolve_lazy_source(source, folder).text, options=resolved)
 
     options = dict(binding.options)
     if binding.linked:
         linked = {name: resolve_paths(table, folder) for name, table in binding.linked.items()}
         options["tables"] = {name: {"source": table.source, "options": table.options} for name, table in linked.items()}
 
-    prefix, path = split_path(scheme, rest)
-    if path:
-        rest = prefix + _resolve_path(path, folder)
-    elif scheme == "hf" and (folder / rest).is_dir():
-        rest = str(folder / rest)
+    is_database_url = source.scheme == "sql" and not source.path
+    if source.path:
+        source = source.with_path(_resolve_path(source.path, folder))
+    elif source.scheme == "hf" and (folder / source.location).is_dir():
+        source = replace(source, location=str(folder / source.location))
 
-    if scheme in TABLE_SCHEMES:
+    if source.is_table:
         for key in FILE_OPTIONS:
             if isinstance(options.get(key), str) and options[key]:
                 options[key] = str(folder / options[key])
-        query = _resolve_query(scheme, query, folder)
+        source = replace(source, query=_resolve_query(source, folder))
 
-    is_database_url = scheme == "sql" and not path  # only such a location may contain a question mark
-    if "?" in rest and not is_database_url:
-        raise DataError(f"{rest}: a path cannot contain '?', which starts the options; move the file")
+    if "?" in source.location and not is_database_url:  # only a URL's password may contain a question mark
+        raise DataError(f"{source.location}: a path cannot contain '?', which starts the options; move the file")
 
-    source = f"{scheme}:{rest}"
-    if query:
-        source += f"?{query}"
-    return replace(binding, source=source, options=options)
+    return replace(binding, source=str(source), options=options)
 
 
-def _resolve_query(scheme: str, query: str, folder: Path) -> str:
+def _resolve_query(source: Source, folder: Path) -> str:
     """Resolve the file options in a source's query string. Its other entries keep their spelling."""
-    decode = unquote if scheme == "sql" else unquote_plus  # in SQL, a plus sign is not a space
+    decode = unquote if source.scheme == "sql" else unquote_plus  # in SQL, a plus sign is not a space
     entries = []
-    for entry in query.split("&"):
+    for entry in source.query.split("&"):
         key, _, value = entry.partition("=")
         if key in FILE_OPTIONS and value:
             entry = f"{key}={quote(str(folder / decode(value)), safe='')}"
@@ -206,22 +202,20 @@ def stat_files(binding: Binding) -> list[tuple[str, int, int]]:
 
 def _list_patterns(binding: Binding) -> list[tuple[str, str]]:
     """Return the files, folders or patterns that a binding names, each with its source's scheme."""
-    scheme, location, query = split_source(binding.source)
-    if scheme in ("folder", "text"):
-        path = location
-    else:
-        _, path = split_path(scheme, location)
+    source = binding.parsed_source
+    scheme = source.scheme
+    path = source.location if scheme in ("folder", "text") else source.path
 
     patterns = [(scheme, path)] if path else []
-    for source in (binding.train, binding.public):
-        if source:
-            patterns += _list_patterns(Binding(source))
+    for extra in (binding.train, binding.public):
+        if extra:
+            patterns += _list_patterns(Binding(extra))
     for linked in binding.linked.values():
         patterns += _list_patterns(linked)
 
-    if scheme in TABLE_SCHEMES:
+    if source.is_table:
         option_paths = [binding.options.get(key) for key in FILE_OPTIONS]
-        option_paths += [value for key, value in parse_qsl(query) if key in FILE_OPTIONS]
+        option_paths += [value for key, value in parse_qsl(source.query) if key in FILE_OPTIONS]
         patterns += [(scheme, candidate) for candidate in option_paths if isinstance(candidate, str) and candidate]
 
     return patterns

@@ -14,7 +14,8 @@ from typing import Any, final
 
 from hansa._compat.data_requests import restore_former_preparation, restore_request_of_0_5
 from hansa.config.checkpoints.names import is_pinned
-from hansa.config.source_strings import TABLE_SCHEMES, redact
+from hansa.config.connection_strings import redact
+from hansa.config.source_strings import Source
 from hansa.data import Dataset
 from hansa.data.embedding.cache import FeatureCache
 from hansa.data.forms import add_plan_study
@@ -128,9 +129,9 @@ def _read_sources(
 
     scope: Scope
     if isinstance(own, LocalDataset):
-        digests, scope = fingerprints.digest_lazy(binding.source, own)
+        digests, scope = fingerprints.digest_lazy(binding.parsed_source, own)
     else:
-        digests = fingerprints.digest_dataset(binding.source, own, report.digests)
+        digests = fingerprints.digest_dataset(binding.parsed_source, own, report.digests)
         scope = "rows"
     digests += fingerprints.digest_codebooks(binding)
 
@@ -150,19 +151,15 @@ def _read_sources(
     return _Sources(own, extras, digests, scope, report.columns, rows)
 
 
-def _list_extras(binding: Binding) -> dict[str, tuple[str, Mapping[str, Any]]]:
+def _list_extras(binding: Binding) -> dict[str, tuple[Source, Mapping[str, Any]]]:
     """Return the binding's further sources with their options, by the name of the setting."""
-    extras: dict[str, tuple[str, Mapping[str, Any]]] = {}
-    if binding.train:
-        extras["train"] = (binding.train, add_plan_study(binding.train, {}, binding.study))
-
-    if binding.public:
-        scheme, _, _ = binding.source.partition(":")
-        public_scheme, _, _ = binding.public.partition(":")
-        is_same_table_format = public_scheme == scheme and scheme in TABLE_SCHEMES
-        options = binding.options if is_same_table_format else {}
+    extras: dict[str, tuple[Source, Mapping[str, Any]]] = {}
+    own = binding.parsed_source
+    for setting, source in binding.extra_sources.items():
+        shares_options = setting == "public" and own.is_table and source.scheme == own.scheme
+        options = binding.options if shares_options else {}
         options = {key: value for key, value in options.items() if key not in ("person", "tables")}
-        extras["public"] = (binding.public, add_plan_study(binding.public, options, binding.study))
+        extras[setting] = (source, add_plan_study(source, options, binding.study))
 
     return extras
 

@@ -10,7 +10,8 @@ import os
 from collections.abc import Mapping
 from typing import Any, Final
 
-from hansa.config.source_strings import list_linked_sources, list_variables
+from hansa.config.source_strings import Source, list_linked_sources
+from hansa.config.source_variables import list_variables
 
 CONNECTIONS: Final = "@connections"
 """The entry of a serialized binding that holds its connection strings, by variable."""
@@ -22,7 +23,7 @@ def add_connections(table: Mapping[str, Any]) -> dict[str, Any]:
     return {**table, CONNECTIONS: connections} if connections else dict(table)
 
 
-def list_sources(table: Mapping[str, Any]) -> list[str]:
+def list_sources(table: Mapping[str, Any]) -> list[Source]:
     """Return the sources of a serialized binding."""
-    own = [table[key] for key in ("source", "train", "public") if isinstance(table.get(key), str)]
+    own = [Source.parse(table[key]) for key in ("source", "train", "public") if isinstance(table.get(key), str)]
     return own + list_linked_sources(table.get("options"))

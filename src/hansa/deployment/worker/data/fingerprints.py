@@ -17,7 +17,7 @@ from typing import Any, Final, final
 import msgspec
 
 from hansa.config.plan_files import LAZY_PATHS
-from hansa.config.source_strings import TABLE_SCHEMES, split_source
+from hansa.config.source_strings import Source
 from hansa.core.tensor import Array
 from hansa.data import Dataset
 from hansa.data.lazy.parties import LocalDataset
@@ -97,10 +97,9 @@ def require_reported_shape(check: VersionCheck, version: DataVersion, shape: Dat
         raise DataChangedError("its columns, categories or classes differ from those of the run", version) from None
 
 
-def digest_dataset(source: str, dataset: Dataset, table_digests: Sequence[str]) -> list[str]:
+def digest_dataset(source: Source, dataset: Dataset, table_digests: Sequence[str]) -> list[str]:
     """Return the digests of a dataset in memory, given those of the tables that were read for it."""
-    scheme, _, _ = split_source(source)
-    if scheme in TABLE_SCHEMES:  # the arrays follow from the cells, the settings and the plan
+    if source.is_table:  # the arrays follow from the cells, the settings and the plan
         return list(table_digests)
 
     arrays: list[Array | None] = [dataset.x, dataset.y, dataset.weights, dataset.ids]
@@ -115,19 +114,19 @@ def digest_dataset(source: str, dataset: Dataset, table_digests: Sequence[str]) 
     return [*table_digests, description, *("" if array is None else digest_array(array) for array in arrays)]
 
 
-def digest_lazy(source: str, dataset: LocalDataset) -> tuple[list[str], Scope]:
+def digest_lazy(source: Source, dataset: LocalDataset) -> tuple[list[str], Scope]:
     """Return the digests of what can be known about lazy data without running the learner's reader, and their scope."""
     sizes = [len(part) if part is not None and part.has_size else None for part in (dataset.train, dataset.test)]
     digests = [dataset.identity, json.dumps([sizes, dataset.classes])]
 
-    scheme, location, _ = split_source(source)
-    if scheme not in LAZY_PATHS:
+    location = source.location
+    if source.scheme not in LAZY_PATHS:
         return digests, "settings"
     if os.path.isfile(location):
         return [*digests, _digest_file(location)], "file"
 
     # A site's own program may write into its folder, for example a cache, and that is no change of the data.
-    if scheme != "site" and os.path.isdir(location):
+    if source.scheme != "site" and os.path.isdir(location):
         return [*digests, _digest_listing(Path(location))], "listing"
     return digests, "settings"
 

@@ -35,7 +35,7 @@ class Reloader:
     def is_due(self) -> bool:
         """Return whether the source may have changed since it was last read."""
         # A database's new rows may be only in its write-ahead log, even if it is a file.
-        if not self._files or self._binding.source.startswith("sql:"):
+        if not self._files or self._binding.parsed_source.scheme == "sql":
             return time.monotonic() >= self._next_reading
         return stat_files(self._binding) != self._files
 

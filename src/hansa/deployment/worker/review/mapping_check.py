@@ -13,7 +13,7 @@ from typing import Any, Literal, TypeAlias
 
 import numpy as np
 
-from hansa.config.source_strings import redact, split_source
+from hansa.config.connection_strings import redact
 from hansa.core.study.definitions import fold_name
 from hansa.core.study.unlisted import describe_counts
 from hansa.core.table import Column, Table
@@ -53,11 +53,11 @@ def check_mapping(binding: Binding, codebook: Mapping[str, Any]) -> list[Finding
 
     # The table is read without a codebook, which would stop at the first column or value that does not fit.
     options = {key: value for key, value in binding.options.items() if key != "codebook"}
-    scheme, location, query = split_source(binding.source)
-    other_settings = [setting for setting in query.split("&") if not setting.startswith("codebook=")]
-    source = f"{scheme}:{location}?{'&'.join(other_settings)}".removesuffix("?")
+    source = binding.parsed_source
+    other_settings = [setting for setting in source.query.split("&") if not setting.startswith("codebook=")]
+    source = replace(source, query="&".join(other_settings))
 
-    with warnings.catch_warnings(action="ignore"), report_memory_error(redact(f"{scheme}:{location}")):
+    with warnings.catch_warnings(action="ignore"), report_memory_error(redact(str(source.without_query()))):
         files, mapped = _map_files(read_table_source(source, options, FOR_QUERY))
         table = build_dataset(mapped, FOR_QUERY).data.raw.get_table()
 

@@ -14,7 +14,6 @@ import numpy as np
 from msgspec import UNSET, structs
 
 from hansa.config.plan_files import LAZY
-from hansa.config.source_strings import split_source
 from hansa.core.table import Table
 from hansa.core.table.run_schema import SHAREABLE
 from hansa.core.table.table import LINKED_ROWS
@@ -119,13 +118,12 @@ def _quote(names: list[str]) -> str:
 
 def _read_table(binding: Binding, cache: TableCache | None) -> Table | None:
     """Return a binding's table, or None if its source is no table."""
-    scheme, _, _ = split_source(binding.source)
-    if scheme in LAZY:
+    if binding.parsed_source.scheme in LAZY:
         return None
 
     with warnings.catch_warnings(action="ignore"):  # a run that reads the data reports them
-        context = adapt_to_query(ReadContext(is_private=False, cache=cache), binding.source, None)
-        source = load_party(binding.source, binding.options, context).data
+        context = adapt_to_query(ReadContext(is_private=False, cache=cache), binding.parsed_source, None)
+        source = load_party(binding.parsed_source, binding.options, context).data
         if isinstance(source, DeferredDataset) and source.in_memory:
             source = source.read()
         if not isinstance(source, Dataset) or not source.has_table:
@@ -149,9 +147,8 @@ def _list_usable_names(table: Table) -> list[str]:
 
 
 def _select_confirmed(binding: Binding, table: Table) -> list[str]:
-    scheme, _, _ = split_source(binding.source)
     names = _list_usable_names(table)
-    if scheme in _BUILT_IN and isinstance(binding.publish, bool):
+    if binding.parsed_source.scheme in _BUILT_IN and isinstance(binding.publish, bool):
         return names
     return select_confirmed(names, table, binding.publish, binding.source_options)
 
