@@ -6,6 +6,7 @@ import json
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import Any, Final, Literal, final
 
 from hansa._compat.data_requests import select_fallbacks
@@ -13,6 +14,7 @@ from hansa.config import schema
 from hansa.config.checkpoints.names import is_pinned
 from hansa.config.connection_strings import redact
 from hansa.config.source_strings import TABLE_SCHEMES, Source, add_scheme
+from hansa.core.introspection import get_field_values
 from hansa.core.study import Study
 from hansa.core.table.run_schema import MAX_DESCRIPTION_CHARS, MAX_LABEL_CHARS, SHAREABLE, Shareable
 from hansa.core.table.spelling import fold
@@ -225,9 +227,9 @@ class Binding:
         object.__setattr__(self, "options", {**self.options, "person": self.person})
 
     def __repr__(self) -> str:
-        return f"Binding({redact(repr(vars(self)))})"
+        return f"Binding({redact(repr(get_field_values(self)))})"
 
-    @property
+    @cached_property
     def parsed_source(self) -> Source:
         """The scheme, the location and the query of ``source``."""
         return Source.parse(self.source)
