@@ -33,6 +33,10 @@ SKLEARN: Final = """[learner]
 name = "sklearn"
 estimator = "sklearn.linear_model:SGDClassifier"
 """
+SOFTMAX_WITH_PENALTIES: Final = f"{SOFTMAX}l2 = [0.001, 0.1]\n"
+LINEAR: Final = """[learner]
+name = "linear"
+"""
 TREES: Final = """[learner]
 name = "boosted_trees"
 depth = 2
@@ -94,6 +98,20 @@ UNTIDY_SITES: Final = """[data]
 source = "csv:tables/untidy/*.csv?target=ill"
 """
 """Each site has a file with a category and missing values, so that an edition lets the sites agree on a schema and scales."""
+DATED_ROWS: Final = """[data]
+source = "csv:tables/dated/*.csv?target=ill&split_by=time:day"
+"""
+"""The latest rows are held out, so that an edition trains a second time on all rows."""
+FINDINGS: Final = """[data]
+source = "csv:tables/findings/*.csv"
+"""
+NOTES: Final = """[embeddings]
+note = "hf:backbone"
+
+[data]
+source = "csv:tables/notes/*.csv?target=ill"
+"""
+"""The notes are longer than the backbone's window, so the features show whether it reads all of them."""
 LINKED: Final = """[variables.latest]
 table = "labs"
 take = "last"
@@ -185,6 +203,7 @@ SECURE_SUM: Final = make_stage("secure_sum")
 CREDITS: Final = 'attribution = { method = "retraining", seeds = 1 }'
 NOISED_MEAN: Final = make_stage("mean", 'weights = "uniform"') + make_stage("gaussian", "noise_multiplier = 0.1")
 SMALL_SECUREBOOST: Final = 'security_level = "toy"\ntrees = { rounds = 6, max_depth = 2 }'
+SCORECARD: Final = 'epochs = 6\nbands = 4\nscorecard = { points = 600, odds = 50, pdo = 20, bad_class = "yes" }'
 QUARANTINE: Final = make_stage("quarantine", "strikes = 1.5\nfar = 2.5") + make_stage("median")
 
 PLANS: Final = {
@@ -226,6 +245,15 @@ PLANS: Final = {
     "secureboost": make_edition_plan("secureboost", SMALL_SECUREBOOST, COLUMNS, edition="0.6"),
     "ridge_regression": make_edition_plan("mpc_regression", "epochs = 6", COLUMNS, edition="0.6"),
     "split_learning": make_edition_plan("split_learning", "epochs = 6", COLUMNS, edition="0.6"),
+    "proposed_trees": make_edition_plan("boosting", "rounds = 6", TREES, SECURE_SUM, UNTIDY_SITES, edition="0.7"),
+    "refitted_trees": make_edition_plan("boosting", "rounds = 6", TREES, SECURE_SUM, DATED_ROWS, edition="0.7"),
+    "refitted_softmax": make_edition_plan("fedavg", "rounds = 6", SOFTMAX, SECURE_SUM, DATED_ROWS, edition="0.7"),
+    "penalties": make_edition_plan("fedavg", "rounds = 6", SOFTMAX_WITH_PENALTIES, UNTIDY_SITES, edition="0.7"),
+    "findings": 'targets = ["ill", "frail"]\n'
+    + make_edition_plan("fedavg", "rounds = 6", LINEAR, SECURE_SUM, FINDINGS, edition="0.7"),
+    "whole_notes": make_edition_plan("fedavg", "rounds = 6", SOFTMAX, NOTES, edition="0.7"),
+    "scorecard": make_edition_plan("mpc_regression", SCORECARD, COLUMNS, edition="0.7"),
+    "keyed_secureboost": make_edition_plan("secureboost", SMALL_SECUREBOOST, COLUMNS, edition="0.7"),
 }
 SCRIPT_PLANS: Final = ("script", "bundle")
 """Their models are bare tensors, which Hansa can neither rebuild nor predict with."""
@@ -257,12 +285,18 @@ def write_inputs() -> None:
         row["id"] = str(number)
         row["mrn"] = f"P{number // 3}"
         row["ward"] = "east" if features[3] > 0 else "west"
+        row["frail"] = "yes" if features[3] > features[0] else "no"
+        row["day"] = str(np.datetime64("2020-01-01") + number % 60)
+        row["note"] = "very " * 20 + ("bad" if features[0] > 0 else "good")
         rows.append(row)
 
     for number, name in enumerate(("north", "south", "coast", "hills")):
         own_rows = rows[60 * number : 60 * (number + 1)]
         _write_table(f"rows/{name}", own_rows, ["a", "b", "c", "d", "ill"])
         _write_table(f"visits/{name}", own_rows, ["mrn", "a", "b", "c", "d", "ill"])
+        _write_table(f"dated/{name}", own_rows, ["day", "a", "b", "c", "ill"])
+        _write_table(f"findings/{name}", own_rows, ["a", "b", "c", "d", "ill", "frail"])
+        _write_table(f"notes/{name}", own_rows, ["b", "note", "ill"])
         _write_linked_tables(name, own_rows)
 
         with_gaps = [row if index % 7 else {**row, "a": ""} for index, row in enumerate(own_rows)]
@@ -274,7 +308,7 @@ def write_inputs() -> None:
     _write_table("bank", rows[:100], ["id", "a", "b", "ill"])
     _write_table("shop", rows[10:110], ["id", "c", "d"])
     new_rows = [{**row, "latest": row["c"]} for row in rows[240:]]
-    _write_table("new", new_rows, ["a", "b", "c", "d", "ward", "latest"])
+    _write_table("new", new_rows, ["a", "b", "c", "d", "ward", "latest", "note"])
 
     for row in rows[::7]:
         row["a"] = ""
@@ -302,6 +336,10 @@ def _write_table(name: str, rows: list[dict[str, str]], columns: list[str]) -> N
 
 def store_runs(module: str) -> dict[str, Table]:
     """Store the runs of all plans, and return what is found in each. ``module`` names the file with the user's code."""
+    # Only the recording needs this slow import.
+    from tests.data.embedding.tiny_backbones import save_text_model
+
+    save_text_model(Path("backbone"))
     write_text(f"{module}.py", OWN_CODE)
     return {name: _store_run(name, text.replace("{module}", module)) for name, text in PLANS.items()}
 

@@ -81,6 +81,8 @@ def make_sample(info, full, depth=0):
             return max(3, info.ge or 0)
         case types.LiteralType():
             return info.values[-1]
+        case types.EnumType():
+            return list(info.cls)[-1]
         case types.CustomType() if info.cls.__name__ == "Params":
             return info.cls.of({"weight": np.ones((1, 2), np.float32)})
         case types.CustomType():

@@ -70,7 +70,7 @@ def check_everything(federation, commands, version):
     check_secure_boosting(federation, commands, parties=NODES)
 
     if version != "0.4.0":  # which has no editions of plans
-        check_starter_plan(federation)
+        check_starter_plan(federation, version)
 
 
 def check_secure_boosting(federation, commands, parties):
@@ -79,20 +79,19 @@ def check_secure_boosting(federation, commands, parties):
     federation.assert_fetched_model(commands, "ada", run, federation.simulate(BOOSTING, parties).params)
 
 
-def check_starter_plan(federation):
-    """Today's starter names an edition that the former release does not know. It runs there with exact histograms."""
+def check_starter_plan(federation, version):
+    """Today's starter runs beside a former release, although that may not know its edition."""
     federation.output(CURRENT, "ada", "init", "starter.toml", "--data", "rows.csv", "--target", "ill")
     starter = (federation.folder / "starter.toml").read_text(encoding="utf-8")
 
-    assert starter.count("positive_class") == 1
-    starter = starter.replace("positive_class", "# positive_class")
-    (federation.folder / "starter.toml").write_text(starter, encoding="utf-8")
+    overrides = ["--set", "protocol.rounds=10"]
+    if version in ("0.5.0", "0.6.0"):  # which know neither a positive class nor proposed trees
+        assert starter.count("positive_class") == 1
+        starter = starter.replace("positive_class", "# positive_class")
+        check_proposed_trees_are_refused(federation, starter)
+        overrides += ["--set", "protocol.propose_trees=false"]
 
-    attempt = federation.run(CURRENT, "ada", "submit", "starter.toml", "--data", "patients", "--json")
-    refusal = attempt.stderr if attempt.returncode else federation.wait_for_run(json.loads(attempt.stdout)["run"]).cause
-    assert "upgrade" in refusal and "propose_trees" in refusal, refusal
-
-    run = federation.submit(CURRENT, starter, "--set", "protocol.rounds=10", "--set", "protocol.propose_trees=false")
+    run = federation.submit(CURRENT, starter, *overrides)
     job = hs.connect(federation.folder / "ada").job(run)
 
     # A node asks its owner about a plan that names its own target, even under automatic approval.
@@ -103,6 +102,14 @@ def check_starter_plan(federation):
     view = federation.wait_for_run(run)
     assert view.status == "completed", view.cause
     assert job.result(progress=False).metrics["party_roc_auc"] > 0.9
+
+
+def check_proposed_trees_are_refused(federation, starter):
+    (federation.folder / "starter.toml").write_text(starter, encoding="utf-8")
+
+    attempt = federation.run(CURRENT, "ada", "submit", "starter.toml", "--data", "patients", "--json")
+    refusal = attempt.stderr if attempt.returncode else federation.wait_for_run(json.loads(attempt.stdout)["run"]).cause
+    assert "upgrade" in refusal and "propose_trees" in refusal, refusal
 
 
 @pytest.mark.parametrize("version", ["0.4.0"])

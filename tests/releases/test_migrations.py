@@ -12,7 +12,7 @@ from hansa.deployment.store.backends.migrations import MIGRATIONS
 
 STEP_1_OF_0_1_0 = "854157397f48338c3547013022faab6d584dc5fff4e7ef0280a9016ea27f80cc"
 # The SHA-256 of each migration for SQLite and for PostgreSQL. Release 0.2.0 has 8, 0.3.0 has 12, 0.4.0 has 21,
-# 0.5.0 has 26, and 0.6.0 has 29.
+# 0.5.0 has 26, 0.6.0 has 29, and 0.7.0 has 30.
 RELEASED = [
     (
         "c4f2b2c93f97f800ef1bd538f11e2ffa0aa7505ac509dd58dc85f0f24ec23361",
@@ -129,6 +129,10 @@ RELEASED = [
     (
         "2a551c19de2cd54ecc1f5d6a413775cc23a19f1bc2a901691356bb2e5c40c00d",
         "9c41d0b50272928ae2438edb1c7df42b18c4e53a24ad8bb100bdcaa734ea27ef",
+    ),
+    (
+        "a12385a3468dba1eab62dee7d81a9ec9771908b23ad6a06e449baf0ca2b6dd4e",
+        "c296c109d6423be924b69353bb188f0441721f4a80f33478049d8ca9f0117a91",
     ),
 ]
 
