@@ -138,6 +138,15 @@ def test_only_the_mark_lets_a_setting_of_trees_select_trees(tmp_path):
         assert read(tables).digest == read(without_mark(tables)).digest
 
 
+def test_model_that_the_overrides_name_needs_no_mark(tmp_path):
+    vertical = draft_vertical(tmp_path)
+    for tables in (vertical, without_mark(vertical)):
+        assert read(tables, 'protocol={name="secureboost"}', "protocol.trees.rounds=2").protocol.trees.rounds == 2
+
+    trees = read(draft_private(), "protocol.name=boosting", "learner.name=boosted_trees", "learner.max_depth=3")
+    assert trees.learner.max_depth == 3
+
+
 def test_stated_model_gets_no_mark(tmp_path):
     assert "starter" not in draft_private(model="linear")
     assert "starter" not in draft_vertical(tmp_path, model="linear")

@@ -36,12 +36,15 @@ def adapt_starter(tables: dict[str, Any], overrides: Sequence[Override]) -> list
     protocol = tables.get("protocol")
     name = protocol.get("name") if isinstance(protocol, dict) else None
     is_starter = tables.get(STARTER) is True
+    paths = {override.path for override in overrides}
 
+    if "protocol" in paths:  # the user has replaced the whole table
+        return list(overrides)
     if name == _REGRESSION and is_starter:
         return _adapt_vertical_starter(tables["protocol"], overrides)
     if name == _REGRESSION and not _names_other_protocol(overrides):
         _reject_secureboost_settings(overrides)
-    if name == "fedavg" and is_starter:
+    if name == "fedavg" and is_starter and not paths & {"protocol.name", "learner", "learner.name"}:
         _adapt_private_starter(tables, overrides)
     return list(overrides)
 
