@@ -14,12 +14,14 @@ from hansa.learners.torch.backbones.timm_encoder import TimmEncoder
 from hansa.learners.torch.backbones.transformers_encoders import ImageEncoder, TextEncoder
 from hansa.learners.torch.model.device import resolve_device
 from hansa.learners.torch.model.hf_checkpoint import first_line
+from hansa.learners.torch.model.hub_kernels import disable_hub_kernels
 
 
 def load_encoder(name: str, folder: Path, device: str, whole: bool) -> Encoder:
     """Load the checkpoint ``name`` from its verified folder."""
     config = read_settings(folder / "config.json")
     resolved = resolve_device("the backbone", device)
+    disable_hub_kernels()
 
     logs = transformers.utils.logging
     level = logs.get_verbosity()

@@ -17,7 +17,6 @@ from hansa.errors import ConfigError, DataError
 from hansa.learners.torch.backbones.resizing import find_crop_size, keep_grey_levels, resize_planes, to_planes
 from hansa.learners.torch.model.device import disable_tf32
 from hansa.learners.torch.model.hf_checkpoint import get_pad_token_id
-from hansa.learners.torch.model.hub_kernels import disable_hub_kernels
 
 IMAGES_PER_BATCH: Final = 4
 """On a CPU, larger batches take more memory and are no faster."""
@@ -197,7 +196,6 @@ def _load_model(name: str, folder: Path) -> tuple[Any, bool]:
     if "mask_ratio" in read_settings(folder / "config.json"):
         raise ConfigError(f"the backbone {name!r} masks its input at random; use a fine-tuned checkpoint of it")
 
-    disable_hub_kernels()
     model, loading_info = transformers.AutoModel.from_pretrained(
         folder,
         use_safetensors=True,

@@ -49,7 +49,7 @@ class Checkpoint:
     base: str
 
     def library(self) -> Any:
-        """Return ``transformers``.
+        """Return ``transformers``, which can then fetch no kernels.
 
         Raises:
             ConfigError: this machine does not allow the model.
@@ -58,6 +58,7 @@ class Checkpoint:
         if not is_pinned(self.base):  # a node judges a pinned checkpoint before it fetches the files
             registry.require_listed(self.base)
 
+        disable_hub_kernels()
         try:
             import transformers
         except ModuleNotFoundError as error:
@@ -84,7 +85,6 @@ class Checkpoint:
             ConfigError: the checkpoint has no weights of its own, or they cannot be read.
         """
         self._require_own_weights()
-        disable_hub_kernels()
         with self._translate_errors():
             model, loading_info = getattr(self.library(), kind).from_pretrained(
                 **self._source(),
@@ -101,7 +101,6 @@ class Checkpoint:
     def build_on_meta(self, kind: str, config: Any) -> Any:
         """Return the model that :meth:`load` would, on the meta device, where it takes no memory."""
         transformers = self.library()
-        disable_hub_kernels()
         with self._translate_errors(), torch.device("meta"):
             return getattr(transformers, kind).from_config(
                 copy.deepcopy(config), trust_remote_code=False, attn_implementation=None

@@ -1,38 +1,65 @@
-"""Stops ``transformers`` from downloading and running kernels from the Hugging Face Hub.
+"""Stops the package ``kernels`` from downloading and running code from the Hugging Face Hub.
 
-A node's owner approves a model's weights, configs and tokenizer, but not code. By default, the library nevertheless fetches
-kernels for common layers, and some architectures and quantizers fetch their own.
+A node's owner approves a model's weights, configs and tokenizer, but not code. By default, ``transformers`` nevertheless
+fetches kernels for common layers. Several architectures and quantizers fetch their own regardless of its switch, and so does
+``bitsandbytes``, some of them as soon as they are imported. All use ``kernels`` for that, so that package is blocked.
+
+It stays importable, because ``transformers`` remembers that it is installed and marks its layers with its decorators.
 """
 
 from __future__ import annotations
 
 import os
-from importlib import import_module
+from importlib import import_module, metadata
+from types import FunctionType, ModuleType
 from typing import Final, NoReturn
 
 VARIABLE: Final = "USE_HUB_KERNELS"
 _TRUE_VALUES: Final = ("1", "ON", "YES", "TRUE")
 
+LOADERS: Final = ("get_kernel", "get_local_kernel", "get_locked_kernel", "install_kernel", "load_kernel")
+"""The package's public functions that fetch or import a kernel. The method ``load`` of its repositories does so too."""
+
 
 def disable_hub_kernels() -> None:
-    """Switch the kernels off in this process, unless its user has set the library's variable to allow them.
+    """Block the kernels in this process, unless its user has set the variable of ``transformers`` to allow them.
 
-    Some are fetched only in a forward pass, so this must outlast the loading of the model.
+    Call this before anything imports a model's module or ``peft``. Some kernels are fetched only in a forward pass, so the
+    block outlasts the loading of the model.
     """
     if os.environ.setdefault(VARIABLE, "NO").upper() in _TRUE_VALUES:
         return
 
-    # RWKV, YOSO, MRA and several quantizers ignore the variable, but all downloads go through this function.
-    try:
-        hub_kernels = import_module("transformers.integrations.hub_kernels")
-    except ModuleNotFoundError:  # this version of the library has no hub kernels
+    package = _import_package()
+    if package is None:
         return
-    vars(hub_kernels)["get_kernel_hub"] = _refuse_kernel
+
+    # Libraries that were imported earlier hold these functions under names of their own, so they are changed in place.
+    for loader in _list_loaders(package):
+        loader.__code__ = _refuse.__code__.replace(co_freevars=loader.__code__.co_freevars)
 
 
-def _refuse_kernel(name: str, *_: object, **__: object) -> NoReturn:
-    # The library raises the same class if the package `kernels` is missing, so its callers already expect it.
+def _import_package() -> ModuleType | None:
+    """Return Hugging Face's package; None if it is missing, or if a module of the user has taken its name."""
+    try:
+        metadata.distribution("kernels")
+        package = import_module("kernels")
+    except ImportError:
+        return None
+    return package if hasattr(package, "LayerRepository") else None
+
+
+def _list_loaders(package: ModuleType) -> list[FunctionType]:
+    """Return the loading functions and methods that this version of the package has."""
+    functions = [getattr(package, name, None) for name in LOADERS]
+    methods = [getattr(value, "load", None) for name, value in vars(package).items() if name.endswith("Repository")]
+    return [loader for loader in functions + methods if isinstance(loader, FunctionType)]
+
+
+def _refuse(*_: object, **__: object) -> NoReturn:
+    # This code runs with the globals of the package, so it can use no name of this module. The callers expect an
+    # ImportError, because they get one where the package is missing.
     raise ImportError(
-        f"the model asks for the kernel {name!r} from the Hugging Face Hub, which is code that nobody has approved;"
-        f" use another model, or allow such kernels with {VARIABLE}=YES"
+        "the model asks for a kernel from the Hugging Face Hub, which is code that nobody has approved;"
+        " use another model, or allow such kernels with USE_HUB_KERNELS=YES"
     )

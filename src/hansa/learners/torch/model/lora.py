@@ -35,6 +35,7 @@ from hansa.learners.torch.model.adapted import (
     unfreeze_base_layers,
 )
 from hansa.learners.torch.model.hf_checkpoint import Checkpoint, first_line, get_pad_token_id
+from hansa.learners.torch.model.hub_kernels import disable_hub_kernels
 
 
 @final
@@ -295,6 +296,7 @@ def import_peft() -> Any:
     Raises:
         MissingExtra: it is not installed.
     """
+    disable_hub_kernels()
     try:
         import peft
     except ModuleNotFoundError as error:

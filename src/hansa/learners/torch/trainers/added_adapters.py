@@ -18,6 +18,7 @@ from torch import nn
 from hansa.core.model.roles import TensorRole
 from hansa.errors import ConfigError
 from hansa.learners.torch.model.fingerprint import ADAPTER_CONFIG
+from hansa.learners.torch.model.hub_kernels import disable_hub_kernels
 from hansa.learners.torch.model.loading import build
 from hansa.learners.torch.model.roles import apply_roles
 
@@ -66,6 +67,7 @@ def record_config(trained: Any, model: nn.Module) -> bytes:
 
 def add_adapters(base: Any, config: bytes) -> nn.Module:
     """Return ``base`` wrapped with the adapters that :func:`record_config` described."""
+    disable_hub_kernels()
     import peft
 
     settings = {name: value for name, value in json.loads(config).items() if name not in _OMITTED}
