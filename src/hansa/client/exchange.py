@@ -7,6 +7,8 @@
     spare       node    the file of an earlier task, which the next one overwrites
     work/       script  its output, which the node keeps
     failure     script  the class and the line of a bundle's exception
+    running-ID  script  one of its processes has taken a task, and its code has not run to its end
+    completed   script  the code of at least one of its processes has run to its end without an error
     site.json   node    the variables that name the party, its data, the run and the output folder
     stop        node    no further task follows
     heartbeat   node    changes every second while the node is alive
@@ -34,6 +36,8 @@ VERSION: Final = 1
 FOLDER_VARIABLE: Final = "HANSA_EXCHANGE"
 SITE: Final = "site.json"
 STOP: Final = "stop"
+RUNNING_PREFIX: Final = "running-"
+COMPLETED: Final = "completed"
 OUTPUT: Final = "work"
 HEARTBEAT: Final = "heartbeat"
 TASK_BELL: Final = "task-bell"

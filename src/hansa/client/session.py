@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from hansa.client import exchange
 from hansa.client.answers import flatten_metrics, name_paths
+from hansa.client.completion import CompletionRecord
 from hansa.client.description import take_snapshot
 from hansa.client.doorbell import Doorbell
 from hansa.client.frozen import FrozenWeights
@@ -81,6 +82,7 @@ class Session:
         self._last_update: Path | None = None  # the file of the latest answer to a training task
         self._requests: Counter[Any] = Counter()  # how often each place in the script has asked for that task
         self._has_local_tensors = False
+        self._completion: CompletionRecord | None = None
         self._task_bell = Doorbell()
         self._answer_bell = Doorbell()
         if folder is not None:
@@ -109,6 +111,11 @@ class Session:
         # The script never sees a request for the initial model, or the task that brings the final one.
         while self.task is None and self.final is None:
             task = self._wait(self.folder)
+            if self._completion is None:
+                self._completion = CompletionRecord(self.folder)
+            if task is None or task.header["kind"] == "finish":
+                self._completion.watch_end()
+
             if task is None:
                 if self.last is not None and self.last.header["kind"] == "initialize":
                     raise SystemExit(0)  # the code after the loop would save an untrained model

@@ -22,6 +22,9 @@ class _TrustedFolder(UntrustedFolder):
     def has(self, name: str) -> bool:
         return (self.path / name).exists()
 
+    def has_prefix(self, prefix: str) -> bool:
+        return any(entry.name.startswith(prefix) for entry in self.path.iterdir())
+
     def is_empty(self, name: str) -> bool:
         return not any((self.path / name).iterdir())
 

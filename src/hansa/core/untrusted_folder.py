@@ -58,6 +58,11 @@ class UntrustedFolder:
             return False
         return True
 
+    def has_prefix(self, prefix: str) -> bool:
+        """Return whether the name of any entry starts with ``prefix``."""
+        with _entering(self.descriptor, []) as folder, os.scandir(folder) as entries:
+            return any(entry.name.startswith(prefix) for entry in entries)
+
     def is_empty(self, name: str) -> bool:
         """Return whether a subfolder has no entries."""
         with _entering(self.descriptor, [name]) as folder, os.scandir(folder) as entries:

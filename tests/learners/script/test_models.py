@@ -123,7 +123,7 @@ def test_wrapped_submodules_keep_their_names(tmp_path):
 
 
 SHARDED = """
-import copy, os, torch
+import copy, torch
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
@@ -151,9 +151,7 @@ for task in client.rounds(model, evaluate=torch.no_grad()(lambda: (1, {"loss": (
     client.send(model, examples=2)
 torch.testing.assert_close(model(x), plain(x))
 torch.distributed.barrier()
-
-# FSDP keeps Gloo's threads alive. One that frees a tensor while the interpreter shuts down aborts the process.
-os._exit(0)
+torch.distributed.destroy_process_group()
 """
 
 

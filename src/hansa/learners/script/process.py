@@ -18,6 +18,7 @@ import math
 import os
 import secrets
 import shutil
+import signal
 import subprocess
 import sys
 import time
@@ -53,6 +54,9 @@ _MAX_BYTES_PER_TASK_BYTE: Final = 10
 """With the constant above, the default limit on an answer or a state. An optimizer's state is a few times the model."""
 _MALFORMED: Final = (KeyError, TypeError, ValueError, AttributeError, OverflowError, RecursionError)
 """What the use of a malformed answer can raise."""
+_ABORT_STATUSES: Final = (3, 0xC0000409) if WINDOWS else (128 + signal.SIGABRT,)
+"""The exit statuses of a process that has called C's ``abort``."""
+_TORCHRUN_ABORT: Final = "(SIGABRT) received by PID"
 _REHEARSAL_NOTE: Final = (
     "It ran in a sandbox as on a node, with no network and only its own data; to run it without one, add"
     ' [simulation.programs.train] with command = ["python", "{entry}"]'
@@ -207,10 +211,29 @@ class ScriptProcess:
         status = self._guardian.wait()
         was_taken = self._folder.has(self._get_name("taken"))
 
-        self.log(f"the script ended with exit status {status}")
-        self.stop()
         endings = {0: Ending.FINISHED, guardian.STATUS_TIMED_OUT: Ending.TIMED_OUT}
-        return endings.get(status, Ending.FAILED), was_taken
+        ending = endings.get(status, Ending.FAILED)
+
+        self.log(f"the script ended with exit status {status}")
+        if ending == Ending.FAILED and self._has_completed() and self._was_aborted(status):
+            self.log("its code had run to its end, and only Python's shutdown was aborted, so it counts as finished")
+            ending = Ending.FINISHED
+
+        self.stop()
+        return ending, was_taken
+
+    def _has_completed(self) -> bool:
+        """Return whether the code of every rank has run to its end, as :mod:`hansa.client.completion` records it."""
+        try:
+            return self._folder.has(exchange.COMPLETED) and not self._folder.has_prefix(exchange.RUNNING_PREFIX)
+        except OSError:
+            return False
+
+    def _was_aborted(self, status: int) -> bool:
+        """Return whether an abort caused this status, and not, for example, a later command of a shell script."""
+        # torchrun exits with 1 however a rank has failed, and names the signal only in the last lines of its report.
+        is_named = any(_TORCHRUN_ABORT in line for line in self._read_last_output())
+        return status in _ABORT_STATUSES or is_named
 
     def run_to_end(self) -> None:
         """Launch a program that takes no task, and wait until it has ended. Its log says how."""
