@@ -31,3 +31,21 @@ def test_shared_name_means_the_newest_completed_run_only_on_request(monkeypatch)
 
     del runs[0]
     assert client.find_run(bank, "credit", on_newest=said.append).run == "b"
+
+
+def test_name_of_hexadecimal_digits_is_found_unless_it_also_begins_an_id(monkeypatch):
+    names = {"1111111111111111": "bad", "2222222222222222": "2026", "ace0000000000000": "1111111", "3" * 16: "ace"}
+    runs = [SimpleNamespace(run=run, name=name) for run, name in names.items()]
+
+    def list_by_prefix(_, request, __):
+        return api.RunList(tuple(view for view in runs if view.run.startswith(request.begins)))
+
+    monkeypatch.setattr(client, "ask", list_by_prefix)
+    monkeypatch.setattr(client, "list_runs", lambda _: (runs, 0))
+
+    assert client.find_run(None, "bad").name == "bad"
+    assert client.find_run(None, "2026").name == "2026"
+    assert client.find_run(None, "ac").run == "ace0000000000000"
+    assert client.find_run(None, "1111111").name == "bad", "nobody can capture another run's ID with a name"
+    with pytest.raises(ConfigError, match=r"3333333333333333.*ace0000000000000"):
+        client.find_run(None, "ace")

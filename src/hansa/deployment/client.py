@@ -45,6 +45,8 @@ _MAX_MATCHES: Final = 5
 """Number of runs that the error for an ambiguous run ID lists."""
 _PAGE_SIZE: Final = 200
 """Number of runs requested per page."""
+_SHORT_ID_LENGTH: Final = 6
+"""The digits of a run's ID that messages show. A name is unlikely to match that many by chance."""
 _RUN_ID_LENGTH: Final = 16
 """Length of a run ID, in characters."""
 
@@ -222,10 +224,10 @@ def find_run(credentials: Credentials, prefix: str, *, on_newest: Callable[[str]
     if 0 < len(prefix) <= _RUN_ID_LENGTH:
         matches = ask(credentials, api.ListRuns(most=_MAX_MATCHES, begins=prefix), api.RunList)
 
-    # A search by name lists all runs, which is not worth it for what looks like a mistyped ID.
-    looks_like_id = set(prefix) <= set("0123456789abcdef")
-    if not matches.runs and not looks_like_id:
+    if not matches.runs:
         matches = _find_runs_by_name(credentials, prefix, on_newest)
+    elif len(prefix) < _SHORT_ID_LENGTH:
+        _require_no_namesake(credentials, prefix, matches)
 
     if not matches.runs:
         raise ConfigError(
@@ -236,6 +238,17 @@ def find_run(credentials: Credentials, prefix: str, *, on_newest: Callable[[str]
         run_ids = ", ".join(view.run for view in matches.runs)
         raise ConfigError(f"ambiguous run ID: {prefix!r} matches {len(matches.runs) + matches.more} runs: {run_ids}")
     return matches.runs[0]
+
+
+def _require_no_namesake(credentials: Credentials, word: str, by_id: api.RunList) -> None:
+    """Refuse a word such as "bad" that is one run's name, and by chance also begins the ID of another."""
+    named_ids = [view.run for view in _find_runs_by_name(credentials, word, None).runs]
+    other_ids = [view.run for view in by_id.runs if view.run not in named_ids]
+    if named_ids and other_ids:
+        raise ConfigError(
+            f"ambiguous run: {word!r} is the name of {', '.join(named_ids)}, and begins the ID {', '.join(other_ids)};"
+            " give one of these IDs"
+        )
 
 
 def _find_runs_by_name(credentials: Credentials, name: str, on_newest: Callable[[str], None] | None) -> api.RunList:
