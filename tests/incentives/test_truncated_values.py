@@ -1,4 +1,4 @@
-"""Without small coalitions, payouts are nearly equal, and say that they cannot detect a free rider."""
+"""Without small coalitions, a free rider is paid too, and the payouts say so."""
 
 import numpy as np
 import pytest
@@ -16,6 +16,14 @@ SCORES = {training: sum(map(WORTH.get, training.members)) for training in Coalit
 
 def test_leave_one_out_differences_of_an_additive_game_are_the_worths():
     assert compute_leave_one_out(SCORES) == pytest.approx(WORTH)
+
+
+def test_gain_of_the_smallest_coalitions_is_divided_equally():
+    """Only a contributes. It comes last in a quarter of all orders; else the third to come gets the gain of the three."""
+    scores = {training: float("a" in training.members) for training in SCORES}
+    values = {player: credit.value for player, credit in compute_values(scores).items()}
+
+    assert values == pytest.approx({"a": 1 / 2, "b": 1 / 6, "c": 1 / 6, "d": 1 / 6})
 
 
 def test_a_payout_of_0_6_0_can_be_recomputed():

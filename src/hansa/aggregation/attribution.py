@@ -93,7 +93,7 @@ class Attribution:
     it trains with this plan. The run first trains every coalition of up to 6 parties, or about ``1.5 n ** 2``
     sampled ones of more, once for each seed. It reports the values in round 0, and then trains its own model. The players are the
     clients of a horizontal run, or the hosts of a vertical one. With ``min_coalition`` above 1 the result is the truncated
-    Shapley value, in which smaller coalitions are worth nothing. It is nearly equal for all parties.
+    Shapley value, in which smaller coalitions are worth nothing, so that it pays a free rider too.
     A privacy budget covers all trainings together.
 
     Retraining takes at most 50 parties. Its standard error covers the seeds, but not the choice of the test rows. A node's

@@ -9,7 +9,7 @@ S trained, as in Ghorbani and Zou, "Data Shapley", ICML 2019. With sampled ones 
 
 If no coalition below m members may train, each of those counts as the empty one. The result is the *truncated Shapley
 value*: the Shapley value of that other game. It divides the gain of the smallest coalitions equally among their members,
-so it is nearly equal for all, and pays a free rider too.
+so it pays a free rider too.
 """
 
 from __future__ import annotations

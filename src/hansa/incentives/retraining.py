@@ -316,7 +316,7 @@ class Retraining:
         seeds = "one seed, which gives no error" if self.coalitions.seeds == 1 else f"{self.coalitions.seeds} seeds"
         note = f"attribution: {kind} of {state.metric}, by retraining {coalitions} with {seeds}"
         if self.coalitions.min_size > 1:
-            note += "; they are nearly equal shares, and cannot detect a free rider"
+            note += "; the gain of the smallest coalitions is divided equally among their members, so the values cannot detect a free rider"
         if self.game.caveat:
             note += f"; {self.game.caveat}"
         if guess := describe_guess(state.metric, self.known_metrics):
