@@ -16,7 +16,7 @@ PYTEST := $(BIN)/python -m pytest -q $(PYTEST_OPTIONS)
 SDK := sdk/dist/types/api.d.ts
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-private demo-devices install test test-training test-others essential slow explore windows check format lint types docs sdk phone packaging smoke bench clean
+.PHONY: help demo demo-private demo-devices install test test-training test-others essential slow explore windows check format lint types docs sdk phone packaging smoke lowest bench clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -94,6 +94,9 @@ packaging: $(VENV)/packaging/.linters ## lint the Dockerfile, the compose file a
 
 smoke: $(VENV)/.hansa-base ## install from a wheel, at the lowest versions, and from a git URL; each trains on real data
 	@$(BIN)/python packaging/smoke.py
+
+lowest: $(VENV)/.hansa-base ## run the demo and the databases' tests with the lowest versions of all of the extra site
+	@$(BIN)/python packaging/lowest.py
 
 bench: $(VENV)/.hansa-dev ## run the benchmarks, each with its reference figure
 	@$(BIN)/python -m bench

@@ -6,7 +6,6 @@ git URL, with the versions of ``constraints.txt``. Each then gets the extra ``si
 
 import json
 import os
-import re
 import shutil
 import subprocess
 import sys
@@ -14,6 +13,8 @@ import tempfile
 import tomllib
 import zipfile
 from pathlib import Path
+
+from packaging.requirements import Requirement
 
 ROOT = Path(__file__).resolve().parent.parent
 MIN_ACCURACY = 0.9  # random guessing gives 0.1
@@ -70,14 +71,33 @@ class Environment:
             sys.exit(f"expected at least {MIN_ACCURACY}")
 
 
-def lowest_versions() -> list[str]:
-    """Return a pin at the lower bound of each requirement of the base and of the part of ``site`` that the demo uses."""
+def list_requirements(extra: str) -> list[Requirement]:
+    """Return the direct requirements of the base and of an extra, including those of the extras that it names."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    requirements = project["dependencies"] + project["optional-dependencies"]["net"]
-    bounds = [re.match(r"([\w.-]+)>=([\w.]+)", requirement) for requirement in requirements]
-    if None in bounds:
-        sys.exit(f"{requirements[bounds.index(None)]} has no lower bound")
-    return [f"{bound[1]}=={bound[2]}" for bound in bounds if bound]
+    pending = [*project["dependencies"], f"hansa[{extra}]"]
+
+    requirements = []
+    while pending:
+        requirement = Requirement(pending.pop())
+        if requirement.name == "hansa":
+            pending += [line for name in requirement.extras for line in project["optional-dependencies"][name]]
+        elif requirement.marker is None or requirement.marker.evaluate():
+            requirements.append(requirement)
+    return requirements
+
+
+def pin_lowest_versions(extra: str) -> list[str]:
+    """Return a pin at the lower bound of each direct requirement of the base and of an extra.
+
+    The pins are exact, so a bound that names no release, or that conflicts with another, fails the installation.
+    """
+    pins = set()
+    for requirement in list_requirements(extra):
+        bounds = [specifier.version for specifier in requirement.specifier if specifier.operator == ">="]
+        if not bounds:
+            sys.exit(f"{requirement} has no lower bound")
+        pins.add(f"{requirement.name}=={bounds[0]}")
+    return sorted(pins)
 
 
 def build_wheel(folder: Path) -> Path:
@@ -124,14 +144,23 @@ def check(environment: Environment, source: str) -> None:
     environment.train("demo")
 
 
+def check_wheel(folder: Path, lowest_of: str) -> Environment:
+    """Check an installation from a wheel, with the lowest versions of the base and of this extra, and return it."""
+    wheel = build_wheel(folder / "dist")
+    pins = pin_lowest_versions(lowest_of)
+    (folder / "lowest.txt").write_text("\n".join(pins), encoding="utf-8")
+
+    print(f"from a wheel, with {' '.join(pins)}")
+    environment = Environment(folder / "wheel", folder / "lowest.txt")
+    check(environment, str(wheel))
+    return environment
+
+
 def main() -> None:
     """Check both installations."""
     with tempfile.TemporaryDirectory(prefix="hansa-smoke-") as name:
         folder = Path(name)
-        wheel, pins = build_wheel(folder / "dist"), lowest_versions()
-        (folder / "lowest.txt").write_text("\n".join(pins), encoding="utf-8")
-        print(f"from a wheel, with {' '.join(pins)}")
-        check(Environment(folder / "wheel", folder / "lowest.txt"), str(wheel))
+        check_wheel(folder, lowest_of="net")  # the part of site that the demo uses; lowest.py pins all of it
         print("from a git URL")
         check(Environment(folder / "git", ROOT / "constraints.txt"), commit_source(folder / "repository"))
 

@@ -167,7 +167,7 @@ class Caller:
                 yield encode(request)
 
                 # The hub first answers with its limit for a file; see rpc.LARGEST.
-                metadata = dict(await call.initial_metadata())
+                metadata = dict(iter(await call.initial_metadata()))  # in grpcio 1.66, its keys() are pairs
                 max_bytes = str(metadata.get(rpc.LARGEST, ""))
                 if not max_bytes.isdecimal():
                     return  # the hub refuses the plan
