@@ -24,6 +24,7 @@ from hansa.cli.garbage_collection import claim_process, exempt_existing_objects,
 from hansa.cli.groups import Command
 from hansa.cli.home import hint
 from hansa.cli.output import show
+from hansa.core.out_of_memory import describe_out_of_memory, is_out_of_memory
 from hansa.core.platforms import WINDOWS
 from hansa.errors import ConfigError, HansaError, MissingExtra, TrustError, VersionMismatch
 
@@ -274,6 +275,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
         hint(f"hansa: {error}")
         sys.exit(FAILED)
     except Exception as error:
+        if is_out_of_memory(error):
+            hint(f"hansa: {describe_out_of_memory(error)}")
+            sys.exit(FAILED)
+
         error.add_note(
             "This is a bug in Hansa or in code that the plan names; if it is Hansa's, please report it with the full traceback."
         )

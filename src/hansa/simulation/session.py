@@ -47,6 +47,7 @@ from hansa.core.examples import Examples
 from hansa.core.initial_model import files_of
 from hansa.core.learner import Learner, check_device, get_full_model
 from hansa.core.message import Message
+from hansa.core.out_of_memory import HINT, is_out_of_memory
 from hansa.core.params import Params
 from hansa.core.party import HasParams, SecureSumEmulation
 from hansa.core.patterns.progress import AssessedProgress, PooledProgress, list_assessments
@@ -679,10 +680,11 @@ class Session:
         """Record that a party's program raised, and stop the run if the settings say so."""
         self.failures.append(failure)
         if self.settings.on_failure == "stop":
+            general = "its traceback is in Run.failures; on_failure='continue' continues without this party"
             raise RunError(
                 f"{type(failure.error).__name__}: {failure.error}",
                 party=failure.party,
-                remedy="its traceback is in Run.failures; on_failure='continue' continues without this party",
+                remedy=HINT if is_out_of_memory(failure.error) else general,
             ) from failure.error
 
 

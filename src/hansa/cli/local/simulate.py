@@ -29,6 +29,7 @@ from hansa.config.extras import require
 from hansa.config.toml import inline
 from hansa.core.editions import LATEST_EDITION
 from hansa.core.embedding_progress import watch_progress
+from hansa.core.out_of_memory import is_out_of_memory
 from hansa.core.patterns.skipped_rounds import explain_untrained
 from hansa.core.plurals import format_count
 from hansa.data import ByColumn, FederatedData
@@ -387,7 +388,7 @@ def _suggest_resume(run: Run, resume_command: str) -> None:
         return
 
     causes = (run.error, run.error.__cause__ or run.error)
-    if any(isinstance(cause, WorkerLost | StoreError | OSError | MemoryError) for cause in causes):
+    if is_out_of_memory(run.error) or any(isinstance(cause, WorkerLost | StoreError | OSError) for cause in causes):
         show_step(f"Next, once the cause is removed: {resume_command}")
     elif any(isinstance(cause, ProgramFailed) or not isinstance(cause, HansaError) for cause in causes):
         allow_changed_code = join_command(["--set", 'simulation.resume_despite=["code"]'])

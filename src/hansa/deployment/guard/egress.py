@@ -53,6 +53,7 @@ _DATA_FREE_ERRORS: Final = frozenset(
         "QuorumNotReached",
         "DeadlineExpired",
         "WorkerLost",
+        "OutOfMemory",
         "StoreError",
         "Overdue",
         "DataChanged",

@@ -15,6 +15,7 @@ from typing import Final, TypeAlias, final
 import grpc
 import grpc.aio
 
+from hansa.core.out_of_memory import REMEDY, is_out_of_memory
 from hansa.deployment.hub import membership
 from hansa.deployment.hub.authorization import Resource, allow
 from hansa.deployment.hub.hub import Hub
@@ -32,6 +33,11 @@ _MAX_CACHED_CERTIFICATES: Final = 10_000
 INTERNAL_ERROR: Final = "internal error in the hub; its log has the traceback"
 
 Context: TypeAlias = "grpc.aio.ServicerContext[bytes, bytes]"
+
+
+def describe_internal_error(error: Exception) -> str:
+    """Return what a caller may know of an error that the hub did not expect."""
+    return f"the hub ran out of memory; {REMEDY}" if is_out_of_memory(error) else INTERNAL_ERROR
 
 
 @final
@@ -168,7 +174,7 @@ class Authenticator:
             return  # the caller has gone
         except Exception as error:
             self._hub.log.failed("internal error in RPC", error, peer=who.identity.name)
-            await context.abort(grpc.StatusCode.ABORTED, f"LinkError: {INTERNAL_ERROR}")
+            await context.abort(grpc.StatusCode.ABORTED, f"LinkError: {describe_internal_error(error)}")
 
     @contextlib.asynccontextmanager
     async def while_valid(self, who: Actor) -> AsyncIterator[None]:

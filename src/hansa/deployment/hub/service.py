@@ -29,7 +29,7 @@ from hansa.core.plurals import format_count
 from hansa.crypto.attestation import bound_data
 from hansa.deployment.guard.policy.attestation import evidence_from
 from hansa.deployment.hub import membership
-from hansa.deployment.hub.authentication import INTERNAL_ERROR, Authenticator, Context, Interrupter
+from hansa.deployment.hub.authentication import Authenticator, Context, Interrupter, describe_internal_error
 from hansa.deployment.hub.authorization import Resource, allow, may, refuse
 from hansa.deployment.hub.event_stream import stream_events
 from hansa.deployment.hub.hub import Hub
@@ -138,7 +138,7 @@ class Service:
             answer = api.ProblemWithCode(kind, description, encode_code(code))
         except Exception as error:
             self._hub.log.failed("internal error in RPC", error, peer=None if caller is None else caller.identity.name)
-            answer = api.ProblemWithCode("LinkError", INTERNAL_ERROR)
+            answer = api.ProblemWithCode("LinkError", describe_internal_error(error))
 
         return encode(translation.downgrade(answer, _read_protocol(context)))
 

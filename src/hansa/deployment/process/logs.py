@@ -26,6 +26,7 @@ from pathlib import PurePath
 from typing import Final, Literal, TextIO, TypeAlias, final
 
 from hansa.core.escaping import LONGEST, printable
+from hansa.core.out_of_memory import HINT, is_out_of_memory
 from hansa.deployment.process.rate_limit import Rates
 from hansa.errors import hide_url_secrets
 
@@ -120,6 +121,9 @@ class Log:
 
     def failed(self, event: str, error: BaseException, /, **fields: Value) -> None:
         """Log an unexpected exception, with its traceback on the same line."""
+        if is_out_of_memory(error):
+            fields["remedy"] = HINT
+
         text = "".join(traceback.format_exception(error))
         self._write("error", event, {**fields, "error": error}, _safe_tail(text))
 

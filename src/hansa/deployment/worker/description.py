@@ -10,6 +10,7 @@ from hansa import plan as plans
 from hansa.config import registry
 from hansa.core.capabilities import get_learner_facts
 from hansa.core.learner import Learner, check_device
+from hansa.core.out_of_memory import explain_out_of_memory
 from hansa.core.protocol import OWNER, Role, get_protocol_facts
 from hansa.core.protocol.role import find_row_dependence
 from hansa.data import codebook
@@ -91,6 +92,7 @@ def _find_device_problem(learner: Learner) -> str:
 
 def make_unusable(subject: str, error: Exception) -> Unusable:
     """Return the answer to a failed request. An error that is not Hansa's own is prefixed with what was being read."""
+    error = explain_out_of_memory(error)
     if isinstance(error, ModuleNotFoundError):
         error = explain_missing_package(error)
     reason = str(error) if isinstance(error, HansaError) else f"{subject}: {type(error).__name__}: {error}"

@@ -33,6 +33,7 @@ from hansa.config.source_strings import provide_variables
 from hansa.core.embedding_progress import watch_progress
 from hansa.core.examples import Shard
 from hansa.core.message import Message
+from hansa.core.out_of_memory import explain_out_of_memory
 from hansa.core.platforms import CPU_FALLBACK, WINDOWS
 from hansa.core.threads import limit_threads
 from hansa.core.windows import processes as windows_processes
@@ -254,6 +255,8 @@ def _exit_on_failure(task: asyncio.Task[None]) -> None:
     error = None if task.cancelled() else task.exception()
     if isinstance(error, ConnectionError):  # the owner process has closed the pipe
         os._exit(0)
+    if isinstance(error, Exception):
+        error = explain_out_of_memory(error)
     if error is not None:
         _exit(_EXIT_FAILED, f"{type(error).__name__}: {error}")
 

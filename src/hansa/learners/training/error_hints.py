@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from hansa.core.out_of_memory import HINT, is_out_of_memory
 from hansa.errors import HansaError
 
 HINTS: Final = (
@@ -12,7 +13,6 @@ HINTS: Final = (
         "more than 1 value per channel",
         "a batch has one example, which BatchNorm cannot normalize: set drop_last=True or another batch_size",
     ),
-    ("out of memory|can't allocate memory|Unable to allocate", "lower batch_size, or train on another device"),
     ("all tensors to be on the same device", "create the model's internal tensors on the device of its input"),
     (
         "must have the same dtype|expected scalar type|Found dtype",
@@ -36,8 +36,10 @@ def remedy(error: Exception) -> str:
     """Return the hint for a library error; empty if none matches, or for a ``HansaError``, which has its own.
 
     >>> remedy(MemoryError("Unable to allocate 9 GiB"))
-    'lower batch_size, or train on another device'
+    "it ran out of memory, so reduce the model's size, batch_size, ..."
     """
     if isinstance(error, HansaError):
         return ""
+    if is_out_of_memory(error):
+        return HINT
     return next((hint for pattern, hint in HINTS if re.search(pattern, str(error))), "")

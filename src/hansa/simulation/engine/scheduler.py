@@ -26,6 +26,7 @@ from typing import Any, Final, final
 from hansa.core.disclosure import OutputChecker
 from hansa.core.examples import Shard
 from hansa.core.message import Message
+from hansa.core.out_of_memory import HINT, is_out_of_memory
 from hansa.core.party import BatchReceiver, SecureSumEmulation, accepts, is_due
 from hansa.core.protocol import OWNER, Role
 from hansa.core.rng import Key
@@ -544,7 +545,11 @@ class Scheduler:
         if party.role.starts and not self._can_continue_without(party.name):
             if isinstance(error, HansaError):
                 raise error
-            raise PartyFailed(f"{type(error).__name__}: {error}", party=party.name, traceback=text) from error
+
+            failure = PartyFailed(f"{type(error).__name__}: {error}", party=party.name, traceback=text)
+            if is_out_of_memory(error):
+                failure.set_remedy(HINT)
+            raise failure from error
 
         self.on_failure(Failure(party.name, self.clock, error, text))
         _clear_frames(error)
