@@ -119,7 +119,7 @@ import transformers.models.gpt_neo.modeling_gpt_neo
 
 
 def test_user_may_allow_the_kernels(list_requests):
-    assert any("flash-attn" in path for path in list_requests(LOAD_MODELS, **{VARIABLE: "YES"}))
+    assert any("kernels-community" in path for path in list_requests(LOAD_MODELS, **{VARIABLE: "YES"}))
 
 
 def test_own_module_of_that_name_is_left_alone(list_requests, tmp_path):
