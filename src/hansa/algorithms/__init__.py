@@ -65,7 +65,7 @@ from hansa.core.extra_tensors import Extra
 from hansa.core.learner import Learner, LocalWork, SupportsGradients, SupportsRepresentations
 from hansa.core.local_step import ForwardPass, LossTerm, StepContext, StepRule, TrainingBatch, VectorizedRule
 from hansa.core.params import Layout, Params
-from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.privacy.threat_model import ThreatModel, ThreatStatement
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Mean, Update
 from hansa.horizontal.engine.algorithm import (
@@ -110,6 +110,7 @@ __all__ = [
     "Layout",
     "Params",
     "ThreatModel",
+    "ThreatStatement",
     "Array",
     "Tensor",
     "Mean",

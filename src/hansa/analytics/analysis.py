@@ -81,7 +81,7 @@ from hansa.core.learner import Learner
 from hansa.core.party import Party
 from hansa.core.party.interface import get_peers
 from hansa.core.privacy.claim import DPClaim
-from hansa.core.privacy.threat_model import THE_SERVER, Harm, Leak, SiteOutput, ThreatModel
+from hansa.core.privacy.threat_model import THE_SERVER, Harm, Leak, SiteOutput, ThreatModel, ThreatStatement
 from hansa.core.protocol import (
     OBSERVER,
     Aggregation,
@@ -102,23 +102,27 @@ from hansa.core.wire_features import Peers, WireFeature
 from hansa.errors import ConfigError, DataError, MessageRefused, PolicyRefused, RunError
 
 THREAT_MODEL: Final = ThreatModel(
-    "Semi-honest parties, plus the assumptions of the plan's aggregation. With ``mean()`` the server sees each party's"
-    " local sums. With ``secure_sum`` the server sees only the total of the parties' sums.",
-    if_exact=(
-        "If the query has no DP noise, the server of a secure sum also sees the pooled number of rows behind each value,"
-        " even if that is one. Nodes trust it to report those that are too few, unless their policy has the site scope."
-        " To check leverage, the server and all parties see the pooled cross-products of the query's columns, other than a"
-        " model's outcome, even if those single out a person. If a model then leaves that person out, they see the"
-        " cross-products again, and the difference gives the person's covariates."
-        " Answers without noise are open to differencing attacks: two answers, one with a person's row and one without,"
-        " reveal that row. Only DP noise limits this."
-    ),
-    only_if={
-        "With ``mean()``": lambda run: not run.is_secure,
-        ("With ``secure_sum``", "If the query has no DP", "Nodes trust it", "To check leverage"): lambda run: (
-            run.is_secure
+    "Semi-honest parties, plus the assumptions of the plan's aggregation.",
+    statements=(
+        ThreatStatement("With ``mean()`` the server sees each party's local sums.", when=lambda run: not run.is_secure),
+        ThreatStatement(
+            "With ``secure_sum`` the server sees only the total of the parties' sums.", when=lambda run: run.is_secure
         ),
-    },
+        ThreatStatement(
+            "If the query has no DP noise, the server of a secure sum also sees the pooled number of rows behind"
+            " each value, even if that is one. Nodes trust it to report those that are too few, unless their policy"
+            " has the site scope. To check leverage, the server and all parties see the pooled cross-products of the"
+            " query's columns, other than a model's outcome, even if those single out a person.",
+            when=lambda run: run.is_secure,
+            if_exact=True,
+        ),
+        ThreatStatement(
+            "If a model then leaves that person out, they see the cross-products again, and the difference gives the"
+            " person's covariates. Answers without noise are open to differencing attacks: two answers, one with a"
+            " person's row and one without, reveal that row. Only DP noise limits this.",
+            if_exact=True,
+        ),
+    ),
     reveals=(
         SiteOutput("statistics", "may be able to work out individual people's values"),
         Leak(

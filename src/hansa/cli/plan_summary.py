@@ -18,7 +18,6 @@ from hansa.core.capabilities import check_components, describe_effective_weights
 from hansa.core.initial_model import SupportsGivenLayout
 from hansa.core.pipeline import stages
 from hansa.core.plurals import format_count
-from hansa.core.privacy.threat_model import ADJUSTS_FOR_SITE
 from hansa.core.protocol import get_protocol_facts
 from hansa.core.site import list_programs
 from hansa.core.study import Study
@@ -31,7 +30,7 @@ from hansa.plan import Plan
 from hansa.plan.fleet_services import DESCRIBE_ROUNDS, TRY_EXPORT
 from hansa.privacy.extra_tensors import find_payload
 from hansa.privacy.query_text import format_driver_queries, format_study
-from hansa.privacy.statement import Disclosure, Statement, models_in, statement
+from hansa.privacy.statement import Disclosure, Statement, list_prominent_threats, models_in, statement
 from hansa.simulation.checks import check
 from hansa.simulation.loader_settings import list_loader_warnings
 from hansa.simulation.plan_data import (
@@ -66,6 +65,7 @@ class Explanation:
         stage_notes: where the aggregation's stages depart from the algorithm, without making the plan wrong.
         has_devices: whether the plan is for a fleet.
         study: the plan's cohort and variables.
+        prominent_threats: the threat models that the summary shows too.
     """
 
     name: str
@@ -87,12 +87,14 @@ class Explanation:
     stage_notes: list[str]
     has_devices: bool
     study: Study
+    prominent_threats: list[str]
 
     def data(self) -> dict[str, Any]:
         """Return JSON-compatible data, with the canonical names that scripts rely on."""
         disclosures = [msgspec.structs.asdict(disclosure) for disclosure in self.disclosures]
         data = asdict(self) | {"disclosures": disclosures}
         del data["display_protocol"], data["display_settings"], data["privacy"], data["has_devices"], data["study"]
+        del data["prominent_threats"]
         if self.study:
             data["study"] = {**self.study.to_dict(), "digest": self.study.digest}
 
@@ -121,7 +123,7 @@ class Explanation:
             lines.append(
                 "This holds only under the plan's threat model, which also says what each role can still infer."
             )
-        lines += [text for text in self.threat_models if ADJUSTS_FOR_SITE in text]  # it limits the secure sum
+        lines += self.prominent_threats
         lines += [f"note: {setting.describe()}" for setting in self.training if setting.overridden_by]
         lines += [f"note: {note}" for note in self.stage_notes]
         if self.has_devices:  # these say whether a fleet can fill its rounds, and how long it takes
@@ -322,6 +324,7 @@ def explanation(plan: Plan, *, daily_users: int | None = None) -> Explanation:
         stage_notes=list(list_notes(plan.protocol, stages(plan.aggregation)).values()),
         has_devices=plan.protocol.terms().has_devices,
         study=plan.study,
+        prominent_threats=list_prominent_threats(plan, measured.population),
     )
 
 

@@ -26,7 +26,7 @@ from hansa.core.learner import Learner, get_full_model
 from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.pipeline import Codec
-from hansa.core.privacy.threat_model import SiteOutput, ThreatModel
+from hansa.core.privacy.threat_model import SiteOutput, ThreatModel, ThreatStatement
 from hansa.core.protocol import Aggregation, Numbered, Role
 from hansa.core.tensor import Tensor
 from hansa.decentralized.mixing import describe_consensus_rate, is_undirected
@@ -46,7 +46,8 @@ from hansa.decentralized.rounds import (
 from hansa.errors import ConfigError, MessageRefused
 
 THREAT_MODEL: Final = ThreatModel(
-    "Semi-honest peers. A peer learns each neighbour's model, up to the compression error. Examples never leave a peer.",
+    "Semi-honest peers. A peer learns each neighbour's model, up to the compression error.",
+    statements=(ThreatStatement("Examples never leave a peer.", when=lambda run: not run.runs_submitted_code),),
     reveals=(SiteOutput("models", reader="neighbouring sites"),),
 )
 

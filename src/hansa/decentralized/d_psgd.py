@@ -23,7 +23,7 @@ from hansa.config.aliases import accepts_former_spellings
 from hansa.core.learner import Learner, get_full_model, has_local_statistics
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast
-from hansa.core.privacy.threat_model import SiteOutput, ThreatModel
+from hansa.core.privacy.threat_model import SiteOutput, ThreatModel, ThreatStatement
 from hansa.core.protocol import Aggregation, Numbered, Role
 from hansa.core.tensor import Array, Tensor
 from hansa.decentralized.robust_gossip import clipped_gossip, nearest_mean
@@ -46,9 +46,14 @@ from hansa.errors import ConfigError
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest peers. A peer sees each neighbour's model in every round, and no other peer's. From two rounds it can"
     " compute how a neighbour's model changed. The first peer in the roster also sees all peers' evaluation metrics and"
-    " forwards them to the run's owner. If the peers standardize a table, it sees the moments of each one's columns."
-    " Examples never leave a peer. Running statistics that a learner keeps local are"
-    " sent as zeros. With ``clip_radius`` or ``byzantine``, some of a peer's neighbours may be Byzantine.",
+    " forwards them to the run's owner. If the peers standardize a table, it sees the moments of each one's columns.",
+    statements=(
+        ThreatStatement("Examples never leave a peer.", when=lambda run: not run.runs_submitted_code),
+        ThreatStatement(
+            "Running statistics that a learner keeps local are sent as zeros. With ``clip_radius`` or ``byzantine``,"
+            " some of a peer's neighbours may be Byzantine."
+        ),
+    ),
     reveals=(SiteOutput("models", reader="neighbouring sites"),),
 )
 

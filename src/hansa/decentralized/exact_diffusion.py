@@ -23,7 +23,7 @@ from hansa.core.capabilities import Requirements
 from hansa.core.learner import Learner, get_full_model
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast
-from hansa.core.privacy.threat_model import SiteOutput, ThreatModel
+from hansa.core.privacy.threat_model import SiteOutput, ThreatModel, ThreatStatement
 from hansa.core.protocol import Aggregation, Numbered, Role
 from hansa.core.tensor import Tensor
 from hansa.decentralized.mixing import describe_consensus_rate, is_static, is_undirected
@@ -46,8 +46,8 @@ from hansa.errors import ConfigError
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest peers. A peer sees one vector from each neighbour per round, from which it learns the neighbour's"
-    " model. All peers start from the same model, so the first vector reveals the neighbour's local update. Examples"
-    " never leave a peer.",
+    " model. All peers start from the same model, so the first vector reveals the neighbour's local update.",
+    statements=(ThreatStatement("Examples never leave a peer.", when=lambda run: not run.runs_submitted_code),),
     reveals=(SiteOutput("models", reader="neighbouring sites"),),
 )
 

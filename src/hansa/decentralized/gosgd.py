@@ -25,7 +25,7 @@ from hansa.config import validation
 from hansa.core.learner import Learner, get_full_model
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast
-from hansa.core.privacy.threat_model import SiteOutput, ThreatModel
+from hansa.core.privacy.threat_model import SiteOutput, ThreatModel, ThreatStatement
 from hansa.core.protocol import Aggregation, Numbered, ProtocolFacts, Role, Withdraw
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import share_of
@@ -49,8 +49,8 @@ from hansa.decentralized.topology import RandomTargets, Topology
 from hansa.errors import ConfigError, DeadlineExpired
 
 THREAT_MODEL: Final = ThreatModel(
-    "Semi-honest peers. A peer can compute a neighbour's model from two consecutive messages. Examples never leave a"
-    " peer.",
+    "Semi-honest peers. A peer can compute a neighbour's model from two consecutive messages.",
+    statements=(ThreatStatement("Examples never leave a peer.", when=lambda run: not run.runs_submitted_code),),
     reveals=(SiteOutput("models", reader="neighbouring sites"),),
 )
 

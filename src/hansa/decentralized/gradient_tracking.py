@@ -23,7 +23,7 @@ from hansa.core.capabilities import Requirements
 from hansa.core.learner import Learner, get_full_model
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast
-from hansa.core.privacy.threat_model import SiteOutput, ThreatModel
+from hansa.core.privacy.threat_model import SiteOutput, ThreatModel, ThreatStatement
 from hansa.core.protocol import Aggregation, Numbered, Role
 from hansa.core.tensor import Tensor
 from hansa.decentralized.rounds import (
@@ -43,8 +43,8 @@ from hansa.decentralized.rounds import (
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest peers. In each round a peer sees each neighbour's model and its tracker, an estimate of the mean step"
-    " of all peers. The tracker sent in the second round is exactly the neighbour's local step from the first. Examples"
-    " never leave a peer.",
+    " of all peers. The tracker sent in the second round is exactly the neighbour's local step from the first.",
+    statements=(ThreatStatement("Examples never leave a peer.", when=lambda run: not run.runs_submitted_code),),
     reveals=(SiteOutput("models", reader="neighbouring sites"),),
 )
 

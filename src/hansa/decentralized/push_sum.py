@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from hansa.core.learner import Learner, get_full_model
 from hansa.core.params import Params
 from hansa.core.party import Party
-from hansa.core.privacy.threat_model import SiteOutput, ThreatModel
+from hansa.core.privacy.threat_model import SiteOutput, ThreatModel, ThreatStatement
 from hansa.core.protocol import Aggregation, Numbered, Role
 from hansa.core.tensor import Array, Tensor
 from hansa.decentralized.mixing import describe_consensus_rate
@@ -45,8 +45,8 @@ from hansa.errors import DeadlineExpired
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest peers. From two consecutive messages, a peer can compute a neighbour's model right after its local"
-    " training. All peers start from the same model, so the first message reveals the neighbour's local update."
-    " Examples never leave a peer.",
+    " training. All peers start from the same model, so the first message reveals the neighbour's local update.",
+    statements=(ThreatStatement("Examples never leave a peer.", when=lambda run: not run.runs_submitted_code),),
     reveals=(SiteOutput("models", reader="neighbouring sites"),),
 )
 

@@ -20,7 +20,7 @@ from hansa.core.party import Party
 from hansa.core.pipeline import ServerStage, stages
 from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.events import Mechanism
-from hansa.core.privacy.threat_model import Harm, Leak, SiteOutput, ThreatModel
+from hansa.core.privacy.threat_model import Harm, Leak, SiteOutput, ThreatModel, ThreatStatement
 from hansa.core.protocol import Aggregation, Protocol, ProtocolFacts, Role, Withdraw, sent_by
 from hansa.core.terms import Drawing, Terms
 from hansa.driver.client import make_client_role
@@ -31,23 +31,35 @@ from hansa.errors import ConfigError
 THREAT_MODEL: Final = ThreatModel(
     "The driver and its coordinator may be malicious; the other assumptions are those of the plan's aggregation. Each"
     " party answers only as many calls as the plan declares. The driver chooses every model and every local setting,"
-    " such as a single step or any number of epochs, and no owner reviews those. With"
-    ' ``visibility = "replies"`` it sees the update and the metrics of each party. With ``"sums"`` it sees only secure'
-    " sums, over cohorts that the plan fixes and for which all parties got the same model and settings, and the names of"
-    " each party's metrics. A sum can still reveal much: a crafted model can make it expose training rows, a metric that"
-    " only one party has is that party's, and with a smaller cohort, a quorum below 1 or a run that resumes with other"
-    " parties, two sums can differ by one party."
-    ' Only ``"noised"`` bounds that. The parties then add the noise themselves, and answer neither evaluations nor queries.'
-    " With local noise and no secure sum, the coordinator sees each noised update. As in any analysis, a party bounds a"
-    " query's exchanges, but not their public state, which without a secure sum may differ in a resumed run. Under a secure"
-    " sum the coordinator also sees a query's small counts, and a node trusts it to suppress them unless its policy has the"
-    ' disclosure scope ``"site"``.',
-    only_if={
-        "With ``visibility": lambda run: run.component.visibility == "replies",
-        ('With ``"sums"', "A sum can still", "Only "): lambda run: run.component.visibility != "replies",
-        ("The parties then", "With local noise"): lambda run: run.component.visibility == "noised",
-        "Under a secure": lambda run: run.is_secure,
-    },
+    " such as a single step or any number of epochs, and no owner reviews those.",
+    statements=(
+        ThreatStatement(
+            'With ``visibility = "replies"`` it sees the update and the metrics of each party.',
+            when=lambda run: run.component.visibility == "replies",
+        ),
+        ThreatStatement(
+            'With ``"sums"`` it sees only secure sums, over cohorts that the plan fixes and for which all parties'
+            " got the same model and settings, and the names of each party's metrics. A sum can still reveal much: a"
+            " crafted model can make it expose training rows, a metric that only one party has is that party's, and"
+            " with a smaller cohort, a quorum below 1 or a run that resumes with other parties, two sums can differ"
+            ' by one party. Only ``"noised"`` bounds that.',
+            when=lambda run: run.component.visibility != "replies",
+        ),
+        ThreatStatement(
+            "The parties then add the noise themselves, and answer neither evaluations nor queries. With local noise"
+            " and no secure sum, the coordinator sees each noised update.",
+            when=lambda run: run.component.visibility == "noised",
+        ),
+        ThreatStatement(
+            "As in any analysis, a party bounds a query's exchanges, but not their public state, which without a"
+            " secure sum may differ in a resumed run."
+        ),
+        ThreatStatement(
+            "Under a secure sum the coordinator also sees a query's small counts, and a node trusts it to suppress"
+            ' them unless its policy has the disclosure scope ``"site"``.',
+            when=lambda run: run.is_secure,
+        ),
+    ),
     reveals=(
         Leak(
             "the submitter's code runs the server, and can craft a model that makes the updates expose individual"

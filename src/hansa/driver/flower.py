@@ -21,7 +21,7 @@ from hansa.core.learner import Learner
 from hansa.core.model.roles import TensorRole
 from hansa.core.params import Params
 from hansa.core.party import Party, get_peers
-from hansa.core.privacy.threat_model import Harm, Leak, ThreatModel
+from hansa.core.privacy.threat_model import Harm, Leak, ThreatModel, ThreatStatement
 from hansa.core.protocol import Aggregation, Role
 from hansa.core.tensor import Array
 from hansa.core.terms import Terms
@@ -40,15 +40,23 @@ from hansa.learners.flower.signature import pack_arrays, unpack_arrays
 from hansa.learners.metrics import WITHHELD, values
 
 THREAT_MODEL: Final = ThreatModel(
-    'With ``visibility = "replies"``, a ``ClientApp`` replies whatever its code says, and no output checker can read that.'
-    " Its owner must trust that code, and Hansa claims no privacy, even if the app uses Flower's own SecAgg+ or DP."
-    " Under a secure sum, the app gets either the weighted mean or the plain total of each metric, and the parties hold it"
-    " to that choice for the whole run.",
     extends="hansa.driver.base",
-    only_if={
-        "With ``visibility": lambda run: run.component.visibility == "replies",
-        "Under a secure sum, the app": lambda run: run.component.visibility == "sums",
-    },
+    statements=(
+        ThreatStatement(
+            'With ``visibility = "replies"``, a ``ClientApp`` replies whatever its code says, and no output checker'
+            " can read that.",
+            when=lambda run: run.component.visibility == "replies",
+        ),
+        ThreatStatement(
+            "Its owner must trust that code, and Hansa claims no privacy, even if the app uses Flower's own SecAgg+"
+            " or DP."
+        ),
+        ThreatStatement(
+            "Under a secure sum, the app gets either the weighted mean or the plain total of each metric, and the"
+            " parties hold it to that choice for the whole run.",
+            when=lambda run: run.component.visibility == "sums",
+        ),
+    ),
     reveals=(
         Leak(
             "the submitter's ServerApp can read whatever each site's ClientApp replies, even whole records",

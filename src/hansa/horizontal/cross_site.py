@@ -27,7 +27,7 @@ from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.party import Party, apply_inputs, broadcast, fit_key, get_peers
 from hansa.core.patterns.phase import Arrived, at_least, gather
-from hansa.core.privacy.threat_model import THE_SERVER, SiteOutput, ThreatModel
+from hansa.core.privacy.threat_model import THE_SERVER, SiteOutput, ThreatModel, ThreatStatement
 from hansa.core.protocol import (
     OBSERVER,
     Aggregation,
@@ -61,8 +61,8 @@ from hansa.learners.metrics import WITHHELD, own_metrics, split_count, values
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties. The server sees each client's locally trained model. So does every other client, without the"
-    " owner's name, although it may guess the owner. Such a model can reveal much about its training data. Examples"
-    " never leave their client.",
+    " owner's name, although it may guess the owner. Such a model can reveal much about its training data.",
+    statements=(ThreatStatement("Examples never leave their client.", when=lambda run: not run.runs_submitted_code),),
     reveals=(SiteOutput("models", reader=f"{THE_SERVER} and all sites"),),
 )
 

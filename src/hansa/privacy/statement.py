@@ -172,7 +172,15 @@ def _asks_for_exact_metrics(plan: Plan) -> bool:
     return bool(plan.dp_unit) and "learner" in plan.protocol.uses and needs_client_metrics(plan)
 
 
-def _list_threat_models(plan: Plan, pipeline: Sequence[Any], cohort: int | None) -> list[str]:
+def list_prominent_threats(plan: Plan, population: int | None) -> list[str]:
+    """Return those of the statement's threat models that even a summary must show."""
+    plan = plan.for_parties(population)
+    return _list_threat_models(plan, _list_stages(plan), _count_cohort(plan, population), only_prominent=True)
+
+
+def _list_threat_models(
+    plan: Plan, pipeline: Sequence[Any], cohort: int | None, *, only_prominent: bool = False
+) -> list[str]:
     """Return the threat models of the protocol, its queries and its stages, except those that exact sums bypass."""
     # The threat models of clipping and noise assume a trusted server. In a fleet, the aggregation's replaces them.
     has_devices = plan.protocol.terms().has_devices
@@ -183,7 +191,7 @@ def _list_threat_models(plan: Plan, pipeline: Sequence[Any], cohort: int | None)
     threats: list[str] = []
     for component in (plan.protocol, plan.protocol.question, *_list_query_components(plan), *described_stages):
         situation = Situation(component, plan.learner, plan.aggregation.is_secure, cohort, plan.bundles_learner)
-        threats += find_threat_model(component, situation=situation)
+        threats += find_threat_model(component, situation=situation, only_prominent=only_prominent)
     return list(dict.fromkeys(threats))
 
 

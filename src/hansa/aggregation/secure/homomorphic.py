@@ -20,7 +20,7 @@ from hansa.config.extras import from_site, require
 from hansa.core.durations import Workload
 from hansa.core.message import Message
 from hansa.core.party import Party
-from hansa.core.privacy.threat_model import THE_SERVER, Harm, Leak, ThreatModel
+from hansa.core.privacy.threat_model import THE_SERVER, Harm, Leak, ThreatModel, ThreatStatement
 from hansa.core.protocol import Aggregation, Collected, RoundContext
 from hansa.core.terms import Terms
 from hansa.core.update import Mean
@@ -33,35 +33,51 @@ from hansa.errors import ConfigError
 Scheme: TypeAlias = Literal["paillier", "rlwe"]
 
 THREAT_MODEL: Final = ThreatModel(
-    "Under RLWE, the server may be malicious, whichever roster it sends (:mod:`hansa.crypto.secagg.thresholds`)."
-    " Under Paillier, the server must be semi-honest: one that deviates from the protocol can read a client's update,"
-    " with the help of any one other client."
-    " The server may collude with up to a fraction ``max_colluding_fraction`` of the plan's cohort (at least one client),"
-    " key holders or not."
-    " Under Paillier, the dealer must not be among them: that is the roster's first client by name, which makes each round's"
-    " key and seals a share of it for each key holder. The dealer can derive the key again until its run ends, but receives"
-    " no ciphertext. The dealer and the server together can read every update of that round, which also voids distributed"
-    " DP, and the server can make a later client the dealer by leaving out earlier ones, as far as the quorum allows."
-    " The server never holds the key, and learns who participated"
-    " and the sum over the honest survivors: more than half of the roster's honest clients, and at least two."
-    " Under RLWE, it may equivocate, but cannot collect enough signatures for two sums of one roster."
-    " If the quorum allows, it can split"
-    " the honest clients into disjoint rosters and learn the sum of each. This assumes that the enrolling operator"
-    " issued each party its own certificate. A corrupt client can shift the sum by any vector undetected; only"
-    " accidental corruption is detected. A corrupt client can also abort a round. Only differential privacy limits what"
-    " the sum itself reveals. Weights, losses and running statistics are summed in limbs, whose carries are masked only"
-    " weakly; distributed DP sends none of them. Clients do not verify client sampling. An eavesdropper who records a"
-    " round and later breaks X25519 could recover its keys. Factoring a round's Paillier modulus would reveal its updates too.",
-    only_if={
-        ("Under RLWE, the server", "Under RLWE, it"): lambda situation: situation.component.scheme != "paillier",
-        (
-            "Under Paillier, the server",
-            "Under Paillier, the dealer",
-            "The dealer can",
-            "The dealer and",
-            "Factoring",
-        ): lambda situation: situation.component.scheme == "paillier",
-    },
+    statements=(
+        ThreatStatement(
+            "Under RLWE, the server may be malicious, whichever roster it sends"
+            " (:mod:`hansa.crypto.secagg.thresholds`).",
+            when=lambda run: run.component.scheme != "paillier",
+        ),
+        ThreatStatement(
+            "Under Paillier, the server must be semi-honest: one that deviates from the protocol can read a client's"
+            " update, with the help of any one other client.",
+            when=lambda run: run.component.scheme == "paillier",
+        ),
+        ThreatStatement(
+            "The server may collude with up to a fraction ``max_colluding_fraction`` of the plan's cohort (at least"
+            " one client), key holders or not."
+        ),
+        ThreatStatement(
+            "Under Paillier, the dealer must not be among them: that is the roster's first client by name, which"
+            " makes each round's key and seals a share of it for each key holder. The dealer can derive the key again"
+            " until its run ends, but receives no ciphertext. The dealer and the server together can read every"
+            " update of that round, which also voids distributed DP, and the server can make a later client the"
+            " dealer by leaving out earlier ones, as far as the quorum allows.",
+            when=lambda run: run.component.scheme == "paillier",
+        ),
+        ThreatStatement(
+            "The server never holds the key, and learns who participated and the sum over the honest survivors: more"
+            " than half of the roster's honest clients, and at least two."
+        ),
+        ThreatStatement(
+            "Under RLWE, it may equivocate, but cannot collect enough signatures for two sums of one roster.",
+            when=lambda run: run.component.scheme != "paillier",
+        ),
+        ThreatStatement(
+            "If the quorum allows, it can split the honest clients into disjoint rosters and learn the sum of each."
+            " This assumes that the enrolling operator issued each party its own certificate. A corrupt client can"
+            " shift the sum by any vector undetected; only accidental corruption is detected. A corrupt client can"
+            " also abort a round. Only differential privacy limits what the sum itself reveals. Weights, losses and"
+            " running statistics are summed in limbs, whose carries are masked only weakly; distributed DP sends none"
+            " of them. Clients do not verify client sampling. An eavesdropper who records a round and later breaks"
+            " X25519 could recover its keys."
+        ),
+        ThreatStatement(
+            "Factoring a round's Paillier modulus would reveal its updates too.",
+            when=lambda run: run.component.scheme == "paillier",
+        ),
+    ),
     reveals=(
         Leak(
             f"{THE_SERVER} can read each site's own contribution if it colludes with the site that makes the key, or"

@@ -92,7 +92,7 @@ from hansa.core.capabilities import ClientWeights, Requirements, StageFacts, Wei
 from hansa.core.message import Message, encode
 from hansa.core.params import Layout
 from hansa.core.party import Party, broadcast, get_secure_sum_emulation
-from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.privacy.threat_model import ThreatModel, ThreatStatement
 from hansa.core.protocol import Aggregation, Collected, CollectRequest, Excused, RoundContext, StageState, Withdraw
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Discretized, Mean
@@ -116,33 +116,56 @@ from hansa.crypto.secagg.thresholds import MIN_CLIENTS, NO_RECOVERY, min_summand
 from hansa.errors import ConfigError, RunError, SealError
 
 THREAT_MODEL: Final = ThreatModel(
-    "A malicious server that colludes with as many clients as ``max_colluding_fraction`` allows (at least one, unless it is 0),"
-    " whichever roster it sends (:mod:`hansa.crypto.secagg.thresholds`). It learns who participated and the sum over"
-    " the honest survivors: more than half of the roster's honest clients, and at least two."
-    " In a sum of two, a malicious server learns only the sum, unless either client colludes with it. A cohort above 2000 is"
-    " split into groups determined by the clients' names; the server learns each group's sum, and ``max_colluding_fraction`` then"
-    " applies per group. The sparse graph, above 100 clients, assumes that the colluding clients are fixed before the"
-    " roster. A client rejects a sum of fewer clients than the plan's quorum, unless cohorts have no fixed"
-    " size. The server may equivocate and may modify, drop or inject messages: the clients then abort, or the masks do"
-    " not cancel and the sum is random. If the quorum allows, it can split the honest clients into disjoint rosters and"
-    " learn the sum of each. This assumes that the enrolling operator issued each party its own certificate."
-    " Clients do not verify client sampling. A corrupt client can submit any vector in the fixed-point range"
-    " undetected, and can abort a round, but cannot silently corrupt the unmasking. Only differential privacy limits"
-    " what the sum itself reveals. That includes differencing attacks: a server that sends the same model in two rounds"
-    " and omits one client from the second obtains that client's update. An eavesdropper who records a round and later"
-    " breaks X25519 could remove its masks. Sums that need every party share their keys for one attempt of a run, so"
-    " whoever obtains a client's keys can remove its masks from all of them.",
-    only_if={
-        ("A malicious server that", "It learns who", "If the quorum allows", "That includes"): lambda run: (
-            run.cohort != 2
+    statements=(
+        ThreatStatement(
+            "A malicious server that colludes with as many clients as ``max_colluding_fraction`` allows (at least"
+            " one, unless it is 0), whichever roster it sends (:mod:`hansa.crypto.secagg.thresholds`). It learns who"
+            " participated and the sum over the honest survivors: more than half of the roster's honest clients, and"
+            " at least two.",
+            when=lambda run: run.cohort != 2,
         ),
-        "Sums that need every party": lambda run: run.cohort is None or run.cohort <= MAX_COMPLETE_GRAPH,
-        "In a sum of two": lambda run: run.component.two_parties,
-        "A cohort above 2000": lambda run: run.cohort is None or run.cohort > MAX_GROUP_SIZE,
-        "The sparse graph": lambda run: (
-            not run.component.complete_graph and (run.cohort is None or run.cohort > MAX_COMPLETE_GRAPH)
+        ThreatStatement(
+            "In a sum of two, a malicious server learns only the sum, unless either client colludes with it.",
+            when=lambda run: run.component.two_parties,
         ),
-    },
+        ThreatStatement(
+            "A cohort above 2000 is split into groups determined by the clients' names; the server learns each"
+            " group's sum, and ``max_colluding_fraction`` then applies per group.",
+            when=lambda run: run.cohort is None or run.cohort > MAX_GROUP_SIZE,
+        ),
+        ThreatStatement(
+            "The sparse graph, above 100 clients, assumes that the colluding clients are fixed before the roster.",
+            when=lambda run: (
+                not run.component.complete_graph and (run.cohort is None or run.cohort > MAX_COMPLETE_GRAPH)
+            ),
+        ),
+        ThreatStatement(
+            "A client rejects a sum of fewer clients than the plan's quorum, unless cohorts have no fixed size. The"
+            " server may equivocate and may modify, drop or inject messages: the clients then abort, or the masks do"
+            " not cancel and the sum is random."
+        ),
+        ThreatStatement(
+            "If the quorum allows, it can split the honest clients into disjoint rosters and learn the sum of each.",
+            when=lambda run: run.cohort != 2,
+        ),
+        ThreatStatement(
+            "This assumes that the enrolling operator issued each party its own certificate. Clients do not verify"
+            " client sampling. A corrupt client can submit any vector in the fixed-point range undetected, and can"
+            " abort a round, but cannot silently corrupt the unmasking. Only differential privacy limits what the sum"
+            " itself reveals."
+        ),
+        ThreatStatement(
+            "That includes differencing attacks: a server that sends the same model in two rounds and omits one"
+            " client from the second obtains that client's update.",
+            when=lambda run: run.cohort != 2,
+        ),
+        ThreatStatement("An eavesdropper who records a round and later breaks X25519 could remove its masks."),
+        ThreatStatement(
+            "Sums that need every party share their keys for one attempt of a run, so whoever obtains a client's"
+            " keys can remove its masks from all of them.",
+            when=lambda run: run.cohort is None or run.cohort <= MAX_COMPLETE_GRAPH,
+        ),
+    ),
 )
 
 MAX_GROUP_SIZE: Final = 2000

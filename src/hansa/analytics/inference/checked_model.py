@@ -27,17 +27,22 @@ from hansa.analytics.query import CHECKS_INFERENCE, Answer, State, Sums, get_min
 from hansa.analytics.table import SITE, SITE_ALIAS, Table
 from hansa.analytics.wide_sums import decode_moments
 from hansa.core.disclosure.suppression import find_small_cells
-from hansa.core.privacy.threat_model import ADJUSTS_FOR_SITE, THE_SERVER, Harm, Leak, ThreatModel
+from hansa.core.privacy.threat_model import THE_SERVER, Harm, Leak, ThreatModel, ThreatStatement
 from hansa.core.tensor import Array
 from hansa.core.wire_features import WireFeature
 
 THREAT_MODEL: Final = ThreatModel(
     "The server sees a model's two-way counts of factors, flags and events, even small ones, and is trusted to hide the"
-    " lines that would imply those. The parties see the people and events per level of a factor without a small count."
-    f" {ADJUSTS_FOR_SITE} shows the server each site's sums of the outcome and the"
-    " covariates, and shows every party each site's coefficient, even where the answer hides them.",
+    " lines that would imply those. The parties see the people and events per level of a factor without a small count.",
     extends="hansa.analytics.factors.query",
-    only_if={ADJUSTS_FOR_SITE: lambda run: run.component._list_site_variables()},
+    statements=(
+        ThreatStatement(
+            "A model that adjusts for site shows the server each site's sums of the outcome and the covariates, and"
+            " shows every party each site's coefficient, even where the answer hides them.",
+            when=lambda run: run.component._list_site_variables(),
+            is_prominent=True,
+        ),
+    ),
     reveals=(
         Leak(
             f"{THE_SERVER} sees each site's own sums, and all sites see its coefficient, because a model adjusts for"

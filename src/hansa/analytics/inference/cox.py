@@ -82,31 +82,37 @@ from hansa.config import validation
 from hansa.config.sequences import Times
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Support
-from hansa.core.privacy.threat_model import THE_SERVER, Harm, Leak, ThreatModel
+from hansa.core.privacy.threat_model import THE_SERVER, Harm, Leak, ThreatModel, ThreatStatement
 from hansa.core.tensor import Array
 from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError, RunError
 
 THREAT_MODEL: Final = ThreatModel(
-    "The parties receive each column's pooled mean and standard deviation, and every step's coefficients. With strata by"
-    " site, the server sees the pooled log-likelihood, gradient and information of every step, the mean and standard"
-    " deviation of the event times, which the parties receive too, and sums of residuals and of the information over all"
-    " rows, also weighted by time; it sees no event time and no risk set."
-    " Without strata by site, the server sees the pooled sums over each time's risk set. Two consecutive sets differ"
-    " by the rows that left or entered between them, so the server can recover the covariates of a row that does so alone,"
-    " though not whose they are. Nodes merge the times of a grid until each has ``min_rows`` events, unless their"
-    " profile is ``trusted``, but fewer rows may be censored between two of them."
-    " The parties then also receive the times that have an event and which of them are tied,"
-    " and with ``robust`` or clusters each risk set's hazard and mean covariates, from which they can recover rows as the"
-    " server can. If people have several rows, the server learns at how many parties someone has overlapping rows or"
-    " several events.",
+    "The parties receive each column's pooled mean and standard deviation, and every step's coefficients.",
     extends="hansa.analytics.inference.clustered_model",
-    only_if={
-        "With strata by": lambda run: run.component._is_by_site,
-        ("Without strata", "Two consecutive", "Nodes merge", "The parties then"): lambda run: (
-            not run.component._is_by_site
+    statements=(
+        ThreatStatement(
+            "With strata by site, the server sees the pooled log-likelihood, gradient and information of every step,"
+            " the mean and standard deviation of the event times, which the parties receive too, and sums of"
+            " residuals and of the information over all rows, also weighted by time; it sees no event time and no"
+            " risk set.",
+            when=lambda run: run.component._is_by_site,
         ),
-    },
+        ThreatStatement(
+            "Without strata by site, the server sees the pooled sums over each time's risk set. Two consecutive sets"
+            " differ by the rows that left or entered between them, so the server can recover the covariates of a row"
+            " that does so alone, though not whose they are. Nodes merge the times of a grid until each has"
+            " ``min_rows`` events, unless their profile is ``trusted``, but fewer rows may be censored between two of"
+            " them. The parties then also receive the times that have an event and which of them are tied, and with"
+            " ``robust`` or clusters each risk set's hazard and mean covariates, from which they can recover rows as"
+            " the server can.",
+            when=lambda run: not run.component._is_by_site,
+        ),
+        ThreatStatement(
+            "If people have several rows, the server learns at how many parties someone has overlapping rows or"
+            " several events."
+        ),
+    ),
     reveals=(
         Leak(
             f"{THE_SERVER} can read the covariates of a person who is the only one to enter or leave a risk set",

@@ -56,17 +56,21 @@ from hansa.config import validation
 from hansa.config.families import R_SPELLINGS, normalize_family
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Support
-from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.privacy.threat_model import ThreatModel, ThreatStatement
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError, RunError
 
 THREAT_MODEL: Final = ThreatModel(
     "The server sees the pooled log-likelihood, gradient and Hessian of every step. The parties receive the row count,"
-    " each column's pooled mean and standard deviation, and every step's coefficients and log-likelihood. With"
-    " ``firth``, the server also sees the sums of the products of any three columns, and the parties receive each step's"
-    " Hessian.",
+    " each column's pooled mean and standard deviation, and every step's coefficients and log-likelihood.",
     extends="hansa.analytics.inference.clustered_model",
-    only_if={"With ``firth``": lambda run: run.component.firth},
+    statements=(
+        ThreatStatement(
+            "With ``firth``, the server also sees the sums of the products of any three columns, and the parties"
+            " receive each step's Hessian.",
+            when=lambda run: run.component.firth,
+        ),
+    ),
 )
 
 _MAX_SUM: Final = 2.0**39

@@ -65,7 +65,7 @@ from hansa.config import validation
 from hansa.config.sequences import Times
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Support
-from hansa.core.privacy.threat_model import ThreatModel
+from hansa.core.privacy.threat_model import ThreatModel, ThreatStatement
 from hansa.core.query_facts.record import QueryFacts, drop_unset
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, RunError
@@ -73,20 +73,32 @@ from hansa.presentation.answer_view import FULL_CURVE
 
 THREAT_MODEL: Final = ThreatModel(
     "The server sees each group's pooled number of events, of censored rows and of entering rows at and between the"
-    " times, even one, and with strata that span the sites it sees them per stratum. Strata that include the site add only"
-    " the pooled scores of the test and their covariance."
-    " Without a grid, the server, all parties and the answer's readers learn the exact time of each event, though not"
-    " whose it is. A grid as fine as the recorded times, such as a daily one, reveals the time of each event."
-    " For variances by cluster, which people with dependent rows get by default, all parties learn those pooled counts too,"
-    " and the server sees how many clusters have one row or several, the sum of their squared sizes and the exact variances."
-    " The parties also learn the counts if entry times meet competing events or sampling weights.",
+    " times, even one, and with strata that span the sites it sees them per stratum.",
     extends="hansa.analytics.factors.query",
-    only_if={
-        "Strata that": lambda run: run.component.strata,
-        "Without a grid": lambda run: not run.component.grid,
-        "The parties also": lambda run: run.component.entry,
-        "A grid as fine": lambda run: run.component.grid,
-    },
+    statements=(
+        ThreatStatement(
+            "Strata that include the site add only the pooled scores of the test and their covariance.",
+            when=lambda run: run.component.strata,
+        ),
+        ThreatStatement(
+            "Without a grid, the server, all parties and the answer's readers learn the exact time of each event,"
+            " though not whose it is.",
+            when=lambda run: not run.component.grid,
+        ),
+        ThreatStatement(
+            "A grid as fine as the recorded times, such as a daily one, reveals the time of each event.",
+            when=lambda run: run.component.grid,
+        ),
+        ThreatStatement(
+            "For variances by cluster, which people with dependent rows get by default, all parties learn those"
+            " pooled counts too, and the server sees how many clusters have one row or several, the sum of their"
+            " squared sizes and the exact variances."
+        ),
+        ThreatStatement(
+            "The parties also learn the counts if entry times meet competing events or sampling weights.",
+            when=lambda run: run.component.entry,
+        ),
+    ),
 )
 
 _MAX_STRATIFIED_COUNTS: Final = 2**22

@@ -52,7 +52,7 @@ from hansa.config import validation
 from hansa.config.families import R_SPELLINGS, normalize_family
 from hansa.config.settings import coerce_fields
 from hansa.core.disclosure import Support
-from hansa.core.privacy.threat_model import THE_SERVER, Harm, Leak, ThreatModel
+from hansa.core.privacy.threat_model import THE_SERVER, Harm, Leak, ThreatModel, ThreatStatement
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError, RunError
 
@@ -63,11 +63,16 @@ THREAT_MODEL: Final = ThreatModel(
     " or in a logistic model its number of events. The sums carry no names, but a site's size usually identifies it. A site"
     " with fewer than ``min_rows`` complete rows therefore takes no part if the clusters are the sites."
     " The parties receive the pooled means and standard"
-    " deviations, and the parameters of every step. With clusters within the sites, the server can likewise separate the"
-    " clusters by their number of rows, so assume that it learns the means of the outcome and the covariates of a cluster,"
-    " or a person, whose number of rows no other has, though not whose they are.",
+    " deviations, and the parameters of every step.",
     extends="hansa.analytics.inference.checked_model",
-    only_if={"With clusters within": lambda run: not run.component._is_by_site},
+    statements=(
+        ThreatStatement(
+            "With clusters within the sites, the server can likewise separate the clusters by their number of rows,"
+            " so assume that it learns the means of the outcome and the covariates of a cluster, or a person, whose"
+            " number of rows no other has, though not whose they are.",
+            when=lambda run: not run.component._is_by_site,
+        ),
+    ),
     reveals=(Leak(f"{THE_SERVER} may be able to work out the size and the means of each site or cluster", Harm.SITE),),
 )
 

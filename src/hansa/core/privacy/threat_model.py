@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any, Final, Literal, NamedTuple, TypeAlias, final
 
-ADJUSTS_FOR_SITE: Final = "A model that adjusts for site"
-"""Starts the sentence of a threat model that ``hansa explain`` prints even without ``-v``."""
+from hansa.core.services import Service
+
 THE_SERVER: Final = "the server's operator"
 THE_GUEST: Final = "the guest"
 EACH_HOST: Final = "each host"
@@ -101,16 +100,40 @@ class SiteOutput:
 
 @final
 @dataclass(frozen=True)
+class ThreatStatement:
+    """One or more sentences of a threat model, and the plans that they concern.
+
+    Submitted code decides what an update contains, so a promise that something stays at a site needs this condition:
+
+    >>> promise = ThreatStatement("A head never leaves its client.", when=lambda run: not run.runs_submitted_code)
+
+    Args:
+        text: full sentences, which may use the inline markup of docstrings.
+        when: returns whether they concern a plan; None for always. Its argument has the plan's ``component``,
+            ``learner``, ``is_secure``, ``cohort`` and ``runs_submitted_code``. The reference lists all statements.
+        if_exact: whether they are omitted for a protocol that has ``record_level_dp``.
+        is_prominent: whether ``hansa explain`` prints their paragraph even without ``-v``.
+    """
+
+    text: str
+    when: Callable[[Situation], object] | None = field(default=None, kw_only=True, compare=False)
+    if_exact: bool = field(default=False, kw_only=True)
+    is_prominent: bool = field(default=False, kw_only=True)
+
+
+@final
+@dataclass(frozen=True)
 class ThreatModel:
     """Who is trusted and what an adversary learns. ``hansa explain`` and the protocol reference print it.
 
     Args:
-        text: one paragraph, which may use the inline markup of docstrings.
+        text: the opening of its paragraph, which concerns every plan. It may use the inline markup of docstrings.
         extends: the module whose threat model also applies.
-        if_exact: further sentences, which are omitted for a protocol that has ``record_level_dp``.
-        only_if: the condition under which a sentence concerns a plan, by its first words. The reference lists all sentences.
+        statements: the rest of the paragraph, in order.
         reveals: the same in plain words, for an owner's first screen. If a protocol neither has nor extends any, owners are
             told to assume the worst.
+        if_exact, only_if: the former way to state conditions: further sentences for exact answers, and conditions by a
+            sentence's first words. Use ``statements`` instead.
     """
 
     text: str = ""
@@ -120,16 +143,22 @@ class ThreatModel:
         default_factory=dict, kw_only=True, compare=False
     )
     reveals: tuple[Leak | SiteOutput, ...] = field(default=(), kw_only=True, compare=False)
+    statements: Sequence[ThreatStatement] = field(default=(), kw_only=True)
+
+    def select(self, has_noise: bool, situation: Situation | None) -> list[ThreatStatement]:
+        """Return the statements that concern a plan in this situation, beginning with the opening."""
+        if self.if_exact or self.only_if:
+            return UPGRADE_THREAT_MODEL.load()(self).select(has_noise, situation)
+
+        statements = [ThreatStatement(self.text), *self.statements] if self.text else list(self.statements)
+        if has_noise:
+            statements = [statement for statement in statements if not statement.if_exact]
+        return [statement for statement in statements if situation is None or situation.meets(statement.when)]
 
     def describe(self, has_noise: bool, situation: Situation | None) -> str:
         """Return the sentences that concern a plan in this situation."""
-        text = self.text if has_noise else f"{self.text} {self.if_exact}".strip()
-        sentences = re.split(r"(?<=\.) ", text)
-        for opening, applies in self.only_if.items():
-            if situation is not None and not situation.meets(applies):
-                sentences = [sentence for sentence in sentences if not sentence.startswith(opening)]
+        return " ".join(statement.text for statement in self.select(has_noise, situation))
 
-        # Submitted code decides what an update contains, so no protocol can promise that anything stays at a site.
-        if situation is not None and situation.runs_submitted_code:
-            sentences = [sentence for sentence in sentences if "never leave" not in sentence]
-        return " ".join(sentences)
+
+UPGRADE_THREAT_MODEL: Final[Service[Callable[[ThreatModel], ThreatModel]]] = Service("hansa._compat.threat_models")
+"""Turns the prose of a threat model that was written for a release up to 0.7.0 into statements."""

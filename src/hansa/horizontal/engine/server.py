@@ -44,7 +44,7 @@ from hansa.core.pipeline import Codec, get_stage_state, needs_secret_cohorts, st
 from hansa.core.pipeline_typing import is_verified
 from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.events import Correlated, Mechanism
-from hansa.core.privacy.threat_model import SiteOutput, ThreatModel
+from hansa.core.privacy.threat_model import SiteOutput, ThreatModel, ThreatStatement
 from hansa.core.protocol import (
     Aggregation,
     LocalStep,
@@ -88,10 +88,15 @@ from hansa.privacy.noise_to_signal import describe_excess_noise
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties. The server sees what the plan's aggregation reveals and the metrics of each evaluated client."
-    " For an AUC, it also sees histograms of the test scores."
-    " Without secure aggregation, it sees every client's update. A client sees the models that it receives. Examples never leave"
-    " their client. Only the aggregation can detect a Byzantine update.",
-    only_if={"Without secure": lambda run: not run.is_secure},
+    " For an AUC, it also sees histograms of the test scores.",
+    statements=(
+        ThreatStatement(
+            "Without secure aggregation, it sees every client's update.", when=lambda run: not run.is_secure
+        ),
+        ThreatStatement("A client sees the models that it receives."),
+        ThreatStatement("Examples never leave their client.", when=lambda run: not run.runs_submitted_code),
+        ThreatStatement("Only the aggregation can detect a Byzantine update."),
+    ),
     reveals=(SiteOutput("model updates"),),
 )
 

@@ -40,7 +40,7 @@ from hansa.core.params import Params
 from hansa.core.party import Party, get_initial_model
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.further_release import NoisedEvaluation
-from hansa.core.privacy.threat_model import THE_SERVER, Harm, Leak, SiteOutput, ThreatModel
+from hansa.core.privacy.threat_model import THE_SERVER, Harm, Leak, SiteOutput, ThreatModel, ThreatStatement
 from hansa.core.protocol import Aggregation, NoiseFacts, Protocol, ProtocolFacts, Role, Withdraw, sent_by
 from hansa.core.tensor import Tensor
 from hansa.core.terms import Terms, share_of
@@ -86,43 +86,82 @@ from hansa.learners.boosting.external_trees import GrowsTrees
 from hansa.learners.evaluation.pooled_totals import NEED_EXACT_ORDER
 
 THREAT_MODEL: Final = ThreatModel(
-    "Semi-honest parties, plus the assumptions of the plan's aggregation."
-    " Under differential privacy, the server and the other clients see only noisy sums, and the trees that follow from them.",
-    if_exact=(
-        "The server sees the row count and the gradient and Hessian sums per leaf, feature and bin."
-        " If a bin holds a single row, these reveal its target."
-        " With ``propose_trees``, the server sees these sums only per leaf and per band of a feature, and the test scores"
-        " by class only in bands, each of at least ten people, and it sees which splits each client proposes."
-        " Even so, two of these totals can differ by one person, and whoever knows the features of nearly everyone can solve"
-        " them for the outcomes."
-        " Every client then also gets the proposed splits, and the histogram of the test scores without their classes."
-        " The search for bin edges shows the server each feature's histogram, in cells of about a quarter of a bin:"
-        " frequent values exactly, and single rows approximately where values are sparse."
-        " For an AUC, it also sees histograms of the test scores by class."
-        " Under secure aggregation it sees only totals over all clients, and not whose a row is."
-        " Without secure aggregation it sees these numbers for each client."
-        " With the Cox loss it also sees the events and risk sums per time bin, and clients get the bins and the cumulative hazard."
-        " With the absolute error, clients get the median target, and a leaf value is one row's residual, to 0.05%."
-        " Two runs with and without a client differ by that client's sums."
-        " Every client receives the trees: the bin edges, leaf values that each cover at least ``min_samples_leaf`` rows and,"
-        " in a model to evaluate, each node's pooled row count and Hessian sum."
-        " With ``bagging`` or ``cyclic``, the server and every client see each client's locally grown trees, even under secure"
-        " aggregation. An XGBoost leaf may cover a single row: ``min_child_weight`` sets only its minimum weight."
-        " A node with ``check_training`` has bins and leaves of fewer than its ``min_rows`` rows merged or removed"
-        " in the model, but a leaf's value can still imply a smaller count, such as its number of events."
+    "Semi-honest parties, plus the assumptions of the plan's aggregation.",
+    statements=(
+        ThreatStatement(
+            "Under differential privacy, the server and the other clients see only noisy sums, and the trees that"
+            " follow from them.",
+            when=lambda run: run.component.record_level_dp,
+        ),
+        ThreatStatement(
+            "The server sees the row count and the gradient and Hessian sums per leaf, feature and bin. If a bin"
+            " holds a single row, these reveal its target.",
+            when=lambda run: run.component.sums_histograms,
+            if_exact=True,
+        ),
+        ThreatStatement(
+            "With ``propose_trees``, the server sees these sums only per leaf and per band of a feature, and the"
+            " test scores by class only in bands, each of at least ten people, and it sees which splits each client"
+            " proposes. Even so, two of these totals can differ by one person, and whoever knows the features of"
+            " nearly everyone can solve them for the outcomes. Every client then also gets the proposed splits, and"
+            " the histogram of the test scores without their classes.",
+            when=lambda run: run.component.propose_trees,
+            if_exact=True,
+        ),
+        ThreatStatement(
+            "The search for bin edges shows the server each feature's histogram, in cells of about a quarter of a"
+            " bin: frequent values exactly, and single rows approximately where values are sparse.",
+            if_exact=True,
+        ),
+        ThreatStatement(
+            "For an AUC, it also sees histograms of the test scores by class.",
+            when=lambda run: not _evaluates_in_bands(run.component, run.learner.form),
+            if_exact=True,
+        ),
+        ThreatStatement(
+            "Under secure aggregation it sees only totals over all clients, and not whose a row is.",
+            when=lambda run: run.is_secure,
+            if_exact=True,
+        ),
+        ThreatStatement(
+            "Without secure aggregation it sees these numbers for each client.",
+            when=lambda run: not run.is_secure,
+            if_exact=True,
+        ),
+        ThreatStatement(
+            "With the Cox loss it also sees the events and risk sums per time bin, and clients get the bins and the"
+            " cumulative hazard.",
+            when=lambda run: run.learner.form.loss == "cox",
+            if_exact=True,
+        ),
+        ThreatStatement(
+            "With the absolute error, clients get the median target, and a leaf value is one row's residual, to 0.05%.",
+            when=lambda run: run.learner.form.loss == "absolute_error",
+            if_exact=True,
+        ),
+        ThreatStatement(
+            "Two runs with and without a client differ by that client's sums. Every client receives the trees: the"
+            " bin edges, leaf values that each cover at least ``min_samples_leaf`` rows and, in a model to evaluate,"
+            " each node's pooled row count and Hessian sum.",
+            if_exact=True,
+        ),
+        ThreatStatement(
+            "With ``bagging`` or ``cyclic``, the server and every client see each client's locally grown trees, even"
+            " under secure aggregation.",
+            when=lambda run: run.component.apart,
+            if_exact=True,
+        ),
+        ThreatStatement(
+            "An XGBoost leaf may cover a single row: ``min_child_weight`` sets only its minimum weight.",
+            when=lambda run: type(run.learner).__name__ == "XGBoost",
+            if_exact=True,
+        ),
+        ThreatStatement(
+            "A node with ``check_training`` has bins and leaves of fewer than its ``min_rows`` rows merged or"
+            " removed in the model, but a leaf's value can still imply a smaller count, such as its number of events.",
+            if_exact=True,
+        ),
     ),
-    only_if={
-        "Under differential": lambda run: run.component.record_level_dp,
-        ("The server sees the row count", "If a bin"): lambda run: run.component.sums_histograms,
-        ("With ``propose_trees``", "Even so", "Every client then"): lambda run: run.component.propose_trees,
-        "For an AUC": lambda run: not _evaluates_in_bands(run.component, run.learner.form),
-        "Under secure": lambda run: run.is_secure,
-        "Without secure": lambda run: not run.is_secure,
-        "With the Cox": lambda run: run.learner.form.loss == "cox",
-        "With the absolute": lambda run: run.learner.form.loss == "absolute_error",
-        "With ``bagging``": lambda run: run.component.apart,
-        "An XGBoost": lambda run: type(run.learner).__name__ == "XGBoost",
-    },
     reveals=(
         SiteOutput(
             "histograms",

@@ -32,7 +32,7 @@ from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.party import Party, Roster
 from hansa.core.pipeline import Pipeline, stages
-from hansa.core.privacy.threat_model import THE_SERVER, Harm, Leak, SiteOutput, ThreatModel
+from hansa.core.privacy.threat_model import THE_SERVER, Harm, Leak, SiteOutput, ThreatModel, ThreatStatement
 from hansa.core.protocol import NOTHING, Aggregation, Protocol, ProtocolFacts, Role, Withdraw, sent_by
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import PartyShare, Terms
@@ -55,9 +55,14 @@ THREAT_MODEL: Final = ThreatModel(
     " no individual update. The server and each inner edge see every child edge's model update, its clients' weight and"
     " their mean loss. The server also sees each evaluated client's metrics, the moments from which the clients' columns"
     " are standardized, and the round-trip times if they are measured."
-    " A client sees the models that its edge sends. Examples never leave their client. DP noise protects a"
-    " client's updates but not its region: epsilon compares runs with the same regions in which the client does or does"
-    " not contribute.",
+    " A client sees the models that its edge sends.",
+    statements=(
+        ThreatStatement("Examples never leave their client.", when=lambda run: not run.runs_submitted_code),
+        ThreatStatement(
+            "DP noise protects a client's updates but not its region: epsilon compares runs with the same regions in"
+            " which the client does or does not contribute."
+        ),
+    ),
     reveals=(
         SiteOutput("model updates", reader="the operator of a region's edge"),
         Leak(f"{THE_SERVER} sees the update of each edge below it", Harm.SITE, when=lambda run: run.is_exact),

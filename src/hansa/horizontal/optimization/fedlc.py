@@ -21,6 +21,7 @@ from hansa.algorithms import (
     Requirements,
     Synchronous,
     ThreatModel,
+    ThreatStatement,
     count_labels,
     count_logits,
     fedavg_step,
@@ -31,8 +32,8 @@ from hansa.errors import PlanError
 from hansa.learners.metrics import of_numbers
 
 THREAT_MODEL: Final = ThreatModel(
-    "Label counts never leave a client.",
     extends="hansa.horizontal.engine.server",
+    statements=(ThreatStatement("Label counts never leave a client.", when=lambda run: not run.runs_submitted_code),),
 )
 
 

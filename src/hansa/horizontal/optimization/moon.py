@@ -26,6 +26,7 @@ from hansa.algorithms import (
     StepContext,
     Synchronous,
     ThreatModel,
+    ThreatStatement,
     Update,
     defers_to_learner,
     fedavg_step,
@@ -36,8 +37,12 @@ from hansa.config import validation
 from hansa.core.protocol import BatchFacts, ProtocolFacts
 
 THREAT_MODEL: Final = ThreatModel(
-    "The previous local model never leaves its client.",
     extends="hansa.horizontal.engine.server",
+    statements=(
+        ThreatStatement(
+            "The previous local model never leaves its client.", when=lambda run: not run.runs_submitted_code
+        ),
+    ),
 )
 
 _PREVIOUS_MODEL: Final = "last model"

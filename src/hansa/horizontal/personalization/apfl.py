@@ -24,14 +24,20 @@ from hansa.algorithms import (
     Slots,
     Synchronous,
     ThreatModel,
+    ThreatStatement,
     Update,
     fedavg_step,
 )
 from hansa.config import validation
 
 THREAT_MODEL: Final = ThreatModel(
-    "The local model and the mixing weight never leave their client.",
     extends="hansa.horizontal.engine.server",
+    statements=(
+        ThreatStatement(
+            "The local model and the mixing weight never leave their client.",
+            when=lambda run: not run.runs_submitted_code,
+        ),
+    ),
 )
 
 _LOCAL_MODEL: Final = "own model"

@@ -21,14 +21,17 @@ from hansa.algorithms import (
     Slots,
     Synchronous,
     ThreatModel,
+    ThreatStatement,
     Update,
     fedavg_step,
 )
 from hansa.config import validation
 
 THREAT_MODEL: Final = ThreatModel(
-    "A personalized model never leaves its client.",
     extends="hansa.horizontal.engine.server",
+    statements=(
+        ThreatStatement("A personalized model never leaves its client.", when=lambda run: not run.runs_submitted_code),
+    ),
 )
 
 _PERSONAL = "personal"

@@ -17,14 +17,17 @@ from hansa.algorithms import (
     Requirements,
     Synchronous,
     ThreatModel,
+    ThreatStatement,
     fedavg_step,
     select_head,
 )
 from hansa.config import validation
 
 THREAT_MODEL: Final = ThreatModel(
-    "A fine-tuned head never leaves its client.",
     extends="hansa.horizontal.engine.server",
+    statements=(
+        ThreatStatement("A fine-tuned head never leaves its client.", when=lambda run: not run.runs_submitted_code),
+    ),
 )
 
 

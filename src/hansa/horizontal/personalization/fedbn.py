@@ -19,14 +19,17 @@ from hansa.algorithms import (
     Slots,
     Synchronous,
     ThreatModel,
+    ThreatStatement,
     Update,
     fedavg_step,
     select_batch_norm,
 )
 
 THREAT_MODEL: Final = ThreatModel(
-    "Normalization layers never leave their client.",
     extends="hansa.horizontal.engine.server",
+    statements=(
+        ThreatStatement("Normalization layers never leave their client.", when=lambda run: not run.runs_submitted_code),
+    ),
 )
 
 

@@ -15,13 +15,14 @@ from hansa.algorithms import (
     Requirements,
     Synchronous,
     ThreatModel,
+    ThreatStatement,
     fedavg_step,
     select_head,
 )
 
 THREAT_MODEL: Final = ThreatModel(
-    "A head never leaves its client.",
     extends="hansa.horizontal.engine.server",
+    statements=(ThreatStatement("A head never leaves its client.", when=lambda run: not run.runs_submitted_code),),
 )
 
 

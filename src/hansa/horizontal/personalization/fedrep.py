@@ -23,6 +23,7 @@ from hansa.algorithms import (
     Slots,
     Synchronous,
     ThreatModel,
+    ThreatStatement,
     Update,
     fedavg_step,
     select_head,
@@ -30,8 +31,8 @@ from hansa.algorithms import (
 from hansa.config import validation
 
 THREAT_MODEL: Final = ThreatModel(
-    "A head never leaves its client.",
     extends="hansa.horizontal.engine.server",
+    statements=(ThreatStatement("A head never leaves its client.", when=lambda run: not run.runs_submitted_code),),
 )
 
 

@@ -16,13 +16,14 @@ from hansa.algorithms import (
     Requirements,
     Synchronous,
     ThreatModel,
+    ThreatStatement,
     fedavg_step,
     select_head,
 )
 
 THREAT_MODEL: Final = ThreatModel(
-    "A body never leaves its client.",
     extends="hansa.horizontal.engine.server",
+    statements=(ThreatStatement("A body never leaves its client.", when=lambda run: not run.runs_submitted_code),),
 )
 
 

@@ -23,6 +23,7 @@ from hansa.algorithms import (
     StepContext,
     Synchronous,
     ThreatModel,
+    ThreatStatement,
     Update,
     VectorizedRule,
     defers_to_learner,
@@ -35,8 +36,10 @@ from hansa.core.protocol import BatchFacts, ProtocolFacts
 from hansa.errors import PlanError
 
 THREAT_MODEL: Final = ThreatModel(
-    "A personalized model never leaves its client.",
     extends="hansa.horizontal.engine.server",
+    statements=(
+        ThreatStatement("A personalized model never leaves its client.", when=lambda run: not run.runs_submitted_code),
+    ),
 )
 
 

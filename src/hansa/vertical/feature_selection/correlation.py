@@ -29,7 +29,7 @@ from hansa.core.capabilities import ALIGNMENT_OPTIONS, Requirements
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
-from hansa.core.privacy.threat_model import EACH_HOST, THE_GUEST, Harm, Leak, ThreatModel
+from hansa.core.privacy.threat_model import EACH_HOST, THE_GUEST, Harm, Leak, ThreatModel, ThreatStatement
 from hansa.core.protocol import (
     OBSERVER,
     Aggregation,
@@ -58,9 +58,13 @@ THREAT_MODEL: Final = ThreatModel(
     " to scale, and lattice reduction recovers a whole binary feature from few rows, such as 80 rows and 8 guest"
     " features. As many features as rows would reveal all values, so a host rejects a run in which all parties"
     " together have that many. A host learns each party's number of features, and the VIFs of its own. The VIF of a"
-    " feature that is nonzero in a single row reveals how far that row lies from the mean of the other features."
-    " With ``share_weights``, hosts learn the guest's row weights up to a factor.",
-    only_if={"With ``share_weights``": lambda run: run.component.share_weights},
+    " feature that is nonzero in a single row reveals how far that row lies from the mean of the other features.",
+    statements=(
+        ThreatStatement(
+            "With ``share_weights``, hosts learn the guest's row weights up to a factor.",
+            when=lambda run: run.component.share_weights,
+        ),
+    ),
     reveals=(
         Leak(
             f"{THE_GUEST} sees exact correlations with the hosts' columns, and may be able to work out individual"

@@ -33,7 +33,7 @@ from hansa.config.spellings import get_standard_value
 from hansa.core.capabilities import Requirements
 from hansa.core.learner import Learner
 from hansa.core.party import Party, broadcast
-from hansa.core.privacy.threat_model import EACH_HOST, THE_GUEST, Harm, Leak, ThreatModel
+from hansa.core.privacy.threat_model import EACH_HOST, THE_GUEST, Harm, Leak, ThreatModel, ThreatStatement
 from hansa.core.protocol import (
     OBSERVER,
     Aggregation,
@@ -82,12 +82,15 @@ THREAT_MODEL: Final = ThreatModel(
     " members meet them, and from a second run with another cohort, which shared ids do not."
     " All parties learn which aligned rows are held out. A random split or fold tells them nothing more. With"
     " ``split_by``, the others learn which rows are the latest, which are marked, or that the test rows form whole"
-    " groups. With ``stratify``, hosts learn that the test rows have the class shares of the intersection: one linear"
-    " equation in the labels for each fold and seed. A host that guesses all labels and the guest's whole list of ids"
-    " can also confirm that guess.",
-    only_if={
-        ("With ``stratify``", "A host that guesses"): lambda run: run.component.split and run.component.split.stratify
-    },
+    " groups.",
+    statements=(
+        ThreatStatement(
+            "With ``stratify``, hosts learn that the test rows have the class shares of the intersection: one linear"
+            " equation in the labels for each fold and seed. A host that guesses all labels and the guest's whole"
+            " list of ids can also confirm that guess.",
+            when=lambda run: run.component.split and run.component.split.stratify,
+        ),
+    ),
     reveals=(
         Leak(
             "every party learns which people in its data are also in the data of all other parties, and can test this"

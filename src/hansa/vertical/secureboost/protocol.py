@@ -41,7 +41,7 @@ from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.party import Party
 from hansa.core.privacy.claim import DPClaim
-from hansa.core.privacy.threat_model import EACH_HOST, THE_GUEST, Harm, Leak, ThreatModel
+from hansa.core.privacy.threat_model import EACH_HOST, THE_GUEST, Harm, Leak, ThreatModel, ThreatStatement
 from hansa.core.protocol import Aggregation, ProtocolFacts, Role, VerticalFacts, Withdraw, sent_by
 from hansa.core.terms import Terms
 from hansa.core.wire_features import WireFeature
@@ -80,16 +80,23 @@ from hansa.vertical.secureboost.own_model import OwnTrees
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties; hosts may collude with each other, but not with the guest. A host sees which rows share a"
     " leaf, but no gradient, label or leaf value. Rows in one leaf have similar labels, so hosts that know some labels"
-    " can infer others; ``label_epsilon`` bounds what they learn about each. With GOSS (``trees.top_rate`` below 1) a"
-    " host also sees which rows have large gradients, which in the first tree are the minority class. It"
-    " sees which rows have a sample weight of 0. The guest sees"
-    " which rows go left at each split and, for each leaf that it may split, the histogram of every host feature: row"
-    " count, gradient sum and Hessian sum per bin. By combining the histograms of many trees it can recover the bin of"
-    " every training row; a lower ``trees.max_bins`` reveals less about each, and with ``bin_noise`` the histograms show"
-    " only randomized bins. That is not differential privacy, and it does not cover test rows and later predictions,"
-    " whose split directions follow the true bins, even for a row that was trained on. The guest"
-    " sees no bin edge or feature name, but a bin gives away the value of a feature with few distinct values.",
-    only_if={"With GOSS": lambda run: run.component.trees.top_rate < 1},
+    " can infer others; ``label_epsilon`` bounds what they learn about each.",
+    statements=(
+        ThreatStatement(
+            "With GOSS (``trees.top_rate`` below 1) a host also sees which rows have large gradients, which in the"
+            " first tree are the minority class.",
+            when=lambda run: run.component.trees.top_rate < 1,
+        ),
+        ThreatStatement(
+            "It sees which rows have a sample weight of 0. The guest sees which rows go left at each split and, for"
+            " each leaf that it may split, the histogram of every host feature: row count, gradient sum and Hessian"
+            " sum per bin. By combining the histograms of many trees it can recover the bin of every training row; a"
+            " lower ``trees.max_bins`` reveals less about each, and with ``bin_noise`` the histograms show only"
+            " randomized bins. That is not differential privacy, and it does not cover test rows and later"
+            " predictions, whose split directions follow the true bins, even for a row that was trained on. The guest"
+            " sees no bin edge or feature name, but a bin gives away the value of a feature with few distinct values."
+        ),
+    ),
     reveals=(
         Leak(
             f"{THE_GUEST} can read each shared person's approximate values in all columns of the hosts, though not"

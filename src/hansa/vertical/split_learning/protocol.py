@@ -41,7 +41,7 @@ from hansa.core.party import Party
 from hansa.core.patterns.progress import attach_assessments
 from hansa.core.privacy import construction
 from hansa.core.privacy.claim import DPClaim
-from hansa.core.privacy.threat_model import EACH_HOST, THE_GUEST, Harm, Leak, ThreatModel
+from hansa.core.privacy.threat_model import EACH_HOST, THE_GUEST, Harm, Leak, ThreatModel, ThreatStatement
 from hansa.core.protocol import OBSERVER, Aggregation, BatchFacts, Progress, ProtocolFacts, Role, VerticalFacts, sent_by
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
@@ -107,20 +107,31 @@ from hansa.vertical.split_learning.targets import (
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties. The guest sees each host's embedding of each aligned row, from which it can reconstruct much"
     " of the host's features. ``embedding_clip_norm`` and ``noise_multiplier`` limit this, but the protection degrades with every"
-    " epoch and every later prediction, which resend a row with fresh noise. ``feature_dcor_weight`` reduces the leakage"
-    " without any guarantee. With ``secure_sum`` the guest sees only sums over the hosts; if it colludes with all hosts"
-    " but one it learns that host's embeddings, and the sums of several epochs can reveal every host's features. A host"
-    " sees the cut-layer gradient of each training row, which can reveal the guest's labels and row weights. ``label_defense`` weakens"
-    " the norm and direction attacks without any guarantee, and less with every epoch. A host also keeps a bottom model shaped by"
-    " the labels, so a few known labels let it infer others (model completion); ``label_dcor_weight`` reduces this"
-    " slightly, without any guarantee. ``label_epsilon`` gives label differential privacy against any attack by"
-    " hosts. No host sees another host's features or embeddings. With ``validation_fraction`` the guest also gets the"
-    " embedding of each validation row once per epoch, and the hosts learn the loss on those rows and which epochs lowered it.",
-    only_if={
-        "With ``validation_fraction``": lambda run: run.component.validation_fraction,
-        "With ``secure_sum``": lambda run: run.component.secure_sum,
-        "``feature_dcor_weight``": lambda run: run.component.feature_dcor_weight,
-    },
+    " epoch and every later prediction, which resend a row with fresh noise.",
+    statements=(
+        ThreatStatement(
+            "``feature_dcor_weight`` reduces the leakage without any guarantee.",
+            when=lambda run: run.component.feature_dcor_weight,
+        ),
+        ThreatStatement(
+            "With ``secure_sum`` the guest sees only sums over the hosts; if it colludes with all hosts but one it"
+            " learns that host's embeddings, and the sums of several epochs can reveal every host's features.",
+            when=lambda run: run.component.secure_sum,
+        ),
+        ThreatStatement(
+            "A host sees the cut-layer gradient of each training row, which can reveal the guest's labels and row"
+            " weights. ``label_defense`` weakens the norm and direction attacks without any guarantee, and less with"
+            " every epoch. A host also keeps a bottom model shaped by the labels, so a few known labels let it infer"
+            " others (model completion); ``label_dcor_weight`` reduces this slightly, without any guarantee."
+            " ``label_epsilon`` gives label differential privacy against any attack by hosts. No host sees another"
+            " host's features or embeddings."
+        ),
+        ThreatStatement(
+            "With ``validation_fraction`` the guest also gets the embedding of each validation row once per epoch,"
+            " and the hosts learn the loss on those rows and which epochs lowered it.",
+            when=lambda run: run.component.validation_fraction,
+        ),
+    ),
     reveals=(
         Leak(
             f"{EACH_HOST} can infer individual people's outcomes from the gradient that it gets for each person",
