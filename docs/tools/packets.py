@@ -20,6 +20,7 @@ from hansa.core.codes import Code
 from hansa.core.message import Message
 from hansa.core.patterns.progress import REPORTS
 from hansa.core.protocol import VERDICT_CODES
+from hansa.core.round_notes import NOTE_CODES
 from hansa.deployment.hub.authorization import ALL, OWN, PERMISSIONS
 from hansa.deployment.wire import api, events, fleet_releases, packets, reasons
 
@@ -47,6 +48,7 @@ CODES: Final[tuple[tuple[str, Sequence[type[Code]]], ...]] = (
     ("trouble", reasons.TROUBLE_CODES),
     ("problem", reasons.PROBLEM_CODES),
     ("progress, pooled-progress, assessed-progress", VERDICT_CODES),
+    ("RoundNote", NOTE_CODES),
     ("event", events.EVENT_CODES),
 )
 """Every code, with the messages whose ``detail`` or ``details`` hold it."""

@@ -15,10 +15,9 @@ from hansa.aggregation.attribution import Evaluator, Method
 from hansa.artifacts.credit import total_credits
 from hansa.attacks import poisoning
 from hansa.cli.local.payouts import show_payouts
-from hansa.core.message import decode
 from hansa.core.params import Params
+from hansa.core.patterns.progress import decode_progress
 from hansa.core.privacy.allowance import Allowance
-from hansa.core.protocol import Progress
 from hansa.core.rng import Key
 from hansa.core.update import Seen
 from hansa.deployment.audit_log.reader import records
@@ -86,7 +85,7 @@ def test_deployed_credits_match_simulation(tmp_path: Path, monkeypatch: pytest.M
         run: str = (await caller.ask(request, api.Submitted)).run
         async for event in caller.events(run):
             if event.progress is not None:
-                progress = decode(event.progress, Progress)
+                progress = decode_progress(event.progress)
                 deployed[progress.round] = progress.credits
         return run
 

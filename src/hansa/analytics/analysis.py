@@ -80,6 +80,7 @@ from hansa.core.examples import Shard
 from hansa.core.learner import Learner
 from hansa.core.party import Party
 from hansa.core.party.interface import get_peers
+from hansa.core.patterns.progress import add_notes
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.threat_model import THE_SERVER, Harm, Leak, SiteOutput, ThreatModel, ThreatStatement
 from hansa.core.protocol import (
@@ -93,6 +94,9 @@ from hansa.core.protocol import (
     Role,
     Withdraw,
     sent_by,
+)
+from hansa.core.round_notes import (
+    RoundNote,
 )
 from hansa.core.table import Reading
 from hansa.core.table import Table as TypedTable
@@ -540,7 +544,9 @@ class Analysis(Protocol):
                 await me.send(OBSERVER, Progress(round, {"parties": len(contributors)}))
                 return Outcome(result, footprints), contributors
 
-            await me.send(OBSERVER, Progress(round, {"parties": len(contributors)}, note=result.note))
+            await me.send(
+                OBSERVER, add_notes(Progress(round, {"parties": len(contributors)}), [RoundNote("", result.note)])
+            )
             checkpoint = Inquiry(
                 round=round,
                 state=result.state.to_tensors(),

@@ -11,6 +11,10 @@ from hansa.artifacts.metric_series import list_direction_notes
 from hansa.artifacts.records import RoundRecord
 from hansa.core.patterns.progress import read_coalition
 from hansa.core.protocol.coalitions import Training
+from hansa.core.round_notes import (
+    Topic,
+    quote_notes,
+)
 from hansa.core.update import Credit
 from hansa.learners.metric_direction import CREDITS_TOPIC
 
@@ -46,9 +50,9 @@ def describe_credits(records: Sequence[RoundRecord]) -> str:
     """Return a sentence that says what kind of credits a run has."""
     valuation = find_valuation(records)
     if valuation is None:
-        guesses = [note for note in list_direction_notes(records) if note.startswith(CREDITS_TOPIC)]
-        return " ".join([DIAGNOSTIC, *(f"Here {note.partition(': ')[2]}." for note in guesses)])
-    return f"The credits are {valuation.note.removeprefix('attribution: ')}."
+        guesses = [note for note in list_direction_notes(records) if note.topic == CREDITS_TOPIC]
+        return " ".join([DIAGNOSTIC, *(f"Here {note.text}." for note in guesses)])
+    return f"The credits are {quote_notes(valuation.notes, [Topic.ATTRIBUTION])}."
 
 
 def collect_scores(records: Sequence[RoundRecord]) -> dict[Training, float]:

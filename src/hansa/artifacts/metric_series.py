@@ -9,7 +9,10 @@ from typing import Final
 from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.strict_json import finite
 from hansa.core.patterns.progress import drop_hidden_spread
-from hansa.learners.metric_direction import DIRECTION_TOPIC
+from hansa.core.round_notes import (
+    RoundNote,
+)
+from hansa.learners.metric_direction import CREDITS_TOPIC, DIRECTION_TOPIC
 from hansa.learners.metrics import Declarations, direction, get_sort_key
 
 RESULT_COUNTS: Final = {"common": "rows in common", "predicted": "rows predicted", "columns": "columns"}
@@ -124,7 +127,7 @@ def series(records: Sequence[RoundRecord], metric: str) -> list[tuple[RoundRecor
     return [(record, finite(record.metrics[metric])) for record in records if metric in record.metrics]
 
 
-def list_direction_notes(records: Sequence[RoundRecord]) -> list[str]:
+def list_direction_notes(records: Sequence[RoundRecord]) -> list[RoundNote]:
     """Return the distinct notes in which a run has stated a metric's direction that it did not know."""
-    notes = [note for record in records for note in record.note.split("; ")]
-    return list(dict.fromkeys(note for note in notes if note.startswith(DIRECTION_TOPIC)))
+    notes = [note for record in records for note in record.notes]
+    return list(dict.fromkeys(note for note in notes if note.topic in (DIRECTION_TOPIC, CREDITS_TOPIC)))

@@ -18,6 +18,9 @@ from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.round_timing import UNKNOWN, RoundTiming
 from hansa.artifacts.strict_json import finite
 from hansa.core.protocol import Verdict
+from hansa.core.round_notes import (
+    RoundNote,
+)
 from hansa.core.update import Credit
 
 V = TypeVar("V")
@@ -50,6 +53,7 @@ class _Line(msgspec.Struct):
     format: str | None = None
     sums: dict[str, list[float | None]] = {}
     traffic: int | None = None
+    notes: tuple[RoundNote, ...] = ()
 
 
 _line_decoder = msgspec.json.Decoder(_Line)
@@ -125,6 +129,7 @@ def _parse_line(line: bytes) -> RoundRecord | None:
         pace=entry.pace,
         sums={name: [math.nan if part is None else part for part in parts] for name, parts in entry.sums.items()},
         traffic=entry.traffic,
+        notes=entry.notes,
     )
 
 

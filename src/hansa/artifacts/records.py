@@ -10,8 +10,12 @@ from typing import Any, Final, Literal, Protocol, runtime_checkable
 import msgspec
 
 from hansa.artifacts.round_timing import UNKNOWN, RoundTiming
-from hansa.core.patterns.progress import unpack_sums
+from hansa.core.patterns.progress import read_notes, unpack_sums
 from hansa.core.protocol import Progress, Verdict
+from hansa.core.round_notes import (
+    RoundNote,
+    resolve_notes,
+)
 from hansa.core.update import Credit
 from hansa.privacy.statement import Statement
 
@@ -87,7 +91,7 @@ class RoundRecord:
         round: the round number.
         metrics: averages: ``train_*`` over the cohort, ``test_*`` on the central test set, ``party_*`` over parties.
         parties: the metrics of each evaluated party.
-        note: any problems in the round and the parties involved.
+        note: any problems in the round and the parties involved, as one text.
         time: seconds since the run started; virtual in a simulation.
         seconds: wall-clock seconds since the previous record.
         verdicts: the robust aggregator's verdict on each contributor.
@@ -98,6 +102,7 @@ class RoundRecord:
             a run that holds out a fold or site, all.
         traffic: the bytes of all messages since the run started. Only a simulation records it, and not if client sampling
             is secret, because it would reveal the size of each cohort.
+        notes: the single notes that ``note`` joins, each with its ``topic`` and ``text``.
     """
 
     round: int
@@ -112,6 +117,11 @@ class RoundRecord:
     pace: RoundTiming = UNKNOWN
     sums: Mapping[str, Sequence[float]] = field(default_factory=dict, kw_only=True, repr=False)
     traffic: int | None = field(default=None, kw_only=True, repr=False, compare=False)
+    notes: tuple[RoundNote, ...] = field(default=(), kw_only=True, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        if self.note or self.notes:
+            object.__setattr__(self, "notes", resolve_notes(self.note, self.notes))
 
 
 def build_round_record(
@@ -141,6 +151,7 @@ def build_round_record(
         pace=pace,
         sums=sums,
         traffic=traffic,
+        notes=read_notes(progress),
     )
 
 
@@ -156,6 +167,8 @@ def plain(record: RoundRecord) -> dict[str, Any]:
         del fields["sums"]
     if record.traffic is None:
         del fields["traffic"]
+    if not record.notes:
+        del fields["notes"]
     return fields
 
 

@@ -13,7 +13,7 @@ from typing import Final, final
 
 OLDEST_PROTOCOL: Final = 1
 """The oldest protocol version that this release speaks. It has none of the features."""
-FIRST_RELEASES: Final = {2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0"}
+FIRST_RELEASES: Final = {2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0", 7: "0.8.0"}
 """By protocol version, the release that introduces it. A version is spoken once it has a feature."""
 
 
@@ -269,6 +269,8 @@ class WireFeature(Enum):
     ROUND_STATUS = 5, "reporting why a fleet's round stays open"
     GUEST_TRAINS_ALONE = 5, "valuing hosts without a joint training of the empty coalition"
     ROUND_TRACES = 5, "a node's traces by round"
+
+    NOTE_RECORDS = 7, "a round's notes as records"
 
     def __init__(self, protocol: int, label: str) -> None:
         self.protocol = protocol

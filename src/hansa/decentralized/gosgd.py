@@ -185,7 +185,7 @@ async def _run_round(protocol: GoSGD, learner: Learner, me: Party, state: FreeSt
         return state
 
     disagreement = mean_distance(state.params.flat, models)
-    received: Received[Any] = Received(models, late={}, note="")
+    received: Received[Any] = Received(models, late={}, notes=())
     return await finish_round(protocol, learner, me, state, update, received, disagreement)
 
 

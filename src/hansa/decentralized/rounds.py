@@ -43,8 +43,14 @@ from hansa.core.learner import Learner, LocalWork, get_learner_note, has_local_s
 from hansa.core.message import Message, decode, encode
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast, fit_key, get_peers
+from hansa.core.patterns.progress import add_notes
 from hansa.core.protocol import MAX_LISTED_PARTIES, OBSERVER, Numbered, Progress, Protocol, Role, Withdraw, sent_by
 from hansa.core.rng import Key
+from hansa.core.round_notes import (
+    RoundNote,
+    make_note,
+    make_notes,
+)
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.core.update import Update
@@ -371,12 +377,12 @@ class Received(Generic[L]):
     Args:
         messages: the neighbours' valid messages for this round, in peer order.
         late: each peer's newest message for an earlier round that only arrived now.
-        note: a description of missing or invalid messages.
+        notes: the notes on missing or invalid messages.
     """
 
     messages: Mapping[str, L]
     late: Mapping[str, L]
-    note: str
+    notes: tuple[RoundNote, ...]
 
 
 async def receive(
@@ -522,7 +528,7 @@ class _Inbox(Generic[L]):
             notes.append(f"no model from {', '.join(missing)}")
         if invalid:
             notes.append(f"a model with NaN, infinity or enormous values from {', '.join(invalid)}")
-        return Received(valid, late, "; ".join(notes))
+        return Received(valid, late, tuple(RoundNote("", text) for text in notes))
 
     def update_state(self, state: S) -> S:
         """Return ``state`` with what later rounds need: early messages, metrics, and the neighbours that timed out."""
@@ -629,15 +635,15 @@ async def finish_round(
     if disagreement is not None:
         metrics |= {"disagreement": disagreement, "neighbours": float(len(received.messages))}
 
-    notes = [received.note]
+    notes = list(received.notes)
     if state.round == 1 and _is_first_peer(me):
-        notes.append(get_learner_note(learner, state.params, me.data.train))
+        notes.append(make_note("", get_learner_note(learner, state.params, me.data.train)))
         by_topic = {**describe_hidden(state.params, me.data.features), **list_run_notes(protocol, learner)}
-        notes += [f"{topic}: {text}" for topic, text in by_topic.items()]
+        notes += make_notes(by_topic)
         if 0 < len(state.places) <= MAX_LISTED_PARTIES:
-            notes.append("places by measured links: " + ", ".join(me.roster["peer"][i] for i in state.places))
+            notes.append(RoundNote("places by measured links", ", ".join(me.roster["peer"][i] for i in state.places)))
 
-    state = await _report(protocol, learner, me, state, metrics, "; ".join(note for note in notes if note))
+    state = await _report(protocol, learner, me, state, metrics, notes)
     await me.save(state)
     return state
 
@@ -661,7 +667,9 @@ async def _send_evaluation(me: Party, first_peer: str, evaluation: SiteEvaluatio
         await me.send(first_peer, PeerScores(evaluation.round, write_entries(evaluation), evaluation.examples))
 
 
-async def _report(protocol: Gossip, learner: Learner, me: Party, state: S, metrics: dict[str, float], note: str) -> S:
+async def _report(
+    protocol: Gossip, learner: Learner, me: Party, state: S, metrics: dict[str, float], notes: list[RoundNote]
+) -> S:
     """Evaluate the model if that is due; the first peer gathers all metrics and reports to the observer.
 
     Returns:
@@ -688,11 +696,9 @@ async def _report(protocol: Gossip, learner: Learner, me: Party, state: S, metri
     if hides_own_metrics(me.data):  # the training metrics are this peer's alone
         metrics = {name: value for name, value in metrics.items() if not name.startswith("train_")}
 
-    notes = [note, *(f"{topic}: {text}" for topic, text in describe_site_facts(parties.values()).items())]
-    progress = note_withheld(
-        Progress(round, metrics | summary.metrics, summary.by_site, "; ".join(filter(None, notes))),
-        summary.covered_by_scores,
-    )
+    notes = [*notes, *make_notes(describe_site_facts(parties.values()))]
+    progress = add_notes(Progress(round, metrics | summary.metrics, summary.by_site), notes)
+    progress = note_withheld(progress, summary.covered_by_scores)
     await me.send(OBSERVER, summary.attach(progress, is_last=round == protocol.rounds))
     return state
 

@@ -35,6 +35,7 @@ from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.party import Party, get_initial_model
 from hansa.core.patterns.phase import at_least, gather
+from hansa.core.patterns.progress import add_notes
 from hansa.core.privacy.threat_model import THE_SERVER, Harm, Leak, ThreatModel
 from hansa.core.protocol import (
     OBSERVER,
@@ -48,6 +49,9 @@ from hansa.core.protocol import (
     sent_by,
 )
 from hansa.core.rng import Key
+from hansa.core.round_notes import (
+    make_notes,
+)
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
 from hansa.distillation.training import Distillation, apply_round_schedule, compute_logits, train_chain
@@ -264,8 +268,7 @@ async def _run_server(protocol: FedGKT, learner: Learner, me: Party) -> Params:
         test_metrics = await me.compute(_evaluate, learner, params, replies, me.data.output_checker)
 
         metrics = {"contributors": float(len(replies)), **test_metrics}
-        note = "; ".join(f"{name}: {reason}" for name, reason in refusals.items())
-        await me.send(OBSERVER, note_withheld(Progress(round, metrics, note=note)))
+        await me.send(OBSERVER, note_withheld(add_notes(Progress(round, metrics), make_notes(refusals))))
 
         # A client that missed this round keeps the logits of its last one.
         state = LargeHead(round, params, {**state.scores, **logits})

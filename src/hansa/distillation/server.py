@@ -34,7 +34,7 @@ from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast
 from hansa.core.patterns.phase import at_least, gather
-from hansa.core.patterns.progress import attach_codes
+from hansa.core.patterns.progress import add_notes, attach_codes
 from hansa.core.pipeline import stages
 from hansa.core.privacy.threat_model import SiteOutput, ThreatModel
 from hansa.core.protocol import (
@@ -49,6 +49,9 @@ from hansa.core.protocol import (
     Role,
     Withdraw,
     sent_by,
+)
+from hansa.core.round_notes import (
+    make_notes,
 )
 from hansa.core.tensor import Array, Tensor, all_finite
 from hansa.core.terms import Terms, share_of
@@ -431,11 +434,11 @@ class _Server:
             round=state.round,
             metrics=metrics,
             parties=summary.by_site,
-            note="; ".join(f"{name}: {remark}" for name, remark in remarks.items()),
             verdicts=dict(collected.verdicts),
             invited=self._explain_absences(collected),
             model=model_digest,
         )
+        progress = add_notes(progress, make_notes(remarks))
         progress = summary.attach(note_withheld(progress, summary.covered_by_scores))
         progress = attach_codes(progress, collected.verdict_codes)
         await me.send(OBSERVER, progress)

@@ -14,9 +14,14 @@ from hansa.core.message import check_scalar_count
 from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.protocol import OBSERVER, Progress
+from hansa.core.round_notes import (
+    RoundNote,
+    join_notes,
+    make_notes,
+)
 from hansa.core.site import Site
 from hansa.driver.limits import Limits
-from hansa.driver.messages import CoordinatorState, wrap_bytes
+from hansa.driver.messages import CoordinatorState, pack_memory, wrap_bytes
 from hansa.driver.replay import CallJournal, ReplayedDriver
 from hansa.driver.runners import Runner, get_working_folder
 from hansa.driver.values import EXTENSIONS
@@ -79,12 +84,16 @@ class Coordinator:
         check_scalar_count(merged)
         self.update(record=replace(self.state.record, metrics=merged, **fields))
 
-    def add_note(self, text: str) -> None:
-        """Add a remark to the latest round's record, unless it is empty or already there."""
-        note = self.state.record.note
-        if text not in note:
-            joined = f"{note}; {text}" if note else text
-            self.record({}, note=joined[:_MAX_NOTE_CHARS])
+    def add_notes(self, *added: RoundNote) -> None:
+        """Add notes to the latest round's record, unless they are empty or already there, as far as they fit."""
+        state = self.state
+        notes = list(state.notes)
+        for note in added:
+            room = _MAX_NOTE_CHARS - len(join_notes([*notes, replace(note, text="")]))
+            if note.text and note not in notes and room > 0:
+                notes.append(replace(note, text=note.text[:room]))
+
+        self.update(memory=pack_memory(state.stage_memory, state.footprints, notes))
 
     def count_round(self) -> int:
         """Use up one of the plan's rounds, and return its number.
@@ -103,8 +112,9 @@ class Coordinator:
 
     async def begin_record(self) -> None:
         """Report the latest round to the run's owner, and begin the next one's record."""
-        await self.me.send(OBSERVER, self.state.record)
-        self.update(record=Progress(self.state.record.round + 1, {}))
+        await self.me.send(OBSERVER, self.state.report)
+        memory = pack_memory(self.state.stage_memory, self.state.footprints, ())
+        self.update(record=Progress(self.state.record.round + 1, {}), memory=memory)
 
 
 def get_site(me: Party) -> Site:
@@ -152,13 +162,13 @@ async def _start_or_resume(me: Party, limits: Limits, spec: DriverSpec) -> Coord
     if isinstance(me.saved, CoordinatorState):
         return Coordinator(me, limits, me.saved)
 
-    note = "; ".join(f"{topic}: {text}" for topic, text in spec.notes.items())
     state = CoordinatorState(
         agreement=me.agreement,
         seed=spec.seed,
         parties=list(me.roster["client"]),
-        record=Progress(0, {}, note=note),
+        record=Progress(0, {}),
         params=Params.of({}),
+        memory=pack_memory({}, [], make_notes(spec.notes)),
     )
     await me.save(state)
     return Coordinator(me, limits, state)
@@ -178,7 +188,7 @@ async def _serve_call(coordinator: Coordinator, spec: DriverSpec, driver: Replay
     could_replay = number == before.checkpoint_call + 1 or journal.has(before.checkpoint_call + 1)
     await me.compute(driver.answer, number, call, encode_value(result, EXTENSIONS))
     if could_replay and not journal.has(before.checkpoint_call + 1):
-        coordinator.add_note(_JOURNAL_IS_FULL)
+        coordinator.add_notes(RoundNote("", _JOURNAL_IS_FULL))
 
     # The newest checkpoint is not durable yet, so only the calls before the previous one can go. A simulation may
     # resume from a much older state, and keeps all.
@@ -192,7 +202,7 @@ async def _serve_call(coordinator: Coordinator, spec: DriverSpec, driver: Replay
 async def log(coordinator: Coordinator, metrics: Mapping[str, float], note: str = "") -> None:
     """Add the driver's metrics, and any remark, to the latest round's record."""
     coordinator.record(metrics)
-    coordinator.add_note(note)
+    coordinator.add_notes(RoundNote("", note))
 
 
 async def checkpoint(coordinator: Coordinator, state: bytes) -> None:
@@ -206,7 +216,7 @@ async def finish(coordinator: Coordinator, model: Params | None) -> None:
         coordinator.update(params=model)
         coordinator.record({}, model=hash_model(model))
 
-    await coordinator.me.send(OBSERVER, coordinator.state.record)
+    await coordinator.me.send(OBSERVER, coordinator.state.report)
     coordinator.update(is_finished=True, checkpoint=None)
 
 

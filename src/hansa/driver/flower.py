@@ -23,6 +23,9 @@ from hansa.core.params import Params
 from hansa.core.party import Party, get_peers
 from hansa.core.privacy.threat_model import Harm, Leak, ThreatModel, ThreatStatement
 from hansa.core.protocol import Aggregation, Role
+from hansa.core.round_notes import (
+    RoundNote,
+)
 from hansa.core.tensor import Array
 from hansa.core.terms import Terms
 from hansa.core.wire_features import WireFeature
@@ -375,7 +378,7 @@ async def _finish(learner: Flower, server: Coordinator, model: Mapping[str, Arra
         try:
             params = _pack_model(learner, model)
         except ConfigError as error:
-            server.add_note(f"the run keeps no copy of the final model: {error}")
+            server.add_notes(RoundNote("", f"the run keeps no copy of the final model: {error}"))
     await coordinator.finish(server, params)
 
 

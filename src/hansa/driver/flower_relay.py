@@ -21,7 +21,7 @@ from hansa.driver.coordinator import Coordinator
 from hansa.driver.limits import Limits
 from hansa.driver.messages import ClientState, CoordinatorState, FlowerMessage, FlowerReply, wrap_bytes
 from hansa.driver.metric_sums import bind_to_call
-from hansa.driver.replies import describe_failures, list_failures
+from hansa.driver.replies import list_failures, note_failures
 from hansa.learners.flower.learner import Flower
 
 _NODE_UNAVAILABLE: Final = 5
@@ -89,7 +89,7 @@ async def relay(
 
     errors = {name: outcome[1][:_MAX_REASON_CHARS] for name, outcome in outcomes.items() if isinstance(outcome, tuple)}
     failures = list_failures(list(envelopes), outcomes.keys() - errors.keys(), errors)
-    coordinator.add_note(describe_failures(failures))
+    coordinator.add_notes(*note_failures(failures))
     if begins_training:
         coordinator.record({"contributors": float(len(envelopes) - len(failures))})
     return outcomes

@@ -6,7 +6,7 @@ Training and queries use the messages of their own protocols. The field ``round`
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -17,7 +17,11 @@ from hansa.analytics.query import Answer
 from hansa.core.disclosure import Released
 from hansa.core.message import Message
 from hansa.core.params import Params
+from hansa.core.patterns.progress import add_notes, read_notes
 from hansa.core.protocol import Numbered, Progress
+from hansa.core.round_notes import (
+    RoundNote,
+)
 from hansa.core.tensor import Tensor
 from hansa.horizontal.engine.party_state import PartyState
 
@@ -116,6 +120,7 @@ class ClientState(Message, frozen=True):
 
 
 _FOOTPRINTS: Final = "@footprints"
+_NOTES: Final = "@notes"
 
 
 class CoordinatorState(Message, frozen=True):
@@ -131,7 +136,8 @@ class CoordinatorState(Message, frozen=True):
         answers: the answers to the queries so far.
         checkpoint, checkpoint_call: the bytes of the driver's last checkpoint, and the number of the call that stored it.
         counted, memory: as in :class:`~hansa.horizontal.engine.round.RoundState`. ``memory`` also holds the
-            :attr:`footprints`, because a sixteenth field would change the encoding of this released message.
+            :attr:`footprints` and the :attr:`notes`, because a sixteenth field would change the encoding of this
+            released message.
         is_finished: whether the driver has returned.
     """
 
@@ -162,7 +168,7 @@ class CoordinatorState(Message, frozen=True):
     @property
     def stage_memory(self) -> dict[str, Tensor]:
         """The state of the aggregation's stages."""
-        return {name: tensor for name, tensor in self.memory.items() if name != _FOOTPRINTS}
+        return {name: tensor for name, tensor in self.memory.items() if name not in (_FOOTPRINTS, _NOTES)}
 
     @property
     def footprints(self) -> list[Footprint]:
@@ -171,12 +177,26 @@ class CoordinatorState(Message, frozen=True):
             return []
         return msgspec.msgpack.decode(self.memory[_FOOTPRINTS].array.tobytes(), type=list[Footprint])
 
+    @property
+    def notes(self) -> tuple[RoundNote, ...]:
+        """The notes of the latest round. An earlier release kept them in the text of ``record``."""
+        if _NOTES not in self.memory:
+            return read_notes(self.record)
+        return msgspec.msgpack.decode(self.memory[_NOTES].array.tobytes(), type=tuple[RoundNote, ...])
 
-def pack_memory(stage_memory: Mapping[str, Tensor], footprints: list[Footprint]) -> dict[str, Tensor]:
+    @property
+    def report(self) -> Progress:
+        """The latest round's record with its notes."""
+        return add_notes(msgspec.structs.replace(self.record, note=""), self.notes)
+
+
+def pack_memory(
+    stage_memory: Mapping[str, Tensor], footprints: list[Footprint], notes: Sequence[RoundNote]
+) -> dict[str, Tensor]:
     """Return the ``memory`` of a :class:`CoordinatorState`."""
-    if not footprints:
-        return dict(stage_memory)
-    return {**stage_memory, _FOOTPRINTS: wrap_bytes(msgspec.msgpack.encode(footprints))}
+    further = {_FOOTPRINTS: footprints, _NOTES: notes}
+    packed = {name: wrap_bytes(msgspec.msgpack.encode(items)) for name, items in further.items() if items}
+    return {**stage_memory, **packed}
 
 
 def wrap_bytes(content: bytes) -> Tensor:

@@ -6,6 +6,11 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from hansa.core.party import Party
+from hansa.core.round_notes import (
+    RoundNote,
+    join_notes,
+    make_notes,
+)
 from hansa.errors import QuorumNotReached
 
 TIMED_OUT: Final = "no answer in time"
@@ -18,12 +23,12 @@ def list_failures(invited: Sequence[str], answered: Collection[str], reasons: Ma
     return {name: reasons.get(name) or TIMED_OUT for name in invited if name not in present}
 
 
-def describe_failures(failures: Mapping[str, str]) -> str:
+def note_failures(failures: Mapping[str, str]) -> list[RoundNote]:
     """Name the first few missing parties with their reasons."""
-    named = [f"{name}: {reason}" for name, reason in list(failures.items())[:_MAX_NAMED]]
+    notes = list(make_notes(failures)[:_MAX_NAMED])
     if len(failures) > _MAX_NAMED:
-        named.append(f"and {len(failures) - _MAX_NAMED} more")
-    return "; ".join(named)
+        notes.append(RoundNote("", f"and {len(failures) - _MAX_NAMED} more"))
+    return notes
 
 
 def require_quorum(me: Party, invited: Sequence[str], failures: Mapping[str, str], quorum: int) -> None:
@@ -31,7 +36,7 @@ def require_quorum(me: Party, invited: Sequence[str], failures: Mapping[str, str
     answered = len(invited) - len(failures)
     if answered < quorum:
         raise QuorumNotReached(
-            f"{answered} of {len(invited)} parties answered, but the quorum is {quorum} ({describe_failures(failures)})",
+            f"{answered} of {len(invited)} parties answered, but the quorum is {quorum} ({join_notes(note_failures(failures))})",
             party=me.name,
             remedy='lower quorum, raise deadline, or set missed_quorum = "skip"',
             missing={name: "" if reason == TIMED_OUT else reason for name, reason in failures.items()},

@@ -27,6 +27,7 @@ from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.party import Party, apply_inputs, broadcast, fit_key, get_peers
 from hansa.core.patterns.phase import Arrived, at_least, gather
+from hansa.core.patterns.progress import add_notes
 from hansa.core.privacy.threat_model import THE_SERVER, SiteOutput, ThreatModel, ThreatStatement
 from hansa.core.protocol import (
     OBSERVER,
@@ -38,6 +39,9 @@ from hansa.core.protocol import (
     Role,
     Withdraw,
     sent_by,
+)
+from hansa.core.round_notes import (
+    make_notes,
 )
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
@@ -260,7 +264,7 @@ async def _serve(protocol: CrossSiteEvaluation, agreement: ScalingAgreement, me:
     owners = sorted(models, key=lambda owner: (owner == COMMON, owner))  # the global model comes last
     table = _build_table(owners, me.roster["client"], results)
     notes = scaling_notes | describe_site_facts(received.values())
-    await me.send(OBSERVER, note_withheld(Progress(1, table.means(), note=_join_notes(notes))))
+    await me.send(OBSERVER, note_withheld(add_notes(Progress(1, table.means()), make_notes(notes))))
     return _blank_table(table) if must_pool(received.values()) else table
 
 
@@ -275,16 +279,12 @@ async def _evaluate_only(protocol: CrossSiteEvaluation, learner: Learner, me: Pa
     sites = me.roster["client"]
     summary = summarize_sites(scores, len(sites), own_metrics(learner))
     notes = describe_site_facts(scores.values()) | (UNWEIGHTED_NOTE if is_unweighted(scores) else {})
-    progress = Progress(1, summary.metrics, parties=summary.by_site, note=_join_notes(notes))
+    progress = add_notes(Progress(1, summary.metrics, parties=summary.by_site), make_notes(notes))
     await me.send(OBSERVER, summary.attach(note_withheld(progress, summary.covered_by_scores)))
 
     results = {(COMMON, site): values(metrics) for site, metrics in select_measured(flatten_reports(scores)).items()}
     table = _build_table([COMMON], sites, results)
     return _blank_table(table) if must_pool(scores.values()) else table
-
-
-def _join_notes(notes: Mapping[str, str]) -> str:
-    return "; ".join(f"{topic}: {text}" for topic, text in notes.items())
 
 
 def _blank_table(table: CrossSiteTable) -> CrossSiteTable:

@@ -28,9 +28,13 @@ from hansa.core.examples import attach_site
 from hansa.core.message import Message, decode, encode
 from hansa.core.party import Party, broadcast
 from hansa.core.patterns.nested_party import NestedParty
-from hansa.core.patterns.progress import describe_coalition
+from hansa.core.patterns.progress import add_notes, describe_coalition
 from hansa.core.protocol import OBSERVER, Progress, Role
 from hansa.core.protocol.coalitions import MAX_EXHAUSTIVE, Coalitions, Training
+from hansa.core.round_notes import (
+    RoundNote,
+    Topic,
+)
 from hansa.core.tensor import Tensor
 from hansa.errors import ConfigError, MessageError, RunError, nearest
 from hansa.incentives.coalition_values import compute_values
@@ -314,7 +318,7 @@ class Retraining:
             coalitions += f" of at least {self.coalitions.min_size} parties"
 
         seeds = "one seed, which gives no error" if self.coalitions.seeds == 1 else f"{self.coalitions.seeds} seeds"
-        note = f"attribution: {kind} of {state.metric}, by retraining {coalitions} with {seeds}"
+        note = f"{kind} of {state.metric}, by retraining {coalitions} with {seeds}"
         if self.coalitions.min_size > 1:
             note += "; they are nearly equal shares, and cannot detect a free rider"
         if self.game.caveat:
@@ -323,7 +327,7 @@ class Retraining:
             note += f"; {guess}"
 
         credits = compute_values(scores)
-        return structs.replace(report, note=note, credits=credits)
+        return add_notes(structs.replace(report, credits=credits), [RoundNote(Topic.ATTRIBUTION, note)])
 
     async def _answer_invitation(self, role: str, me: Party) -> None:
         """Run an invited program, in the step to which the invitation's round belongs."""

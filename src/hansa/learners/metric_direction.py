@@ -8,7 +8,7 @@ from typing import Final
 from hansa.learners.metric_traits import Better
 
 DIRECTION_TOPIC: Final = "metric direction"
-"""Starts the note in which a round states a guess."""
+"""The topic of the note in which a round states a guess."""
 CREDITS_TOPIC: Final = f"{DIRECTION_TOPIC} of the credits"
 
 _SMALLER_PARTS: Final = ("loss", "error", "mse", "mae")

@@ -1,49 +1,41 @@
-"""Choose which of the rounds' notes a terminal shows. The run's records and its report keep all of them.
-
-A round's record holds its notes as ``topic: text``, joined with semicolons. A topic is a subject or a party's name.
-"""
+"""Choose which of the rounds' notes a terminal shows. The run's records and its report keep all of them."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable
+from collections.abc import Callable, Hashable, Iterable
 from typing import Final, final
 
+from hansa.core.patterns.skipped_rounds import MISSED_QUORUM
 from hansa.core.plurals import format_count
+from hansa.core.round_notes import (
+    MERGED_BINS,
+    RoundNote,
+    Topic,
+    TreesChanged,
+    join_notes,
+)
 from hansa.errors import join_names
 from hansa.learners.metric_direction import DIRECTION_TOPIC
 
-_NEXT_NOTE: Final = re.compile(r"; (?=[^:;]{1,64}: )")
-_MERGED_BINS: Final = re.compile(r"min_rows: bins of fewer than \d+ rows were merged in \d+ of the columns")
-_POLICY_TOPICS: Final = ("per_site_output", "min_rows", "leverage")
+_POLICY_TOPICS: Final = (Topic.PER_SITE_OUTPUT, Topic.MIN_ROWS, Topic.LEVERAGE)
 """These notes describe the nodes' rules, which hold for the whole run, although the counts in them may vary."""
-_LOST_ROUND_TOPICS: Final = ("quorum", "alert")
+_LOST_ROUND_TOPICS: Final = (MISSED_QUORUM, Topic.ALERT)
 """These notes say why a round had no result, which is news each time."""
 
 
-def split_notes(text: str) -> list[str]:
-    """Return the single notes of a round.
-
-    >>> split_notes("noise: too much; raise epsilon; north: timed out")
-    ['noise: too much; raise epsilon', 'north: timed out']
-    """
-    return _NEXT_NOTE.split(text) if text else []
+def get_form(note: RoundNote) -> Hashable:
+    """Return what a note has in common with its repeats, in which the counts of changes to the trees may differ."""
+    return note.code if isinstance(note.code, TreesChanged) else note
 
 
-def get_topic(note: str) -> str:
-    """Return the key under which a protocol reported a note, such as ``noise`` or a party's name; empty if none."""
-    topic, separator, _ = note.partition(": ")
-    return topic if separator else ""
-
-
-def is_routine(note: str) -> bool:
+def is_routine(note: RoundNote) -> bool:
     """Return whether nearly every run on new nodes has this note, so that it says nothing about this one."""
-    return get_topic(note) == "per_site_output" or _MERGED_BINS.fullmatch(note) is not None
+    return note.topic == Topic.PER_SITE_OUTPUT or note.code == TreesChanged((MERGED_BINS,))
 
 
-def is_left_to_summary(note: str) -> bool:
+def is_left_to_summary(note: RoundNote) -> bool:
     """Return whether a simulation states this note in its summary, rather than while it runs."""
-    return get_topic(note) in (*_POLICY_TOPICS, "scripts", "fit", DIRECTION_TOPIC)
+    return note.topic in (*_POLICY_TOPICS, Topic.SCRIPTS, Topic.FIT, DIRECTION_TOPIC)
 
 
 @final
@@ -54,32 +46,31 @@ class NewNotes:
         omit: returns whether a note is not to be shown at all.
     """
 
-    def __init__(self, omit: Callable[[str], bool] | None = None) -> None:
+    def __init__(self, omit: Callable[[RoundNote], bool] | None = None) -> None:
         self._omit = omit
-        self._shown: set[str] = set()
+        self._shown: set[Hashable] = set()
         self._repeated_topics: set[str] = set()
         self._repeating_rounds = 0
 
-    def select(self, text: str) -> str:
-        """Return those of a round's notes that have not been shown yet."""
+    def select(self, notes: Iterable[RoundNote]) -> str:
+        """Return those of a round's notes that have not been shown yet, as one text."""
         selected = []
         repeated = set()
-        for note in split_notes(text):
+        for note in notes:
             if self._omit is not None and self._omit(note):
                 continue
 
-            topic = get_topic(note)
-            form = re.sub(r"\d+", "", note) if topic == "min_rows" else note
-            if form not in self._shown or topic in _LOST_ROUND_TOPICS:
+            form = get_form(note)
+            if form not in self._shown or note.topic in _LOST_ROUND_TOPICS:
                 self._shown.add(form)
                 selected.append(note)
-            elif topic not in _POLICY_TOPICS:
-                repeated.add(topic or "the run")
+            elif note.topic not in _POLICY_TOPICS:
+                repeated.add(note.topic or "the run")
 
         if repeated:
             self._repeated_topics |= repeated
             self._repeating_rounds += 1
-        return "; ".join(selected)
+        return join_notes(selected)
 
     def describe_repeats(self) -> str:
         """Return a line that counts the repeats, so that a site that failed in every round does not seem to have failed once."""

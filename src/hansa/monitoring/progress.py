@@ -92,7 +92,7 @@ class Lines:
         step = rounds // 10 if rounds > _MAX_ROUND_LINES else 1
         is_last = record.round == rounds or "best_round" in record.metrics
         is_overdue = monotonic() - self._round_printed_at >= _SECONDS_BETWEEN_ROUND_LINES
-        notes = self._notes.select(record.note)
+        notes = self._notes.select(record.notes)
         if record.round % step and not (is_last or is_overdue or notes):
             return
 
@@ -167,7 +167,7 @@ class Heartbeat:
         self._print_if_due(
             f"round {record.round}{total}  {format_metrics(record.metrics)}  {self._time_left.describe()}"
         )
-        if notes := self._notes.select(record.note):
+        if notes := self._notes.select(record.notes):
             print(f"round {record.round}: {printable(notes)}", file=self.stream, flush=True)
 
     def baselines(self, done: int, total: int, activity: str) -> None:
@@ -243,7 +243,7 @@ class Live:
             seconds_left=self._time_left.seconds,
             metrics=format_metrics(record.metrics, epsilon=self._epsilon),
         )
-        if notes := self._notes.select(record.note):
+        if notes := self._notes.select(record.notes):
             self._bar.console.print(
                 f"round {record.round}: {printable(notes)}", style="yellow", highlight=False, markup=False
             )

@@ -64,6 +64,9 @@ from hansa.core.learner import Learner
 from hansa.core.params import Params
 from hansa.core.platforms import fsync, write_atomically
 from hansa.core.protocol import Verdict
+from hansa.core.round_notes import (
+    RoundNote,
+)
 from hansa.core.tensor import Array
 from hansa.core.update import Credit
 from hansa.data import FederatedData
@@ -429,6 +432,7 @@ def _decode_record(line: bytes) -> RoundRecord:
     credits = msgspec.convert(data.pop("credits", {}), dict[str, Credit])
     metrics = _decode_metrics(data.pop("metrics"))
     pace = msgspec.convert(data.pop("pace", {}), RoundTiming)
+    data["notes"] = msgspec.convert(data.get("notes", ()), tuple[RoundNote, ...])
 
     return RoundRecord(metrics=metrics, parties=parties, verdicts=verdicts, credits=credits, pace=pace, **data)
 

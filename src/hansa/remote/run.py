@@ -366,7 +366,7 @@ class RemoteRun(RunWithoutPartyRecords, NotAnEstimator):
                 remark = quality.qualify_site_mean(name, assessments)
                 lines.append(f"{label:<24} {metric_series.format_value(name, value)}{remark}")
 
-        lines += metric_series.list_direction_notes(self.history)
+        lines += map(str, metric_series.list_direction_notes(self.history))
         lines += result_table.get_answer(self.saved.status, "text").splitlines()
         if self.saved.statement:
             lines += self.saved.statement.summarize()

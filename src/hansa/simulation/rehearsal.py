@@ -16,10 +16,14 @@ from hansa.config.built_in_entries import OFFLINE_NODE
 from hansa.core.disclosure import OutputChecker
 from hansa.core.disclosure.checker import NEW_NODE_CHECKER
 from hansa.core.editions import LATEST_EDITION
+from hansa.core.round_notes import (
+    RoundNote,
+    Topic,
+)
 from hansa.core.study.definitions import fold_name
 from hansa.data import FederatedData
 from hansa.errors import ConfigError, PolicyRefused, join_names
-from hansa.monitoring.notes import get_topic, split_notes
+from hansa.monitoring.notes import get_form
 from hansa.plan import Plan
 from hansa.plan.deadlines import find_deadline, has_default_deadline
 from hansa.plan.queries import only_queries
@@ -34,8 +38,8 @@ from hansa.simulation.settings import Simulation
 _HINT: Final = f'hint: nodes apply further rules; add defaults = "{LATEST_EDITION}" to the plan to rehearse them'
 _MAX_DRAWN_SITES: Final = 10
 _MIN_ROWS: Final = "min_rows"
-"""The setting that a note or a remark names if the output checker has changed a result."""
-_LABELS: Final = {"per_site_output": "withheld", "leverage": "changed"}
+"""The setting that a remark names if the output checker has changed a result."""
+_LABELS: Final = {Topic.PER_SITE_OUTPUT: "withheld", Topic.LEVERAGE: "changed"}
 """The label of each other topic of a note on what the output checkers did."""
 
 
@@ -221,20 +225,19 @@ def list_losses(history: Sequence[RoundRecord], answer: AnswerView | None, failu
     ]
 
     # Rounds repeat their notes with other counts, so the last of each form stands for all.
-    notes = [note for record in history for note in split_notes(record.note)]
-    changes = {re.sub(r"\d+", "", note): note for note in notes if get_topic(note) == _MIN_ROWS}
+    notes = [note for record in history for note in record.notes]
+    changes = {get_form(note): note for note in notes if note.topic == Topic.MIN_ROWS}
     losses += map(describe_loss, changes.values())
-    losses += dict.fromkeys(describe_loss(note) for note in notes if get_topic(note) in _LABELS)
+    losses += dict.fromkeys(describe_loss(note) for note in notes if note.topic in _LABELS)
 
     return losses if answer is None else [*losses, *_list_answer_losses(answer)]
 
 
-def describe_loss(note: str) -> str:
+def describe_loss(note: RoundNote) -> str:
     """Return the summary's line for a round's note on what the output checkers did."""
-    topic, _, text = note.partition(": ")
-    if topic == _MIN_ROWS:
-        return f"changed: {text}; more rows or a lower min_rows avoid this"
-    return f"{_LABELS[topic]}: {text}"
+    if note.topic == Topic.MIN_ROWS:
+        return f"changed: {note.text}; more rows or a lower min_rows avoid this"
+    return f"{_LABELS[note.topic]}: {note.text}"
 
 
 def _list_answer_losses(answer: AnswerView) -> Iterator[str]:

@@ -16,8 +16,8 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from hansa.core.message import decode
-from hansa.core.protocol import Progress
+from hansa.core.patterns.progress import decode_progress
+from hansa.core.protocol import OBSERVER
 from hansa.core.wire_features import UNKNOWN_PEERS
 from hansa.deployment.guard.policy.defaults import SAFE_POLICY
 from hansa.deployment.hub.run_supervision import Running
@@ -66,8 +66,8 @@ class Trace:
         self.has_new_step |= message.body.tag not in {tag for _, tag in self.classes}
         self.classes.add((party, message.body.tag))
 
-        if message.body.tag == Progress.tag:
-            report = decode(message.body.inline, Progress)
+        if message.to == OBSERVER:
+            report = decode_progress(message.body.inline)
             self.has_new_step |= (party, report.round) not in self.reports
             self.reports[party, report.round] = report
 

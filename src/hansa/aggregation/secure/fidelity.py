@@ -19,6 +19,9 @@ import numpy as np
 
 from hansa.aggregation.secure.fixed_point import FixedPoint
 from hansa.core.pipeline import Adaptive, Codec, Projection
+from hansa.core.round_notes import (
+    Topic,
+)
 from hansa.core.tensor import Array
 
 _MAX_HARMLESS_RATIO: Final = 0.1
@@ -113,7 +116,7 @@ def note_coarse_rounding(
     if bits < 32:
         remedies.append("set bits = 32")
     return {
-        "rounding": f"the fixed point is too coarse for these updates, with noise of up to {std:.2g} per coordinate"
+        Topic.ROUNDING: f"the fixed point is too coarse for these updates, with noise of up to {std:.2g} per coordinate"
         f" beside a mean update of {signal:.2g}: {', or '.join(remedies)}"
     }
 

@@ -25,7 +25,11 @@ from hansa.analytics.scheduling.schedule import CompoundCheckpoint, PartRun, Sch
 from hansa.analytics.scheduling.views import ViewCache
 from hansa.core.party import Party
 from hansa.core.party.interface import get_peers
+from hansa.core.patterns.progress import add_notes
 from hansa.core.protocol import OBSERVER, Aggregation, Progress
+from hansa.core.round_notes import (
+    RoundNote,
+)
 from hansa.core.tensor import Tensor
 from hansa.core.wire_features import Peers, WireFeature
 from hansa.errors import MessageRefused, RunError
@@ -107,7 +111,7 @@ async def run_server(
                 schedule.record(run, request, total)
 
         metrics: dict[str, float] = {"parties": len(exchange.contributors), "queries": len(requests)}
-        await me.send(OBSERVER, Progress(number, metrics, note=note))
+        await me.send(OBSERVER, add_notes(Progress(number, metrics), [RoundNote("", note)]))
         checkpoint = replace(checkpoint, round=number, memory=dict(exchange.memory))
         await me.save(checkpoint)
 

@@ -16,7 +16,12 @@ from hansa.artifacts.records import RunEnd, RunInfo, Status, Tracker, build_roun
 from hansa.artifacts.strict_json import dumps
 from hansa.cli.output import VERBOSITY
 from hansa.core.escaping import printable
-from hansa.core.patterns.progress import decode_progress, list_assessments, unpack_sums
+from hansa.core.patterns.progress import (
+    decode_progress,
+    list_assessments,
+    read_notes,
+    unpack_sums,
+)
 from hansa.core.plurals import format_count
 from hansa.core.protocol import Progress
 from hansa.deployment.wire import events
@@ -159,7 +164,7 @@ class WatchView:
         elapsed, duration = self._stopwatch.end_round(time)
         if not VERBOSITY.quiet:
             self._tracker.round(build_round_record(progress, elapsed, duration))
-        elif notes := self._notes.select(progress.note):  # a note may be a warning
+        elif notes := self._notes.select(read_notes(progress)):  # a note may be a warning
             self.show_text(f"round {progress.round}: {notes}")
 
     def _show_line(self, event: Event) -> None:

@@ -31,11 +31,14 @@ from hansa.core.editions import LATEST_EDITION
 from hansa.core.embedding_progress import watch_progress
 from hansa.core.patterns.skipped_rounds import explain_untrained
 from hansa.core.plurals import format_count
+from hansa.core.round_notes import (
+    Topic,
+)
 from hansa.data import ByColumn, FederatedData
 from hansa.data.readers.detection.record import describe_record
 from hansa.errors import ConfigError, HansaError, ProgramFailed, StoreError, WorkerLost
 from hansa.monitoring.display import is_terminal
-from hansa.monitoring.notes import NewNotes, get_topic, is_left_to_summary, is_routine, split_notes
+from hansa.monitoring.notes import NewNotes, is_left_to_summary, is_routine
 from hansa.monitoring.progress import brief_progress, progress
 from hansa.monitoring.run_folder import holds_run, numbered
 from hansa.plan import Plan
@@ -368,11 +371,11 @@ def finish(run: Run, folder: Path, json: bool, resume_command: str = "", resumed
 def _list_omitted_lines(run: Run, resumed: bool) -> set[str]:
     """Return the lines of a summary that the progress has already shown, and without ``--verbose`` the routine ones."""
     omitted = set()
-    for note in {note for record in run.history for note in split_notes(record.note)}:
+    for note in {note for record in run.history for note in record.notes}:
         if not (is_left_to_summary(note) or resumed):  # a resumed run has not shown its earlier rounds
-            omitted.add(note)
+            omitted.add(str(note))
 
-        was_asked_for = get_topic(note) == "per_site_output" and run.plan.shows_site_metrics
+        was_asked_for = note.topic == Topic.PER_SITE_OUTPUT and run.plan.shows_site_metrics
         if is_routine(note) and not (VERBOSITY.verbose or was_asked_for):
             omitted.add(describe_loss(note))
     return omitted

@@ -1,16 +1,16 @@
 """The kinds of progress report that the run's owner receives.
 
-A report has the parties' pooled counts or not, and the codes of its verdicts or not. Each of the four combinations has a
-tag of its own, so a report without codes is the same frame as in the releases that had none. A final report
-may have assessments in place of the counts.
+A report may have the parties' pooled counts, the codes of its verdicts, and its notes as records. A final report may have
+assessments in place of the counts. It takes the oldest tag that holds what it has, so a report without codes or notes is
+the same frame as in the releases that had none.
 """
 
 from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Mapping, Sequence
-from typing import Final, TypeGuard
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final, TypeGuard
 
 import msgspec
 from msgspec.structs import asdict
@@ -20,6 +20,11 @@ from hansa.core.codes import Code, decode_code, encode_code
 from hansa.core.message import MAX_FRAME, Frame, decode
 from hansa.core.protocol import VERDICT_CODES, Progress
 from hansa.core.protocol.coalitions import Training
+from hansa.core.round_notes import (
+    RoundNote,
+    join_notes,
+    resolve_notes,
+)
 
 
 class PooledProgress(Progress, frozen=True):
@@ -78,7 +83,52 @@ class AssessedProgress(ProgressWithCodes, frozen=True):
     assessments: list[bytes] = []
 
 
-REPORTS: Final = (Progress, ProgressWithCodes, PooledProgress, PooledProgressWithCodes, AssessedProgress)
+class ProgressWithNotes(ProgressWithCodes, frozen=True):
+    """A round's report that has notes, from protocol 7 on.
+
+    Args:
+        notes: the single notes that ``note`` joins.
+    """
+
+    tag = "hansa.progress/3"
+
+    notes: tuple[RoundNote, ...] = ()
+
+
+class PooledProgressWithNotes(PooledProgressWithCodes, frozen=True):
+    """A round's report with pooled counts that has notes, from protocol 7 on.
+
+    Args:
+        notes: the single notes that ``note`` joins.
+    """
+
+    tag = "hansa.pooled-progress/3"
+
+    notes: tuple[RoundNote, ...] = ()
+
+
+class AssessedProgressWithNotes(AssessedProgress, frozen=True):
+    """The report of a run's last evaluation that has notes, from protocol 7 on.
+
+    Args:
+        notes: the single notes that ``note`` joins.
+    """
+
+    tag = "hansa.assessed-progress/2"
+
+    notes: tuple[RoundNote, ...] = ()
+
+
+REPORTS_WITH_NOTES: Final = (ProgressWithNotes, PooledProgressWithNotes, AssessedProgressWithNotes)
+REPORTS: Final = (
+    Progress,
+    ProgressWithCodes,
+    PooledProgress,
+    PooledProgressWithCodes,
+    AssessedProgress,
+    *REPORTS_WITH_NOTES,
+)
+"""Each kind precedes those that extend it."""
 
 
 SPREAD_SUFFIXES: Final = ("_mean", "_median", "_worst_decile")
@@ -86,6 +136,8 @@ SPREAD_SUFFIXES: Final = ("_mean", "_median", "_worst_decile")
 MAX_SUMS: Final = 8192
 """The maximum number of sufficient statistics in a report."""
 _SUMS_PREFIX: Final = "sums:"
+_MAX_RECORDED_CHARS: Final = 100_000
+"""Longer notes travel only as text, because their records would double their size, and a hub rejects a report of 1 MiB."""
 
 
 def drop_hidden_spread(metrics: Mapping[str, float]) -> dict[str, float]:
@@ -155,6 +207,35 @@ def decode_progress(frame: Frame, max_bytes: int = MAX_FRAME) -> Progress:
     return report
 
 
+def amend_report(progress: Progress, **changes: Any) -> Progress:
+    """Return the report with other values of some fields, as the first kind that has all the fields that it now uses."""
+    values = asdict(progress) | changes
+    used = {name: value for name, value in values.items() if value or name in Progress.__struct_fields__}
+    kinds = [kind for kind in REPORTS if used.keys() <= set(kind.__struct_fields__)]
+    return kinds[0](**used)
+
+
+def read_notes(progress: Progress) -> tuple[RoundNote, ...]:
+    """Return the notes of a report of any kind."""
+    return resolve_notes(progress.note, progress.notes if isinstance(progress, REPORTS_WITH_NOTES) else ())
+
+
+def add_notes(progress: Progress, notes: Iterable[RoundNote]) -> Progress:
+    """Return the report with further notes, except for empty ones. Without any, the report is unchanged.
+
+    >>> report = add_notes(Progress(5, {}), [RoundNote("north", "timed out"), RoundNote("", "")])
+    >>> report.tag, report.note
+    ('hansa.progress/3', 'north: timed out')
+    """
+    added = [note for note in notes if note.topic or note.text]
+    if not added:
+        return progress
+
+    all_notes = (*read_notes(progress), *added)
+    text = join_notes(all_notes)
+    return amend_report(progress, note=text, notes=all_notes if len(text) <= _MAX_RECORDED_CHARS else ())
+
+
 def has_codes(progress: Progress) -> TypeGuard[ProgressWithCodes | PooledProgressWithCodes]:
     """Return whether a report has a field for codes."""
     return isinstance(progress, ProgressWithCodes | PooledProgressWithCodes)
@@ -173,13 +254,7 @@ def attach_codes(progress: Progress, codes: Mapping[str, Code]) -> Progress:
     if not codes:
         return progress
 
-    fields = asdict(progress)
-    fields["details"] = {party: encode_code(code) for party, code in codes.items()}
-    if isinstance(progress, AssessedProgress):
-        return AssessedProgress(**fields)
-    if isinstance(progress, PooledProgress):
-        return PooledProgressWithCodes(**fields)
-    return ProgressWithCodes(**fields)
+    return amend_report(progress, details={party: encode_code(code) for party, code in codes.items()})
 
 
 def read_codes(progress: Progress) -> dict[str, Code]:
@@ -192,16 +267,8 @@ def read_codes(progress: Progress) -> dict[str, Code]:
 
 
 def remove_codes(progress: Progress) -> Progress:
-    """Return the report under version 1 of its tag, which has neither codes nor assessments."""
-    if not has_codes(progress):
-        return progress
-
-    fields = asdict(progress)
-    del fields["details"]
-    fields.pop("assessments", None)
-    if isinstance(progress, PooledProgress):
-        return PooledProgress(**fields)
-    return Progress(**fields)
+    """Return the report under version 1 of its tag, which has no codes, assessments or records of notes."""
+    return amend_report(progress, details={}, assessments=[], notes=())
 
 
 def attach_assessments(progress: Progress, assessments: Sequence[Assessment]) -> Progress:
@@ -213,10 +280,8 @@ def attach_assessments(progress: Progress, assessments: Sequence[Assessment]) ->
     if not assessments:
         return progress
 
-    fields = asdict(progress)
-    fields.pop("counts", None)
-    fields["assessments"] = [msgspec.json.encode(assessment) for assessment in assessments]
-    return AssessedProgress(**fields)
+    encoded = [msgspec.json.encode(assessment) for assessment in assessments]
+    return amend_report(progress, counts=[], assessments=encoded)
 
 
 def list_assessments(progress: Progress) -> list[Assessment]:

@@ -7,15 +7,22 @@ and because a server of an earlier release sends them too.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, Protocol
 
+from hansa.core.patterns.progress import read_notes
+from hansa.core.protocol import Progress
+from hansa.core.round_notes import (
+    RoundNote,
+    RoundSkipped,
+    quote_notes,
+)
 from hansa.errors import QuorumNotReached
 
 MISSED_QUORUM: Final = "quorum"
 """The topic of the note of a round that missed its quorum."""
 MODEL_STAYS: Final = "the model stays"
-"""Appears in the note of a round that was skipped for any other reason."""
+"""The topic of the note of a round that a driver's coordinator skipped."""
 UNTRAINED: Final = "no round had enough updates, so the model is untrained"
 """Begins the cause of such a run's failure."""
 
@@ -23,7 +30,7 @@ _MAX_NOTE_CHARS: Final = 500
 
 
 class RoundReport(Protocol):
-    """What a progress report and a stored round have in common."""
+    """A stored round, as far as it is needed here."""
 
     @property
     def round(self) -> int:
@@ -34,11 +41,11 @@ class RoundReport(Protocol):
         """The round's metrics and counters."""
 
     @property
-    def note(self) -> str:
-        """The round's notes, each as ``topic: text``, joined with semicolons."""
+    def notes(self) -> Sequence[RoundNote]:
+        """The round's notes."""
 
 
-def explain_untrained(reports: Iterable[RoundReport], server: str = "") -> QuorumNotReached | None:
+def explain_untrained(reports: Iterable[Progress | RoundReport], server: str = "") -> QuorumNotReached | None:
     """Return the error for a run that had rounds and skipped them all; None for any other run.
 
     The reports are read only up to the first round that counted.
@@ -54,7 +61,7 @@ def explain_untrained(reports: Iterable[RoundReport], server: str = "") -> Quoru
     if last is None:
         return None
 
-    reason = last.note.removeprefix(f"{MISSED_QUORUM}: ").removeprefix(f"{MODEL_STAYS}: ")
+    reason = quote_notes(_list_notes(last), (MISSED_QUORUM, MODEL_STAYS))
     return QuorumNotReached(
         f"{UNTRAINED}; in the last round: {reason[:_MAX_NOTE_CHARS] or 'no site contributed'}",
         party=server,
@@ -64,10 +71,13 @@ def explain_untrained(reports: Iterable[RoundReport], server: str = "") -> Quoru
     )
 
 
-def _is_skipped(report: RoundReport) -> bool:
+def _is_skipped(report: Progress | RoundReport) -> bool:
     if "contributors" in report.metrics:
         return report.metrics["contributors"] == 0
 
     # A query, a vertical run and a round with a secret cohort count no contributors either, so the note decides.
-    notes = report.note.split("; ")
-    return any(note.startswith(f"{MISSED_QUORUM}: ") or MODEL_STAYS in note for note in notes)
+    return any(note.topic == MISSED_QUORUM or isinstance(note.code, RoundSkipped) for note in _list_notes(report))
+
+
+def _list_notes(report: Progress | RoundReport) -> Sequence[RoundNote]:
+    return read_notes(report) if isinstance(report, Progress) else report.notes

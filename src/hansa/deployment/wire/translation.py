@@ -16,14 +16,18 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from hansa._compat import sentences
+from hansa._compat.round_notes import restore_note_wording
 from hansa.core.codes import decode_code, encode_code
 from hansa.core.message import Message, decode, encode
 from hansa.core.patterns.progress import (
+    REPORTS_WITH_NOTES,
     AssessedProgress,
+    amend_report,
     attach_codes,
     decode_progress,
     has_codes,
     read_codes,
+    read_notes,
     remove_codes,
 )
 from hansa.core.wire_features import Peers, WireFeature
@@ -92,7 +96,7 @@ def upgrade_progress(frame: bytes) -> bytes:
         progress = decode_progress(frame, packets.MAX_PROGRESS)
     except MessageError:
         return frame  # its reader rejects it, with the same error
-    if has_codes(progress):
+    if has_codes(progress) and progress.details:
         return frame
 
     parsed = {party: sentences.parse_verdict(verdict.reason) for party, verdict in progress.verdicts.items()}
@@ -130,6 +134,10 @@ def _upgrade_view(view: api.RunViewV1) -> api.RunView:
 
 def downgrade(message: Message, protocol: int) -> Message:
     """Return a message in the form that a peer with this protocol version decodes."""
+    lacks_notes = not Peers(protocol).support(WireFeature.NOTE_RECORDS)
+    if lacks_notes and isinstance(message, packets.Report | api.Event) and message.progress is not None:
+        message = replace(message, progress=_remove_note_records(message.progress))
+
     lacks_assessments = not Peers(protocol).support(WireFeature.SCORE_TOTALS)
     if lacks_assessments and isinstance(message, packets.Report | api.Event) and message.progress is not None:
         message = replace(message, progress=_remove_assessments(message.progress))
@@ -165,6 +173,16 @@ def _downgrade_view(view: api.RunView) -> api.RunViewV1:
         reason = sentences.restore_wording(participant.code, participant.reason)
         participants.append(_convert(participant, api.ParticipantV1, reason=reason))
     return _convert(view, api.RunViewV1, participants=tuple(participants))
+
+
+def _remove_note_records(frame: bytes) -> bytes:
+    try:
+        progress = decode(frame, REPORTS_WITH_NOTES, packets.MAX_PROGRESS)
+    except MessageError:
+        return frame  # a report of another kind
+
+    assert isinstance(progress, REPORTS_WITH_NOTES)
+    return encode(amend_report(progress, note=restore_note_wording(read_notes(progress)), notes=()))
 
 
 def _remove_assessments(frame: bytes) -> bytes:

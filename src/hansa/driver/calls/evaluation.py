@@ -13,13 +13,16 @@ from hansa.core.examples import Examples
 from hansa.core.params import Params
 from hansa.core.patterns.phase import at_least, gather
 from hansa.core.protocol import MAX_LISTED_PARTIES
+from hansa.core.round_notes import (
+    RoundNote,
+)
 from hansa.core.tensor import Array
 from hansa.core.terms import share_of
 from hansa.driver.calls.arguments import Settings, list_departed, prepare_settings, require_replies
 from hansa.driver.coordinator import Coordinator, get_site
 from hansa.driver.messages import EvaluateCall, PartyMetrics
 from hansa.driver.metric_sums import bind_to_call, collect_metrics, collect_names
-from hansa.driver.replies import describe_failures, list_failures, require_quorum
+from hansa.driver.replies import list_failures, note_failures, require_quorum
 from hansa.errors import ConfigError, QuorumNotReached
 from hansa.learners.evaluation.metric_checks import accept_received
 from hansa.learners.evaluation.metric_distribution import distribution
@@ -58,7 +61,7 @@ async def evaluate(
         coordinator.record(summary, parties=measured if len(measured) <= MAX_LISTED_PARTIES else {})
     else:
         coordinator.record({f"party_{name}": value for name, value in metrics.items()})
-    coordinator.add_note(describe_failures(failures))
+    coordinator.add_notes(*note_failures(failures))
 
     return {
         "metrics": metrics,
@@ -92,7 +95,7 @@ def skip_or_raise(coordinator: Coordinator, missed: QuorumNotReached, consequenc
     if not coordinator.limits.terms.skips:
         missed.set_round(coordinator.state.rounds)
         raise missed
-    coordinator.add_note(f"{consequence}: {missed.what}")
+    coordinator.add_notes(RoundNote(consequence, missed.what))
 
 
 async def _collect_scores(

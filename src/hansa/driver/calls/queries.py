@@ -32,7 +32,7 @@ async def query(coordinator: Coordinator, name: str) -> Answer:
         has_siblings = len(limits.analyses) > 1
         answer, footprints = await analysis.run_server(summation, me, earlier=earlier if has_siblings else None)
 
-        memory = pack_memory(state.stage_memory, earlier + add_to_path(name, footprints))
+        memory = pack_memory(state.stage_memory, earlier + add_to_path(name, footprints), coordinator.state.notes)
         coordinator.update(answers={**state.answers, name: answer}, memory=memory)
 
     return coordinator.state.answers[name]

@@ -15,6 +15,11 @@ from hansa.core.params import Params
 from hansa.core.patterns.nested_party import NestedParty
 from hansa.core.patterns.skipped_rounds import MODEL_STAYS
 from hansa.core.protocol import MAX_LISTED_PARTIES, Collected, CollectRequest, RoundContext
+from hansa.core.round_notes import (
+    CodedText,
+    RoundSkipped,
+    make_note,
+)
 from hansa.core.terms import share_of
 from hansa.core.update import Seen
 from hansa.driver.calls.arguments import Settings, list_departed, prepare_settings, require_finite, require_replies
@@ -22,7 +27,7 @@ from hansa.driver.client import SETTINGS, make_algorithm
 from hansa.driver.coordinator import Coordinator
 from hansa.driver.messages import pack_memory, wrap_bytes
 from hansa.driver.metric_sums import bind_to_call, collect_names
-from hansa.driver.replies import describe_failures, list_failures
+from hansa.driver.replies import list_failures, note_failures
 from hansa.errors import ConfigError, QuorumNotReached
 from hansa.horizontal.engine.algorithm import unwrap_mean
 from hansa.horizontal.engine.client import TrainTask, make_round_context
@@ -101,7 +106,7 @@ async def train(
 
 
 def _skip_round(coordinator: Coordinator, model: Params, parties: Sequence[str], reason: str) -> dict[str, Any]:
-    coordinator.add_note(f"{MODEL_STAYS}: {reason}")
+    coordinator.add_notes(make_note(MODEL_STAYS, CodedText(reason, RoundSkipped())))
     return {
         "round": coordinator.state.rounds,
         "model": model,
@@ -136,7 +141,7 @@ async def _run_round(
         coordinator.record({f"train_{name}": value for name, value in metrics.items()})
 
     coordinator.record({"contributors": float(len(contributors))}, verdicts=dict(collected.verdicts))
-    coordinator.add_note(describe_failures({**failures, **collected.notes}))
+    coordinator.add_notes(*note_failures({**failures, **collected.notes}))
     if len(parties) <= MAX_LISTED_PARTIES:
         coordinator.record({}, invited={name: failures.get(name, "") for name in parties})
 
@@ -225,5 +230,7 @@ def _apply_aggregate(coordinator: Coordinator, model: Params, collected: Collect
         frozen=FrozenTensors.of(limits.learner, algorithm.derived_layers),
     )
 
-    coordinator.update(counted=after.counted, memory=pack_memory(after.memory, state.footprints))
+    coordinator.update(
+        counted=after.counted, memory=pack_memory(after.memory, state.footprints, coordinator.state.notes)
+    )
     return after.params

@@ -16,8 +16,12 @@ from hansa.core.capabilities import ClientWeights, Requirements
 from hansa.core.learner import Learner
 from hansa.core.message import Message
 from hansa.core.party import Party
+from hansa.core.patterns.progress import add_notes
 from hansa.core.privacy.threat_model import Harm, Leak, ThreatModel
 from hansa.core.protocol import OBSERVER, Aggregation, Progress, Role
+from hansa.core.round_notes import (
+    make_notes,
+)
 from hansa.core.tensor import Array
 from hansa.device.statistics import Categories, Histogram, Mean, Statistic
 from hansa.device.task import Work
@@ -215,8 +219,7 @@ async def _serve(protocol: FleetStatistics, terms: FleetTerms, me: Party) -> Fle
         metrics["epsilon"] = await me.compute(spent, terms.allowance, 1)
         metrics["epsilon_limit"] = terms.allowance.epsilon
 
-    note = "; ".join(f"{gateway}: {text}" for gateway, text in outcome.notes.items())
-    await me.send(OBSERVER, Progress(1, metrics, note=note))
+    await me.send(OBSERVER, add_notes(Progress(1, metrics), make_notes(outcome.notes)))
 
     answer = FleetAnswer(outcome.count, estimate_statistics(work, outcome.total, terms.noise_multiplier))
     await me.save(answer)

@@ -15,6 +15,9 @@ from hansa.core.party import Party, broadcast, get_peers
 from hansa.core.party.intake import OverdueNotice
 from hansa.core.patterns.phase import Arrived, gather
 from hansa.core.protocol import NOTHING, OBSERVER, Numbered, StageState
+from hansa.core.round_notes import (
+    Topic,
+)
 from hansa.core.tensor import Array, Tensor
 from hansa.core.wire_features import WireFeature
 from hansa.device.graph_files import GraphFiles
@@ -45,7 +48,7 @@ from hansa.fleet.protocols.sum_check import bound_sum_norm
 
 M = TypeVar("M", bound=Numbered)
 
-ALERT: Final = "alert"
+ALERT: Final = Topic.ALERT
 """The topic of the note on a round whose sum is discarded."""
 _MIN_GATEWAY_PATIENCE: Final = 60.0
 """The least number of seconds for which the server waits for a gateway's sum, before it does without those reports."""

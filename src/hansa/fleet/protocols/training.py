@@ -30,8 +30,14 @@ from hansa.core.learner import Learner, get_full_model
 from hansa.core.params import Params
 from hansa.core.party import Party, get_initial_model
 from hansa.core.party.intake import DeviceScore, ReleaseDecision
+from hansa.core.patterns.skipped_rounds import MISSED_QUORUM
 from hansa.core.privacy.threat_model import Harm, Leak, ThreatModel
 from hansa.core.protocol import OWNER, Aggregation, Collected, ProtocolFacts, Role
+from hansa.core.round_notes import (
+    CodedText,
+    RoundSkipped,
+    Topic,
+)
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Mean
 from hansa.core.wire_features import WireFeature
@@ -313,7 +319,8 @@ async def _skip_interrupted_round(
 
     state = replace(state, round=state.round + 1, best=protocol.evaluation.holding(state.best, state.params))
     metrics = await _account(terms, me, state.round)
-    notes = {"resume": "the run was interrupted in this round, which devices cannot repeat; the model stays"}
+    text = "the run was interrupted in this round, which devices cannot repeat; the model stays"
+    notes = {"resume": CodedText(text, RoundSkipped())}
     return await _finish_round(protocol, model, me, state, metrics, notes)
 
 
@@ -435,7 +442,7 @@ def _note_spare_devices(protocol: Fleet, me: Party) -> dict[str, str]:
     if not protocol.differential_privacy or separation < 2 * protocol.separation:
         return {}
     return {
-        "noise": f"{n_devices:,} devices allow min_separation = {separation}, which needs less noise for the same ε"
+        Topic.NOISE: f"{n_devices:,} devices allow min_separation = {separation}, which needs less noise for the same ε"
     }
 
 
@@ -443,11 +450,11 @@ def _collect_notes(protocol: Fleet, round: int, outcome: RoundSum) -> dict[str, 
     """Return what the run's owner should know about a round, by topic."""
     notes = dict(outcome.notes)
     if outcome.count < protocol.min_reports:
-        notes["quorum"] = (
+        notes[MISSED_QUORUM] = (
             f"{outcome.count} reports arrived, and the helper needs {protocol.min_reports}; the model stays"
         )
     if round == protocol.most_rounds < protocol.rounds:
-        notes["privacy"] = f"the budget ends the run after {round} of {protocol.rounds} rounds"
+        notes[Topic.PRIVACY] = f"the budget ends the run after {round} of {protocol.rounds} rounds"
     return notes
 
 

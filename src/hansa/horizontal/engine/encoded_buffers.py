@@ -16,6 +16,9 @@ from hansa.core.params import Layout, Params
 from hansa.core.party import Party
 from hansa.core.party.warm_start import HasParams
 from hansa.core.protocol import Aggregation
+from hansa.core.round_notes import (
+    Topic,
+)
 from hansa.core.tensor import Array
 from hansa.core.update import Update
 from hansa.errors import join_names
@@ -24,7 +27,7 @@ from hansa.horizontal.engine.personal_layers import make_personal_mask
 
 _KEY: Final = "own buffers"
 """The key of the carried values in a client's state."""
-_TOPIC: Final = "model state"
+_TOPIC: Final = Topic.MODEL_STATE
 _MAX_NAMES: Final = 3
 
 

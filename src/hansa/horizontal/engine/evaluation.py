@@ -26,6 +26,7 @@ from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.patterns.progress import (
     SPREAD_SUFFIXES,
+    add_notes,
     attach_assessments,
     attach_codes,
     drop_hidden_spread,
@@ -33,6 +34,10 @@ from hansa.core.patterns.progress import (
 )
 from hansa.core.protocol import MAX_LISTED_PARTIES, OBSERVER, Aggregation, EvaluationFacts, Progress, Verdict
 from hansa.core.protocol import Protocol as FederatedProtocol
+from hansa.core.round_notes import (
+    Topic,
+    make_notes,
+)
 from hansa.core.tensor import Tensor
 from hansa.core.terms import PartyCount
 from hansa.core.update import Credit
@@ -434,12 +439,12 @@ async def report(
         round=round,
         metrics=metrics | sums,
         parties=evaluated.parties,
-        note="; ".join(f"{party}: {text}" for party, text in notes.items()),
         verdicts=dict(verdicts or {}),
         invited=_limit_invited(invited or {}),
         model=hash_model(params),
         credits=dict(credits or {}),
     )
+    progress = add_notes(progress, make_notes(notes))
     progress = note_withheld(progress, evaluated.covered_by_scores)
     if not evaluated.scores:
         progress = attach_counts(progress, pool_counts(evaluated.trained))
@@ -480,7 +485,7 @@ def _read_script_reports(metrics: Mapping[str, float], is_robust: bool) -> tuple
                 remedy="load the same pretrained weights everywhere, or build them from one seed. If each site is meant"
                 " to have its own, give them the role 'constant' in the learner's roles",
             )
-        notes["frozen weights"] = problem
+        notes[Topic.FROZEN_WEIGHTS] = problem
 
     others = {name: value for name, value in metrics.items() if name.removeprefix("train_") not in reports}
     received = {name.removeprefix(PREFIX): value for name, value in reports.items() if name.startswith(RECEIVED)}

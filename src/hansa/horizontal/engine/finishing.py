@@ -14,6 +14,9 @@ from hansa.core.learner import Learner
 from hansa.core.learner.script_reports import Ending, RunsScripts
 from hansa.core.params import Params
 from hansa.core.party import Party
+from hansa.core.round_notes import (
+    Topic,
+)
 from hansa.core.tensor import Tensor
 from hansa.horizontal.engine.scoring import EvaluateTask, request_evaluations
 
@@ -54,4 +57,4 @@ async def finish_scripts(learner: Learner, me: Party, round: int, params: Params
         if names:
             parts.append(phrase.format(", ".join(names)))
 
-    return {"scripts": ", and ".join(parts)} if parts else {}
+    return {Topic.SCRIPTS: ", and ".join(parts)} if parts else {}

@@ -22,11 +22,18 @@ from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.privacy.further_release import NoisedEvaluation
 from hansa.core.protocol import Aggregation, Protocol, Role, Withdraw, get_protocol_facts
+from hansa.core.round_notes import (
+    CodedText,
+    RoundSkipped,
+    Topic,
+)
 from hansa.core.tensor import Array
 from hansa.errors import MessageRefused, QuorumNotReached
 
 SKIPPED_LAST_ROUND: Final = {
-    "privacy": "the interrupted attempt may have spent this round's budget, so the model stays"
+    Topic.PRIVACY: CodedText(
+        "the interrupted attempt may have spent this round's budget, so the model stays", RoundSkipped()
+    )
 }
 """The note of a last round in which a resumed run only evaluates."""
 _TOO_FEW: Final = "too few sites answered the evaluation, and the privacy budget lets each answer only once"

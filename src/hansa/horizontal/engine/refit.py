@@ -32,9 +32,16 @@ from hansa.core.model.roles import has_local_tensors
 from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.patterns.nested_party import NestedParty
-from hansa.core.patterns.progress import attach_assessments, list_assessments
+from hansa.core.patterns.progress import (
+    add_notes,
+    attach_assessments,
+    list_assessments,
+)
 from hansa.core.pipeline import Pipeline
 from hansa.core.protocol import OBSERVER, Aggregation, Progress, Role
+from hansa.core.round_notes import (
+    RoundNote,
+)
 from hansa.core.site import uses_site
 from hansa.core.tensor import Tensor
 from hansa.core.terms import Terms
@@ -249,8 +256,7 @@ def _add_caveat(progress: Progress) -> Progress:
     """Return a report of the first training whose assessments, if it has any, say which model they describe."""
     assessments = [structs.replace(each, caveats=[*each.caveats, _CAVEAT]) for each in list_assessments(progress)]
     if progress.round == 0:
-        notes = [progress.note, f"refit: {_CAVEAT}"]
-        progress = structs.replace(progress, note="; ".join(filter(None, notes)))
+        progress = add_notes(progress, [RoundNote("refit", _CAVEAT)])
     return attach_assessments(progress, assessments)
 
 

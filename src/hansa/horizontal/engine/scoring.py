@@ -18,6 +18,9 @@ from hansa.core.params import Params
 from hansa.core.party import Party, broadcast, get_peers
 from hansa.core.patterns.phase import OFFLINE
 from hansa.core.protocol import GONE, Withdraw
+from hansa.core.round_notes import (
+    Topic,
+)
 from hansa.core.tensor import Tensor
 from hansa.core.wire_features import WireFeature
 from hansa.errors import DeadlineExpired
@@ -28,7 +31,7 @@ EVALUATIONS: Final = (SiteEvaluation, Scores)
 NO_SCORES: Final = "the plan allows no scores"
 """The reason of the withdrawal with which a client answers if it may send no scores."""
 UNWEIGHTED_NOTE: Final = {
-    "metrics": "their means over the parties are unweighted, because a script gave no number of examples"
+    Topic.METRICS: "their means over the parties are unweighted, because a script gave no number of examples"
 }
 TYPED_MARK: Final = "@typed"
 """The entry of a task's ``shared`` with which the server asks for a ``SiteEvaluation``."""

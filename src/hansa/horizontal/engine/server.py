@@ -39,7 +39,7 @@ from hansa.core.learner.optional import keeps_statistics
 from hansa.core.learner.script_reports import RunsScripts
 from hansa.core.params import Layout, Params
 from hansa.core.party import Party, require_fits
-from hansa.core.patterns.skipped_rounds import MISSED_QUORUM, MODEL_STAYS
+from hansa.core.patterns.skipped_rounds import MISSED_QUORUM
 from hansa.core.pipeline import Codec, get_stage_state, needs_secret_cohorts, stages
 from hansa.core.pipeline_typing import is_verified
 from hansa.core.privacy.allowance import Allowance
@@ -56,6 +56,11 @@ from hansa.core.protocol import (
     sent_by,
 )
 from hansa.core.rng import Key
+from hansa.core.round_notes import (
+    CodedText,
+    RoundSkipped,
+    Topic,
+)
 from hansa.core.terms import Drawing, PartyShare, Quorum, Terms, share_of
 from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError, QuorumNotReached, RunError
@@ -450,7 +455,7 @@ class Synchronous(ValuesClients):
         async def server(me: Party) -> Params:
             notes = list_run_notes(self, learner, stages(aggregation)) | note_unequal_steps(aggregation, learner)
             if noise_warning:
-                notes["noise"] = noise_warning
+                notes[Topic.NOISE] = noise_warning
             return await serve(
                 protocol=self,
                 algorithm=algorithm,
@@ -596,7 +601,7 @@ async def serve(
         if allowance is not None:
             metrics |= await _report_epsilon(protocol, allowance, me, round)
             if last and round < protocol.rounds:
-                round_notes["privacy"] = f"the budget ends the run after {round} of {protocol.rounds} rounds"
+                round_notes[Topic.PRIVACY] = f"the budget ends the run after {round} of {protocol.rounds} rounds"
 
         state = await _finish_round(
             protocol,
@@ -729,7 +734,8 @@ async def _train_round(
         return _RoundOutcome(skipped, {}, {MISSED_QUORUM: missed.what}, {})
 
     if gathered is None:
-        return _RoundOutcome(replaced(state, round=round), {}, {"cohort": f"no site was drawn, {MODEL_STAYS}"}, {})
+        text = CodedText("no site was drawn, the model stays", RoundSkipped())
+        return _RoundOutcome(replaced(state, round=round), {}, {"cohort": text}, {})
 
     collected, notes, outcomes = gathered
     confirmed = needs_confirmation(algorithm, aggregation)

@@ -18,6 +18,12 @@ from hansa._compat.wire.evaluations import read_tree_rules, write_tree_rules
 from hansa.core.disclosure.microaggregation import group_cells
 from hansa.core.party import Party, get_peers
 from hansa.core.protocol import Numbered
+from hansa.core.round_notes import (
+    MERGED_BINS,
+    CodedText,
+    Topic,
+    TreesChanged,
+)
 from hansa.core.tensor import Array, Tensor
 from hansa.core.wire_features import WireFeature
 from hansa.errors import DeadlineExpired
@@ -65,19 +71,26 @@ class PooledChecks(NamedTuple):
         """Invert :meth:`to_tensors`."""
         return PooledChecks(*map(int, tensors[CHECKS_KEY].array)) if CHECKS_KEY in tensors else PooledChecks()
 
-    def describe_setup(self) -> list[str]:
-        """Return the ways in which the checks change every tree."""
-        changes = []
+    def describe_setup(self) -> dict[str, str]:
+        """Return the ways in which the checks change every tree, by kind."""
+        changes = {}
         if self.merged_columns:
-            changes.append(
+            changes[MERGED_BINS] = (
                 f"bins of fewer than {self.min_rows} rows were merged in {self.merged_columns} of the columns"
             )
         if self.altering_parties:
-            changes.append(
+            changes["altered-sums"] = (
                 f"{self.altering_parties} of the parties merged their own small bins and left out their small leaves and classes,"
                 " or counted people instead of rows"
             )
         return changes
+
+
+def note_changes(changes: Mapping[str, str]) -> dict[str, str]:
+    """Return the note on some changes to the trees, which are given by kind; nothing if there are none."""
+    if not changes:
+        return {}
+    return {Topic.MIN_ROWS: CodedText(", and ".join(changes.values()), TreesChanged(tuple(changes)))}
 
 
 async def send_notice(me: Party, server: str, min_rows: int, is_altered: bool) -> None:

@@ -70,7 +70,7 @@ from hansa.horizontal.gbdt.dp_histograms import (
 )
 from hansa.horizontal.gbdt.histogram_round import HistogramRound
 from hansa.horizontal.gbdt.local_rows import BoostingState, RowScores
-from hansa.horizontal.gbdt.pooled_checks import TreeRules, receive_notices
+from hansa.horizontal.gbdt.pooled_checks import TreeRules, note_changes, receive_notices
 from hansa.horizontal.gbdt.proposals import MIN_PEOPLE
 from hansa.horizontal.gbdt.proposals.messages import ProposalTask, ProposedSplits
 from hansa.horizontal.gbdt.proposals.rounds import PATIENCE, ProposalRounds
@@ -823,7 +823,7 @@ class _Server:
         dropped = sorted(set(parties_before) - set(state.parties))
         notes = dict.fromkeys(dropped, "sent nothing usable, and is in no later tree")
         if state.round == 1 and state.checks.altering_parties:
-            notes["min_rows"] = ", and ".join(state.checks.describe_setup())
+            notes |= note_changes(state.checks.describe_setup())
 
         if (
             self._is_last(state)
@@ -886,17 +886,15 @@ class _Server:
         if not checks.min_rows:
             return {}
 
-        changes = checks.describe_setup() if state.round == 1 else []
+        changes = checks.describe_setup() if state.round == 1 else {}
         if self.protocol.apart:
             pruning_parties = (await receive_notices(self.me)).altering_parties
             if pruning_parties:
-                changes.append(f"{pruning_parties} of the parties removed small leaves from their trees")
+                changes["pruned-leaves"] = f"{pruning_parties} of the parties removed small leaves from their trees"
         elif self._has_discarded_tree(state):
-            changes.append(f"a tree on fewer than {checks.min_rows} rows was discarded (raise subsample)")
+            changes["discarded-tree"] = f"a tree on fewer than {checks.min_rows} rows was discarded (raise subsample)"
 
-        if not changes:
-            return {}
-        return {"min_rows": ", and ".join(changes)}
+        return note_changes(changes)
 
     def _has_discarded_tree(self, state: GroveState) -> bool:
         """Return whether the root of a tree of the last round covers no rows."""

@@ -34,6 +34,9 @@ from hansa.core.party import Party, Roster
 from hansa.core.pipeline import Pipeline, stages
 from hansa.core.privacy.threat_model import THE_SERVER, Harm, Leak, SiteOutput, ThreatModel, ThreatStatement
 from hansa.core.protocol import NOTHING, Aggregation, Protocol, ProtocolFacts, Role, Withdraw, sent_by
+from hansa.core.round_notes import (
+    Topic,
+)
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import PartyShare, Terms
 from hansa.core.update import Update
@@ -626,8 +629,8 @@ class _Edge:
             server=self.me.name,
             frozen=FrozenTensors() if self.is_inner else FrozenTensors.of(self.learner),
         )
-        if "rounding" in collected.notes:  # only the server writes to the run's record
-            _log.warning("%s, round %d: %s", self.me.name, round, collected.notes["rounding"])
+        if Topic.ROUNDING in collected.notes:  # only the server writes to the run's record
+            _log.warning("%s, round %d: %s", self.me.name, round, collected.notes[Topic.ROUNDING])
 
         aggregate = unwrap_mean(collected)
         weight = aggregate.weight

@@ -29,7 +29,12 @@ from hansa.core.disclosure.microaggregation import merge_small_cells
 from hansa.core.disclosure.suppression import find_small_cells
 from hansa.core.disclosure.tallies import count_people
 from hansa.core.examples import UNKNOWN_LABEL, Examples, LocalData
+from hansa.core.patterns.progress import add_notes
 from hansa.core.protocol import Progress
+from hansa.core.round_notes import (
+    RoundNote,
+    Topic,
+)
 from hansa.core.tensor import Array
 from hansa.core.update import Update
 from hansa.learners.evaluation import calibration
@@ -48,9 +53,10 @@ from hansa.learners.metrics import (
 NO_METRICS: Final = Released({})
 
 _POOLED_ROC: Final = "pooled_roc_auc"
-_NOTE: Final = (
-    "min_rows: some metrics would rest on too few rows, so their nodes withheld or coarsened them; a pooled metric may"
-    " then be absent, or lack the sites with too few held-out people"
+_NOTE: Final = RoundNote(
+    Topic.MIN_ROWS,
+    "some metrics would rest on too few rows, so their nodes withheld or coarsened them; a pooled metric may"
+    " then be absent, or lack the sites with too few held-out people",
 )
 
 
@@ -170,7 +176,7 @@ def note_withheld(progress: Progress, covered_by_scores: Collection[str] = ()) -
     """
     if not any(name.endswith(WITHHELD) and name not in covered_by_scores for name in progress.metrics):
         return progress
-    return replace(progress, note=f"{progress.note}; {_NOTE}" if progress.note else _NOTE)
+    return add_notes(progress, [_NOTE])
 
 
 def _has_enough_people(checker: OutputChecker, examples: Examples, count: float) -> bool:

@@ -22,9 +22,8 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 import numpy as np
-from msgspec.structs import asdict
 
-from hansa.core.patterns.progress import PooledProgress
+from hansa.core.patterns.progress import amend_report
 from hansa.core.protocol import Progress
 from hansa.core.tensor import Array
 from hansa.errors import DataError
@@ -126,4 +125,4 @@ def pool_counts(parties: Iterable[Mapping[str, float]]) -> list[float]:
 
 def attach_counts(progress: Progress, counts: list[float]) -> Progress:
     """Return the report with the result of :func:`pool_counts`, if there is one."""
-    return PooledProgress(**asdict(progress), counts=counts) if counts else progress
+    return amend_report(progress, counts=counts) if counts else progress

@@ -21,8 +21,17 @@ from msgspec.structs import replace
 
 from hansa.core.examples import Shard
 from hansa.core.message import check_scalar_count
-from hansa.core.patterns.progress import SPREAD_SUFFIXES, attach_assessments, pack_sums
+from hansa.core.patterns.progress import (
+    SPREAD_SUFFIXES,
+    add_notes,
+    attach_assessments,
+    pack_sums,
+)
 from hansa.core.protocol import Progress
+from hansa.core.round_notes import (
+    RoundNote,
+    Topic,
+)
 from hansa.core.tensor import Array
 from hansa.errors import MessageError, join_names
 from hansa.learners.evaluation.metric_distribution import (
@@ -99,13 +108,13 @@ def describe_site_facts(reports: Collection[SiteEvaluation], summed: OutlierCoun
         reports: one report of each site.
         summed: the secure sum of the sites' counts of outliers. Without it, the counts come from the reports.
     """
-    notes = {"per_site_output": POOLED_NOTE} if must_pool(reports) else {}
+    notes = {Topic.PER_SITE_OUTPUT: POOLED_NOTE} if must_pool(reports) else {}
 
     counts = count_reported_outliers(reports) if summed is None else summed
     min_rows = max((report.min_rows for report in reports), default=1)
     outlier_note = describe_outliers(counts, min_rows)
     if outlier_note:
-        notes["leverage"] = outlier_note
+        notes[Topic.LEVERAGE] = outlier_note
     return notes
 
 
@@ -231,8 +240,7 @@ class SiteSummary:
         gets the pooled counts instead.
         """
         if self.spoiled and is_last:
-            notes = [progress.note, f"{SPOILED_TOPIC}: {describe_spoiled(self.spoiled)}"]
-            progress = replace(progress, note="; ".join(filter(None, notes)))
+            progress = add_notes(progress, [RoundNote(SPOILED_TOPIC, describe_spoiled(self.spoiled))])
 
         if self.scores is None:
             return attach_counts(progress, pool_counts(self.summands.values()))

@@ -39,6 +39,10 @@ from hansa.core.privacy.events import DPSGDEvent
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
+from hansa.core.round_notes import (
+    CodedText,
+    LayersInEvaluationMode,
+)
 from hansa.core.tensor import Array, Dense
 from hansa.core.update import Update
 from hansa.errors import ConfigError, DataError, nearest
@@ -543,7 +547,8 @@ class Torch:
         mode_note = self._load_module(params, example.shape).mode_note if has_fixed_shape else ""
         buffer_note = describe_constant_buffers(params.layout, lambda: self.list_running_statistics(params, example))
         engine_note = self._check_engine(params, example)
-        return "; ".join(note for note in (mode_note, buffer_note, engine_note) if note)
+        text = "; ".join(note for note in (mode_note, buffer_note, engine_note) if note)
+        return CodedText(text, LayersInEvaluationMode()) if mode_note else text
 
     @property
     def keeps_statistics(self) -> bool:

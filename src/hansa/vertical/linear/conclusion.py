@@ -20,8 +20,12 @@ import numpy as np
 from hansa.core.editions import LATEST_EDITION
 from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
-from hansa.core.patterns.progress import attach_assessments
+from hansa.core.patterns.progress import add_notes, attach_assessments
 from hansa.core.protocol import Progress, sent_by
+from hansa.core.round_notes import (
+    RoundNote,
+    Topic,
+)
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import MessageError
 from hansa.learners.evaluation.metric_checks import note_withheld
@@ -184,8 +188,8 @@ async def conclude(
     await broadcast(me, me.roster["host"], FitReport(fit.converged, public_notes + caveats, fit.slope, fit.unit))
 
     metrics = {} if score is None else _measure(me, part, test, score)
-    note = "; ".join(f"fit: {note}" for note in public_notes)
-    progress = note_withheld(Progress(part.epoch, metrics, note=note))
+    notes = [RoundNote(Topic.FIT, text) for text in public_notes]
+    progress = note_withheld(add_notes(Progress(part.epoch, metrics), notes))
     if score is not None:
         predicted = predict_from_score(part, score)
         part = msgspec.structs.replace(part, trained_on=part.trained_on.with_predictions(predicted))

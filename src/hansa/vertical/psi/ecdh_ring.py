@@ -29,7 +29,11 @@ from typing import Final, Literal
 import numpy as np
 
 from hansa.core.party import Party, get_peers
+from hansa.core.patterns.progress import add_notes
 from hansa.core.protocol import OBSERVER, Progress
+from hansa.core.round_notes import (
+    RoundNote,
+)
 from hansa.core.tensor import Array, Tensor
 from hansa.core.wire_features import WireFeature
 from hansa.errors import MalformedMessage
@@ -237,7 +241,8 @@ async def _report_progress(me: Party, owner: str, done: int, batches: int) -> No
     # A run that began under an earlier release may have to replay a journal without these reports.
     if is_due and me.name in me.roster["guest"] and get_peers(me).support(WireFeature.PSI_PROGRESS):
         share = f", {done / batches:.0%} done" if done else ""
-        await me.send(OBSERVER, Progress(0, {}, note=f"PSI: matching the IDs of {owner}{share}"))
+        note = RoundNote("PSI", f"matching the IDs of {owner}{share}")
+        await me.send(OBSERVER, add_notes(Progress(0, {}), [note]))
 
 
 async def _forward_list(state: RingParty, kind: type[Blinded], owner: str, points: Array) -> None:

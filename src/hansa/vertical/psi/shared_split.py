@@ -18,7 +18,11 @@ from msgspec import UNSET, structs
 
 from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
+from hansa.core.patterns.progress import add_notes
 from hansa.core.protocol import OBSERVER, Progress, sent_by
+from hansa.core.round_notes import (
+    RoundNote,
+)
 from hansa.core.row_keys import derive_test_key, hold_out_by_key
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import ConfigError, DataError, MessageError
@@ -299,7 +303,7 @@ async def _exclude_seen_rows(
 async def _warn(me: Party, text: str) -> None:
     """Warn the guest's owner, and add the same words to the notes of the run."""
     warnings.warn(text, stacklevel=2)
-    await me.send(OBSERVER, Progress(0, {}, note=text))
+    await me.send(OBSERVER, add_notes(Progress(0, {}), [RoundNote("", text)]))
 
 
 def _check_training_size(is_test: Array, split: Split, min_rows: int, *, by_key: bool) -> None:

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from msgspec import UNSET
 from msgspec.structs import replace
 
 from hansa.core.party import Party
-from hansa.core.patterns.progress import attach_assessments
+from hansa.core.patterns.progress import add_notes, attach_assessments
 from hansa.core.protocol import OBSERVER, Progress
+from hansa.core.round_notes import (
+    RoundNote,
+)
 from hansa.core.tensor import Array
 from hansa.learners.boosting.losses import LOSSES
 from hansa.learners.evaluation.metric_checks import note_withheld
@@ -36,18 +41,22 @@ async def report_last_round(
     elif best_round != part.rounds:  # a checkpoint of 0.5.0 or earlier lacks the best round's scores
         caveats.append(f"it is that of round {assessed_round}, since the run resumed after its best round")
 
-    note = ""
+    notes = []
     if assessed_round != part.rounds:
-        note = f"early stopping: the model and its metrics are those of round {best_round}, which the validation rows chose"
+        text = f"the model and its metrics are those of round {best_round}, which the validation rows chose"
+        notes.append(RoundNote("early stopping", text))
 
     predicted = LOSSES[part.loss].inverse_link(scores)
     assessments = [
         replace(assessment, round=assessed_round, caveats=[*assessment.caveats, *caveats])
         for assessment in assess_at_guest(me, part.predicts, test.rows, test.y, predicted, label_epsilon)
     ]
-    await me.send(OBSERVER, attach_assessments(_describe_round(me, part, test, predicted, note), assessments))
+    await me.send(OBSERVER, attach_assessments(_describe_round(me, part, test, predicted, notes), assessments))
 
 
-def _describe_round(me: Party, part: GuestTrees, test: Aligned, predicted: Array, note: str = "") -> Progress:
+def _describe_round(
+    me: Party, part: GuestTrees, test: Aligned, predicted: Array, notes: Sequence[RoundNote] = ()
+) -> Progress:
     metrics = compute_metrics(part.predicts, test.y, predicted, test.weights)
-    return note_withheld(Progress(part.rounds, check_guest_metrics(me, metrics, test.rows, test.y), note=note))
+    progress = Progress(part.rounds, check_guest_metrics(me, metrics, test.rows, test.y))
+    return note_withheld(add_notes(progress, notes))

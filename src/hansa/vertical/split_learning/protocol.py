@@ -38,12 +38,15 @@ from hansa.core.examples import Examples
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.params import Params
 from hansa.core.party import Party
-from hansa.core.patterns.progress import attach_assessments
+from hansa.core.patterns.progress import add_notes, attach_assessments
 from hansa.core.privacy import construction
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.threat_model import EACH_HOST, THE_GUEST, Harm, Leak, ThreatModel, ThreatStatement
 from hansa.core.protocol import OBSERVER, Aggregation, BatchFacts, Progress, ProtocolFacts, Role, VerticalFacts, sent_by
 from hansa.core.rng import Key
+from hansa.core.round_notes import (
+    RoundNote,
+)
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.core.wire_features import WireFeature
@@ -531,9 +534,11 @@ async def _announce_stopping(me: Party, protocol: SplitLearning, fit: Aligned, v
     if protocol.validation_fraction:
         warn_of_weak_validation(fit, validation_rows)
     elif fit.labelled and protocol.patience != SplitLearning().patience:
-        await me.send(OBSERVER, Progress(0, {}, note="patience has no effect without validation_fraction"))
+        note = RoundNote("", "patience has no effect without validation_fraction")
+        await me.send(OBSERVER, add_notes(Progress(0, {}), [note]))
     elif fit.labelled and protocol.prefer_larger:
-        await me.send(OBSERVER, Progress(0, {}, note="prefer_larger has no effect without validation_fraction"))
+        note = RoundNote("", "prefer_larger has no effect without validation_fraction")
+        await me.send(OBSERVER, add_notes(Progress(0, {}), [note]))
 
 
 def _has_ended(protocol: SplitLearning, part: NetworkPart, *, is_validated: bool) -> bool:
@@ -612,7 +617,8 @@ async def _report_epoch(
         metrics |= scores
 
     note = _describe_ending(protocol, outcome, metrics) if outcome.is_last else ""
-    await me.send(OBSERVER, attach_assessments(note_withheld(Progress(epoch, metrics, note=note)), assessments))
+    progress = add_notes(Progress(epoch, metrics), [RoundNote("", note)])
+    await me.send(OBSERVER, attach_assessments(note_withheld(progress), assessments))
     if joined is None or not outcome.is_last or find_target_kind(protocol.top, outcome.model) is None:
         return outcome.state
 

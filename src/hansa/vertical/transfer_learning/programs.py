@@ -14,8 +14,11 @@ from msgspec.structs import replace
 from hansa.core.assessment import Assessment
 from hansa.core.message import Message
 from hansa.core.party import Party
-from hansa.core.patterns.progress import attach_assessments
+from hansa.core.patterns.progress import add_notes, attach_assessments
 from hansa.core.protocol import OBSERVER, Progress
+from hansa.core.round_notes import (
+    RoundNote,
+)
 from hansa.core.tensor import Array, Tensor, softmax
 from hansa.crypto.he.additive import Level
 from hansa.crypto.he.schemes import Scheme
@@ -260,7 +263,7 @@ class _Guest(_Side):
         if host.has_labels and protocol.label_share < 1:
             notes.append("label_share has no effect, because the host has its own labels")
         metrics, assessments = await self._evaluate(labels, len(classes))
-        progress = note_withheld(Progress(1, metrics, note="; ".join(notes)))
+        progress = note_withheld(add_notes(Progress(1, metrics), [RoundNote("", text) for text in notes]))
         await me.send(OBSERVER, attach_assessments(progress, assessments))
 
         stored_labels = 2.0 * labels - 1.0 if len(classes) == 2 else labels

@@ -6,8 +6,7 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from hansa.core.message import decode
-from hansa.core.protocol import Progress
+from hansa.core.patterns.progress import decode_progress
 from hansa.deployment.machine.settings import HubLimits, HubSettings
 from hansa.deployment.wire import api
 from tests.deployment.federation import PLAN, drive, federation, iris
@@ -42,7 +41,7 @@ async def start_and_kill(fed, monkeypatch, plan, *, after=0, node="node-1", **fi
 
 
 async def get_rounds(fed, run):
-    return [decode(event.progress, Progress) for event in await fed.events(run, "round")]
+    return [decode_progress(event.progress) for event in await fed.events(run, "round")]
 
 
 @pytest.mark.slow

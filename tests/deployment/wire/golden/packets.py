@@ -76,6 +76,7 @@ DATASET = {
     "name": "hearts", "description": "Angiography", "columns": [{"name": "sick", "type": "string", "role": "target"}],
     "classes": ["no", "yes"], "hides_columns": True, "has_codebook": False,
 }  # fmt: skip
+NOTES = {"notes": [{"topic": "cohort", "text": "no site was drawn", "detail": '{"code":"round-skipped"}'}]}
 PROGRESS: tuple[str, Fields] = (
     "hansa.progress/1",
     {
@@ -252,6 +253,9 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
         ("hansa.pooled-progress/1", PROGRESS[1] | COUNTS),
         ("hansa.pooled-progress/2", PROGRESS[1] | COUNTS | VERDICT_DETAILS),
         ("hansa.assessed-progress/1", PROGRESS[1] | VERDICT_DETAILS | {"assessments": [b'{"source":"parties"}']}),
+        ("hansa.progress/3", PROGRESS[1] | VERDICT_DETAILS | NOTES),
+        ("hansa.pooled-progress/3", PROGRESS[1] | COUNTS | VERDICT_DETAILS | NOTES),
+        ("hansa.assessed-progress/2", PROGRESS[1] | VERDICT_DETAILS | {"assessments": [b'{"source":"parties"}']} | NOTES),
     ],
 }  # fmt: skip
 """One message of each class, grouped by where in the protocol it is accepted."""
