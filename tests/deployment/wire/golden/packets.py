@@ -423,8 +423,8 @@ def pieces() -> list[Fields]:
 def versions() -> list[Fields]:
     hello = PLACES["link"][0]
     ranges = ((1, 1, "ok"), (2, 1, "ok"), (9, 0, "ok"), (0, 0, "VersionMismatch"), (2, 2, "ok"),
-              (3, 3, "ok"), (4, 4, "ok"), (5, 5, "ok"), (6, 6, "VersionMismatch"), (1, 6, "VersionMismatch"),
-              (1 << 40, 6, "VersionMismatch"))  # fmt: skip
+              (3, 3, "ok"), (4, 4, "ok"), (5, 5, "ok"), (6, 6, "ok"), (7, 7, "ok"), (8, 8, "VersionMismatch"),
+              (1, 8, "VersionMismatch"), (1 << 40, 8, "VersionMismatch"))  # fmt: skip
     return [
         {"name": f"{oldest} to {newest}", "expect": expect,
          "hex": frame(hello[0], pack({**hello[1], "protocol": newest, "oldest": oldest})).hex()}
