@@ -3,10 +3,18 @@
 import pytest
 
 from hansa.core.protocol import VERDICT_CODES
+from hansa.core.round_notes import NOTE_CODES
 from hansa.deployment.wire import events, reasons
 from hansa.errors import QuorumNotReached, RunError
 
-ALL_CODES = (*reasons.ANSWER_CODES, *reasons.PROBLEM_CODES, *reasons.TROUBLE_CODES, *VERDICT_CODES, *events.EVENT_CODES)
+ALL_CODES = (
+    *reasons.ANSWER_CODES,
+    *reasons.PROBLEM_CODES,
+    *reasons.TROUBLE_CODES,
+    *VERDICT_CODES,
+    *events.EVENT_CODES,
+    *NOTE_CODES,
+)
 REWORDED = "lorem ipsum"
 
 

@@ -95,9 +95,7 @@ from hansa.core.protocol import (
     Withdraw,
     sent_by,
 )
-from hansa.core.round_notes import (
-    RoundNote,
-)
+from hansa.core.round_notes import RoundNote
 from hansa.core.table import Reading
 from hansa.core.table import Table as TypedTable
 from hansa.core.tensor import Array, Tensor

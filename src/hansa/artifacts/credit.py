@@ -11,10 +11,7 @@ from hansa.artifacts.metric_series import list_direction_notes
 from hansa.artifacts.records import RoundRecord
 from hansa.core.patterns.progress import read_coalition
 from hansa.core.protocol.coalitions import Training
-from hansa.core.round_notes import (
-    Topic,
-    quote_notes,
-)
+from hansa.core.round_notes import Topic, quote_notes
 from hansa.core.update import Credit
 from hansa.learners.metric_direction import CREDITS_TOPIC
 

@@ -9,9 +9,7 @@ from typing import Final
 from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.strict_json import finite
 from hansa.core.patterns.progress import drop_hidden_spread
-from hansa.core.round_notes import (
-    RoundNote,
-)
+from hansa.core.round_notes import RoundNote
 from hansa.learners.metric_direction import CREDITS_TOPIC, DIRECTION_TOPIC
 from hansa.learners.metrics import Declarations, direction, get_sort_key
 

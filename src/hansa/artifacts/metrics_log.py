@@ -18,9 +18,7 @@ from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.round_timing import UNKNOWN, RoundTiming
 from hansa.artifacts.strict_json import finite
 from hansa.core.protocol import Verdict
-from hansa.core.round_notes import (
-    RoundNote,
-)
+from hansa.core.round_notes import RoundNote
 from hansa.core.update import Credit
 
 V = TypeVar("V")

@@ -12,10 +12,7 @@ import msgspec
 from hansa.artifacts.round_timing import UNKNOWN, RoundTiming
 from hansa.core.patterns.progress import read_notes, unpack_sums
 from hansa.core.protocol import Progress, Verdict
-from hansa.core.round_notes import (
-    RoundNote,
-    resolve_notes,
-)
+from hansa.core.round_notes import RoundNote, resolve_notes
 from hansa.core.update import Credit
 from hansa.privacy.statement import Statement
 

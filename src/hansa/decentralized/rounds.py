@@ -46,11 +46,7 @@ from hansa.core.party import Party, broadcast, fit_key, get_peers
 from hansa.core.patterns.progress import add_notes
 from hansa.core.protocol import MAX_LISTED_PARTIES, OBSERVER, Numbered, Progress, Protocol, Role, Withdraw, sent_by
 from hansa.core.rng import Key
-from hansa.core.round_notes import (
-    RoundNote,
-    make_note,
-    make_notes,
-)
+from hansa.core.round_notes import RoundNote, make_note, make_notes
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.core.update import Update

@@ -49,9 +49,7 @@ from hansa.core.protocol import (
     sent_by,
 )
 from hansa.core.rng import Key
-from hansa.core.round_notes import (
-    make_notes,
-)
+from hansa.core.round_notes import make_notes
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
 from hansa.distillation.training import Distillation, apply_round_schedule, compute_logits, train_chain

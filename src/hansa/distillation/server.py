@@ -50,9 +50,7 @@ from hansa.core.protocol import (
     Withdraw,
     sent_by,
 )
-from hansa.core.round_notes import (
-    make_notes,
-)
+from hansa.core.round_notes import make_notes
 from hansa.core.tensor import Array, Tensor, all_finite
 from hansa.core.terms import Terms, share_of
 from hansa.core.update import Mean, get_mean

@@ -14,11 +14,7 @@ from hansa.core.message import check_scalar_count
 from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.protocol import OBSERVER, Progress
-from hansa.core.round_notes import (
-    RoundNote,
-    join_notes,
-    make_notes,
-)
+from hansa.core.round_notes import RoundNote, join_notes, make_notes
 from hansa.core.site import Site
 from hansa.driver.limits import Limits
 from hansa.driver.messages import CoordinatorState, pack_memory, wrap_bytes

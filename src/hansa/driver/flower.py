@@ -23,9 +23,7 @@ from hansa.core.params import Params
 from hansa.core.party import Party, get_peers
 from hansa.core.privacy.threat_model import Harm, Leak, ThreatModel, ThreatStatement
 from hansa.core.protocol import Aggregation, Role
-from hansa.core.round_notes import (
-    RoundNote,
-)
+from hansa.core.round_notes import RoundNote
 from hansa.core.tensor import Array
 from hansa.core.terms import Terms
 from hansa.core.wire_features import WireFeature

@@ -19,9 +19,7 @@ from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.patterns.progress import add_notes, read_notes
 from hansa.core.protocol import Numbered, Progress
-from hansa.core.round_notes import (
-    RoundNote,
-)
+from hansa.core.round_notes import RoundNote
 from hansa.core.tensor import Tensor
 from hansa.horizontal.engine.party_state import PartyState
 

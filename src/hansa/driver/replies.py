@@ -6,11 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from hansa.core.party import Party
-from hansa.core.round_notes import (
-    RoundNote,
-    join_notes,
-    make_notes,
-)
+from hansa.core.round_notes import RoundNote, join_notes, make_notes
 from hansa.errors import QuorumNotReached
 
 TIMED_OUT: Final = "no answer in time"

@@ -31,10 +31,7 @@ from hansa.core.patterns.nested_party import NestedParty
 from hansa.core.patterns.progress import add_notes, describe_coalition
 from hansa.core.protocol import OBSERVER, Progress, Role
 from hansa.core.protocol.coalitions import MAX_EXHAUSTIVE, Coalitions, Training
-from hansa.core.round_notes import (
-    RoundNote,
-    Topic,
-)
+from hansa.core.round_notes import RoundNote, Topic
 from hansa.core.tensor import Tensor
 from hansa.errors import ConfigError, MessageError, RunError, nearest
 from hansa.incentives.coalition_values import compute_values

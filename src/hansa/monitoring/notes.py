@@ -7,13 +7,7 @@ from typing import Final, final
 
 from hansa.core.patterns.skipped_rounds import MISSED_QUORUM
 from hansa.core.plurals import format_count
-from hansa.core.round_notes import (
-    MERGED_BINS,
-    RoundNote,
-    Topic,
-    TreesChanged,
-    join_notes,
-)
+from hansa.core.round_notes import MERGED_BINS, RoundNote, Topic, TreesChanged, join_notes
 from hansa.errors import join_names
 from hansa.learners.metric_direction import DIRECTION_TOPIC
 

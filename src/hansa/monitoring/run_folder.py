@@ -64,9 +64,7 @@ from hansa.core.learner import Learner
 from hansa.core.params import Params
 from hansa.core.platforms import fsync, write_atomically
 from hansa.core.protocol import Verdict
-from hansa.core.round_notes import (
-    RoundNote,
-)
+from hansa.core.round_notes import RoundNote
 from hansa.core.tensor import Array
 from hansa.core.update import Credit
 from hansa.data import FederatedData

@@ -16,10 +16,7 @@ from hansa.config.built_in_entries import OFFLINE_NODE
 from hansa.core.disclosure import OutputChecker
 from hansa.core.disclosure.checker import NEW_NODE_CHECKER
 from hansa.core.editions import LATEST_EDITION
-from hansa.core.round_notes import (
-    RoundNote,
-    Topic,
-)
+from hansa.core.round_notes import RoundNote, Topic
 from hansa.core.study.definitions import fold_name
 from hansa.data import FederatedData
 from hansa.errors import ConfigError, PolicyRefused, join_names

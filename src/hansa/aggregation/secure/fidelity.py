@@ -19,9 +19,7 @@ import numpy as np
 
 from hansa.aggregation.secure.fixed_point import FixedPoint
 from hansa.core.pipeline import Adaptive, Codec, Projection
-from hansa.core.round_notes import (
-    Topic,
-)
+from hansa.core.round_notes import Topic
 from hansa.core.tensor import Array
 
 _MAX_HARMLESS_RATIO: Final = 0.1

@@ -27,9 +27,7 @@ from hansa.core.party import Party
 from hansa.core.party.interface import get_peers
 from hansa.core.patterns.progress import add_notes
 from hansa.core.protocol import OBSERVER, Aggregation, Progress
-from hansa.core.round_notes import (
-    RoundNote,
-)
+from hansa.core.round_notes import RoundNote
 from hansa.core.tensor import Tensor
 from hansa.core.wire_features import Peers, WireFeature
 from hansa.errors import MessageRefused, RunError

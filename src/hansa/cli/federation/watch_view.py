@@ -16,12 +16,7 @@ from hansa.artifacts.records import RunEnd, RunInfo, Status, Tracker, build_roun
 from hansa.artifacts.strict_json import dumps
 from hansa.cli.output import VERBOSITY
 from hansa.core.escaping import printable
-from hansa.core.patterns.progress import (
-    decode_progress,
-    list_assessments,
-    read_notes,
-    unpack_sums,
-)
+from hansa.core.patterns.progress import decode_progress, list_assessments, read_notes, unpack_sums
 from hansa.core.plurals import format_count
 from hansa.core.protocol import Progress
 from hansa.deployment.wire import events

@@ -31,9 +31,7 @@ from hansa.core.editions import LATEST_EDITION
 from hansa.core.embedding_progress import watch_progress
 from hansa.core.patterns.skipped_rounds import explain_untrained
 from hansa.core.plurals import format_count
-from hansa.core.round_notes import (
-    Topic,
-)
+from hansa.core.round_notes import Topic
 from hansa.data import ByColumn, FederatedData
 from hansa.data.readers.detection.record import describe_record
 from hansa.errors import ConfigError, HansaError, ProgramFailed, StoreError, WorkerLost

@@ -20,11 +20,7 @@ from hansa.core.codes import Code, decode_code, encode_code
 from hansa.core.message import MAX_FRAME, Frame, decode
 from hansa.core.protocol import VERDICT_CODES, Progress
 from hansa.core.protocol.coalitions import Training
-from hansa.core.round_notes import (
-    RoundNote,
-    join_notes,
-    resolve_notes,
-)
+from hansa.core.round_notes import RoundNote, join_notes, resolve_notes
 
 
 class PooledProgress(Progress, frozen=True):

@@ -12,11 +12,7 @@ from typing import Final, Protocol
 
 from hansa.core.patterns.progress import read_notes
 from hansa.core.protocol import Progress
-from hansa.core.round_notes import (
-    RoundNote,
-    RoundSkipped,
-    quote_notes,
-)
+from hansa.core.round_notes import RoundNote, RoundSkipped, quote_notes
 from hansa.errors import QuorumNotReached
 
 MISSED_QUORUM: Final = "quorum"

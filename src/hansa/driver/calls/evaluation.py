@@ -13,9 +13,7 @@ from hansa.core.examples import Examples
 from hansa.core.params import Params
 from hansa.core.patterns.phase import at_least, gather
 from hansa.core.protocol import MAX_LISTED_PARTIES
-from hansa.core.round_notes import (
-    RoundNote,
-)
+from hansa.core.round_notes import RoundNote
 from hansa.core.tensor import Array
 from hansa.core.terms import share_of
 from hansa.driver.calls.arguments import Settings, list_departed, prepare_settings, require_replies

@@ -15,11 +15,7 @@ from hansa.core.params import Params
 from hansa.core.patterns.nested_party import NestedParty
 from hansa.core.patterns.skipped_rounds import MODEL_STAYS
 from hansa.core.protocol import MAX_LISTED_PARTIES, Collected, CollectRequest, RoundContext
-from hansa.core.round_notes import (
-    CodedText,
-    RoundSkipped,
-    make_note,
-)
+from hansa.core.round_notes import CodedText, RoundSkipped, make_note
 from hansa.core.terms import share_of
 from hansa.core.update import Seen
 from hansa.driver.calls.arguments import Settings, list_departed, prepare_settings, require_finite, require_replies

@@ -19,9 +19,7 @@ from hansa.core.party import Party
 from hansa.core.patterns.progress import add_notes
 from hansa.core.privacy.threat_model import Harm, Leak, ThreatModel
 from hansa.core.protocol import OBSERVER, Aggregation, Progress, Role
-from hansa.core.round_notes import (
-    make_notes,
-)
+from hansa.core.round_notes import make_notes
 from hansa.core.tensor import Array
 from hansa.device.statistics import Categories, Histogram, Mean, Statistic
 from hansa.device.task import Work

@@ -15,9 +15,7 @@ from hansa.core.party import Party, broadcast, get_peers
 from hansa.core.party.intake import OverdueNotice
 from hansa.core.patterns.phase import Arrived, gather
 from hansa.core.protocol import NOTHING, OBSERVER, Numbered, StageState
-from hansa.core.round_notes import (
-    Topic,
-)
+from hansa.core.round_notes import Topic
 from hansa.core.tensor import Array, Tensor
 from hansa.core.wire_features import WireFeature
 from hansa.device.graph_files import GraphFiles

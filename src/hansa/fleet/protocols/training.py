@@ -33,11 +33,7 @@ from hansa.core.party.intake import DeviceScore, ReleaseDecision
 from hansa.core.patterns.skipped_rounds import MISSED_QUORUM
 from hansa.core.privacy.threat_model import Harm, Leak, ThreatModel
 from hansa.core.protocol import OWNER, Aggregation, Collected, ProtocolFacts, Role
-from hansa.core.round_notes import (
-    CodedText,
-    RoundSkipped,
-    Topic,
-)
+from hansa.core.round_notes import CodedText, RoundSkipped, Topic
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Mean
 from hansa.core.wire_features import WireFeature

@@ -16,9 +16,7 @@ from hansa.core.params import Layout, Params
 from hansa.core.party import Party
 from hansa.core.party.warm_start import HasParams
 from hansa.core.protocol import Aggregation
-from hansa.core.round_notes import (
-    Topic,
-)
+from hansa.core.round_notes import Topic
 from hansa.core.tensor import Array
 from hansa.core.update import Update
 from hansa.errors import join_names

@@ -14,9 +14,7 @@ from hansa.core.learner import Learner
 from hansa.core.learner.script_reports import Ending, RunsScripts
 from hansa.core.params import Params
 from hansa.core.party import Party
-from hansa.core.round_notes import (
-    Topic,
-)
+from hansa.core.round_notes import Topic
 from hansa.core.tensor import Tensor
 from hansa.horizontal.engine.scoring import EvaluateTask, request_evaluations
 

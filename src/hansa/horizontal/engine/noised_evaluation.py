@@ -22,11 +22,7 @@ from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.privacy.further_release import NoisedEvaluation
 from hansa.core.protocol import Aggregation, Protocol, Role, Withdraw, get_protocol_facts
-from hansa.core.round_notes import (
-    CodedText,
-    RoundSkipped,
-    Topic,
-)
+from hansa.core.round_notes import CodedText, RoundSkipped, Topic
 from hansa.core.tensor import Array
 from hansa.errors import MessageRefused, QuorumNotReached
 

@@ -32,16 +32,10 @@ from hansa.core.model.roles import has_local_tensors
 from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.patterns.nested_party import NestedParty
-from hansa.core.patterns.progress import (
-    add_notes,
-    attach_assessments,
-    list_assessments,
-)
+from hansa.core.patterns.progress import add_notes, attach_assessments, list_assessments
 from hansa.core.pipeline import Pipeline
 from hansa.core.protocol import OBSERVER, Aggregation, Progress, Role
-from hansa.core.round_notes import (
-    RoundNote,
-)
+from hansa.core.round_notes import RoundNote
 from hansa.core.site import uses_site
 from hansa.core.tensor import Tensor
 from hansa.core.terms import Terms

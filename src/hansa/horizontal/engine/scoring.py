@@ -18,9 +18,7 @@ from hansa.core.params import Params
 from hansa.core.party import Party, broadcast, get_peers
 from hansa.core.patterns.phase import OFFLINE
 from hansa.core.protocol import GONE, Withdraw
-from hansa.core.round_notes import (
-    Topic,
-)
+from hansa.core.round_notes import Topic
 from hansa.core.tensor import Tensor
 from hansa.core.wire_features import WireFeature
 from hansa.errors import DeadlineExpired

@@ -56,11 +56,7 @@ from hansa.core.protocol import (
     sent_by,
 )
 from hansa.core.rng import Key
-from hansa.core.round_notes import (
-    CodedText,
-    RoundSkipped,
-    Topic,
-)
+from hansa.core.round_notes import CodedText, RoundSkipped, Topic
 from hansa.core.terms import Drawing, PartyShare, Quorum, Terms, share_of
 from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError, QuorumNotReached, RunError

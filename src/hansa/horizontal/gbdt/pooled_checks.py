@@ -18,12 +18,7 @@ from hansa._compat.wire.evaluations import read_tree_rules, write_tree_rules
 from hansa.core.disclosure.microaggregation import group_cells
 from hansa.core.party import Party, get_peers
 from hansa.core.protocol import Numbered
-from hansa.core.round_notes import (
-    MERGED_BINS,
-    CodedText,
-    Topic,
-    TreesChanged,
-)
+from hansa.core.round_notes import MERGED_BINS, CodedText, Topic, TreesChanged
 from hansa.core.tensor import Array, Tensor
 from hansa.core.wire_features import WireFeature
 from hansa.errors import DeadlineExpired

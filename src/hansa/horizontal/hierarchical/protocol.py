@@ -34,9 +34,7 @@ from hansa.core.party import Party, Roster
 from hansa.core.pipeline import Pipeline, stages
 from hansa.core.privacy.threat_model import THE_SERVER, Harm, Leak, SiteOutput, ThreatModel, ThreatStatement
 from hansa.core.protocol import NOTHING, Aggregation, Protocol, ProtocolFacts, Role, Withdraw, sent_by
-from hansa.core.round_notes import (
-    Topic,
-)
+from hansa.core.round_notes import Topic
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import PartyShare, Terms
 from hansa.core.update import Update

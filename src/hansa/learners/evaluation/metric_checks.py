@@ -31,10 +31,7 @@ from hansa.core.disclosure.tallies import count_people
 from hansa.core.examples import UNKNOWN_LABEL, Examples, LocalData
 from hansa.core.patterns.progress import add_notes
 from hansa.core.protocol import Progress
-from hansa.core.round_notes import (
-    RoundNote,
-    Topic,
-)
+from hansa.core.round_notes import RoundNote, Topic
 from hansa.core.tensor import Array
 from hansa.core.update import Update
 from hansa.learners.evaluation import calibration

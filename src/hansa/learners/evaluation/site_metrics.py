@@ -21,17 +21,9 @@ from msgspec.structs import replace
 
 from hansa.core.examples import Shard
 from hansa.core.message import check_scalar_count
-from hansa.core.patterns.progress import (
-    SPREAD_SUFFIXES,
-    add_notes,
-    attach_assessments,
-    pack_sums,
-)
+from hansa.core.patterns.progress import SPREAD_SUFFIXES, add_notes, attach_assessments, pack_sums
 from hansa.core.protocol import Progress
-from hansa.core.round_notes import (
-    RoundNote,
-    Topic,
-)
+from hansa.core.round_notes import RoundNote, Topic
 from hansa.core.tensor import Array
 from hansa.errors import MessageError, join_names
 from hansa.learners.evaluation.metric_distribution import (

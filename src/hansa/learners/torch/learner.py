@@ -39,10 +39,7 @@ from hansa.core.privacy.events import DPSGDEvent
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
-from hansa.core.round_notes import (
-    CodedText,
-    LayersInEvaluationMode,
-)
+from hansa.core.round_notes import CodedText, LayersInEvaluationMode
 from hansa.core.tensor import Array, Dense
 from hansa.core.update import Update
 from hansa.errors import ConfigError, DataError, nearest

@@ -22,10 +22,7 @@ from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
 from hansa.core.patterns.progress import add_notes, attach_assessments
 from hansa.core.protocol import Progress, sent_by
-from hansa.core.round_notes import (
-    RoundNote,
-    Topic,
-)
+from hansa.core.round_notes import RoundNote, Topic
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import MessageError
 from hansa.learners.evaluation.metric_checks import note_withheld

@@ -31,9 +31,7 @@ import numpy as np
 from hansa.core.party import Party, get_peers
 from hansa.core.patterns.progress import add_notes
 from hansa.core.protocol import OBSERVER, Progress
-from hansa.core.round_notes import (
-    RoundNote,
-)
+from hansa.core.round_notes import RoundNote
 from hansa.core.tensor import Array, Tensor
 from hansa.core.wire_features import WireFeature
 from hansa.errors import MalformedMessage

@@ -20,9 +20,7 @@ from hansa.core.message import Message
 from hansa.core.party import Party, broadcast
 from hansa.core.patterns.progress import add_notes
 from hansa.core.protocol import OBSERVER, Progress, sent_by
-from hansa.core.round_notes import (
-    RoundNote,
-)
+from hansa.core.round_notes import RoundNote
 from hansa.core.row_keys import derive_test_key, hold_out_by_key
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import ConfigError, DataError, MessageError

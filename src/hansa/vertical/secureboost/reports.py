@@ -10,9 +10,7 @@ from msgspec.structs import replace
 from hansa.core.party import Party
 from hansa.core.patterns.progress import add_notes, attach_assessments
 from hansa.core.protocol import OBSERVER, Progress
-from hansa.core.round_notes import (
-    RoundNote,
-)
+from hansa.core.round_notes import RoundNote
 from hansa.core.tensor import Array
 from hansa.learners.boosting.losses import LOSSES
 from hansa.learners.evaluation.metric_checks import note_withheld

@@ -44,9 +44,7 @@ from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.threat_model import EACH_HOST, THE_GUEST, Harm, Leak, ThreatModel, ThreatStatement
 from hansa.core.protocol import OBSERVER, Aggregation, BatchFacts, Progress, ProtocolFacts, Role, VerticalFacts, sent_by
 from hansa.core.rng import Key
-from hansa.core.round_notes import (
-    RoundNote,
-)
+from hansa.core.round_notes import RoundNote
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.core.wire_features import WireFeature

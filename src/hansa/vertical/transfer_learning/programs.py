@@ -16,9 +16,7 @@ from hansa.core.message import Message
 from hansa.core.party import Party
 from hansa.core.patterns.progress import add_notes, attach_assessments
 from hansa.core.protocol import OBSERVER, Progress
-from hansa.core.round_notes import (
-    RoundNote,
-)
+from hansa.core.round_notes import RoundNote
 from hansa.core.tensor import Array, Tensor, softmax
 from hansa.crypto.he.additive import Level
 from hansa.crypto.he.schemes import Scheme
