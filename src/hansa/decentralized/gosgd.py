@@ -160,7 +160,7 @@ async def _run_peer(protocol: GoSGD, learner: Learner, me: Party) -> Params:
         state = await _wait_for_peers(protocol, me, state)
         state = replace(state, round=protocol.rounds, last=True)
         state = await finish_round(
-            protocol, learner, me, state, update=None, received=Received({}, {}, ""), disagreement=None
+            protocol, learner, me, state, update=None, received=Received({}, {}, ()), disagreement=None
         )
 
     return get_full_model(learner, state.params, me.data.train)
