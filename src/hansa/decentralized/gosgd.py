@@ -25,7 +25,7 @@ from hansa.config import validation
 from hansa.core.learner import Learner, get_full_model
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast
-from hansa.core.privacy.threat_model import SiteOutput, ThreatModel
+from hansa.core.privacy.threat_model import SiteOutput, ThreatModel, ThreatStatement
 from hansa.core.protocol import Aggregation, Numbered, ProtocolFacts, Role, Withdraw
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import share_of
@@ -49,8 +49,8 @@ from hansa.decentralized.topology import RandomTargets, Topology
 from hansa.errors import ConfigError, DeadlineExpired
 
 THREAT_MODEL: Final = ThreatModel(
-    "Semi-honest peers. A peer can compute a neighbour's model from two consecutive messages. Examples never leave a"
-    " peer.",
+    "Semi-honest peers. A peer can compute a neighbour's model from two consecutive messages.",
+    statements=(ThreatStatement("Examples never leave a peer.", when=lambda run: not run.runs_submitted_code),),
     reveals=(SiteOutput("models", reader="neighbouring sites"),),
 )
 
@@ -160,7 +160,7 @@ async def _run_peer(protocol: GoSGD, learner: Learner, me: Party) -> Params:
         state = await _wait_for_peers(protocol, me, state)
         state = replace(state, round=protocol.rounds, last=True)
         state = await finish_round(
-            protocol, learner, me, state, update=None, received=Received({}, {}, ""), disagreement=None
+            protocol, learner, me, state, update=None, received=Received({}, {}, ()), disagreement=None
         )
 
     return get_full_model(learner, state.params, me.data.train)
@@ -185,7 +185,7 @@ async def _run_round(protocol: GoSGD, learner: Learner, me: Party, state: FreeSt
         return state
 
     disagreement = mean_distance(state.params.flat, models)
-    received: Received[Any] = Received(models, late={}, note="")
+    received: Received[Any] = Received(models, late={}, notes=())
     return await finish_round(protocol, learner, me, state, update, received, disagreement)
 
 

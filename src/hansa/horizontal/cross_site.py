@@ -27,7 +27,8 @@ from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.party import Party, apply_inputs, broadcast, fit_key, get_peers
 from hansa.core.patterns.phase import Arrived, at_least, gather
-from hansa.core.privacy.threat_model import THE_SERVER, SiteOutput, ThreatModel
+from hansa.core.patterns.progress import add_notes
+from hansa.core.privacy.threat_model import THE_SERVER, SiteOutput, ThreatModel, ThreatStatement
 from hansa.core.protocol import (
     OBSERVER,
     Aggregation,
@@ -39,6 +40,7 @@ from hansa.core.protocol import (
     Withdraw,
     sent_by,
 )
+from hansa.core.round_notes import make_notes
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
 from hansa.core.wire_features import WireFeature
@@ -61,8 +63,8 @@ from hansa.learners.metrics import WITHHELD, own_metrics, split_count, values
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties. The server sees each client's locally trained model. So does every other client, without the"
-    " owner's name, although it may guess the owner. Such a model can reveal much about its training data. Examples"
-    " never leave their client.",
+    " owner's name, although it may guess the owner. Such a model can reveal much about its training data.",
+    statements=(ThreatStatement("Examples never leave their client.", when=lambda run: not run.runs_submitted_code),),
     reveals=(SiteOutput("models", reader=f"{THE_SERVER} and all sites"),),
 )
 
@@ -260,7 +262,7 @@ async def _serve(protocol: CrossSiteEvaluation, agreement: ScalingAgreement, me:
     owners = sorted(models, key=lambda owner: (owner == COMMON, owner))  # the global model comes last
     table = _build_table(owners, me.roster["client"], results)
     notes = scaling_notes | describe_site_facts(received.values())
-    await me.send(OBSERVER, note_withheld(Progress(1, table.means(), note=_join_notes(notes))))
+    await me.send(OBSERVER, note_withheld(add_notes(Progress(1, table.means()), make_notes(notes))))
     return _blank_table(table) if must_pool(received.values()) else table
 
 
@@ -275,16 +277,12 @@ async def _evaluate_only(protocol: CrossSiteEvaluation, learner: Learner, me: Pa
     sites = me.roster["client"]
     summary = summarize_sites(scores, len(sites), own_metrics(learner))
     notes = describe_site_facts(scores.values()) | (UNWEIGHTED_NOTE if is_unweighted(scores) else {})
-    progress = Progress(1, summary.metrics, parties=summary.by_site, note=_join_notes(notes))
+    progress = add_notes(Progress(1, summary.metrics, parties=summary.by_site), make_notes(notes))
     await me.send(OBSERVER, summary.attach(note_withheld(progress, summary.covered_by_scores)))
 
     results = {(COMMON, site): values(metrics) for site, metrics in select_measured(flatten_reports(scores)).items()}
     table = _build_table([COMMON], sites, results)
     return _blank_table(table) if must_pool(scores.values()) else table
-
-
-def _join_notes(notes: Mapping[str, str]) -> str:
-    return "; ".join(f"{topic}: {text}" for topic, text in notes.items())
 
 
 def _blank_table(table: CrossSiteTable) -> CrossSiteTable:

@@ -39,12 +39,12 @@ from hansa.core.learner.optional import keeps_statistics
 from hansa.core.learner.script_reports import RunsScripts
 from hansa.core.params import Layout, Params
 from hansa.core.party import Party, require_fits
-from hansa.core.patterns.skipped_rounds import MISSED_QUORUM, MODEL_STAYS
+from hansa.core.patterns.skipped_rounds import MISSED_QUORUM
 from hansa.core.pipeline import Codec, get_stage_state, needs_secret_cohorts, stages
 from hansa.core.pipeline_typing import is_verified
 from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.events import Correlated, Mechanism
-from hansa.core.privacy.threat_model import SiteOutput, ThreatModel
+from hansa.core.privacy.threat_model import SiteOutput, ThreatModel, ThreatStatement
 from hansa.core.protocol import (
     Aggregation,
     LocalStep,
@@ -56,6 +56,7 @@ from hansa.core.protocol import (
     sent_by,
 )
 from hansa.core.rng import Key
+from hansa.core.round_notes import CodedText, RoundSkipped, Topic
 from hansa.core.terms import Drawing, PartyShare, Quorum, Terms, share_of
 from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError, QuorumNotReached, RunError
@@ -88,10 +89,15 @@ from hansa.privacy.noise_to_signal import describe_excess_noise
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties. The server sees what the plan's aggregation reveals and the metrics of each evaluated client."
-    " For an AUC, it also sees histograms of the test scores."
-    " Without secure aggregation, it sees every client's update. A client sees the models that it receives. Examples never leave"
-    " their client. Only the aggregation can detect a Byzantine update.",
-    only_if={"Without secure": lambda run: not run.is_secure},
+    " For an AUC, it also sees histograms of the test scores.",
+    statements=(
+        ThreatStatement(
+            "Without secure aggregation, it sees every client's update.", when=lambda run: not run.is_secure
+        ),
+        ThreatStatement("A client sees the models that it receives."),
+        ThreatStatement("Examples never leave their client.", when=lambda run: not run.runs_submitted_code),
+        ThreatStatement("Only the aggregation can detect a Byzantine update."),
+    ),
     reveals=(SiteOutput("model updates"),),
 )
 
@@ -445,7 +451,7 @@ class Synchronous(ValuesClients):
         async def server(me: Party) -> Params:
             notes = list_run_notes(self, learner, stages(aggregation)) | note_unequal_steps(aggregation, learner)
             if noise_warning:
-                notes["noise"] = noise_warning
+                notes[Topic.NOISE] = noise_warning
             return await serve(
                 protocol=self,
                 algorithm=algorithm,
@@ -591,7 +597,7 @@ async def serve(
         if allowance is not None:
             metrics |= await _report_epsilon(protocol, allowance, me, round)
             if last and round < protocol.rounds:
-                round_notes["privacy"] = f"the budget ends the run after {round} of {protocol.rounds} rounds"
+                round_notes[Topic.PRIVACY] = f"the budget ends the run after {round} of {protocol.rounds} rounds"
 
         state = await _finish_round(
             protocol,
@@ -724,7 +730,8 @@ async def _train_round(
         return _RoundOutcome(skipped, {}, {MISSED_QUORUM: missed.what}, {})
 
     if gathered is None:
-        return _RoundOutcome(replaced(state, round=round), {}, {"cohort": f"no site was drawn, {MODEL_STAYS}"}, {})
+        text = CodedText("no site was drawn, the model stays", RoundSkipped())
+        return _RoundOutcome(replaced(state, round=round), {}, {"cohort": text}, {})
 
     collected, notes, outcomes = gathered
     confirmed = needs_confirmation(algorithm, aggregation)

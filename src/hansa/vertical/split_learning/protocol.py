@@ -38,12 +38,13 @@ from hansa.core.examples import Examples
 from hansa.core.learner import Learner, LocalWork
 from hansa.core.params import Params
 from hansa.core.party import Party
-from hansa.core.patterns.progress import attach_assessments
+from hansa.core.patterns.progress import add_notes, attach_assessments
 from hansa.core.privacy import construction
 from hansa.core.privacy.claim import DPClaim
-from hansa.core.privacy.threat_model import EACH_HOST, THE_GUEST, Harm, Leak, ThreatModel
+from hansa.core.privacy.threat_model import EACH_HOST, THE_GUEST, Harm, Leak, ThreatModel, ThreatStatement
 from hansa.core.protocol import OBSERVER, Aggregation, BatchFacts, Progress, ProtocolFacts, Role, VerticalFacts, sent_by
 from hansa.core.rng import Key
+from hansa.core.round_notes import RoundNote
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.core.wire_features import WireFeature
@@ -107,20 +108,31 @@ from hansa.vertical.split_learning.targets import (
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties. The guest sees each host's embedding of each aligned row, from which it can reconstruct much"
     " of the host's features. ``embedding_clip_norm`` and ``noise_multiplier`` limit this, but the protection degrades with every"
-    " epoch and every later prediction, which resend a row with fresh noise. ``feature_dcor_weight`` reduces the leakage"
-    " without any guarantee. With ``secure_sum`` the guest sees only sums over the hosts; if it colludes with all hosts"
-    " but one it learns that host's embeddings, and the sums of several epochs can reveal every host's features. A host"
-    " sees the cut-layer gradient of each training row, which can reveal the guest's labels and row weights. ``label_defense`` weakens"
-    " the norm and direction attacks without any guarantee, and less with every epoch. A host also keeps a bottom model shaped by"
-    " the labels, so a few known labels let it infer others (model completion); ``label_dcor_weight`` reduces this"
-    " slightly, without any guarantee. ``label_epsilon`` gives label differential privacy against any attack by"
-    " hosts. No host sees another host's features or embeddings. With ``validation_fraction`` the guest also gets the"
-    " embedding of each validation row once per epoch, and the hosts learn the loss on those rows and which epochs lowered it.",
-    only_if={
-        "With ``validation_fraction``": lambda run: run.component.validation_fraction,
-        "With ``secure_sum``": lambda run: run.component.secure_sum,
-        "``feature_dcor_weight``": lambda run: run.component.feature_dcor_weight,
-    },
+    " epoch and every later prediction, which resend a row with fresh noise.",
+    statements=(
+        ThreatStatement(
+            "``feature_dcor_weight`` reduces the leakage without any guarantee.",
+            when=lambda run: run.component.feature_dcor_weight,
+        ),
+        ThreatStatement(
+            "With ``secure_sum`` the guest sees only sums over the hosts; if it colludes with all hosts but one it"
+            " learns that host's embeddings, and the sums of several epochs can reveal every host's features.",
+            when=lambda run: run.component.secure_sum,
+        ),
+        ThreatStatement(
+            "A host sees the cut-layer gradient of each training row, which can reveal the guest's labels and row"
+            " weights. ``label_defense`` weakens the norm and direction attacks without any guarantee, and less with"
+            " every epoch. A host also keeps a bottom model shaped by the labels, so a few known labels let it infer"
+            " others (model completion); ``label_dcor_weight`` reduces this slightly, without any guarantee."
+            " ``label_epsilon`` gives label differential privacy against any attack by hosts. No host sees another"
+            " host's features or embeddings."
+        ),
+        ThreatStatement(
+            "With ``validation_fraction`` the guest also gets the embedding of each validation row once per epoch,"
+            " and the hosts learn the loss on those rows and which epochs lowered it.",
+            when=lambda run: run.component.validation_fraction,
+        ),
+    ),
     reveals=(
         Leak(
             f"{EACH_HOST} can infer individual people's outcomes from the gradient that it gets for each person",
@@ -520,9 +532,11 @@ async def _announce_stopping(me: Party, protocol: SplitLearning, fit: Aligned, v
     if protocol.validation_fraction:
         warn_of_weak_validation(fit, validation_rows)
     elif fit.labelled and protocol.patience != SplitLearning().patience:
-        await me.send(OBSERVER, Progress(0, {}, note="patience has no effect without validation_fraction"))
+        note = RoundNote("", "patience has no effect without validation_fraction")
+        await me.send(OBSERVER, add_notes(Progress(0, {}), [note]))
     elif fit.labelled and protocol.prefer_larger:
-        await me.send(OBSERVER, Progress(0, {}, note="prefer_larger has no effect without validation_fraction"))
+        note = RoundNote("", "prefer_larger has no effect without validation_fraction")
+        await me.send(OBSERVER, add_notes(Progress(0, {}), [note]))
 
 
 def _has_ended(protocol: SplitLearning, part: NetworkPart, *, is_validated: bool) -> bool:
@@ -601,7 +615,8 @@ async def _report_epoch(
         metrics |= scores
 
     note = _describe_ending(protocol, outcome, metrics) if outcome.is_last else ""
-    await me.send(OBSERVER, attach_assessments(note_withheld(Progress(epoch, metrics, note=note)), assessments))
+    progress = add_notes(Progress(epoch, metrics), [RoundNote("", note)])
+    await me.send(OBSERVER, attach_assessments(note_withheld(progress), assessments))
     if joined is None or not outcome.is_last or find_target_kind(protocol.top, outcome.model) is None:
         return outcome.state
 

@@ -76,6 +76,7 @@ DATASET = {
     "name": "hearts", "description": "Angiography", "columns": [{"name": "sick", "type": "string", "role": "target"}],
     "classes": ["no", "yes"], "hides_columns": True, "has_codebook": False,
 }  # fmt: skip
+NOTES = {"notes": [{"topic": "cohort", "text": "no site was drawn", "detail": '{"code":"round-skipped"}'}]}
 PROGRESS: tuple[str, Fields] = (
     "hansa.progress/1",
     {
@@ -252,6 +253,9 @@ PLACES: dict[str, list[tuple[str, Fields]]] = {
         ("hansa.pooled-progress/1", PROGRESS[1] | COUNTS),
         ("hansa.pooled-progress/2", PROGRESS[1] | COUNTS | VERDICT_DETAILS),
         ("hansa.assessed-progress/1", PROGRESS[1] | VERDICT_DETAILS | {"assessments": [b'{"source":"parties"}']}),
+        ("hansa.progress/3", PROGRESS[1] | VERDICT_DETAILS | NOTES),
+        ("hansa.pooled-progress/3", PROGRESS[1] | COUNTS | VERDICT_DETAILS | NOTES),
+        ("hansa.assessed-progress/2", PROGRESS[1] | VERDICT_DETAILS | {"assessments": [b'{"source":"parties"}']} | NOTES),
     ],
 }  # fmt: skip
 """One message of each class, grouped by where in the protocol it is accepted."""
@@ -419,8 +423,8 @@ def pieces() -> list[Fields]:
 def versions() -> list[Fields]:
     hello = PLACES["link"][0]
     ranges = ((1, 1, "ok"), (2, 1, "ok"), (9, 0, "ok"), (0, 0, "VersionMismatch"), (2, 2, "ok"),
-              (3, 3, "ok"), (4, 4, "ok"), (5, 5, "ok"), (6, 6, "VersionMismatch"), (1, 6, "VersionMismatch"),
-              (1 << 40, 6, "VersionMismatch"))  # fmt: skip
+              (3, 3, "ok"), (4, 4, "ok"), (5, 5, "ok"), (6, 6, "ok"), (7, 7, "ok"), (8, 8, "VersionMismatch"),
+              (1, 8, "VersionMismatch"), (1 << 40, 8, "VersionMismatch"))  # fmt: skip
     return [
         {"name": f"{oldest} to {newest}", "expect": expect,
          "hex": frame(hello[0], pack({**hello[1], "protocol": newest, "oldest": oldest})).hex()}
