@@ -19,8 +19,10 @@ def read_header(path: Path) -> list[str] | None:
     if path.suffix.lower() not in (".csv", ".tsv", ".txt") or not path.is_file():
         return None
 
-    with path.open("rb") as file:
-        lines = list(islice(filter(bytes.strip, file), 2))
+    # Text mode also ends a line at a bare carriage return. Latin-1 keeps the bytes as they are.
+    with path.open(encoding="latin-1") as file:
+        raw_lines = (line.encode("latin-1") for line in file)
+        lines = list(islice(filter(bytes.strip, raw_lines), 2))
     if len(lines) != 1:
         return None
 

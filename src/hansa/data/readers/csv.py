@@ -403,7 +403,7 @@ def _decode(raw: bytes, path: Path, encoding: str) -> str:
         raise DataError(f"{path}: unknown encoding '{encoding}'; try utf-8, cp1252 or latin-1") from error
     except UnicodeError as error:
         start = error.start if isinstance(error, UnicodeDecodeError) else 0
-        line = raw[:start].count(b"\n") + 1
+        line = len(raw[: start + 1].splitlines())
         raise DataError(
             f"{path} cannot be read as text: line {line} is not {codec_name}; correct that line if the others are, "
             "or else set the file's encoding, such as encoding=cp1252 for Western European Windows"
