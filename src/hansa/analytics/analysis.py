@@ -16,7 +16,8 @@ numbers 2r - 1 and 2r. The first is left out if the findings of an earlier round
 Two kinds of sums accompany the query's own. Those of the answer's accounting (:mod:`hansa.analytics.accounting.census`) are
 sent once, in the first round in which the query knows its rows. Those with which the parties agree on the spelling of
 categories (:mod:`hansa.analytics.spelling_rules`) are sent in the first round. Neither is sent under noise, or if a party may
-not support them, and each question says whether they are.
+not support them, and each question says whether they are. The same holds for the sums of the first exchange by which they agree
+on labelled columns (:mod:`hansa.analytics.agreed_codes`).
 
 A *cell* is a sum that counts rows. An *optional* sum is one that a party may
 omit, and that is never sent under noise. DP noise can come from two places: each party adds that of
@@ -43,6 +44,7 @@ from hansa.aggregation.dp.failures import conceal_failure
 from hansa.aggregation.dp.record_level import RecordLevelDP
 from hansa.aggregation.statistics.exact_sum import ExactSum, find_clip_norm, is_noisy, require_linear
 from hansa.analytics import planned_rows
+from hansa.analytics.agreed_codes import CodeAgreement, read_as_codes
 from hansa.analytics.attrition import Attrition
 from hansa.analytics.compound.query import CompoundQuery
 from hansa.analytics.disclosure import output_checks
@@ -395,6 +397,7 @@ class Analysis(Protocol):
             has_noise=has_noise,
             has_row_noise=self.record_level_dp is not None,
             derived_terms=count_derived_terms(self.query, self.study_outline),
+            codes=CodeAgreement.of(self.subqueries),
         )
 
     def _has_noise(self, aggregation: Aggregation[Any, Any]) -> bool:
@@ -520,7 +523,7 @@ class Analysis(Protocol):
             footprints = checkpoint.footprints
             if len(contributors) < len(checkpoint.parties):
                 note = f"the query restarts with {len(contributors)} of {len(checkpoint.parties)} sites"
-                first_state = setup.make_first_state(state.peers)
+                first_state = _begin_query(setup, state.peers)
                 result = server.NextRound(first_state, note=note)
             elif state.requested or state.is_restarted:
                 result = server.NextRound(state, checkpoint.accounting)
@@ -570,7 +573,7 @@ class Analysis(Protocol):
 
     def _make_initial_state(self, setup: QuerySetup, me: Party) -> PublicState:
         """Return the state of a new run, which asks for no sums that one of its parties could not send."""
-        return setup.make_first_state(_choose_peers(setup, me))
+        return _begin_query(setup, _choose_peers(setup, me))
 
     async def _run_round(
         self, aggregation: Aggregation[Any, Any], me: Party, setup: QuerySetup, checkpoint: Inquiry, quorum: int
@@ -767,6 +770,12 @@ def _choose_peers(setup: QuerySetup, me: Party) -> Peers:
     return settle_peers(get_peers(me), needs_extended_sums=needs_extended_sums)
 
 
+def _begin_query(setup: QuerySetup, peers: Peers) -> PublicState:
+    """Return the first state of a plain query, which also asks how the parties hold its labelled columns."""
+    asks_for_coding = peers.support(WireFeature.AGREED_CODES) and bool(setup.codes.columns)
+    return dataclasses.replace(setup.make_first_state(peers), asks_for_coding=asks_for_coding)
+
+
 def _make_sum(
     aggregation: Aggregation[Any, Any], setup: QuerySetup, question: Question, state: PublicState
 ) -> ExactSum:
@@ -781,13 +790,14 @@ async def _compute_vector(
     setup = prepared.round.setup
     state = prepared.round.state
     shapes = prepared.shapes
+    shard = read_as_codes(me.data, state.as_codes)
     if state.requested:
-        tallies = await me.compute(party.compute_tallies, setup, PartyRows(me.data, me.name), state)
+        tallies = await me.compute(party.compute_tallies, setup, PartyRows(shard, me.name), state)
         return party.make_vector([(tallies, shapes)])
 
     key = await derive_key(me) if setup.plan_footprints(state) else None
     with conceal_failure(aggregation, me):
-        data = PartyRows(me.data, me.name, _find_position(me, question, state), key=key)
+        data = PartyRows(shard, me.name, _find_position(me, question, state), key=key)
         sums = await me.compute(party.compute_sums, prepared.round, data)
         return party.make_vector([(sums, shapes)])
 

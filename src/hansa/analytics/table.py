@@ -561,7 +561,11 @@ class Table(CohortRows):
         keys = self.read_keys(name) if name in self._spelling_rules else None
 
         mask: Array
-        if keys is not None and keys.kind == "string" and isinstance(value, str):
+        entries = set[int]() if column.labelled is None else column.labelled.dictionary.match([value]).entries[0]
+        is_spelled_alike = value in column.categories
+        if column.labelled is not None and not is_spelled_alike and (entries or not isinstance(value, str)):
+            mask = column.labelled.find_first([entries], unmatched=1) == 0
+        elif keys is not None and keys.kind == "string" and isinstance(value, str):
             (key,) = self.make_keys(name, [value])
             mask = np.isin(keys.values, [code for code, text in enumerate(keys.categories) if text == key])
         elif column.kind == "string" and isinstance(value, str):
@@ -708,6 +712,11 @@ class Table(CohortRows):
         if set(words) <= {"false", "true"} and not self._noisy:  # under DP one other word must not decide the type
             return _map_categories(column, np.array([word == "true" for word in words]))
 
+        if column.shows_labels and self.holds_only_labels(name):
+            codes = column.to_codes()
+            if codes.kind != "string":
+                return codes.to_float64()
+
         order = self._resolve_order(name, column)
         has_numeric_categories = not order
         if has_numeric_categories:
@@ -726,6 +735,17 @@ class Table(CohortRows):
                 stacklevel=2,
             )
         return _map_categories(column, category_numbers)
+
+    def holds_only_labels(self, name: str) -> bool:
+        """Return whether a column shows value labels that have no numeric reading, so that only its codes are numbers."""
+        table = self._table
+        column = self.read_column(name)
+        if table is None or not column.shows_labels or self.is_target(name):
+            return False
+
+        is_ordinal = table.infers_ordinal or name in table.ordinal
+        are_booleans = {text.lower() for text in column.categories} <= {"false", "true"} and not self._noisy
+        return not is_ordinal and not are_booleans and _parse_numbers(column.categories) is None
 
     def _resolve_order(self, name: str, column: Column) -> tuple[str, ...]:
         """Return the categories of a string column in code order; empty if they are numbers and stand for themselves.

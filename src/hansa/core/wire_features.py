@@ -13,7 +13,7 @@ from typing import Final, final
 
 OLDEST_PROTOCOL: Final = 1
 """The oldest protocol version that this release speaks. It has none of the features."""
-FIRST_RELEASES: Final = {2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0"}
+FIRST_RELEASES: Final = {2: "0.3.0", 3: "0.4.0", 4: "0.5.0", 5: "0.6.0", 6: "0.7.0", 7: "0.8.0"}
 """By protocol version, the release that introduces it. A version is spoken once it has a feature."""
 
 
@@ -196,6 +196,12 @@ class WireFeature(Enum):
     """There is no score within sites, so the verdicts on a model rest on the pooled score."""
     SERVICE_PERIOD = 6, "a prediction service with days"
     """A prediction service cannot have ``days``, and ends after an hour without a request."""
+
+    CODING_CHECKS = 7, "reporting the columns that a site codes differently"
+    """**An answer does not say that an expression cannot convert a site's values**, and it doubts the coding of every site
+    that lacks a level. A node of 0.7.0 does not compare a labelled column with its codes."""
+    AGREED_CODES = 7, "reading a labelled column as codes where another site has only those"
+    """A query that reads such a column directly fails, or shows the labels and the codes as different levels."""
 
     # Between two machines: what a hub and one node or client need of each other. A docstring says what happens otherwise.
     CATALOGUE = 2, "the data catalogue"

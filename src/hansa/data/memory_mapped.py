@@ -37,6 +37,7 @@ from hansa.core.file_format import KEY, FileFormat
 from hansa.core.party import Roster
 from hansa.core.study import Study
 from hansa.core.table import Column, ColumnKind, Table
+from hansa.core.table.value_labels import NO_CODE, LabelledRows, ValueLabels, read_number
 from hansa.data.federated import FederatedData, Origin, Packed
 from hansa.data.raw import PartyTables, RawData
 from hansa.data.train_test_split import mask_test_rows
@@ -272,8 +273,13 @@ def _write_columns(folder: Path, parts: Sequence[Table]) -> dict[str, list[Any]]
         if not column.valid.all():
             np.save(folder / f"column_{index}_valid.npy", column.valid)
         columns[name] = [index, column.kind, column.categories]
-        if column.order or column.is_duration:
+        if column.order or column.is_duration or column.labelled:
             columns[name] += [column.order, column.is_duration]
+        if column.labelled:
+            np.save(folder / f"column_{index}_entries.npy", column.labelled.entries)
+            dictionary = column.labelled.dictionary
+            codes = [code if isinstance(code, str) else read_number(code) for code in dictionary.codes]
+            columns[name].append([codes, dictionary.labels, dictionary.shows_labels])
 
     return columns
 
@@ -298,12 +304,23 @@ def _read_column(
     categories: list[str],
     order: Sequence[str] = (),
     is_duration: bool = False,
+    value_labels: Sequence[Any] = (),
 ) -> Column:
     values = _map_array(folder, f"column_{index}")
     valid = _map_array(folder, f"column_{index}_valid", optional=True)
     if valid is None:
         valid = np.ones(len(values), bool)
-    return Column(kind, values, valid, tuple(categories), order=tuple(order), is_duration=is_duration)
+
+    labelled = None
+    if value_labels:
+        codes, labels, shows_labels = value_labels
+        dictionary = ValueLabels(
+            tuple(NO_CODE if code is None else code for code in codes), tuple(labels), shows_labels
+        )
+        labelled = LabelledRows(dictionary, _map_array(folder, f"column_{index}_entries"))
+    return Column(
+        kind, values, valid, tuple(categories), order=tuple(order), is_duration=is_duration, labelled=labelled
+    )
 
 
 def write_npy_header(file: BinaryIO, dtype: np.dtype[Any], shape: tuple[int, ...]) -> None:

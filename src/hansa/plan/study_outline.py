@@ -7,10 +7,11 @@ from typing import Any
 
 from hansa.core import expressions
 from hansa.core.expressions.tree import Call, Constant, Name, Node
-from hansa.core.study import Study
+from hansa.core.study import Definition, Study
 from hansa.core.study.definitions import fold_name
 from hansa.core.table import ComparedLabel, StudyOutline
 from hansa.core.table.monomials import STORED_COLUMN, Monomial, combine_monomials
+from hansa.core.table.study_outline import OutlinedDefinition
 
 
 def outline_study(study: Study, codebook: Mapping[str, Mapping[str, Any]]) -> StudyOutline:
@@ -26,7 +27,29 @@ def outline_study(study: Study, codebook: Mapping[str, Mapping[str, Any]]) -> St
         strings=tuple(sorted({text for variable in study.variables for text in variable.expression.strings})),
         sources=tuple(_trace_sources(study).items()),
         monomials=tuple(_trace_monomials(study).items()),
+        definitions=_outline_definitions(study),
     )
+
+
+def _outline_definitions(study: Study) -> tuple[OutlinedDefinition, ...]:
+    """Return the variables and then the criteria, each with the variables that it sees and those that depend on it."""
+    needs: dict[str, set[str]] = {}
+
+    def trace(definition: Definition) -> set[str]:
+        return {name for column in definition.expression.columns for name in needs.get(fold_name(column), ())}
+
+    for variable in study.variables:
+        needs[fold_name(variable.name)] = {fold_name(variable.name), *trace(variable)}
+    in_cohort = {name for criterion in study.cohort for name in trace(criterion)}
+
+    names = list(needs)
+    outlined = []
+    for index, (name, variable) in enumerate(zip(names, study.variables, strict=True)):
+        readers = None if name in in_cohort else frozenset(other for other in names if name in needs[other])
+        outlined.append(OutlinedDefinition(variable, False, frozenset(names[:index]), readers))
+
+    outlined += [OutlinedDefinition(criterion, True, frozenset(names), None) for criterion in study.cohort]
+    return tuple(outlined)
 
 
 def _trace_sources(study: Study) -> dict[str, tuple[str, ...]]:

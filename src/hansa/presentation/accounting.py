@@ -18,7 +18,7 @@ class Exclusion(msgspec.Struct, frozen=True):
 
 
 class AbsentLabel(msgspec.Struct, frozen=True):
-    """A label of the plan that some sites do not hold, usually because they code the value differently.
+    """A label of the plan that some sites do not hold, because it is rare or because they code it differently.
 
     Args:
         column, label: as the plan spells them.
@@ -28,6 +28,21 @@ class AbsentLabel(msgspec.Struct, frozen=True):
 
     column: str
     label: str
+    sites: int
+
+
+class CodingDoubt(msgspec.Struct, frozen=True):
+    """A column that is not what the plan expects at some sites.
+
+    Args:
+        column: as the plan spells it.
+        kind: one of :data:`~hansa.core.study.faults.FAULT_KINDS`, or ``"other values"`` if the sites lack a label of the plan
+            and have values that the other sites do not.
+        sites: the number of sites at which at least ``min_rows`` people show this.
+    """
+
+    column: str
+    kind: str
     sites: int
 
 
@@ -52,6 +67,7 @@ class Accounting(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         contributing_sites: the number of those with a usable row. A node whose policy hides empty cells counts itself
             only if it has ``min_rows`` usable rows. A small site that joins a secure sum always counts.
         absent_labels: the plan's labels that some sites do not hold.
+        coding_doubts: the columns that some sites seem to code differently.
     """
 
     rows_read: int | None
@@ -63,6 +79,7 @@ class Accounting(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     sites: int
     contributing_sites: int | None
     absent_labels: list[AbsentLabel] = msgspec.field(default_factory=lambda: [])  # noqa: PIE807
+    coding_doubts: list[CodingDoubt] = []
 
     def list_counts(self) -> list[tuple[str, int | None]]:
         """Return every count with its description, in the order of a flow diagram."""

@@ -1,7 +1,8 @@
 """The labels of a plan, and whether a site holds them.
 
 A label that matches no row fails silently: a site that writes "deceased" has no death under ``event_value = "dead"``. So each
-site flags the labels that it lacks, and the answer states the sums of the flags.
+site flags the labels that it lacks, and the accounting has the sums of the flags. Whether a site lacks a label because it
+codes the column differently is for :mod:`hansa.analytics.accounting.coding_doubts` to tell.
 
 A site looks at all rows that it read, so that a cohort of women does not make it lack the label "male". It flags a label
 that fewer than ``min_rows`` people have, because the flag would otherwise tell whether a single person has it.
@@ -10,7 +11,7 @@ that fewer than ``min_rows`` people have, because the flag would otherwise tell 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Literal, NamedTuple, cast
 
@@ -24,6 +25,7 @@ from hansa.core.disclosure.tallies import count_people
 from hansa.core.expressions import list_labels, match_label
 from hansa.core.study.definitions import Definition, fold_name
 from hansa.core.table import ColumnError, ComparedLabel, StudyOutline
+from hansa.core.table.study_outline import OutlinedDefinition
 from hansa.core.tensor import Array
 from hansa.presentation.accounting import AbsentLabel
 
@@ -67,24 +69,23 @@ def list_plan_labels(query: Query, study: StudyOutline) -> list[PlanLabel]:
 
 
 def add_criterion_labels(study: StudyOutline, criterion: Definition) -> StudyOutline:
-    """Return the outline with the labels of a query's ``where``."""
+    """Return the outline with a query's ``where`` and its labels."""
     variables = dict(study.sources)
     labels = [
         ComparedLabel(column, label, is_variable=fold_name(column) in variables)
         for column, label in list_labels(criterion.expression)
     ]
-    return replace(study, compared_labels=(*study.compared_labels, *labels))
+    outlined = OutlinedDefinition(criterion, True, frozenset(variables), None)
+    return replace(study, compared_labels=(*study.compared_labels, *labels), definitions=(*study.definitions, outlined))
 
 
-def flag_absent_labels(
-    labels: Sequence[PlanLabel], table: Table, min_rows: int, names_read: Collection[str] | None
-) -> Array:
-    """Return 1 for each label that fewer than ``min_rows`` of a site's people have. The query has already read ``table``.
+def match_labels(labels: Sequence[PlanLabel], table: Table, names_read: Collection[str] | None) -> dict[int, Array]:
+    """Return the rows of each label that a site checks, by its position. The query has already read ``table``.
 
-    A label is flagged only if it concerns ``names_read``, unless that is None.
+    A label is checked only if it concerns ``names_read``, unless that is None. The rows are all those that the site read.
     """
     if not labels:
-        return np.zeros(0)
+        return {}
 
     source = table.before_criteria()
 
@@ -93,7 +94,7 @@ def flag_absent_labels(
     for position, label in enumerate(labels):
         positions_by_column[label.column, label.origin].append(position)
 
-    flags = np.zeros(len(labels))
+    rows = {}
     for (column, origin), positions in positions_by_column.items():
         # A codebook may serve many plans, so only its entries for the query's columns are checked.
         if origin == "codebook" and not table.has_read(column):
@@ -102,15 +103,25 @@ def flag_absent_labels(
         if table.is_absent(column):  # the answer states the sites that it covers instead
             continue
 
-        is_relevant = names_read is None or any(labels[position].concerns(names_read) for position in positions)
-        if not is_relevant:
+        relevant = [position for position in positions if names_read is None or labels[position].concerns(names_read)]
+        if not relevant:
             continue
 
         masks = _match_rows(source, column, origin, [labels[position].label for position in positions])
-        flags[positions] = [mask is not None and count_people(source.persons, mask) < min_rows for mask in masks]
+        for position, mask in zip(positions, masks, strict=True):
+            if mask is not None and position in relevant:
+                rows[position] = mask
 
-    if names_read is not None:
-        flags *= [label.concerns(names_read) for label in labels]
+    return rows
+
+
+def flag_absent_labels(labels: Sequence[PlanLabel], rows: Mapping[int, Array], table: Table, min_rows: int) -> Array:
+    """Return 1 for each label that fewer than ``min_rows`` of a site's people have, given :func:`match_labels`."""
+    persons = table.before_criteria().persons if rows else None
+
+    flags = np.zeros(len(labels))
+    for position, mask in rows.items():
+        flags[position] = count_people(persons, mask) < min_rows
     return flags
 
 

@@ -16,7 +16,8 @@ import numpy as np
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from hansa.analytics.accounting.absent_labels import PlanLabel, flag_absent_labels, list_absent_labels
+from hansa.analytics.accounting.absent_labels import PlanLabel, flag_absent_labels, list_absent_labels, match_labels
+from hansa.analytics.accounting.coding_doubts import CodingCheck
 from hansa.analytics.accounting.row_counts import READ, USED, RowCounts, RowFlow
 from hansa.analytics.disclosure.absent_people import AT_ABSENT_SITE, read_absent_people
 from hansa.analytics.query import Sums
@@ -45,12 +46,14 @@ class Census:
         labels: the plan's labels.
         slots: 1 to add up the sites' counts, or the number of sites to keep them apart.
         is_noisy: whether DP noise is added. Only the rows of each step are then sent, to which one row adds at most 1.
+        coding: the check of how the sites code their columns; None if a machine of the run lacks it.
     """
 
     flow: RowFlow
     labels: list[PlanLabel]
     slots: int = 1
     is_noisy: bool = False
+    coding: CodingCheck | None = None
 
     @cached_property
     def shapes(self) -> Shapes:
@@ -65,6 +68,7 @@ class Census:
             _PEOPLE_OUTSIDE: (self.slots, len(self.flow.selection.subsets)),
             _CONTRIBUTES: (),
             _ABSENT_LABELS: (len(self.labels),),
+            **({} if self.coding is None else self.coding.shapes),
         }
 
     def make_empty_sums(self) -> dict[str, Array]:
@@ -100,6 +104,12 @@ class Census:
             # The site has joined the sum, and must neither look absent nor tell whether its few rows are usable.
             min_people = 0
 
+        label_rows = match_labels(self.labels, table, names_read)
+        is_absent = flag_absent_labels(self.labels, label_rows, table, rules.min_rows)
+        coding_sums = {}
+        if self.coding is not None:
+            coding_sums = self.coding.compute_sums(table, label_rows, is_absent, rules.min_rows, names_read or ())
+
         is_shown = ~withheld
         return {
             _ROWS: self._place_in_slot(counts.rows * is_shown, table.position),
@@ -107,7 +117,8 @@ class Census:
             _WITHHELD: self._place_in_slot(withheld.astype(np.float64), table.position),
             _PEOPLE_OUTSIDE: self._place_in_slot(people_outside, table.position),
             _CONTRIBUTES: np.array(float(counts.people[USED] >= min_people)),
-            _ABSENT_LABELS: flag_absent_labels(self.labels, table, rules.min_rows, names_read),
+            _ABSENT_LABELS: is_absent,
+            **coding_sums,
         }
 
     def count_until_cohort(self, table: Table) -> dict[str, Array]:
@@ -166,6 +177,7 @@ class Census:
             sites=sites,
             contributing_sites=round(total[_CONTRIBUTES].item()),
             absent_labels=list_absent_labels(self.labels, total[_ABSENT_LABELS]),
+            coding_doubts=[] if self.coding is None else self.coding.list_doubts(total),
         )
 
 

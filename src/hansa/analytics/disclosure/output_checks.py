@@ -59,6 +59,8 @@ _SPELLING_RULES: Final = "@spelling rules"
 _LEFT_OUT: Final = "@left out"
 _UNCOVERED: Final = "@uncovered"
 _COVERAGE: Final = "@coverage remarks"
+_AS_CODES: Final = "@as codes"
+_ASKS_FOR_CODING: Final = "@asks for coding"
 _COUNTS_ROWS: Final = "@counts rows"
 _SENDS_FOOTPRINTS: Final = "@sends footprints"
 POSITION: Final = "@position"
@@ -83,6 +85,8 @@ class PublicState:
         sends_footprints: whether :mod:`~hansa.analytics.disclosure.footprints` accompany the sums of the accounting.
         uncovered: those of ``left_out`` that are left out because too few sites have them instead.
         coverage_remarks: the remarks on the lines that cover fewer sites than the others.
+        asks_for_coding: whether the sums of :mod:`~hansa.analytics.agreed_codes` accompany the exchange.
+        as_codes: the labelled columns that the parties have agreed to read as their codes.
         is_restarted: whether a finding has just ended the round, and the query starts again. It is not sent or saved.
     """
 
@@ -98,6 +102,8 @@ class PublicState:
     uncovered: tuple[str, ...] = ()
     coverage_remarks: tuple[str, ...] = ()
     is_restarted: bool = False
+    asks_for_coding: bool = False
+    as_codes: tuple[str, ...] = ()
 
     @property
     def asks_for_spellings(self) -> bool:
@@ -114,6 +120,8 @@ class PublicState:
             sends_footprints=self.sends_footprints,
             uncovered=self.uncovered,
             coverage_remarks=self.coverage_remarks,
+            asks_for_coding=self.asks_for_coding,
+            as_codes=self.as_codes,
         )
 
     def to_tensors(self) -> dict[str, Tensor]:
@@ -131,10 +139,17 @@ class PublicState:
             arrays[PEERS_ENTRY] = np.array(True)
         if encode_protocol(self.peers):
             arrays[PROTOCOL_ENTRY] = np.array(self.peers.protocol)
-        texts = {_LEFT_OUT: self.left_out, _UNCOVERED: self.uncovered, _COVERAGE: self.coverage_remarks}
+        texts = {
+            _LEFT_OUT: self.left_out,
+            _UNCOVERED: self.uncovered,
+            _COVERAGE: self.coverage_remarks,
+            _AS_CODES: self.as_codes,
+        }
         for name, entries in texts.items():
             if entries:
                 arrays[name] = np.frombuffer(msgspec.json.encode(entries), np.uint8)
+        if self.asks_for_coding:
+            arrays[_ASKS_FOR_CODING] = np.array(True)
         if self.sends_footprints:
             arrays[_SENDS_FOOTPRINTS] = np.array(True)
         return {name: Tensor(np.asarray(value)) for name, value in arrays.items()}
@@ -148,7 +163,7 @@ class PublicState:
         partial_parties = 0
         protocol = 0
         spelling_rules = None
-        texts: dict[str, tuple[str, ...]] = {_LEFT_OUT: (), _UNCOVERED: (), _COVERAGE: ()}
+        texts: dict[str, tuple[str, ...]] = {_LEFT_OUT: (), _UNCOVERED: (), _COVERAGE: (), _AS_CODES: ()}
         for name, tensor in tensors.items():
             if name.startswith(FINDING):
                 findings[name.removeprefix(FINDING)] = tensor.array
@@ -162,7 +177,7 @@ class PublicState:
                 spelling_rules = tuple(map(SpellingRule, tensor.array.tolist()))
             elif name in texts:
                 texts[name] = msgspec.json.decode(tensor.array.tobytes(), type=tuple[str, ...])
-            elif name not in (_COUNTS_ROWS, _SENDS_FOOTPRINTS, PEERS_ENTRY, POSITION):
+            elif name not in (_COUNTS_ROWS, _SENDS_FOOTPRINTS, _ASKS_FOR_CODING, PEERS_ENTRY, POSITION):
                 query[name] = tensor.array
 
         return PublicState(
@@ -176,6 +191,8 @@ class PublicState:
             left_out=texts[_LEFT_OUT],
             uncovered=texts[_UNCOVERED],
             coverage_remarks=texts[_COVERAGE],
+            asks_for_coding=_ASKS_FOR_CODING in tensors,
+            as_codes=texts[_AS_CODES],
             sends_footprints=_SENDS_FOOTPRINTS in tensors,
         )
 

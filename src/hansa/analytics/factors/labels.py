@@ -121,6 +121,30 @@ def _format_date(days: float) -> str:
 def encode_levels(table: Table, name: str, levels: Sequence[Label]) -> Array:
     """Return each row's index into ``levels``; -1 if its value is missing or not among them."""
     column = table.read_column(name)
+    if column.labelled is None:
+        return _encode_values(table, name, levels)
+
+    # A level that names a code is not also a label that looks like that code.
+    dictionary = column.labelled.dictionary
+    texts = list(map(format_level, levels))
+    values = [level if isinstance(level, float) else text for level, text in zip(levels, texts, strict=True)]
+    matches = dictionary.match(values).entries
+
+    shown = dictionary.labels if dictionary.shows_labels else dictionary.code_texts
+    plain = [
+        index
+        for index, (level, entries) in enumerate(zip(levels, matches, strict=True))
+        if isinstance(level, str) and (not entries or any(shown[entry] == level for entry in entries))
+    ]
+    by_spelling = np.array([*plain, -1])[_encode_values(table, name, [levels[index] for index in plain])]
+
+    by_entry = column.labelled.find_first(matches, unmatched=-1)
+    return np.where((by_spelling < 0) & column.valid, by_entry, by_spelling)
+
+
+def _encode_values(table: Table, name: str, levels: Sequence[Label]) -> Array:
+    """Do as :func:`encode_levels` does, by the values that the column shows."""
+    column = table.read_column(name)
     texts, codes = factorize(column)
     code_of = {text: code for code, text in enumerate(texts)}
 
@@ -194,6 +218,8 @@ def holds_text(table: Table, name: str) -> bool:
     """Return whether a column holds strings that have no numeric reading."""
     if table.read_column(name).kind != "string":
         return False
+    if table.holds_only_labels(name):
+        return True
 
     try:
         table.columns([name])

@@ -220,7 +220,7 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
                 if has_other_levels or has_other_reference:
                     raise ConfigError(f"{owner}: {variable.name} contradicts another setting of '{variable.column}'")
 
-        for name, value in self._list_references():
+        for name, value in self.list_references():
             if declared[name] and find_level(value, declared[name]) is None:
                 raise ConfigError(f"{owner}: the reference {format_level(value)!r} is not among the levels of '{name}'")
 
@@ -324,7 +324,7 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
             return normalize_label(f"the reference of {variable.name}", variable.reference)
         return self.reference.get(variable.column)
 
-    def _list_references(self) -> list[tuple[str, Label]]:
+    def list_references(self) -> list[tuple[str, Label]]:
         """Return each reference level that the plan chooses, with its column."""
         pairs = [(variable.column, self._get_reference(variable)) for variable in self._list_column_variables()]
         return list(dict.fromkeys((name, label) for name, label in pairs if label is not None))
@@ -332,7 +332,7 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
     def list_labels(self) -> Sequence[tuple[str, Label]]:
         # A reference is one of its factor's levels, if the plan lists those.
         declared = self._declare_levels()
-        references = [(name, label) for name, label in self._list_references() if not declared[name]]
+        references = [(name, label) for name, label in self.list_references() if not declared[name]]
         return [*super().list_labels(), *references]
 
     # Settings that need several fits.

@@ -239,7 +239,7 @@ def _to_tuple(value: tuple[Label, ...] | Label) -> tuple[Label, ...]:
 
 
 def _infer_events(table: Table, name: str) -> Sequence[str]:
-    """Return the categories that are the event by the source's own class order, or by their meaning."""
+    """Return the categories that are the event by the source's own class order, their meaning, or their code 1."""
     classes = table.get_classes(name)
     # Two classes out of alphabetical order were coded as 0 and 1 by the source itself, so the second is the event.
     if len(classes) == 2 and classes[0] > classes[1]:
@@ -251,6 +251,11 @@ def _infer_events(table: Table, name: str) -> Sequence[str]:
     has_several_events = len({words[text] for text in events}) > 1
     has_unknown_words = not set(words.values()) <= _EVENTS | _NON_EVENTS
     if has_several_events or has_unknown_words:
+        labelled = table.read_column(name).labelled
+        label_by_code = {} if labelled is None else dict(labelled.dictionary.declared)
+        if label_by_code.keys() == {0, 1} and set(categories) <= set(label_by_code.values()):
+            return [label_by_code[1]]
+
         raise ColumnError(
             f"which value of the column '{name}' is the event? Set event_value",
             f"its values include {', '.join(map(repr, categories[:6]))}",

@@ -116,6 +116,7 @@ def compute_tallies(setup: QuerySetup, data: PartyRows, state: PublicState) -> R
     checker = _check_columns(setup, data, state, table)
     tallies |= _count_site(setup, state, checker, table)
     tallies |= _count_coverage(setup, data, state, table)
+    tallies |= describe_coding(setup, data, state)
     return ReleasedSums({FLAGS: checker.criteria.to_flags(peers=state.peers), **tallies})
 
 
@@ -153,6 +154,8 @@ def _sum_rows(round: RoundSetup, data: PartyRows) -> ReleasedSums:
         columns = map(table.read_column, setup.query.list_hashed_columns())
         sums[SPELLING_FLAGS] = np.array([spelling_rules.flag_spellings(column) for column in columns])
 
+    sums |= describe_coding(setup, data, state)
+
     census = round.census
     if census is None:
         return ReleasedSums(sums)
@@ -178,6 +181,13 @@ def flag_refusal(setup: QuerySetup, data: PartyRows, state: PublicState) -> Rele
     except DisclosureRefusal as refusal:
         flags[list(REFUSALS).index(refusal.setting)] = 1
     return ReleasedSums({REFUSALS_SUM: flags})
+
+
+def describe_coding(setup: QuerySetup, data: PartyRows, state: PublicState) -> ReleasedSums:
+    """Return the sums of :mod:`hansa.analytics.agreed_codes`; none if the exchange does not ask for them."""
+    if not state.asks_for_coding:
+        return ReleasedSums({})
+    return ReleasedSums(setup.codes.compute_sums(data.shard, get_checker(data.shard, setup.min_rows)))
 
 
 def make_vector(parts: Iterable[tuple[ReleasedSums, Shapes]]) -> ReleasedVector:

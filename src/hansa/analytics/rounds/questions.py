@@ -61,7 +61,7 @@ class QuestionReader:
 
         state = PublicState.from_tensors(question.state)
         setup = self.setup.narrow(state.left_out)
-        if state.spelling_rules is not None and setup.has_noise:
+        if (state.spelling_rules is not None or state.asks_for_coding) and setup.has_noise:
             raise MessageRefused("the server asks how categories are spelled, which no noise covers")
         if state.requested and not setup.pools_tallies:
             raise MessageRefused("the server asks for tallies, which only a secure sum without noise may carry")

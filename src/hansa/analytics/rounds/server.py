@@ -15,6 +15,8 @@ from hansa._compat.queries.footprints import estimate_footprints
 from hansa.analytics import spelling_rules
 from hansa.analytics.accounting.absent_labels import describe_absent_labels
 from hansa.analytics.accounting.census import withhold_counts, withhold_totals
+from hansa.analytics.accounting.coding_doubts import describe_doubts
+from hansa.analytics.agreed_codes import CODING_FLAGS
 from hansa.analytics.attrition import Attrition
 from hansa.analytics.cluster_robust import warn_of_repeated_people
 from hansa.analytics.disclosure import output_checks
@@ -111,6 +113,10 @@ def add_findings(setup: QuerySetup, state: PublicState, tallies: Sums) -> Public
     if not setup.pools_tallies:
         return state
 
+    state = _settle_codes(setup, state, tallies)
+    if state.is_restarted:
+        return state
+
     state = _judge_coverage(setup, state, tallies)
     if state.is_restarted:
         return state
@@ -193,6 +199,10 @@ def finish_round(
     Raises:
         RunError: the query has no answer on this data.
     """
+    state = _settle_codes(setup, state, total)
+    if state.is_restarted:
+        return NextRound(state)
+
     rules, has_followed_rules = _settle_spelling_rules(state, total)
     if not has_followed_rules:
         note = "the query restarts, because the sites spell categories differently"
@@ -262,6 +272,17 @@ def update_footprints(
         if list_centred is not None:
             return narrow_to_intercept(known, list_centred(state.query), result)
     return known
+
+
+def _settle_codes(setup: QuerySetup, state: PublicState, total: Sums) -> PublicState:
+    """Return the state after the parties have said how they hold the columns. If some must switch to codes, it restarts."""
+    if CODING_FLAGS not in total:
+        return state
+
+    as_codes = setup.codes.settle(total)
+    if not as_codes:
+        return dataclasses.replace(state, asks_for_coding=False)
+    return dataclasses.replace(setup.make_first_state(state.peers), as_codes=as_codes, is_restarted=True)
 
 
 def _settle_spelling_rules(state: PublicState, total: Sums) -> tuple[tuple[SpellingRule, ...] | None, bool]:
@@ -387,7 +408,10 @@ def _add_accounting(
     if accounting.rows_used is None or not state.peers.support(WireFeature.REPEATED_PEOPLE):
         accounting = replace(accounting, people_used=UNSET)
 
-    remarks = describe_absent_labels(accounting.absent_labels, accounting.sites, setup.min_rows)
+    if state.peers.support(WireFeature.CODING_CHECKS):
+        remarks = describe_doubts(accounting, setup.min_rows)
+    else:  # nothing tells a rare label from another coding
+        remarks = describe_absent_labels(accounting.absent_labels, accounting.sites, setup.min_rows)
     return replace(answer, accounting=accounting).with_remarks(*remarks)
 
 

@@ -14,7 +14,9 @@ from hansa.aggregation.statistics.limb_encoding import PRECISION_BITS
 from hansa.analytics import spelling_rules
 from hansa.analytics.accounting.absent_labels import PlanLabel, list_plan_labels
 from hansa.analytics.accounting.census import Census
+from hansa.analytics.accounting.coding_doubts import CodingCheck
 from hansa.analytics.accounting.row_counts import RowFlow
+from hansa.analytics.agreed_codes import CodeAgreement
 from hansa.analytics.attrition import Attrition
 from hansa.analytics.disclosure import output_checks
 from hansa.analytics.disclosure.absent_people import ABSENT_PEOPLE, AbsentPeople
@@ -98,6 +100,7 @@ class QuerySetup:
         left_out: the variables that ``query`` already lacks; see :meth:`narrow`.
         has_siblings: whether the same approval covers other queries. Only the server needs to know.
         analysis: the outermost compound query, other than a study, of which ``query`` is a part, and then its kinds of parts.
+        codes: the agreement on labelled columns, which covers all queries of the plan.
     """
 
     query: Query
@@ -111,6 +114,7 @@ class QuerySetup:
     left_out: tuple[str, ...] = ()
     has_siblings: bool = False
     analysis: tuple[Query, ...] = ()
+    codes: CodeAgreement = field(default_factory=CodeAgreement)
 
     def __getstate__(self) -> dict[str, Any]:
         # The declarations hold local functions, so a worker process derives them again.
@@ -172,6 +176,10 @@ class QuerySetup:
     @cached_property
     def _labels(self) -> list[PlanLabel]:
         return list_plan_labels(self.query, self.study)
+
+    @cached_property
+    def _coding_check(self) -> CodingCheck:
+        return CodingCheck(self._labels, self.study.definitions)
 
     def narrow(self, left_out: tuple[str, ...]) -> QuerySetup:
         """Return the setup of the query without the variables that a state leaves out.
@@ -262,7 +270,10 @@ class QuerySetup:
             raise MessageRefused("the server asks for counts of rows, which this round may not carry")
 
         flow = RowFlow(self.study.criteria, selection, applies_weights=not is_attrition)
-        return Census(flow, self._labels, slots=parties if self.counts_by_site else 1, is_noisy=self.has_noise)
+        coding = self._coding_check if state.peers.support(WireFeature.CODING_CHECKS) else None
+        return Census(
+            flow, self._labels, slots=parties if self.counts_by_site else 1, is_noisy=self.has_noise, coding=coding
+        )
 
     def has_roll_call(self, state: PublicState) -> bool:
         """Return whether the exchanges count the sites that are too small to add anything."""
@@ -286,6 +297,8 @@ class QuerySetup:
         coverage = self.plan_coverage(state)
         if coverage is not None:
             roll_call = {**roll_call, COVERAGE: coverage.shape}
+        if state.asks_for_coding:
+            roll_call = {**roll_call, **self.codes.shapes}
         if state.requested:
             return {**output_checks.list_tally_shapes(self.list_requested(state), state.peers), **roll_call}
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Final, Literal, TypeAlias, final
 
@@ -19,6 +19,7 @@ import numpy as np
 
 from hansa.aggregation.statistics.limb_encoding import PRECISION_BITS
 from hansa.aggregation.statistics.word_sum import Segment
+from hansa.analytics.agreed_codes import read_as_codes
 from hansa.analytics.disclosure.output_checks import PublicState
 from hansa.analytics.factors.query import FactorQuery
 from hansa.analytics.rounds import party
@@ -71,7 +72,8 @@ class Request:
     def list_shapes(self, parties: int) -> Shapes:
         """Return the shapes of the sums."""
         if self.phase == "consent":
-            return {REFUSALS_SUM: (len(REFUSALS),)}
+            coding = self.setup.codes.shapes if self.state.asks_for_coding else {}
+            return {REFUSALS_SUM: (len(REFUSALS),), **coding}
         if parties not in self._shapes:
             self._shapes[parties] = self.setup.list_shapes(self.state, parties)
         return self._shapes[parties]
@@ -150,12 +152,16 @@ def compute_vector(
 ) -> ReleasedVector:
     """Return a party's vector for an exchange. ``views`` has those of its earlier exchanges."""
     views = views or ViewCache()
-    views.retain(root, data, {tuple(request.path) for request in requests})
+    as_codes = requests[0].state.as_codes
+    views.retain((root, as_codes), data, {tuple(request.path) for request in requests})
+    data = replace(data, shard=read_as_codes(data.shard, as_codes))
 
     parts = []
     for request in requests:
         with views.open(data, root.study, tuple(request.path), request.parts) as view:
             sums = _compute_sums(request, view, parties)
+        if request.phase == "consent":
+            sums = ReleasedSums({**sums, **party.describe_coding(root, data, request.state)})
         parts.append((sums, request.list_shapes(parties)))
     return party.make_vector(parts)
 

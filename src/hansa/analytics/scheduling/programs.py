@@ -13,7 +13,7 @@ from hansa.aggregation.statistics.exact_sum import ExactSum
 from hansa.aggregation.statistics.word_sum import MAX_PARTIES, WordSum
 from hansa.analytics.disclosure.footprints import derive_key
 from hansa.analytics.disclosure.near_sums import Outcome
-from hansa.analytics.disclosure.output_checks import POSITION
+from hansa.analytics.disclosure.output_checks import POSITION, PublicState
 from hansa.analytics.rounds.exchange import ask_and_sum, make_sum
 from hansa.analytics.rounds.messages import Question
 from hansa.analytics.rounds.party import PartyRows, send_vector
@@ -162,4 +162,7 @@ async def _start_or_resume(me: Party) -> CompoundCheckpoint:
 
 def _make_record(me: Party) -> PartRun:
     peers = get_peers(me)
-    return PartRun(PartName("", b""), encoded_peers=encode_peers(peers), peers_protocol=encode_protocol(peers))
+    state = PublicState({}, asks_for_coding=peers.support(WireFeature.AGREED_CODES)).to_tensors()
+    return PartRun(
+        PartName("", b""), state=state, encoded_peers=encode_peers(peers), peers_protocol=encode_protocol(peers)
+    )

@@ -7,7 +7,7 @@ resumes. :class:`Schedule` advances it by one exchange at a time.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import final
 
 import msgspec
@@ -15,6 +15,7 @@ import numpy as np
 from msgspec import UNSET, UnsetType
 
 from hansa._compat.queries.flags import PEERS_FIELD, decode_peers
+from hansa.analytics.agreed_codes import CODING_FLAGS
 from hansa.analytics.compound.query import CompoundQuery, Outcomes
 from hansa.analytics.compound.selected import Selected
 from hansa.analytics.disclosure.footprints import Footprint
@@ -71,7 +72,8 @@ class PartRun(msgspec.Struct, omit_defaults=True):
     Args:
         step: its name and inputs.
         parts: for a compound query, those that have started.
-        phase, state, accounting: for a plain query, its next exchange, and what it carries from round to round.
+        phase, state, accounting: for a plain query, its next exchange, and what it carries from round to round. The state of
+            the whole query has only its agreement on labelled columns.
         answer, failure: its outcome, once it has finished.
         footprints: those of the sums that its answer gives away.
         encoded_peers, peers_protocol: for the whole query, the stored form of :attr:`peers`.
@@ -153,12 +155,22 @@ class Schedule:
     def list_requests(self) -> list[tuple[PartRun, Request]]:
         """Start and conclude whatever needs no exchange, and return the next exchange of each running plain query."""
         self._settle(self.run, self.root)
-        return list(self._find_running(self.run, self.root, (), ()))[:MAX_PARTS]
+        running = list(self._find_running(self.run, self.root, (), ()))[:MAX_PARTS]
+
+        # The agreement on labelled columns holds for all parts, and the first one's consent carries its sums.
+        whole = PublicState.from_tensors(self.run.state)
+        for index, (run, request) in enumerate(running):
+            state = replace(request.state, as_codes=whole.as_codes, asks_for_coding=whole.asks_for_coding and not index)
+            running[index] = (run, replace(request, state=state))
+        return running
 
     def record(self, run: PartRun, request: Request, total: Sums) -> None:
         """Advance a plain query by the totals of its exchange."""
         setup = request.setup
         state = PublicState.from_tensors(run.state)
+        if CODING_FLAGS in total:
+            self.run.state = PublicState({}, as_codes=setup.codes.settle(total)).to_tensors()
+
         try:
             if request.phase == "consent":
                 _require_consent(total, len(self.sites))

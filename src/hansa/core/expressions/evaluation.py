@@ -23,9 +23,9 @@ from typing import Final, TypeAlias
 import numpy as np
 
 from hansa.core.expressions.expression import Expression
-from hansa.core.expressions.operations import arithmetic, choices, comparisons, dates, strings, vectors
+from hansa.core.expressions.operations import arithmetic, choices, comparisons, dates, strings, value_labels, vectors
 from hansa.core.expressions.operations.conversions import cast, convert
-from hansa.core.expressions.operations.vectors import Kind, Origin, Vector
+from hansa.core.expressions.operations.vectors import Fault, Kind, Origin, Vector
 from hansa.core.expressions.signatures import SIGNATURES
 from hansa.core.expressions.tree import Call, Constant, Name, Node, Type, split_case, walk
 from hansa.core.table import Column, ColumnError
@@ -99,7 +99,22 @@ def find_problems(expression: Expression, read_column: ReadColumn, *, is_conditi
         expression, read_column: as for :func:`evaluate`.
         is_condition: whether the result is used as a condition, and so has to be a truth value.
     """
-    columns = _read_columns(expression, read_column, ())
+    evaluator = _inspect(expression, read_column, (), is_condition)
+    return list(dict.fromkeys(evaluator.problems))
+
+
+def list_faults(
+    expression: Expression, read_column: ReadColumn, *, is_condition: bool = False, variables: Collection[str] = ()
+) -> list[Fault]:
+    """Return the rows behind those of :func:`find_problems` that show that a column is not what the expression expects."""
+    return _inspect(expression, read_column, variables, is_condition).faults
+
+
+def _inspect(
+    expression: Expression, read_column: ReadColumn, variables: Collection[str], is_condition: bool
+) -> _Evaluator:
+    """Evaluate an expression for all rows at once, and return the evaluator with the problems that it has collected."""
+    columns = _read_columns(expression, read_column, variables)
     size = max((len(column) for column in columns.values() if column is not None), default=1)
 
     with np.errstate(all="ignore"):
@@ -107,7 +122,7 @@ def find_problems(expression: Expression, read_column: ReadColumn, *, is_conditi
         result = evaluator.compute(expression.tree, np.ones(size, bool))
         if is_condition:
             convert(result, "boolean")
-    return list(dict.fromkeys(evaluator.problems))
+    return evaluator
 
 
 def _read_columns(
@@ -139,6 +154,8 @@ def _stack(parts: Iterator[Column], size: int) -> Column:
     first = next(parts)
     if len(first) == size:
         return first
+    if first.labelled is not None:
+        return Column.concatenate([first, *parts])
     if first.kind == "string":
         others = list(parts)
         if any(part.categories != first.categories for part in others):
@@ -166,6 +183,7 @@ class _Evaluator:
 
     def __init__(self, columns: Mapping[str, Column | None], block: slice) -> None:
         self.problems: list[str] = []
+        self.faults: list[Fault] = []
         self._columns = {
             name: vectors.make_null() if column is None else vectors.from_column(column, block)
             for name, column in columns.items()
@@ -183,7 +201,7 @@ class _Evaluator:
             result, operands = self._call(node, rows)
             is_constant = all(operand.is_constant for operand in operands)
 
-        origin = None if rows is None else Origin(node, rows, self.problems)
+        origin = None if rows is None else Origin(node, rows, self.problems, self.faults)
         if origin is not None and isinstance(node, Name) and result.kind == "null":
             origin.report("is missing in every row")
         return replace(result, is_constant=is_constant, origin=origin)
@@ -213,6 +231,8 @@ class _Evaluator:
             return choices.choose(first_present, operands, call.type), operands
         if operation in ("GREATEST", "LEAST"):
             return choices.find_extreme(operands, call.type, greatest=operation == "GREATEST"), operands
+        if operation in strings.OPERATIONS and any(operand.labelled for operand in operands):
+            return value_labels.apply_to_text(operation, _OPERATIONS[operation], operands), operands
         return _OPERATIONS[operation](*operands), operands
 
     def _compute_case(self, call: Call, rows: Mask | None) -> tuple[Vector, Sequence[Vector]]:

@@ -6,13 +6,13 @@ from typing import Final
 
 from hansa.core.expressions.evaluation import evaluate_condition
 from hansa.core.expressions.expression import Expression
+from hansa.core.expressions.operations.value_labels import RESPELLINGS
+from hansa.core.expressions.scalars import parse_number
 from hansa.core.expressions.signatures import make_call, make_constant, make_name
 from hansa.core.expressions.tree import Call, Constant, Name, Node, get_text, split_case, walk
 from hansa.core.table.column import Column, Mask
 
 _EQUALITIES: Final = ("=", "<>", "IS DISTINCT FROM")
-_RESPELLINGS: Final = ("LOWER", "UPPER", "TRIM")
-"""Comparisons ignore case and whitespace, so these functions do not change which label a cell equals."""
 
 
 def list_labels(expression: Expression) -> list[tuple[str, str | float]]:
@@ -41,6 +41,24 @@ def list_labels(expression: Expression) -> list[tuple[str, str | float]]:
     return list(dict.fromkeys(labels))
 
 
+def expects_words(expression: Expression, column: str) -> bool:
+    """Return whether an expression does nothing with a column but test it against words, so that no number can suit it.
+
+    >>> from hansa.core.expressions import parse_expression
+    >>> [expects_words(parse_expression(text), "x") for text in ("x = 'male'", "x IN ('male', 1)", "x = '<5' OR x < 5")]
+    [True, False, False]
+    """
+    uses = 0
+    tests = 0
+    for node in walk(expression.tree):
+        if isinstance(node, Name):
+            uses += node.name == column
+        elif isinstance(node, Call):
+            texts = [get_text(other) for subject, other in _list_comparisons(node) if _get_column(subject) == column]
+            tests += bool(texts) and all(text is not None and parse_number(text) is None for text in texts)
+    return uses == tests
+
+
 def match_label(column: Column, label: str | float) -> Mask:
     """Return the rows in which a column equals a label, as an expression compares them."""
     equality = make_call("=", [make_name("column"), make_constant(label)])
@@ -62,6 +80,6 @@ def _list_comparisons(call: Call) -> list[tuple[Node, Node]]:
 
 def _get_column(node: Node) -> str | None:
     """Return the name of the column whose values a node has, up to their spelling; None for any other node."""
-    while isinstance(node, Call) and node.operation in _RESPELLINGS and len(node.operands) == 1:
+    while isinstance(node, Call) and node.operation in RESPELLINGS and len(node.operands) == 1:
         node = node.operands[0]
     return node.name if isinstance(node, Name) else None

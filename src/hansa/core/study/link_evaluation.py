@@ -81,7 +81,7 @@ def evaluate_link(name: str, link: Link, table: Table, around: Column | None) ->
 def find_link_problems(link: Link, table: Table) -> list[str]:
     """Do as :func:`~hansa.core.expressions.find_problems` does, for the expressions that read the linked table."""
     rows = table.linked[link.table].read(link.columns)
-    selected = _select_rows(link, rows)
+    selected = select_linked_rows(link, rows)
 
     problems = []
     if link.where:
@@ -97,9 +97,11 @@ def find_link_problems(link: Link, table: Table) -> list[str]:
 def _compute(name: str, link: Link, table: Table, around: Column | None) -> Column:
     linked = table.linked[link.table]
     rows = linked.read(link.columns)
-    selected = _select_rows(link, rows)
-    value = _evaluate(link.value, selected)
-    time = _evaluate(link.time, selected)
+    selected = select_linked_rows(link, rows)
+    value = _evaluate(link.value, selected, as_number=link.take == "mean")
+    time = _evaluate(link.time, selected, as_number=True)
+    if around is not None:
+        around = around.to_codes()
 
     untyped = table.absent | table.untyped
     is_untyped = link.around is not None and not untyped.isdisjoint(map(table.resolve, link.around.columns))
@@ -130,20 +132,22 @@ def _compute(name: str, link: Link, table: Table, around: Column | None) -> Colu
     return _make_column(link, summaries, is_defined, value)
 
 
-def _select_rows(link: Link, rows: Table) -> Table:
+def select_linked_rows(link: Link, rows: Table) -> Table:
+    """Return the rows of a linked table that meet a link's ``where``."""
     if link.where is None:
         return rows
     return rows.take(np.flatnonzero(evaluate_condition(link.where, lambda name: rows[rows.resolve(name)], len(rows))))
 
 
-def _evaluate(expression: Expression | None, selected: Table) -> Column | None:
+def _evaluate(expression: Expression | None, selected: Table, *, as_number: bool) -> Column | None:
     if expression is None:
         return None
 
     # A column keeps its type even if none of the selected rows has a value.
     all_rows = selected.take_all()
     typed = [name for name in expression.columns if all_rows[all_rows.resolve(name)].valid.any()]
-    return evaluate(expression, lambda name: selected[selected.resolve(name)], len(selected), variables=typed)
+    column = evaluate(expression, lambda name: selected[selected.resolve(name)], len(selected), variables=typed)
+    return column.to_codes() if as_number else column
 
 
 def _check_types(name: str, link: Link, value: Column | None, time: Column | None, around: Column | None) -> None:
@@ -215,7 +219,7 @@ def _summarize(link: Link, events: _Events, size: int, value: Column | None, dis
         counts = np.bincount(events.persons, minlength=size)
         return np.minimum(counts, 1) if link.take == "exists" else counts
 
-    values = value.values[events.rows]
+    values = value.to_codes().values[events.rows]  # labels must not break ties in another order than their codes
     if link.take == "mean":
         order = np.argsort(values)  # a floating-point sum depends on the order of its terms
         sums = np.bincount(events.persons[order], values[order], size)
@@ -245,8 +249,10 @@ def _make_column(link: Link, summaries: Array, is_defined: Array, value: Column 
     if value is None or link.take in ("count", "exists"):
         return Column("integer", summaries.astype(np.int64), valid)
     if link.take == "mean":
-        return replace(value, kind="date" if value.kind == "date" else "real", values=summaries, valid=valid)
+        return replace(
+            value, kind="date" if value.kind == "date" else "real", values=summaries, valid=valid, labelled=None
+        )
 
-    values = np.zeros(len(valid), value.values.dtype)
-    values[valid] = value.values[summaries[valid].astype(np.intp)]
-    return replace(value, values=values, valid=valid)
+    if not len(value):
+        return replace(value, values=np.zeros(len(valid), value.values.dtype), valid=valid, labelled=None)
+    return replace(value.take(summaries.astype(np.intp)), valid=valid)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import numpy as np
@@ -12,6 +12,7 @@ from hansa.core import expressions
 from hansa.core.plurals import format_count
 from hansa.core.study.definitions import Definition
 from hansa.core.table import Column
+from hansa.core.table.column import Mask
 
 _MAX_SHOWN_VALUES: Final = 20
 _MAX_VALUE_CHARS: Final = 60
@@ -24,13 +25,15 @@ def count_unlisted(definition: Definition, read_column: Callable[[str], Column])
 
     (name,) = definition.expression.columns
     column = read_column(name)
-
-    # The recoding itself also gives NULL for a listed value that means missing, so it cannot tell the two apart.
-    is_listed = expressions.evaluate(
-        expressions.recode(name, dict.fromkeys(definition.recoded, 1)), read_column, len(column)
-    ).valid
-    unlisted = column.take(np.flatnonzero(column.valid & ~is_listed))
+    unlisted = column.take(np.flatnonzero(find_unlisted(column, definition.recoded)))
     return Counter(map(str, unlisted.to_list()))
+
+
+def find_unlisted(column: Column, listed: Sequence[str]) -> Mask:
+    """Return the rows whose value is not among those that a recoding lists."""
+    # The recoding itself also gives NULL for a listed value that means missing, so it cannot tell the two apart.
+    recoding = expressions.recode("column", dict.fromkeys(listed, 1))
+    return column.valid & ~expressions.evaluate(recoding, lambda _: column, len(column)).valid
 
 
 def describe_counts(counts: Counter[str]) -> str:

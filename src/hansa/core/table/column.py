@@ -9,6 +9,7 @@ from typing import Final, Literal, TypeAlias, final
 import numpy as np
 import numpy.typing as npt
 
+from hansa.core.table.value_labels import LabelledRows, read_number
 from hansa.core.tensor import Array
 from hansa.errors import DataError
 
@@ -40,6 +41,7 @@ class Column:
         spellings: for each category that the source spells in several ways, such as "yes" and "Yes", those spellings.
         order: the levels of a string column from lowest to highest, if its source declares them. Some may not occur.
         is_duration: whether the numbers are durations or times of day, which are always in hours.
+        labelled: each row's code and label, if the source has value labels for the column.
     """
 
     kind: ColumnKind
@@ -49,6 +51,7 @@ class Column:
     spellings: Mapping[str, tuple[str, ...]] = field(default_factory=dict, kw_only=True)
     order: tuple[str, ...] = field(default=(), kw_only=True)
     is_duration: bool = field(default=False, kw_only=True)
+    labelled: LabelledRows | None = field(default=None, kw_only=True)
 
     @staticmethod
     def from_numbers(numbers: Array, kind: ColumnKind | None = None) -> Column:
@@ -106,6 +109,7 @@ class Column:
             tuple(categories),
             order=parts[0].order if has_one_order else (),
             is_duration=all(part.is_duration for part in parts),
+            labelled=LabelledRows.concatenate([part.labelled for part in parts]),
         )
 
     def __len__(self) -> int:
@@ -113,7 +117,27 @@ class Column:
 
     def take(self, rows: Array) -> Column:
         """Select rows by indices or a mask."""
-        return replace(self, values=self.values[rows], valid=self.valid[rows])
+        labelled = None if self.labelled is None else self.labelled.take(rows)
+        return replace(self, values=self.values[rows], valid=self.valid[rows], labelled=labelled)
+
+    @property
+    def shows_labels(self) -> bool:
+        """Whether its values are the labels of codes."""
+        return self.labelled is not None and self.labelled.dictionary.shows_labels
+
+    def to_codes(self) -> Column:
+        """Return the column as a file without labels has it. Its values still equal their labels."""
+        if self.labelled is None or not self.shows_labels:
+            return self
+
+        dictionary = self.labelled.dictionary
+        if dictionary.has_text_codes or None in map(read_number, dictionary.codes):
+            texts = self.labelled.look_up(np.array(dictionary.code_texts, object))
+            codes = Column.from_strings(texts.tolist(), self.valid)
+        else:
+            numbers = self.labelled.look_up(np.array(dictionary.codes, np.float64))
+            codes = Column.from_numbers(np.where(self.valid, numbers, np.nan))
+        return replace(codes, labelled=self.labelled.showing_codes())
 
     def to_float64(self) -> Array:
         """Return the values with NaN for missing ones; for strings, their indices into ``categories``."""

@@ -15,7 +15,7 @@ The outline follows from the plan alone and holds no data, so the server and all
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple, final
+from typing import Any, NamedTuple, final
 
 from hansa.core.table.monomials import Monomial
 
@@ -32,6 +32,22 @@ class ComparedLabel(NamedTuple):
     column: str
     label: str | float
     is_variable: bool
+
+
+class OutlinedDefinition(NamedTuple):
+    """A criterion or a variable, which each site checks against its own columns.
+
+    Args:
+        definition: the :class:`~hansa.core.study.Definition`, whose package builds on this one.
+        is_criterion: whether it selects rows.
+        variables: the folded names of the variables that it can read.
+        readers: the folded names of the variables that depend on it, with its own; None if the cohort does.
+    """
+
+    definition: Any
+    is_criterion: bool
+    variables: frozenset[str]
+    readers: frozenset[str] | None
 
 
 @final
@@ -53,6 +69,7 @@ class StudyOutline:
             are folded.
         has_optional_columns: whether the plan lets some sites lack a column.
         monomials: pairs of a variable's folded name and its form, which is None unless it is a unit conversion or a ratio.
+        definitions: the variables, the criteria and the queries' ``where``.
     """
 
     criteria: tuple[str, ...] = ()
@@ -65,6 +82,7 @@ class StudyOutline:
     sources: tuple[tuple[str, tuple[str, ...]], ...] = ()
     has_optional_columns: bool = False
     monomials: tuple[tuple[str, Monomial | None], ...] = field(default=(), kw_only=True)
+    definitions: tuple[OutlinedDefinition, ...] = field(default=(), kw_only=True)
 
     def add_selection(self, label: str) -> StudyOutline:
         """Return the outline with one more selection, which messages call ``label``."""

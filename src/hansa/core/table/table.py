@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, Protocol, final
 
@@ -284,6 +284,19 @@ class Table:
         if self.target in variables:
             extended.threshold = None
         return extended
+
+    def with_codes(self, names: Collection[str]) -> Table:
+        """Return the table with the codes of some labelled columns. The variables that read them stay as they are."""
+        source = self.take_all()
+        columns = {name: partial(source.__getitem__, name) for name in self._columns}
+
+        recoded = copy.copy(self)
+        recoded._columns = {**columns, **{name: source[name].to_codes() for name in names}}
+        recoded._matrices = MatrixCache(self._source_size)
+        recoded.ordinal = {name: order for name, order in self.ordinal.items() if name not in names}
+        if self.attrition is not None:
+            recoded.attrition = replace(self.attrition, before=self.attrition.before.with_codes(names))
+        return recoded
 
     def with_empty_columns(self, names: Iterable[str]) -> Table:
         """Return a source's table with a column of missing values for each of these names that it lacks."""

@@ -47,7 +47,7 @@ from hansa.data.readers.arrow import read_frame
 from hansa.data.readers.csv import CsvDialect
 from hansa.data.readers.derived.embeddings import embed_new_rows, reads_images
 from hansa.data.readers.derived.optional_columns import add_empty_columns
-from hansa.data.readers.derived.variables import derive_new_rows, list_input_columns
+from hansa.data.readers.derived.variables import derive_new_rows, get_recorded_study, list_input_columns
 from hansa.data.readers.encoding.recipe import parse_new_rows
 from hansa.data.readers.formats.files import detect_scheme, read_new_rows
 from hansa.data.readers.raw_table import RawTable
@@ -199,8 +199,11 @@ def read_table(source: Any, recipe: Mapping[str, Any]) -> tuple[RawTable, str, T
     file_options = options
     if recipe.keys() & {"variables", "embeddings"}:  # a reader recognizes the header by the columns that it must have
         inputs = list_input_columns(recipe)
-        codebook = {name: options.codebook.get(name, EMPTY_ENTRY) for name in inputs}
-        file_options = replace(options, codebook=codebook)
+
+        # An entry would make a reader take a labelled column's codes, where training gave its variables the labels.
+        computed_from = get_recorded_study(recipe).columns
+        codebook = {name: options.codebook.get(name, EMPTY_ENTRY) for name in inputs if name not in computed_from}
+        file_options = replace(options, codebook=codebook, inputs=inputs)
 
     # Every public function that encodes new rows enters here, and the code of a source may call one under DP.
     table, name = _read_table(source, recipe, file_options, get_caller_context())

@@ -9,7 +9,7 @@ from typing import final
 
 from hansa.core.table.spelling import fold
 from hansa.data.read_context import ReadContext
-from hansa.data.readers.cells.typed import concatenate_cells
+from hansa.data.readers.cells.labelled import concatenate_columns
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.errors import DataError
 
@@ -108,7 +108,7 @@ def concatenate_tables(tables: Sequence[RawTable], context: ReadContext) -> RawT
 
     common_columns = set(first.columns).intersection(*(table.columns for table in tables))
     columns = {
-        name: concatenate_cells([table.columns[name] for table in tables])
+        name: concatenate_columns([table.columns[name] for table in tables])
         for name in first.columns
         if name in common_columns
     }

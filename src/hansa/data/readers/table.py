@@ -38,6 +38,7 @@ from hansa.data.readers.encoding.columns import (
     parse_column,
 )
 from hansa.data.readers.encoding.fitted_steps import describe_fitted_steps, find_mixing_option, imputes_mean
+from hansa.data.readers.encoding.labelled_columns import settle_labels
 from hansa.data.readers.encoding.lazy_matrix import LazyMatrix, may_be_lazy
 from hansa.data.readers.encoding.matrix import build_matrix, require_finite
 from hansa.data.readers.encoding.missing_values import select_rows
@@ -90,6 +91,7 @@ def build_prepared(table: RawTable, options: TableOptions, name: str, held_out: 
     is_vertical = bool(options.ids) and not held_out and not context.for_query
     check_options(table, options, name, keys_only=is_vertical)
 
+    table, options = settle_labels(table, options)
     options = _declare_typed_dates(table, options)
     try:
         if is_vertical:

@@ -8,9 +8,18 @@ from typing import TypeAlias
 
 import msgspec
 
+from hansa.core.table.value_labels import LabelledRows, ValueLabels
 from hansa.core.tensor import Array
 from hansa.data.readers.cells.decimals import Decimals
-from hansa.data.readers.cells.typed import ByteCells, DateCells, DictionaryCells, DurationCells, NumberCells
+from hansa.data.readers.cells.typed import (
+    ByteCells,
+    DateCells,
+    DictionaryCells,
+    DurationCells,
+    NumberCells,
+    attach_labels,
+    get_labels,
+)
 from hansa.data.readers.raw_table import FileLayout, RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.string_column import StringColumn
@@ -63,13 +72,22 @@ class PackedTable(msgspec.Struct):
     origin_files: tuple[str, ...]
     files: tuple[str, ...]
     layouts: tuple[FileLayout, ...]
+    value_labels: dict[str, ValueLabels]
 
 
 def pack_table(table: RawTable, arrays: list[Array]) -> PackedTable:
     """Return the description of a table, and append its arrays to ``arrays`` without copying them."""
     arrays += [table.origins.file, table.origins.number]
     columns = {name: pack_cells(cells, arrays) for name, cells in table.columns.items()}
-    return PackedTable(columns, table.origins.files, tuple(table.files), tuple(table.layouts))
+
+    value_labels = {}
+    for name, cells in table.columns.items():
+        labelled = get_labels(cells)
+        if labelled is not None:
+            value_labels[name] = labelled.dictionary
+            arrays.append(labelled.entries)
+
+    return PackedTable(columns, table.origins.files, tuple(table.files), tuple(table.layouts), value_labels)
 
 
 def unpack_table(packed: PackedTable, arrays: Iterator[Array], find_text: Callable[[str], ReadText]) -> RawTable:
@@ -84,6 +102,9 @@ def unpack_table(packed: PackedTable, arrays: Iterator[Array], find_text: Callab
     for name, cells in packed.columns.items():
         has_source_text = isinstance(cells, _Numbers) and cells.has_source_text
         columns[name] = unpack_cells(cells, arrays, find_text(name) if has_source_text else None)
+
+    for name, dictionary in packed.value_labels.items():
+        columns[name] = attach_labels(columns[name], LabelledRows(dictionary, next(arrays)))
 
     return RawTable(columns, origins, packed.files, packed.layouts)
 

@@ -18,10 +18,11 @@ from itertools import islice
 import numpy as np
 
 from hansa.core.table import Column, Table
+from hansa.core.table.value_labels import LabelledRows
 from hansa.data.conversion import find_case_collision
 from hansa.data.readers import categorical_columns, column_source, column_types
 from hansa.data.readers.cells.decimals import Decimals
-from hansa.data.readers.cells.typed import DictionaryCells, NumberCells, are_labels
+from hansa.data.readers.cells.typed import DictionaryCells, NumberCells, are_labels, get_labels
 from hansa.data.readers.persons import number_persons
 from hansa.data.readers.raw_table import INDEX_COLUMN, RawTable
 from hansa.data.readers.row_origins import RowOrigins
@@ -96,9 +97,18 @@ def _make_reader(
         exact_cells = cells if _exceeds_float64(parsed) else ()
         read = partial(_convert, parsed, exact_cells)
 
+    labelled = get_labels(cells)
+    if labelled is not None:
+        read = partial(_read_with_labels, read, labelled)
+
     if isinstance(cells, NumberCells) and cells.stored.dtype == np.float32:
         return partial(_read_as_float32, read)
     return read
+
+
+def _read_with_labels(read: Callable[[], Column], labelled: LabelledRows) -> Column:
+    column = read()
+    return column if column.kind == "date" else replace(column, labelled=labelled)
 
 
 def _read_as_float32(read: Callable[[], Column]) -> Column:

@@ -177,7 +177,7 @@ def _round_with(function: Callable[[Array], Array], number: Vector) -> Vector:
 
 
 def _change_sign(function: Callable[[Array], Array], number: Vector) -> Vector:
-    return replace(number, values=function(number.floats))
+    return replace(number, values=function(number.floats), labelled=None)
 
 
 def _take_sign(number: Vector) -> Vector:

@@ -7,12 +7,14 @@ from dataclasses import replace
 
 import numpy as np
 
+from hansa.core.expressions.operations import value_labels
 from hansa.core.expressions.operations.comparisons import rank_strings
 from hansa.core.expressions.operations.conversions import align_units, convert, to_flags
 from hansa.core.expressions.operations.problems import is_constant_text
 from hansa.core.expressions.operations.vectors import ALL, Kind, Vector, both, either, look_up, make_null
 from hansa.core.expressions.tree import Type
 from hansa.core.table.spelling import fold_category
+from hansa.core.table.value_labels import LabelledRows
 from hansa.core.tensor import Array
 
 
@@ -24,11 +26,15 @@ def choose(index: Array, alternatives: Sequence[Vector], declared: Type) -> Vect
         alternatives: the values, of any kinds.
         declared: their common type, as far as the expression's text determines it.
     """
+    if declared == "any" and any(vector.kind == "number" for vector in alternatives):
+        alternatives = list(map(_prefer_codes, alternatives))
     return _select(index, _unify(alternatives, declared, ("text", "date", "number", "boolean")))
 
 
 def find_extreme(alternatives: Sequence[Vector], declared: Type, *, greatest: bool) -> Vector:
     """Compute GREATEST or LEAST, which ignore NULL."""
+    if declared != "text":
+        alternatives = list(map(_prefer_codes, alternatives))
     unified = _unify(alternatives, declared, ("date", "number", "text", "boolean"))
     keys = rank_strings(unified) if unified[0].kind == "text" else unified
 
@@ -46,6 +52,12 @@ def find_extreme(alternatives: Sequence[Vector], declared: Type, *, greatest: bo
         return replace(_select(index, unified), order=())
     is_whole = all(vector.is_whole for vector in unified)
     return Vector(unified[0].kind, best, has_best, unit=unified[0].unit, is_whole=is_whole)
+
+
+def _prefer_codes(vector: Vector) -> Vector:
+    """Return a text as numbers if it has the labels of numeric codes."""
+    has_numeric_codes = vector.labelled is not None and not vector.labelled.dictionary.has_text_codes
+    return convert(vector, "number") if has_numeric_codes else vector
 
 
 def _unify(alternatives: Sequence[Vector], declared: Type, preference: Sequence[Kind]) -> list[Vector]:
@@ -83,8 +95,16 @@ def _select(index: Array, alternatives: Sequence[Vector]) -> Vector:
             valid = both(valid, either(index != position, vector.valid))
 
     if first.kind == "text":
-        return _name_levels(Vector("text", values, valid, categories), alternatives)
+        text = Vector("text", values, valid, categories, labelled=_select_labels(index, alternatives))
+        return _name_levels(text, alternatives)
     return Vector(first.kind, values, valid, unit=first.unit, is_whole=all(vector.is_whole for vector in alternatives))
+
+
+def _select_labels(index: Array, alternatives: Sequence[Vector]) -> LabelledRows | None:
+    merged = value_labels.merge_labels(alternatives)
+    if merged is None:
+        return None
+    return LabelledRows(merged[0].dictionary, _select_arrays(index, [part.entries for part in merged]))
 
 
 def _select_arrays(index: Array, arrays: Sequence[Array]) -> Array:

@@ -14,7 +14,7 @@ from typing import Final
 import numpy as np
 
 from hansa.core.expressions import scalars
-from hansa.core.expressions.operations import problems
+from hansa.core.expressions.operations import problems, value_labels
 from hansa.core.expressions.operations.conversions import align_units, convert, to_durations, to_flags
 from hansa.core.expressions.operations.vectors import ALL, NONE, Vector, both, either, look_up
 from hansa.core.table.column import Mask
@@ -49,13 +49,23 @@ def disjoin(*conditions: Vector) -> Vector:
 
 def compare(operator: str, left: Vector, right: Vector) -> Vector:
     """Compare two vectors of any kinds."""
-    if operator in ("=", "<>"):
+    is_equality = operator in ("=", "<>")
+    if is_equality:
+        for subject, literal in ((left, right), (right, left)):
+            index = value_labels.match_literals(subject, [literal])
+            if index is not None:
+                return Vector("boolean", _COMPARE[operator](index, np.zeros(1, int)), subject.valid)
+
+    if left.kind == right.kind == "text" and (left.labelled or right.labelled):
+        left, right = value_labels.choose_sides(left, right, is_ordering=not is_equality)
+
+    if is_equality:
         for subject, literal in ((left, right), (right, left)):
             problems.report_absent_strings(subject, [literal])
             if _is_foreign_text(literal, subject):
                 problems.report_never_equal(subject, literal)
                 return Vector("boolean", ALL if operator == "<>" else NONE, subject.valid)
-    else:
+    elif not any(vector.labelled and other.kind == "number" for vector, other in ((left, right), (right, left))):
         problems.report_ignored_order(left)
         problems.report_ignored_order(right)
 
@@ -99,6 +109,10 @@ def find_first_true(conditions: Sequence[Mask]) -> Array:
 
 def find_first_match(subject: Vector, keys: Sequence[Vector]) -> tuple[Array, Mask]:
     """Return for each row the index of the first key that it equals, or their number, and whether no test was NULL."""
+    by_label = value_labels.match_literals(subject, keys)
+    if by_label is not None:
+        return by_label, subject.valid
+
     are_literals = all(key.is_constant and key.kind in ("text", "number") and not key.unit for key in keys)
     if are_literals and all(key.valid[0] for key in keys):
         if subject.kind == "text":

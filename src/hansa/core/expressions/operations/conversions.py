@@ -8,6 +8,7 @@ from dataclasses import replace
 import numpy as np
 
 from hansa.core.expressions import scalars
+from hansa.core.expressions.operations import value_labels
 from hansa.core.expressions.operations.problems import report_rows
 from hansa.core.expressions.operations.vectors import (
     ALL,
@@ -40,6 +41,9 @@ def to_flags(vector: Vector) -> Vector:
     """Convert a vector to numbers, where words such as yes and no are 1 and 0."""
     if vector.kind != "text":
         return convert(vector, "number")
+    if vector.labelled is not None:
+        return value_labels.to_flags(vector)
+
     values, valid = parse_strings(
         vector, scalars.parse_flag, "is not a truth value", "compare it with a string instead"
     )
@@ -115,6 +119,8 @@ def cast(vector: Vector, target: Vector) -> Vector:
 def _to_numbers(vector: Vector) -> Vector:
     if vector.kind == "boolean":
         return make_numbers(vector.values, vector.valid)
+    if vector.kind == "text" and vector.labelled is not None:
+        return value_labels.to_numbers(vector)
     if vector.kind == "text":
         return make_numbers(
             *parse_strings(vector, scalars.parse_number, "is not a number", "handle such cells in a CASE")
@@ -152,7 +158,7 @@ def _to_dates(vector: Vector) -> Vector:
 
 def _to_integers(vector: Vector, bits: int) -> Vector:
     """Round half to even, and give NULL beyond the range of a signed integer of ``bits`` bits."""
-    if vector.kind == "text":
+    if vector.kind == "text" and vector.labelled is None:
         # Identifiers of more than 15 digits would not survive float64.
         values, valid = parse_strings(
             vector, _parse_integer, "is not a number", "handle such cells in a CASE", np.int64

@@ -32,6 +32,8 @@ def report_rows(vector: Vector, rows: Mask, fault: str, remedy: str) -> None:
         vector.origin.report(f"{fault}, which gives NULL; {remedy}")
         return
 
+    vector.origin.record("unconverted", affected)
+
     examples = ""
     if vector.kind == "text":
         examples = f" ({_quote(_list_strings(vector, affected))})"
@@ -66,6 +68,14 @@ def report_never_equal(subject: Vector, literal: Vector) -> None:
     if subject.origin is not None:
         text = literal.categories[literal.values[0]]
         subject.origin.report(f"holds {subject.kind}s, so it never equals {_quote([text])}")
+        subject.origin.record("never equal", subject.valid)
+
+
+def report_ambiguity(vector: Vector, predicate: str) -> None:
+    """Report that an operation on a labelled column gives another result than it would on the bare codes."""
+    if vector.origin is not None:
+        vector.origin.report(f"{predicate}; if the codes are meant, set value_labels=no")
+        vector.origin.record("ambiguous", vector.valid)
 
 
 def report_ignored_order(vector: Vector) -> None:

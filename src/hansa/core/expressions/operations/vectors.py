@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from typing import Final, Literal, TypeAlias, final
+from typing import Final, Literal, NamedTuple, TypeAlias, final
 
 import numpy as np
 
@@ -13,6 +13,7 @@ from hansa.core.expressions.rendering import render
 from hansa.core.expressions.scalars import DAY, MAX_EXACT_INTEGER
 from hansa.core.expressions.tree import Node
 from hansa.core.table.column import Column, Mask
+from hansa.core.table.value_labels import LabelledRows
 from hansa.core.tensor import Array
 
 Kind: TypeAlias = Literal["null", "boolean", "number", "text", "date"]
@@ -32,6 +33,18 @@ _END_OF_TIME: Final = 2_932_897 * DAY
 """Dates lie in the years 1 to 9999."""
 
 
+FaultKind: TypeAlias = Literal["unconverted", "never equal", "ambiguous"]
+"""A value that gives NULL, a number or date that is tested against a word, or a guess between a label and a code."""
+
+
+class Fault(NamedTuple):
+    """The rows in which a part of an expression may not do what its author meant. Unlike a sentence, it quotes no cell."""
+
+    kind: FaultKind
+    node: Node
+    rows: Mask
+
+
 @final
 @dataclass(frozen=True, slots=True, eq=False)
 class Origin:
@@ -40,12 +53,17 @@ class Origin:
     Args:
         node: the part of the expression.
         rows: the rows whose result depends on that part. A CASE that guards against a value excludes its rows.
-        problems: the list to which sentences are added.
+        problems, faults: the lists to which sentences and faults are added.
     """
 
     node: Node
     rows: Mask
     problems: list[str]
+    faults: list[Fault]
+
+    def record(self, kind: FaultKind, rows: Mask) -> None:
+        """Add a fault in those of these rows whose result depends on the part of the expression."""
+        self.faults.append(Fault(kind, self.node, spread(both(rows, self.rows), len(self.rows))))
 
     def report(self, predicate: str) -> None:
         """Add a sentence whose subject is the part of the expression."""
@@ -67,6 +85,7 @@ class Vector:
         unit: what a number measures.
         is_whole: whether the operations guarantee whole numbers, so that the result is an integer column.
         is_constant: whether the node reads no column.
+        labelled: each row's code and label, for a column with value labels.
         origin: None unless problems are being collected.
     """
 
@@ -78,6 +97,7 @@ class Vector:
     unit: Unit = field(default="", kw_only=True)
     is_whole: bool = field(default=False, kw_only=True)
     is_constant: bool = field(default=False, kw_only=True)
+    labelled: LabelledRows | None = field(default=None, kw_only=True)
     origin: Origin | None = field(default=None, kw_only=True)
 
     @property
@@ -153,6 +173,11 @@ def from_scalar(value: bool | float | str | None) -> Vector:
 
 def from_column(column: Column, block: slice) -> Vector:
     """Return the vector of a block of a column's rows."""
+    vector = _from_values(column, block)
+    return vector if column.labelled is None else replace(vector, labelled=column.labelled.take(block))
+
+
+def _from_values(column: Column, block: slice) -> Vector:
     values = column.values[block]
     valid = ALL if column.valid[block].all() else column.valid[block]
     if column.kind == "string":
@@ -167,6 +192,13 @@ def from_column(column: Column, block: slice) -> Vector:
 
 def to_column(vector: Vector, size: int) -> Column:
     """Return a vector as a column of ``size`` rows."""
+    column = _to_values(vector, size)
+    if vector.labelled is None:
+        return column
+    return replace(column, labelled=LabelledRows(vector.labelled.dictionary, spread(vector.labelled.entries, size)))
+
+
+def _to_values(vector: Vector, size: int) -> Column:
     valid = spread(vector.valid, size)
     values = spread(vector.values, size)
     if vector.kind == "text":

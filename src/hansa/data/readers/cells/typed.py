@@ -10,6 +10,7 @@ That text can differ from the printed value, as ``007`` does from 7. A column ma
 
 from __future__ import annotations
 
+import copy
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from datetime import date, datetime, time, timedelta
@@ -23,6 +24,7 @@ from unicodedata import normalize
 import numpy as np
 import numpy.typing as npt
 
+from hansa.core.table.value_labels import LabelledRows
 from hansa.core.tensor import Array
 from hansa.data.readers.cells.arrow_strings import (
     encode_dictionary,
@@ -79,7 +81,7 @@ class NumberCells(TypedCells):
         read_head: returns the text of the first rows, so that sampling them does not read the source.
     """
 
-    __slots__ = ("_absent", "_read_head", "_read_text", "_text", "is_text", "stored")
+    __slots__ = ("_absent", "_read_head", "_read_text", "_text", "is_text", "labelled", "stored")
 
     def __init__(
         self,
@@ -96,6 +98,7 @@ class NumberCells(TypedCells):
         self.is_text = is_text
         self._text: Sequence[str] | None = None  # the result of read_text
         self._read_head = read_head
+        self.labelled: LabelledRows | None = None  # see attach_labels
 
     def __len__(self) -> int:
         return len(self.stored)
@@ -300,7 +303,7 @@ class DictionaryCells(TypedCells):
             ``na_values`` are missing.
     """
 
-    __slots__ = ("codes", "distinct", "first_rows", "is_typed", "order")
+    __slots__ = ("codes", "distinct", "first_rows", "is_typed", "labelled", "order")
 
     def __init__(
         self,
@@ -316,6 +319,7 @@ class DictionaryCells(TypedCells):
         self.first_rows = first_rows
         self.order = order
         self.is_typed = is_typed
+        self.labelled: LabelledRows | None = None  # see attach_labels
 
     @staticmethod
     def of(
@@ -405,6 +409,21 @@ class SampledCells(TypedCells):
 def are_labels(cells: Sequence[str]) -> TypeGuard[DictionaryCells]:
     """Return whether a column holds typed labels, which no rule for text may reinterpret."""
     return isinstance(cells, DictionaryCells) and cells.is_typed
+
+
+def get_labels(cells: Sequence[str]) -> LabelledRows | None:
+    """Return each row's code and label, if the source has value labels for a column."""
+    return cells.labelled if isinstance(cells, NumberCells | DictionaryCells) else None
+
+
+def attach_labels(cells: Sequence[str], labelled: LabelledRows | None) -> Sequence[str]:
+    """Return a column of codes or of labels that also knows the other of the two."""
+    if labelled is None:
+        return cells
+
+    attached = copy.copy(cells if isinstance(cells, NumberCells) else DictionaryCells.encode(cells))
+    attached.labelled = labelled
+    return attached
 
 
 def to_duration(value: time | timedelta) -> timedelta:
@@ -530,6 +549,11 @@ def to_string_array(cells: Sequence[str]) -> Array:
 
 def take_cells(cells: Sequence[str], rows: Array) -> Sequence[str]:
     """Select rows by their indices, keeping the column's type."""
+    labelled = get_labels(cells)
+    return attach_labels(_take_values(cells, rows), None if labelled is None else labelled.take(rows))
+
+
+def _take_values(cells: Sequence[str], rows: Array) -> Sequence[str]:
     if isinstance(cells, DictionaryCells):
         return DictionaryCells.of(cells.distinct, cells.codes[rows], cells.order, is_typed=cells.is_typed)
     if isinstance(cells, DurationCells):
@@ -551,8 +575,11 @@ def blank_cells(cells: Sequence[str], is_blank: Mask) -> Sequence[str]:
     """Return a column in which some cells are empty. Labels keep their type and their order."""
     if isinstance(cells, DictionaryCells):
         codes = np.where(is_blank, -1, cells.codes.astype(np.intp))
-        return DictionaryCells.of([*cells.distinct, ""], codes, cells.order, is_typed=cells.is_typed)
-    return ["" if blank else text for text, blank in zip(cells, is_blank.tolist(), strict=True)]
+        blanked = DictionaryCells.of([*cells.distinct, ""], codes, cells.order, is_typed=cells.is_typed)
+        return attach_labels(blanked, cells.labelled)
+
+    texts = ["" if blank else text for text, blank in zip(cells, is_blank.tolist(), strict=True)]
+    return attach_labels(texts, get_labels(cells))
 
 
 def _take_text(cells: Sequence[str], rows: Array) -> list[str]:

@@ -10,7 +10,7 @@ import numpy as np
 
 from hansa.core.table import Column
 from hansa.core.tensor import Array
-from hansa.data.readers.cells.typed import DateCells, DictionaryCells, DurationCells, NumberCells
+from hansa.data.readers.cells.typed import DateCells, DictionaryCells, DurationCells, NumberCells, attach_labels
 from hansa.data.readers.value_format import ValueFormat
 
 _MICROSECONDS_PER_HOUR: Final = 3_600_000_000
@@ -20,6 +20,10 @@ _MAX_MICROSECONDS: Final = 2.0**62
 
 def to_cells(column: Column) -> Sequence[str]:
     """Return typed cells that the parser reads back as this column."""
+    return attach_labels(_to_values(column), column.labelled)
+
+
+def _to_values(column: Column) -> Sequence[str]:
     if column.kind == "string":
         missing_code = len(column.categories)
         codes = np.where(column.valid, column.values, missing_code)

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
 from hansa.core.study import Study, add_variables
 from hansa.core.study.embeddings import collapse_features
+from hansa.core.study.faults import describe_fault, find_study_faults
 from hansa.core.table.spelling import fold
 from hansa.data.readers.derived.cells import restrict_format, to_cells
 from hansa.data.readers.detection.record import get_formats
+from hansa.data.readers.encoding.labelled_columns import settle_labels
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table_evidence import attach_evidence, require_recorded_units
 from hansa.data.readers.table_options import TableOptions
@@ -136,12 +139,17 @@ def derive_new_rows(
     inputs = replace(table, columns={column: table.columns[column] for column in study.columns})
     try:
         require_recorded_units(inputs, parse_formatted(inputs, input_options), input_options)
-        extended = add_variables(study.variables, build_typed_table(inputs, input_options, {}))
+        typed = build_typed_table(inputs, input_options, {})
+        extended = add_variables(study.variables, typed)
         computed = {variable.name: to_cells(extended[extended.resolve(variable.name)]) for variable in study.variables}
     except DataError as error:
         raise DataError(f"{name}: {error}") from None
 
+    for fault in find_study_faults(study, typed):
+        if fault.kind != "unlisted":  # the variable is then missing, which the encoder reports
+            warnings.warn(f"{name}: {describe_fault(fault.kind, fault.column)}", stacklevel=2)
+
     others = {column: cells for column, cells in table.columns.items() if study.find_variable(column) is None}
     file_columns = [column for column in recipe["columns"] if study.find_variable(column) is None]
     spelling = restrict_format(options.spelling, file_columns)
-    return replace(table, columns=others | computed), replace(options, spelling=spelling)
+    return settle_labels(replace(table, columns=others | computed), replace(options, spelling=spelling))

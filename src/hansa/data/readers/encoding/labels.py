@@ -68,6 +68,13 @@ def encode_labels(
 
 
 def _read_column(column: Column) -> Array:
+    # Labels such as "absent" and "present" are no truth words, but their codes may be 0 and 1.
+    labels_are_words = column.labelled is not None and any(
+        parse_boolean(label) is not None for _, label in column.labelled.dictionary.declared
+    )
+    if not labels_are_words:
+        column = column.to_codes()
+
     if column.kind == "string":
         truths = [parse_boolean(text) for text in column.categories]
         by_category = np.array([_INVALID if truth is None else int(truth) for truth in truths] + [_INVALID])

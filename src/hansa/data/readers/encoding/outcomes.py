@@ -92,5 +92,10 @@ def _read_events(column: Column, options: TableOptions) -> Array:
     return np.array([is_event[text] for text in cells], np.bool_)
 
 
+def is_indicator(text: str) -> bool:
+    """Return whether a value says by itself whether it is an event."""
+    return _normalize(text) in _INDICATORS
+
+
 def _normalize(text: str) -> str:
     return text.strip().casefold().removesuffix(".0")

@@ -228,13 +228,14 @@ def _try_detected_layout(
 
     A file for prediction need not have the layout that was declared for the training file.
     """
+    wanted = dict.fromkeys([*options.codebook, *options.inputs])
     try:
         table = _read_csv(path, options, context)
-        has_columns = options.codebook.keys() <= match_columns(table, options.codebook).columns.keys()
+        has_columns = set(wanted) <= match_columns(table, wanted).columns.keys()
     except DataError:
         return None
 
-    if not options.codebook or not has_columns:
+    if not wanted or not has_columns:
         return None
 
     # An encoding that training declared takes precedence over a guess.

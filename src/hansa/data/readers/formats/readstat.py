@@ -16,16 +16,17 @@ from typing import Any, Final, final
 
 import numpy as np
 
+from hansa.core.table.value_labels import LabelledRows
 from hansa.data.option_values import parse_flag
 from hansa.data.read_context import ReadContext
 from hansa.data.readers import limits
-from hansa.data.readers.cells.typed import format_cell
+from hansa.data.readers.cells.typed import attach_labels, format_cell
 from hansa.data.readers.detection.categories import match_names
 from hansa.data.readers.detection.encoding import Guess, guess_code_page
 from hansa.data.readers.earlier_recipes import is_unitless, reject_time_format
 from hansa.data.readers.formats.columns import build_table, import_library
 from hansa.data.readers.formats.time_formats import TimeFormat, classify_format, convert_counts, strip_width
-from hansa.data.readers.formats.value_labels import apply_labels, uses_labels
+from hansa.data.readers.formats.value_labels import apply_labels, look_up_codes, uses_labels
 from hansa.data.readers.known_words import list_known_words
 from hansa.data.readers.raw_table import FileLayout, RawTable
 from hansa.data.readers.row_origins import RowOrigins
@@ -98,6 +99,7 @@ def read_statistics_file(
     # The options may spell a name in another case, as SAS and SPSS themselves allow.
     option_names = match_names(list_named_columns(options), columns)
     converted = []
+    labelled_rows = []
     for name, values in columns.items():
         variable = _Variable(
             name=option_names.get(name, name),
@@ -108,11 +110,18 @@ def read_statistics_file(
             measure=metadata.variable_measure.get(name, "unknown"),
             missing_ranges=metadata.missing_ranges.get(name, ()),
         )
-        converted.append(_convert(variable, scheme, use_labels, origins, options, context))
+        cells, labelled = _convert(variable, scheme, use_labels, origins, options, context)
+        converted.append(cells)
+        labelled_rows.append(labelled)
 
     table = build_table(
         list(columns), converted, origins, where=str(path), stem=path.stem, options=options, context=context
     )
+    if rows:
+        table = replace(
+            table,
+            columns=dict(zip(table.columns, map(attach_labels, table.columns.values(), labelled_rows), strict=True)),
+        )
     return replace(table, layouts=[FileLayout(encoding=guess.codec, encoding_doubt=guess.doubt)])
 
 
@@ -193,11 +202,11 @@ def _convert(
     origins: RowOrigins,
     options: TableOptions,
     context: ReadContext,
-) -> Sequence[Any]:
-    """Return a column as dates, durations, labels or plain values."""
+) -> tuple[Sequence[Any], LabelledRows | None]:
+    """Return a column as dates, durations, labels or plain values, and its rows' codes and labels if it has both."""
     name = variable.name
     if name in options.unread:
-        return variable.values
+        return variable.values, None
 
     if scheme == "stata" and variable.display_format.replace("-", "").startswith("%tb"):
         warnings.warn(
@@ -209,7 +218,7 @@ def _convert(
     is_text = variable.is_text
     family = None if is_text else classify_format(scheme, variable.display_format)
     if family is None and not variable.labels:
-        return variable.values
+        return variable.values, None
     if family is not None and is_unitless(name, options):
         raise reject_time_format(name, variable.display_format)
 
@@ -217,7 +226,7 @@ def _convert(
     # NaN is the only value that differs from itself.
     values = [None if value in missing_codes or value != value else value for value in variable.values]  # noqa: PLR0124
     if family is not None:
-        return _convert_times(variable, values, family, origins, context)
+        return _convert_times(variable, values, family, origins, context), None
 
     # In a numeric column, the labels of tagged missing values such as .a have a letter as their code.
     labels = {
@@ -225,11 +234,16 @@ def _convert(
         for code, label in variable.labels.items()
         if isinstance(code, str) == is_text and code not in missing_codes and code == code and label.strip()  # noqa: PLR0124
     }
-    if not uses_labels(name, labels, variable.measure, use_labels, options):
-        return values
+    shows_labels = uses_labels(name, labels, variable.measure, use_labels, options)
+    if not shows_labels and (not labels or use_labels is False):
+        return values, None
+
+    labelled = look_up_codes(values, labels, shows_labels=shows_labels)
+    if not shows_labels:
+        return values, labelled
 
     is_confirmed = use_labels or is_text or options.is_categorical(name)
-    return apply_labels(name, values, labels, context, warns=not is_confirmed)
+    return apply_labels(name, labelled, context, warns=not is_confirmed), labelled
 
 
 def _find_missing_codes(variable: _Variable, options: TableOptions) -> set[Any]:

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from hansa.core.table.value_labels import LabelledRows, ValueLabels
 from hansa.data.read_context import ReadContext
 from hansa.data.readers.cells.typed import DictionaryCells, format_cell
 from hansa.data.readers.detection.categories import fold
@@ -88,32 +89,38 @@ def _are_anchors(codes: Sequence[float]) -> bool:
     return len(codes) == 2
 
 
-def apply_labels(
-    name: str, codes: Sequence[Any], labels: Mapping[Any, str], context: ReadContext, *, warns: bool
-) -> DictionaryCells:
+def look_up_codes(codes: Sequence[Any], labels: Mapping[Any, str], *, shows_labels: bool) -> LabelledRows:
+    """Return a column's dictionary in the order of its codes, with each row's entry, or -1 if its code is None."""
+    levels = sorted(labels.keys() | set(codes) - {None})
+    entry_by_code = {code: entry for entry, code in enumerate(levels)}
+    entries = np.fromiter((entry_by_code.get(code, -1) for code in codes), np.int32, len(codes))
+
+    texts = tuple(format_cell(labels.get(code, "")) for code in levels)
+    stored = tuple(format_cell(code) if isinstance(code, str) else code for code in levels)
+    return LabelledRows(ValueLabels(stored, texts, shows_labels), entries)
+
+
+def apply_labels(name: str, labelled: LabelledRows, context: ReadContext, *, warns: bool) -> DictionaryCells:
     """Return a column as typed labels in the order of their codes. A code without a label stands for itself.
 
     Args:
-        name, codes: the column, with None for a missing value.
-        labels: the label of each code that is not missing.
+        name, labelled: the column, as :func:`look_up_codes` returns it.
         warns: whether to warn of a code without a label, which suggests that the column holds measurements.
     """
-    unlabelled = set(codes) - labels.keys() - {None}
+    pairs = list(zip(labelled.dictionary.codes, labelled.dictionary.labels, strict=True))
+    unlabelled = [code for code, label in pairs if not label]
     if unlabelled and warns:
         warnings.warn(
             f"column '{name}' is read as categories because of its value labels, but the code "
-            f"{format_cell(min(unlabelled))} has none; set value_labels=no to read the codes as numbers, or "
+            f"{format_cell(unlabelled[0])} has none; set value_labels=no to read the codes as numbers, or "
             f"encode={name} to confirm the categories",
             stacklevel=2,
         )
 
-    levels = sorted(labels.keys() | unlabelled)
-    texts = [format_cell(labels.get(code, code)) for code in levels]
-
-    # The position -1 selects the empty string, which is appended for the missing values.
-    position_by_code = {code: position for position, code in enumerate(levels)}
-    positions = np.fromiter((position_by_code.get(code, -1) for code in codes), np.intp, len(codes))
+    texts = [label or format_cell(code) for code, label in pairs]
 
     # The order outlives the rows that DP skips, so under DP one row must not add a level to it.
-    ordered = [text for code, text in zip(levels, texts, strict=True) if code in labels or not context.is_private]
-    return DictionaryCells.of([*texts, ""], positions, tuple(dict.fromkeys(ordered)), is_typed=True)
+    ordered = [text for (_, label), text in zip(pairs, texts, strict=True) if label or not context.is_private]
+
+    # The entry -1 selects the empty string, which is appended for the missing values.
+    return DictionaryCells.of([*texts, ""], labelled.entries, tuple(dict.fromkeys(ordered)), is_typed=True)
