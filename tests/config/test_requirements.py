@@ -56,6 +56,7 @@ def test_project_file():
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_file_that_powershell_wrote(tmp_path, encoding):
-    (tmp_path / "requirements.txt").write_bytes("peft\r\ntorch\r\n".encode(encoding))
+@pytest.mark.parametrize("line_end", ["\r\n", "\r"], ids=["crlf", "cr"])
+def test_file_that_powershell_wrote(tmp_path, encoding, line_end):
+    (tmp_path / "requirements.txt").write_bytes(f"peft{line_end}torch{line_end}".encode(encoding))
     assert compare_requirements(collect_bundle(tmp_path).files, INSTALLED).missing == ("peft",)

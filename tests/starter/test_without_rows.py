@@ -11,6 +11,7 @@ import hansa as hs
 from hansa.deployment.wire.catalogue import ColumnEntry, DatasetEntry
 from hansa.errors import DataError
 from hansa.starter.draft import draft_from_tables
+from hansa.starter.headers import read_header
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
@@ -64,6 +65,15 @@ def test_further_columns_are_no_features_and_a_missing_one_is_named():
     assert hs.data.load("csv:telecom.csv?ids=customer&features=bill").features == ("bill",)
     with pytest.raises(DataError, match="'bills'"):
         hs.data.load("csv:telecom.csv?ids=customer&features=bills")
+
+
+@pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"], ids=["lf", "crlf", "cr"])
+def test_a_file_with_rows_is_no_header_whatever_ends_its_lines(line_end):
+    Path("north.csv").write_text(f"age,größe{line_end}{line_end}", encoding="utf-8", newline="")
+    assert read_header(Path("north.csv")) == ["age", "größe"]
+
+    Path("north.csv").write_text(f"age,größe{line_end}1,2{line_end}", encoding="utf-8", newline="")
+    assert read_header(Path("north.csv")) is None
 
 
 def test_horizontal_plan_from_a_header_row():

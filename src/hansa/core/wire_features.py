@@ -201,7 +201,7 @@ class WireFeature(Enum):
     """**An answer does not say that an expression cannot convert a site's values**, and it doubts the coding of every site
     that lacks a level. A node of 0.7.0 does not compare a labelled column with its codes."""
     AGREED_CODES = 7, "reading a labelled column as codes where another site has only those"
-    """A query that reads such a column directly fails, or shows the labels and the codes as different levels."""
+    """If one site has value labels and another only the codes, a query of that column fails or shows both as levels."""
 
     # Between two machines: what a hub and one node or client need of each other. A docstring says what happens otherwise.
     CATALOGUE = 2, "the data catalogue"

@@ -154,6 +154,8 @@ class CodingCheck:
 def _read_column(source: Table, label: PlanLabel) -> Column:
     if label.origin in ("column", "variable"):
         return source.read_operand(label.column, is_variable=label.origin == "variable")
+    if label.origin == "indicator" and source.to_typed().resolve(label.column) not in source.to_typed():
+        return source.read_column(f"{label.column}={label.label}")  # the name is an alias, or has a = of its own
     return source.read_column(label.column)
 
 

@@ -217,6 +217,9 @@ def _read_source(path: str, file: Path) -> str:
     except UnicodeDecodeError:
         raise ConfigError(f"{path!a} is not UTF-8 text") from None
 
+    if "\n" not in text:  # among line feeds, a carriage return could hide code from a reviewer, and stays an error
+        text = text.replace("\r", "\n")
+
     secret = _SECRET.search(text)
     if secret:
         line = text.count("\n", 0, secret.start()) + 1

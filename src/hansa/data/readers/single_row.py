@@ -19,6 +19,7 @@ from typing import Any, Final, final
 import numpy as np
 
 from hansa.core import expressions
+from hansa.core.expressions.evaluation import list_faults
 from hansa.core.study.definitions import fold_name
 from hansa.core.table import Column
 from hansa.core.tensor import Array
@@ -194,6 +195,10 @@ class _Variables:
             return columns[fold_name(name)]
 
         for key, expression, earlier_variables in self._steps:
+            # Numbers that meet no text always convert, which spares most rows a second evaluation.
+            has_text = expression.strings or any(read_column(name).kind == "string" for name in expression.columns)
+            if has_text and list_faults(expression, read_column, variables=earlier_variables):
+                raise _Declined
             columns[key] = expressions.evaluate(expression, read_column, 1, variables=earlier_variables)
 
         values = {}

@@ -231,7 +231,10 @@ class _Merger:
 
         for site in by_site:
             if kinds[site] != kind:
-                other_remedy = "if numbers stand for categories, list these in the plan's codebook"
+                other_remedy = (
+                    "if numbers stand for categories, list these in the plan's codebook, which also makes a site with"
+                    " value labels read its codes"
+                )
                 if {kinds[site], kind} == {"numbers", "dates"}:
                     other_remedy = "if it is empty at some site, list it in dates under [preparation]"
                 self._exclude(

@@ -569,6 +569,7 @@ class Joining:
         if not self._has_hub_slot(record):
             return
 
+        faults = schema_agreement.list_faults(record, seats)  # the agreed shape replaces each party's own
         agreed_seats = self._agree_on_schema(record, seats)
         if agreed_seats is None:
             return
@@ -583,6 +584,9 @@ class Joining:
         has_input_files = bool(record.described.files)
         if has_input_files and not self._ensure_dry_run(record, seats):
             return  # `_on_dry_run_done` decides again
+
+        for fault in faults:
+            self._run_events.record(record.run, events.SitesDiffer(sentence(fault)))
         if self._compare_meanings(record, seats):
             self._start(record, seats)
 

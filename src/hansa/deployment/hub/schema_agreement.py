@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from itertools import product
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -17,6 +18,7 @@ from msgspec import UNSET, structs
 from hansa.config.toml import tables_of
 from hansa.core.escaping import printable
 from hansa.core.study import explain_unapplied, parse_study
+from hansa.core.study.faults import FAULT_KINDS, describe_fault
 from hansa.core.table.run_schema import RunSchema, Vocabulary
 from hansa.core.table.spelling import fold
 from hansa.data.signature.agreement import agree
@@ -36,7 +38,7 @@ from hansa.deployment.hub.resuming import history
 from hansa.deployment.hub.run_events import RunEvents, shape_of
 from hansa.deployment.store import Record, Seat
 from hansa.deployment.wire import events
-from hansa.deployment.wire.data_shape import DataShape, with_encoding
+from hansa.deployment.wire.data_shape import NUMBERED_LABELS, DataShape, has_fault, with_encoding
 from hansa.errors import DataError, HansaError
 from hansa.privacy.setup.codebook import list_findings
 
@@ -115,12 +117,22 @@ def compare_data(
         return _merge_schemas(schemas, shapes, earlier, keeps_scales=previous is not None)
 
     comparable = {node: shape for node, shape in shapes.items() if node not in newcomer_mismatches}
-    mismatches = newcomer_mismatches | _compare_shapes(comparable, initial_shape)
+    hint = _name_numbered_labels(record, shapes)
+    differing = {node: reason + hint for node, reason in _compare_shapes(comparable, initial_shape).items()}
+    mismatches = newcomer_mismatches | differing
 
     # The remaining parties encode their data alike, so the schema of one describes the model.
     first = next((node for node in schemas if node not in mismatches), None)
     schema = None if first is None else agree({first: schemas[first]}, earlier, keeps_scales=False).schema
     return Outcome(schema, None, mismatches)
+
+
+def _name_numbered_labels(record: Record, shapes: Mapping[str, DataShape]) -> str:
+    """Return the end of a mismatch's reason if a query numbers a column's value labels at only some of the sites."""
+    for name in record.described.summary.columns:
+        if len({has_fault(shape, name, NUMBERED_LABELS) for shape in shapes.values()}) > 1:
+            return f". Only some sites have value labels for '{printable(name)}', so list its codes in the codebook"
+    return ""
 
 
 def _merge_after_setup(
@@ -260,6 +272,23 @@ def compare_meanings(run_events: RunEvents, record: Record, seats: Sequence[Seat
     if plan.get("deployment", {}).get("require_same_classes"):
         return outcome[0], [*outcome[1:], *columns][:_MAX_WARNINGS]
     return "", [*outcome, EDITION_HINT, *columns][:_MAX_WARNINGS]
+
+
+def list_faults(record: Record, seats: Sequence[Seat]) -> list[str]:
+    """Return a warning for each column that does not suit the plan's expressions at some sites."""
+    shapes = [seat.shape for seat in seats if seat.shape is not None]
+    if not any(shape.units for shape in shapes):
+        return []
+
+    study = parse_study(tables_of(record.described.plan), lambda *_: None)
+    columns = (name for definition in (*study.variables, *study.cohort) for name in definition.expression.columns)
+
+    warnings = []
+    for column, kind in product(dict.fromkeys(columns), FAULT_KINDS):
+        sites = sum(has_fault(shape, column, kind) for shape in shapes)
+        if sites:
+            warnings.append(f"at {sites} of {len(shapes)} sites, {describe_fault(kind, printable(column))}")
+    return warnings[:_MAX_WARNINGS]
 
 
 def _list_read_columns(plan: Mapping[str, Any], schema: RunSchema) -> list[str]:

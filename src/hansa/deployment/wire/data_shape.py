@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from hashlib import sha256
 from typing import TYPE_CHECKING, Annotated, final
 
@@ -34,6 +34,10 @@ _MAX_EXAMPLE_ELEMENTS = 1 << 28
 _LAZY = "lazy:"
 _QUERY = "query:"
 """The prefixes of :attr:`DataShape.names` for lazy data and for a query."""
+_FAULT = "fault"
+"""The second half of a pair in :attr:`DataShape.units` that reports a fault."""
+NUMBERED_LABELS = "numbered labels"
+"""The kind of fault of a column whose value labels a query numbers from 0, which a site with only the codes cannot do."""
 
 Side = Annotated[int, msgspec.Meta(ge=1, le=1 << 24)]
 """The length of one axis."""
@@ -60,7 +64,8 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         folded: a digest of ``names`` and ``codes`` with a table's names in lower case; omitted if they are already, and
             under protocol 1.
         units: digests of the name and the unit of each table column that states a unit; omitted under protocol 1. For a
-            query, further pairs say which of its columns hold dates and which hold numbers.
+            query, further pairs say which of its columns hold dates and which hold numbers. Others say which columns
+            may not suit the plan; see :func:`add_faults`.
         reading: a digest of how the party reads the columns of a driver's queries; omitted unless the driver both trains
             and queries.
         absent: those of the plan's ``optional_columns`` that the party lacks, as the plan spells them. In a vertical run,
@@ -85,7 +90,8 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
 
     def without_encoding(self) -> DataShape:
         """Return the shape without the numbers and digests that depend on the columns, levels and classes."""
-        return msgspec.structs.replace(self, features=(1,), classes=0, names="", codes=(), folded="", units=())
+        faults = tuple(pair for pair in self.units if pair[1] == _FAULT)
+        return msgspec.structs.replace(self, features=(1,), classes=0, names="", codes=(), folded="", units=faults)
 
     @property
     def _folded(self) -> str:
@@ -275,6 +281,24 @@ def add_kinds(shape: DataShape, kinds: Mapping[str, str]) -> DataShape:
         for column, kind in kinds.items()
     ]
     return msgspec.structs.replace(shape, units=(*shape.units, *sorted(pairs))[:MAX_CODES])
+
+
+def add_faults(shape: DataShape, faults: Iterable[tuple[str, str]]) -> DataShape:
+    """Return a shape that also reports faults, each a column and a kind of :mod:`hansa.core.study.faults`.
+
+    They travel like units on which all parties agree, so a hub that does not look for them passes over them.
+    """
+    pairs = sorted({_describe_fault(column, kind) for column, kind in faults})
+    return msgspec.structs.replace(shape, units=(*shape.units, *pairs)[:MAX_CODES])
+
+
+def has_fault(shape: DataShape, column: str, kind: str) -> bool:
+    """Return whether a shape reports a fault."""
+    return _describe_fault(column, kind) in shape.units
+
+
+def _describe_fault(column: str, kind: str) -> tuple[str, str]:
+    return _digest_shortly(json.dumps([_FAULT, column.casefold(), kind])), _FAULT
 
 
 def add_reading(shape: DataShape, query_shape: DataShape) -> DataShape:

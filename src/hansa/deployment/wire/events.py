@@ -169,7 +169,7 @@ class ModelLimited(EventCode, frozen=True, tag="model-limited"):
 
 @final
 class SitesDiffer(EventCode, frozen=True, tag="sites-differ"):
-    """The names that the sites have shared suggest that they mean different things, as the `finding` says."""
+    """The names or faults that the sites have shared suggest that they mean different things, as the `finding` says."""
 
     finding: str
 

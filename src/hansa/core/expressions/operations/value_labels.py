@@ -170,7 +170,10 @@ def merge_labels(alternatives: Sequence[Vector]) -> list[LabelledRows] | None:
 
 def _label_literal(literal: Vector, like: ValueLabels) -> LabelledRows:
     """Return the entry of a literal text, which is a code or a label of a dictionary, or else stands for itself."""
-    text = str(_read_literal(literal) or "")
+    if not literal.valid[0]:
+        return LabelledRows(like, np.zeros(1, np.intp))
+
+    text = str(_read_literal(literal))
     (entries,) = like.match([text]).entries
     declared = [entry for entry in entries if like.labels[entry]]
 

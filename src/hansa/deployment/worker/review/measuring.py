@@ -11,9 +11,10 @@ from msgspec import UNSET, UnsetType, structs
 
 from hansa.core.disclosure.tallies import UNIDENTIFIED
 from hansa.core.examples import LocalData, Shard
-from hansa.core.study import Definition
+from hansa.core.study import Definition, restrict_study
 from hansa.core.study.definitions import fold_name
 from hansa.core.study.embeddings import collapse_features
+from hansa.core.study.faults import find_study_faults
 from hansa.core.table import Reading
 from hansa.core.table.reading import classify_numeric_columns
 from hansa.data import FederatedData
@@ -26,7 +27,15 @@ from hansa.data.site.binding import Binding
 from hansa.data.site.preparation import PreparedSite
 from hansa.data.site.request import AS_BOUND, DataRequest
 from hansa.data.site.sharing import add_constants, describe_shared, explain_omitted_levels, find_omitted_levels
-from hansa.deployment.wire.data_shape import add_kinds, add_reading, add_units, shape_of, shape_of_reading
+from hansa.deployment.wire.data_shape import (
+    NUMBERED_LABELS,
+    add_faults,
+    add_kinds,
+    add_reading,
+    add_units,
+    shape_of,
+    shape_of_reading,
+)
 from hansa.deployment.wire.definitions import DefinitionFindings
 from hansa.deployment.wire.worker_messages import DataUse, Measured, RowCounts
 from hansa.deployment.worker.data import output_checks, signatures
@@ -122,12 +131,31 @@ def measure(
 
     if declared_only:
         _require_declarations(data)
-    measured = _measure_for_training(site, entries)
+    measured = _add_faults(_measure_for_training(site, entries), site, entries)
     if for_queries is not None:
         measured = _combine(measured, for_queries)
 
     measured = review_identifiers(measured, site)
     return structs.replace(_add_absent_columns(measured, site), version=version, definitions=definitions)
+
+
+def _add_faults(measured: Measured, site: PreparedSite, entries: Mapping[str, Any]) -> Measured:
+    """Return the measurements with the columns that do not suit the plan's expressions, for a training's submitter."""
+    study = site.request.study
+    if not (study.cohort or study.variables) or site.request.dp_unit:  # the noise would not cover them
+        return measured
+
+    if study.is_vertical:
+        table = site.find_party_table()
+    else:
+        tables = site.divided.origin.tables
+        table = None if tables is None else tables(site.index)
+    if table is None:
+        return measured
+
+    min_people = output_checks.read_min_rows(entries)
+    faults = find_study_faults(restrict_study(study, table), table.hide_auxiliary(), min_people=min_people)
+    return structs.replace(measured, shape=add_faults(measured.shape, faults))
 
 
 def _add_absent_columns(measured: Measured, site: PreparedSite) -> Measured:
@@ -280,6 +308,14 @@ def _measure_for_queries(site: PreparedSite, check: _Check, declared_only: bool)
         source = data.origin.tables(site.index)
         kinds = classify_numeric_columns(source, source_columns, min_values=_MIN_VALUES_FOR_KIND)
         shape = add_kinds(shape, kinds)
+
+    if shard.table is not None:
+        table = shard.table
+        stored = {
+            name: table.resolve(name) if table.resolve(name) in table else table.target for name in reading.orders
+        }
+        labelled = [name for name, column in stored.items() if column in table and table[column].shows_labels]
+        shape = add_faults(shape, [(name, NUMBERED_LABELS) for name in labelled])
 
     if shard.table is None:
         rows = len(shard.train)
