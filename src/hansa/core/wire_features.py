@@ -197,6 +197,12 @@ class WireFeature(Enum):
     SERVICE_PERIOD = 6, "a prediction service with days"
     """A prediction service cannot have ``days``, and ends after an hour without a request."""
 
+    CODING_CHECKS = 7, "reporting the columns that a site codes differently"
+    """**An answer does not say that an expression cannot convert a site's values**, and it doubts the coding of every site
+    that lacks a level. A node of 0.7.0 does not compare a labelled column with its codes."""
+    AGREED_CODES = 7, "reading a labelled column as codes where another site has only those"
+    """If one site has value labels and another only the codes, a query of that column fails or shows both as levels."""
+
     # Between two machines: what a hub and one node or client need of each other. A docstring says what happens otherwise.
     CATALOGUE = 2, "the data catalogue"
     """There is no data catalogue."""
