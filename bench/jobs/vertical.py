@@ -34,7 +34,7 @@ name = "secureboost"
 trees = {{ rounds = {trees}{shape} }}
 """
 _SCORECARD_PLAN: Final = """\
-defaults = "0.7"
+defaults = "0.8"
 name = "credit"
 
 [protocol]
@@ -64,8 +64,8 @@ def measure_against_release(size: Size) -> Iterator[Figure]:
     table = pd.read_csv(find_data("ordinary-tables", "credit-data.csv.gz")).sample(frac=1, random_state=0)
     trees = size.of(8, 3)
     former_plan = _TREES_PLAN.format(edition="0.5", trees=trees, shape="")
-    plan = _TREES_PLAN.format(edition="0.7", trees=trees, shape="")
-    plan_of_same_trees = _TREES_PLAN.format(edition="0.7", trees=trees, shape=_FORMER_SHAPE)
+    plan = _TREES_PLAN.format(edition="0.8", trees=trees, shape="")
+    plan_of_same_trees = _TREES_PLAN.format(edition="0.8", trees=trees, shape=_FORMER_SHAPE)
 
     try:
         release = extract_release("0.5.0")
@@ -85,7 +85,7 @@ def measure_against_release(size: Size) -> Iterator[Figure]:
 def measure_trees(size: Size) -> Iterator[Figure]:
     """Measure PSI and ten trees on 100,000 shared rows, against 10,000."""
     table = _generate_table(size.of(100_000, 5000))
-    plans = [_TREES_PLAN.format(edition="0.7", trees=size.of(10, 3), shape="")]
+    plans = [_TREES_PLAN.format(edition="0.8", trees=size.of(10, 3), shape="")]
     (small,) = _run_jobs(CURRENT, table[: len(table) // 10], "ill", plans)
     (large,) = _run_jobs(CURRENT, table, "ill", plans)
 

@@ -82,7 +82,7 @@ def run_study(seed: int, *, rows: int = 0, columns: int = 0, sites: int = 0, pro
     # Plain sums give the same totals in less time.
     protocol = hs.FederatedGBDT(propose_trees=propose_trees, reveal_histograms=True, evaluation=hs.Evaluation(every=0))
     learner = BoostedTrees() if propose_trees else BoostedTrees(min_samples_leaf=1, learning_rate=0.3)
-    plan = hs.Plan(protocol, learner, defaults="0.7")
+    plan = hs.Plan(protocol, learner, defaults="0.8")
     with mock.patch.object(Summation, "aggregate", record):
         params = hs.simulate(plan, data, seed=seed, progress=False).raise_if_failed().params
 

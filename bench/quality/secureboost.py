@@ -40,7 +40,7 @@ def measure(size: Size) -> Figures:
         name: hs.Plan(SecureBoost(trees=trees, label_epsilon=epsilon, security_level="toy"))
         for name, epsilon in DEFENCES.items()
     }
-    plans["/edition"] = hs.Plan(SecureBoost(security_level="toy"), defaults="0.7")
+    plans["/edition"] = hs.Plan(SecureBoost(security_level="toy"), defaults="0.8")
 
     figures = Figures()
     for name, plan in list(plans.items())[: size.of(len(plans), 1)]:

@@ -44,7 +44,7 @@ def measure(size: Size) -> Figures:
         "": hs.Plan(SecureBoost(trees=trees)),
         "/bin_noise-0.25": hs.Plan(SecureBoost(trees=trees, bin_noise=0.25)),
         "/bin_noise-0.5": hs.Plan(SecureBoost(trees=trees, bin_noise=0.5)),
-        "/edition": hs.Plan(SecureBoost(), defaults="0.7"),
+        "/edition": hs.Plan(SecureBoost(), defaults="0.8"),
     }
     for suffix, plan in list(plans.items())[: size.of(len(plans), 1)]:
         run = hs.simulate(plan, data, record=("guest", "host")).raise_if_failed()

@@ -77,7 +77,7 @@ def measure(size: Size) -> Figures:
 
 def attack_edition(data: Mapping[str, Any]) -> tuple[float, float]:
     """Train with the defaults of a new plan, and return the test AUC and the strongest label attack's AUC."""
-    plan = hs.Plan(SplitLearning(), defaults="0.7")
+    plan = hs.Plan(SplitLearning(), defaults="0.8")
     run = hs.simulate(plan, data, record=("host",)).raise_if_failed()
     guest = run.results["guest"]
     host = run.results["host"]

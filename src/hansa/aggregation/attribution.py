@@ -144,7 +144,7 @@ class Attribution(RecordsSettings):
         method: ``"retraining"``, or a diagnostic from the table. ``"auto"``, which applies if you name none,
             retrains behind a secure sum or under a privacy budget, and in a simulation of up to 10 parties with test rows
             if the plan allows it. Otherwise it is ``"gtg_shapley"``. A plan file that names none means ``"retraining"``
-            under ``defaults = "0.7"``, and otherwise ``"gtg_shapley"``.
+            under ``defaults = "0.8"``, and otherwise ``"gtg_shapley"``.
         metric: one of the learner's metrics. By default a diagnostic uses the loss, and retraining the first of
             ``roc_auc``, ``accuracy``, ``r2``, ``c_index`` and the loss that the run reports.
         seeds: for retraining, how often each coalition is trained. The standard error needs at least 2.

@@ -186,7 +186,7 @@ class Analysis(Protocol):
         record_level_dp: the row-level DP noise that each party adds to its local sums; None for exact answers.
         max_abs_sum: a strict bound on the magnitude of any local sum. Secure aggregation encodes this range in 96 bits, so
             its sums are as precise as plaintext ones. At the default, built-in queries use a range of their own.
-        tight_noise: whether ``record_level_dp`` adds the smallest noise that meets its budget, as with ``defaults = "0.7"``.
+        tight_noise: whether ``record_level_dp`` adds the smallest noise that meets its budget, as with ``defaults = "0.8"``.
 
     Raises:
         PlanError: a stage of the plan's aggregation would alter the sums, or reveal what the query needs hidden.

@@ -132,7 +132,7 @@ class Plan(RecordsSettings):
         embeddings: the frozen backbone that turns each column of image paths or texts into features, such as
             ``{"path": "hf:facebook/dinov2-small"}``. Such a plan reads a folder of classes as the table source ``images:``.
         embed_whole: whether those backbones read the whole image, and the mean over a long text's windows. Otherwise most
-            crop an image to its centre, and all cut a long text. None means true with ``defaults = "0.7"``, and otherwise false.
+            crop an image to its centre, and all cut a long text. None means true with ``defaults = "0.8"``, and otherwise false.
         preparation: how each site turns its table's rows into examples, in a simulation and at a node alike. It takes
             the modelling options of a table source, such as ``{"drop": ["notes"], "missing": "drop"}``.
         checkpoints: the digest of each pretrained model that the run needs, by its name on the Hugging Face Hub or its

@@ -89,16 +89,16 @@ class PrivacyBudget(RecordsSettings, Budget):
         epsilon: the maximum epsilon of the whole run.
         delta: the target delta; choose it well below 1 / (number of parties).
         unit: the privacy unit. ``"client"`` protects a party with all its examples; ``"example"`` protects each
-            example, by DP-SGD in the party's local training, or by noise on the sums of boosted trees. With ``defaults = "0.7"``,
+            example, by DP-SGD in the party's local training, or by noise on the sums of boosted trees. With ``defaults = "0.8"``,
             the default is ``"example"``, unless the plan has 100 parties or more, a ``population``, a noise stage or a fleet.
         population: the minimum number of data-owning parties needed to start the run. A population larger than the
             cohort needs less noise. Defaults to the number of parties in ``[data]``, or else the cohort size.
-            ``"all"``, the default with ``defaults = "0.7"``, takes it from the run's roster if ``[data]`` has none.
+            ``"all"``, the default with ``defaults = "0.8"``, takes it from the run's roster if ``[data]`` has none.
         evaluation_share: the share of the budget, at most 0.5, with which the final model is evaluated on the parties'
-            held-out rows; 0 for no evaluation. With ``defaults = "0.7"`` it is 0.2 for trees, linear models and MLPs, and
+            held-out rows; 0 for no evaluation. With ``defaults = "0.8"`` it is 0.2 for trees, linear models and MLPs, and
             under client-level DP only from 500 clients on.
         setup_share: the share of the budget with which the run learns the ranges, levels and classes that its codebook lacks.
-            With ``defaults = "0.7"`` it is 0.15 for trees, linear models and MLPs on tables under example-level DP. Nothing
+            With ``defaults = "0.8"`` it is 0.15 for trees, linear models and MLPs on tables under example-level DP. Nothing
             is spent if the codebook lists the target and all of the plan's ``features``. Both shares add up to at most 0.5.
 
     Raises:

@@ -71,7 +71,7 @@ class FleetProtocol(Protocol):
         differential_privacy: whether a plan without ``[privacy]`` and without a noise stage gets the budget ε = 8, δ = 1e-8.
             Devices join a run without DP only if their app allows it.
         verify_norms: whether each report carries a proof (PINE) that its norm is in bounds, without which one faulty device
-            can outweigh its cohort. It is on with ``defaults = "0.7"``. Apps with an SDK of 0.4.0 cannot join such a run.
+            can outweigh its cohort. It is on with ``defaults = "0.8"``. Apps with an SDK of 0.4.0 cannot join such a run.
         allowance: the privacy budget. It is set from the plan's budget and never appears here in a plan file.
     """
 

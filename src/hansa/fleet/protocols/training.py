@@ -122,7 +122,7 @@ class Fleet(FleetProtocol):
     Args:
         rounds: the number of rounds.
         min_separation: a device takes part at most once in this many rounds. A larger value needs less noise, and at least
-            ``cohort * over_selection * min_separation`` devices. With ``defaults = "0.7"`` and DP it is ``rounds``, so
+            ``cohort * over_selection * min_separation`` devices. With ``defaults = "0.8"`` and DP it is ``rounds``, so
             that each device reports once.
         server_optimizer: applies the mean update; by default that of FedAvg.
         train: with False, the devices only evaluate the initial model, such as that of ``[inputs] model``.
@@ -134,11 +134,11 @@ class Fleet(FleetProtocol):
             open, and is skipped only if a gateway loses its reports, or in a simulation. It still counts against ``rounds``.
         evaluate_every: the interval, in rounds, at which the server evaluates the model on its own test set; 0 for never.
         release: when apps get the model. With ``"on_completion"``, the final model is released unless the devices' metrics
-            speak against it. With ``"if_not_worse"``, which ``defaults = "0.7"`` selects, it also waits for the operator if
+            speak against it. With ``"if_not_worse"``, which ``defaults = "0.8"`` selects, it also waits for the operator if
             they allow no comparison with the served model. ``"every_round"`` releases each model unchecked, from the initial
             one on, and ``"manual"`` leaves all to ``hansa fleet release``. A run that only evaluates releases nothing.
         prefix: whether devices get the scaling of ``[data]`` and a frozen encoder as a forward-only graph. Apps then give
-            raw values, and need the SDKs of 0.5.0. ``defaults = "0.7"`` turns it on.
+            raw values, and need the SDKs of 0.5.0. ``defaults = "0.8"`` turns it on.
 
     The other arguments are those of :class:`~hansa.fleet.protocols.settings.FleetProtocol`.
     """

@@ -34,8 +34,8 @@ from hansa.core.patterns.progress import (
 )
 from hansa.core.protocol import MAX_LISTED_PARTIES, OBSERVER, Aggregation, EvaluationFacts, Progress, Verdict
 from hansa.core.protocol import Protocol as FederatedProtocol
-from hansa.core.stated_settings import RecordsSettings
 from hansa.core.round_notes import Topic, make_notes
+from hansa.core.stated_settings import RecordsSettings
 from hansa.core.tensor import Tensor
 from hansa.core.terms import PartyCount
 from hansa.core.update import Credit

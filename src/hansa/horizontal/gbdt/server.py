@@ -268,18 +268,18 @@ class FederatedGBDT(ValuesClients):
         evaluation: when and on which data the model is evaluated.
         stop: the early stopping rule.
         attribution: values each client by retraining on coalitions; None disables it.
-        tight_noise: whether the noise under DP is the smallest that meets the budget, as with ``defaults = "0.7"``. The budget
+        tight_noise: whether the noise under DP is the smallest that meets the budget, as with ``defaults = "0.8"``. The budget
             then covers fewer repeated rounds, and each further repetition costs the model one round's trees.
         guided_splits: whether the random splits of private trees prefer the features that earlier trees found useful, and
-            nearly empty leaves are damped, as with ``defaults = "0.7"``. That costs no privacy.
+            nearly empty leaves are damped, as with ``defaults = "0.8"``. That costs no privacy.
         propose_trees: whether the sites propose the trees, and the sums give only their leaf values and each column's
-            totals in wide bands, as with ``defaults = "0.7"``. Each total then covers at least ten people, and a round is
+            totals in wide bands, as with ``defaults = "0.8"``. Each total then covers at least ten people, and a round is
             one sum. The first rounds fit an additive model. The run stops by itself once the loss on the sites' held-out
             rows no longer falls, and removes the trees that have clearly raised it. Otherwise, the server gets the exact
             histograms of all nodes, and the trees equal those of the pooled rows. With proposed trees, ``learning_rate`` is
             at most 2 divided by the trees of a round, and ``min_samples_leaf`` at least 10; the run says if that applies.
         refit: whether to train again on all rows, for the number of rounds that the first training has kept. The run's
-            figures then describe its best model, which is that of the first training. ``defaults = "0.7"`` sets it after a
+            figures then describe its best model, which is that of the first training. ``defaults = "0.8"`` sets it after a
             split by time.
         public_ranges: the codebook's ranges under a privacy budget. The plan sets this, and it never appears in a plan file.
         noised_evaluation: the evaluation that shares that budget, which the plan sets likewise.

@@ -243,7 +243,7 @@ class MPCRegression(ValuesHosts):
             run fails if a prediction exceeds 400 times the mean count, or a count exceeds 4,096 times the mean.
         classes: the number of classes. Three or more are trained one-vs-rest.
         infer_classes: whether a logistic regression takes that number from the guest's labels, for up to 30 classes.
-            ``defaults = "0.7"`` turns it on unless the plan sets ``classes``.
+            ``defaults = "0.8"`` turns it on unless the plan sets ``classes``.
         epochs: the number of passes over the aligned training rows. The default suffices for correlations up to about
             0.99 between the parties. BFGS stops earlier once it has converged.
         batch_size: rows per step, or all rows if there are fewer. Batches are nearly equal in size and the same in
@@ -256,7 +256,7 @@ class MPCRegression(ValuesHosts):
         ridge: an L2 penalty that shrinks with the rows, and keeps the coefficients of rare categories finite. It is
             ``1 / C`` of scikit-learn's ``LogisticRegression``, or ``alpha`` of its ``Ridge``, for row weights with the
             mean 1. It adds ``ridge / rows`` to ``l2``, and features with two values are then coded 0 and 1 instead of
-            standardized. ``defaults = "0.7"`` sets it to 1 unless the plan sets ``l1`` or ``l2``.
+            standardized. ``defaults = "0.8"`` sets it to 1 unless the plan sets ``l1`` or ``l2``.
         exposure, offset: a column of the guest, as in :class:`~hansa.vertical.VerticalRegression`.
         label_epsilon: the epsilon of randomized response on the labels, which makes the hosts' views label-DP; None
             trains on the true labels. Each training run randomizes afresh, so the epsilons of several runs add up.

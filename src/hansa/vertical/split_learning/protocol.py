@@ -291,15 +291,15 @@ class SplitLearning(ValuesHosts):
         align: the PSI protocol that aligns the rows, unless an earlier run did.
         deadline: the timeout for each message, in seconds.
         validation_fraction: the fraction of the training rows held out for early stopping; 0 runs all epochs.
-            ``defaults = "0.7"`` sets it. All parties keep their averaged weights of the epoch with the lowest validation loss.
+            ``defaults = "0.8"`` sets it. All parties keep their averaged weights of the epoch with the lowest validation loss.
         patience: stop after this many epochs without a lower validation loss.
         prefer_larger: whether a later epoch counts as the best while the validation rows cannot tell it from the one with
-            the lowest loss; see :mod:`hansa.learners.training.stopping`. ``defaults = "0.7"`` sets it.
+            the lowest loss; see :mod:`hansa.learners.training.stopping`. ``defaults = "0.8"`` sets it.
         ridge: adds ``ridge / (2 n)`` times the squared norm of all parameters to the mean loss, for n training rows, but
             at least 500, so the penalty shrinks as the table grows. A feature with two values is then scaled by half
-            their distance instead of its standard deviation. ``defaults = "0.7"`` sets it for the built-in MLPs.
+            their distance instead of its standard deviation. ``defaults = "0.8"`` sets it for the built-in MLPs.
         compress_outliers: let a feature grow only logarithmically beyond three standard deviations from its mean, in
-            training and prediction. ``defaults = "0.7"`` sets it with ``ridge``. Turn it off if the target is
+            training and prediction. ``defaults = "0.8"`` sets it with ``ridge``. Turn it off if the target is
             proportional to a heavy-tailed feature.
     """
 
