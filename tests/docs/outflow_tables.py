@@ -71,7 +71,7 @@ def find_unlisted(rows, outflow, *, is_secure):
     """Return the messages for which no row has the class, the sender and the reader."""
     unlisted = set()
     for message, receiver, functions in outflow:
-        kind = type(message).__name__
+        kind = type(message).__name__.removesuffix("WithNotes")  # the records of a report repeat its text
         matches = [row for row in rows if kind in row.classes and set(row.functions) & set(functions)]
         if is_secure or kind in MASKED:
             matches = [row for row in matches if (row.readers == SUMMED) == (kind in MASKED)]
