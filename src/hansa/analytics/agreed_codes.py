@@ -136,7 +136,9 @@ def _begins_with_numbers(column: Column) -> bool:
     """Return whether a column's first rows already rule out flags, which spares thousands of simulated sites a count."""
     if column.kind not in ("integer", "real"):
         return False
-    return np.count_nonzero((column.values[:_HEAD_ROWS] > 1) & column.valid[:_HEAD_ROWS]) > _HEAD_ROWS // 2
+
+    is_large = (column.values[:_HEAD_ROWS] > 1) & column.valid[:_HEAD_ROWS]
+    return int(np.count_nonzero(is_large)) > _HEAD_ROWS // 2
 
 
 def _classify_numbers(column: Column, persons: Array | None, min_rows: int) -> tuple[bool, bool]:

@@ -262,7 +262,7 @@ def _write_tables(folder: Path, data: Packed) -> dict[str, Any]:
 
 def _write_columns(folder: Path, parts: Sequence[Table]) -> dict[str, list[Any]]:
     """Write the concatenation of some tables, and return each column's arguments for :func:`_read_column`."""
-    columns = {}
+    columns: dict[str, list[Any]] = {}
     for index, name in enumerate(parts[0].names):
         try:
             column = Column.concatenate([part[name] for part in parts])

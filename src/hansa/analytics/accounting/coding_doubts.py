@@ -94,8 +94,8 @@ class CodingCheck:
             return sums
 
         source = table.before_criteria()
-        for column, kind in self._find_faults(source, min_rows, names_read):
-            sums[_FAULTS][self._inputs.index(column), FAULT_KINDS.index(kind)] = 1
+        for name, kind in self._find_faults(source, min_rows, names_read):
+            sums[_FAULTS][self._inputs.index(name), FAULT_KINDS.index(kind)] = 1
 
         for index, positions in enumerate(self._positions.values()):
             checked = [position for position in positions if position in label_rows]

@@ -12,9 +12,9 @@ from hansa.core.table.value_labels import ValueLabels
 from hansa.data.readers.cells.labelled import show_codes
 from hansa.data.readers.cells.typed import get_labels
 from hansa.data.readers.encoding.outcomes import is_indicator
-from hansa.data.readers.formats.value_labels import uses_labels
 from hansa.data.readers.raw_table import RawTable
 from hansa.data.readers.table_options import TableOptions
+from hansa.data.readers.value_labels import uses_labels
 
 
 def settle_labels(table: RawTable, options: TableOptions) -> tuple[RawTable, TableOptions]:

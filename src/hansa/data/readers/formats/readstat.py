@@ -1,7 +1,7 @@
 """Read the files of SAS, SPSS and Stata with pyreadstat.
 
 pyreadstat only decodes the file. It knows a fixed list of date formats and drops the days of a duration, so the numbers
-are interpreted by :mod:`~hansa.data.readers.formats.time_formats` and :mod:`~hansa.data.readers.formats.value_labels`.
+are interpreted by :mod:`~hansa.data.readers.formats.time_formats` and :mod:`~hansa.data.readers.value_labels`.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from hansa.data.readers.detection.encoding import Guess, guess_code_page
 from hansa.data.readers.earlier_recipes import is_unitless, reject_time_format
 from hansa.data.readers.formats.columns import build_table, import_library
 from hansa.data.readers.formats.time_formats import TimeFormat, classify_format, convert_counts, strip_width
-from hansa.data.readers.formats.value_labels import apply_labels, look_up_codes, uses_labels
 from hansa.data.readers.known_words import list_known_words
 from hansa.data.readers.raw_table import FileLayout, RawTable
 from hansa.data.readers.row_origins import RowOrigins
 from hansa.data.readers.table_evidence import list_named_columns
 from hansa.data.readers.table_options import TableOptions
+from hansa.data.readers.value_labels import apply_labels, look_up_codes, uses_labels
 from hansa.errors import DataError
 
 _PROGRAMS: Final = {"sas": "SAS", "spss": "SPSS", "stata": "Stata"}
