@@ -1,11 +1,17 @@
 """Sites with value labels give the answers of sites with bare codes, and an answer names a column that does not fit."""
 
+from types import SimpleNamespace
+
 import numpy as np
 import pandas as pd
 import pytest
 
 import hansa as hs
 from hansa.analytics import analysis
+from hansa.analytics.agreed_codes import CODING_FLAGS, CodeAgreement
+from hansa.core.disclosure import OutputChecker
+from hansa.core.table.column import Column
+from hansa.core.table.table import Table
 from hansa.core.wire_features import Peers
 from hansa.presentation.accounting import CodingDoubt
 from hansa.presentation.plain_words import CHECK_CODING
@@ -157,3 +163,20 @@ def test_a_run_with_an_earlier_release_has_none_of_the_new_sums(tmp_path, monkey
     answer = ask(tmp_path, ALL_CSV, text, make_small_centre([values, values]))
     assert answer.accounting.coding_doubts == []
     assert len(list_doubts(answer)) == 1
+
+
+def test_flags_of_a_matrix_equal_those_of_single_columns(monkeypatch):
+    rng = np.random.default_rng(0)
+    numbers = {"flag": rng.integers(0, 2, 90), "code": rng.integers(1, 4, 90), "ones": np.ones(90)}
+    numbers["rare"] = np.where(np.arange(90) < 3, 7.0, np.nan)
+    columns = {name: Column.from_numbers(values.astype(float)) for name, values in numbers.items()}
+    columns["word"] = Column.from_strings(["a"] * 90, np.ones(90, bool))
+
+    shard = SimpleNamespace(table=Table(columns, 90))
+    agreement = CodeAgreement(tuple(columns))
+    checker = OutputChecker(min_rows=5)
+
+    *_, together = (agreement.compute_sums(shard, checker)[CODING_FLAGS] for _ in range(2))
+    monkeypatch.setattr(Table, "request_matrix", lambda *_: None)
+    np.testing.assert_array_equal(together, agreement.compute_sums(shard, checker)[CODING_FLAGS])
+    assert together[:, 2:].tolist() == [[1, 0], [0, 1], [0, 1], [0, 0], [0, 0]]

@@ -32,7 +32,6 @@ from hansa.errors import DataError
 
 CODING_FLAGS: Final = "@coding flags"
 _CODING_FILTERS: Final = "@coding filters"
-_HEAD_ROWS: Final = 64
 
 # What a site flags of a column. Its numbers are either the flags 0 and 1, or any others.
 _LABELS_WITH_ZERO, _LABELS_WITHOUT_ZERO, _FLAGS, _NUMBERS = range(4)
@@ -84,8 +83,13 @@ class CodeAgreement:
 
         # The rows that the criteria exclude count too, so that a cohort cannot make a flag depend on one person.
         table = shard.table if shard.table.attrition is None else shard.table.attrition.before
+        is_flagged = self._flag_plain_numbers(table, checker, sums[CODING_FLAGS])
+        if is_flagged.all():
+            return sums
+
         source = table.take_all()
-        for index, name in enumerate(self.columns):
+        for index in np.flatnonzero(~is_flagged).tolist():
+            name = self.columns[index]
             stored = _resolve(table, name)
             column = _read_offered(source, stored, checker)
             if column is None:
@@ -96,8 +100,6 @@ class CodeAgreement:
                 dictionary = column.labelled.dictionary
                 flags[_LABELS_WITH_ZERO if dictionary.is_code(0) else _LABELS_WITHOUT_ZERO] = 1
                 flags[_NUMBERS] = self._has_code_as_reference(name, dictionary)
-            elif stored not in table.variables and _begins_with_numbers(column):
-                flags[_NUMBERS] = 1
             elif column.kind in ("integer", "real"):
                 flags[[_FLAGS, _NUMBERS]] = _classify_numbers(table[stored], table.persons, checker.min_rows)
 
@@ -106,6 +108,29 @@ class CodeAgreement:
                 sums[_CODING_FILTERS][self.factors.index(name)] = filters
 
         return sums
+
+    def _flag_plain_numbers(self, table: Table, checker: OutputChecker, flags: Array) -> Array:
+        """Write the flags of all unlabelled numeric columns in one step, and return which columns those are.
+
+        This only saves time, for thousands of small simulated sites. The other columns are flagged one by one.
+        """
+        needs_single_checks = bool(checker.rules.columns or table.hidden) or table.persons is not None
+        matrix = None if needs_single_checks else table.request_matrix(self.columns)
+        if matrix is None:
+            return np.zeros(len(self.columns), bool)
+
+        is_plain = ~(matrix.is_date | matrix.shows_labels)
+        is_plain[list(matrix.other_positions)] = False
+
+        values = matrix.values[table.source_rows]
+        n_valid = (~np.isnan(values)).sum(axis=0)
+        n_zeros = (values == 0).sum(axis=0)
+        n_others = n_valid - n_zeros - (values == 1).sum(axis=0)
+
+        are_flags = (n_zeros >= checker.min_rows) & (n_others < checker.min_rows)
+        flags[is_plain, _FLAGS] = are_flags[is_plain]
+        flags[is_plain, _NUMBERS] = (~are_flags & (n_valid >= checker.min_rows))[is_plain]
+        return is_plain
 
     def _has_code_as_reference(self, name: str, dictionary: ValueLabels) -> bool:
         levels = [format_level(level) for column, level in self.references if column == name]
@@ -130,15 +155,6 @@ class CodeAgreement:
 
 def _resolve(table: Table, name: str) -> str:
     return table.target if name == TARGET and name not in table else table.resolve(name)
-
-
-def _begins_with_numbers(column: Column) -> bool:
-    """Return whether a column's first rows already rule out flags, which spares thousands of simulated sites a count."""
-    if column.kind not in ("integer", "real"):
-        return False
-
-    is_large = (column.values[:_HEAD_ROWS] > 1) & column.valid[:_HEAD_ROWS]
-    return int(np.count_nonzero(is_large)) > _HEAD_ROWS // 2
 
 
 def _classify_numbers(column: Column, persons: Array | None, min_rows: int) -> tuple[bool, bool]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from pathlib import PurePath
 from typing import Final, NamedTuple, final
 from urllib.parse import parse_qsl
@@ -119,6 +120,7 @@ class Source:
     _written: str | None = field(default=None, init=False, compare=False)  # `replace` resets it
 
     @classmethod
+    @lru_cache(maxsize=256)  # a plan or a binding holds only the text, and each use gets the same parsed value
     def parse(cls, text: str) -> Source:
         """Return the source that a user's text names. Any text is accepted; see :attr:`is_well_formed`."""
         scheme, _, rest = add_scheme(text).partition(":")

@@ -49,7 +49,7 @@ class RecordsSettings:
     def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
         # A dataclass with slots pickles and copies only its fields, which would lose the record.
         reduced = super().__reduce_ex__(protocol)
-        if self._stated_settings is None:
+        if self._stated_settings is None or isinstance(reduced, str):
             return reduced
 
         _, _, *state = reduced

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from functools import cached_property
 from pathlib import Path
 from typing import Any, final
 
@@ -59,7 +58,7 @@ class DataSpec:
         """The number of parties, if the table states it."""
         return len(self.sites) or self.parties
 
-    @cached_property
+    @property
     def parsed_source(self) -> Source:
         """The scheme, the location and the query of ``source``."""
         return Source.parse(self.source)

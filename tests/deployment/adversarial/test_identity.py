@@ -307,7 +307,7 @@ def test_incompatible_protocol_version_is_rejected(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, start=["node-0", "node-1"]) as fed:
             with capture_logs() as lines:
-                for newest, oldest, expected_text in ((0, 0, "peer is older"), (9, 7, "peer is newer")):
+                for newest, oldest, expected_text in ((0, 0, "peer is older"), (9, 8, "peer is newer")):
                     with pytest.raises(VersionMismatch, match=expected_text):
                         async with connect_as(fed, "node-2", protocol=newest, oldest=oldest):
                             pass

@@ -190,6 +190,11 @@ def describe_coding(setup: QuerySetup, data: PartyRows, state: PublicState) -> R
     return ReleasedSums(setup.codes.compute_sums(data.shard, get_checker(data.shard, setup.min_rows)))
 
 
+def add_coding(sums: ReleasedSums, setup: QuerySetup, data: PartyRows, state: PublicState) -> ReleasedSums:
+    """Return the sums together with those of :func:`describe_coding`."""
+    return ReleasedSums({**sums, **describe_coding(setup, data, state)})
+
+
 def make_vector(parts: Iterable[tuple[ReleasedSums, Shapes]]) -> ReleasedVector:
     """Flatten the sums of one query or of several into one vector."""
     return ReleasedVector(np.concatenate([flatten(sums, shapes) for sums, shapes in parts]))

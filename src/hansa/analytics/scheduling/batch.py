@@ -161,7 +161,7 @@ def compute_vector(
         with views.open(data, root.study, tuple(request.path), request.parts) as view:
             sums = _compute_sums(request, view, parties)
         if request.phase == "consent":
-            sums = ReleasedSums({**sums, **party.describe_coding(root, data, request.state)})
+            sums = party.add_coding(sums, root, data, request.state)
         parts.append((sums, request.list_shapes(parties)))
     return party.make_vector(parts)
 

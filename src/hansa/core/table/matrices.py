@@ -30,6 +30,7 @@ class NumericMatrix(NamedTuple):
         other_positions: the positions of the requested columns that it does not hold, and which are all NaN.
         is_date: whether each requested column is one that it holds, and has dates.
         is_float32: likewise, whether its source has float32 values.
+        shows_labels: likewise, whether its numbers are the value labels of codes.
     """
 
     values: Array
@@ -37,6 +38,7 @@ class NumericMatrix(NamedTuple):
     other_positions: tuple[int, ...]
     is_date: Array
     is_float32: Array
+    shows_labels: Array
 
 
 @final
@@ -79,6 +81,7 @@ class MatrixCache:
         values = np.full((self._source_size, len(names)), np.nan)
         is_date = np.zeros(len(names), bool)
         is_float32 = np.zeros(len(names), bool)
+        shows_labels = np.zeros(len(names), bool)
         held_names = set()
         other_positions = []
         for position, name in enumerate(names):
@@ -89,7 +92,8 @@ class MatrixCache:
                 np.copyto(values[:, position], column.values[rows], where=column.valid[rows])
                 is_date[position] = column.kind == "date"
                 is_float32[position] = column.values.dtype == np.float32
+                shows_labels[position] = column.shows_labels
                 held_names.add(name)
 
         values.flags.writeable = False
-        return NumericMatrix(values, frozenset(held_names), tuple(other_positions), is_date, is_float32)
+        return NumericMatrix(values, frozenset(held_names), tuple(other_positions), is_date, is_float32, shows_labels)

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
+from operator import attrgetter
 from typing import Final, Protocol, final
 
 import numpy as np
@@ -191,9 +192,8 @@ class Table:
     def __copy__(self) -> Table:
         # Each party's selection of rows is a copy, and the default way to make one takes several times as long.
         duplicate = object.__new__(Table)
-        for name in self.__slots__:
-            if name != "__weakref__":
-                setattr(duplicate, name, getattr(self, name))
+        for name, value in zip(_COPIED_SLOTS, _read_copied_slots(self), strict=True):
+            setattr(duplicate, name, value)
         return duplicate
 
     def __repr__(self) -> str:
@@ -390,3 +390,7 @@ class Table:
                 totals = np.bincount(column.values[column.valid], minlength=len(column.categories))
                 counts.update(dict(zip(column.categories, totals.tolist(), strict=True)))
         return counts
+
+
+_COPIED_SLOTS: Final = tuple(name for name in Table.__slots__ if name != "__weakref__")
+_read_copied_slots: Final = attrgetter(*_COPIED_SLOTS)

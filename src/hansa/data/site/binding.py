@@ -6,7 +6,6 @@ import json
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from functools import cached_property
 from typing import Any, Final, Literal, final
 
 from hansa._compat.data_requests import select_fallbacks
@@ -229,7 +228,7 @@ class Binding:
     def __repr__(self) -> str:
         return f"Binding({redact(repr(get_field_values(self)))})"
 
-    @cached_property
+    @property
     def parsed_source(self) -> Source:
         """The scheme, the location and the query of ``source``."""
         return Source.parse(self.source)

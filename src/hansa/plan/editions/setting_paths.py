@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import is_dataclass, replace
+from dataclasses import replace
 from typing import Any, TypeAlias
 
 from hansa.config import schema
 from hansa.config.spellings import renames_of
 from hansa.config.stated import is_stated
+from hansa.core.introspection import get_field_values
 from hansa.errors import PlanError
 
 Keys: TypeAlias = tuple[str, ...]
@@ -23,7 +24,7 @@ def find_settings(component: Any, path: str) -> Iterator[Keys]:
         own_keys = list(component) if isinstance(component, Mapping) else []
     else:
         field_name = renames_of(type(component)).former(key)
-        has_field = is_dataclass(component) and field_name in type(component).__dataclass_fields__
+        has_field = field_name in get_field_values(component)
         own_keys = [field_name] if has_field else []
 
     for own_key in own_keys:
