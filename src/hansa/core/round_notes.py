@@ -21,6 +21,7 @@ class Topic:
 
     ALERT: Final = "alert"
     ATTRIBUTION: Final = "attribution"
+    CLIPPING: Final = "clipping"
     FIT: Final = "fit"
     FROZEN_WEIGHTS: Final = "frozen weights"
     LEVERAGE: Final = "leverage"

@@ -118,6 +118,11 @@ class WireFeature(Enum):
     """a backbone that reads whole images and texts (avoid with ``embed_whole = false``)"""
     BANDS = 6, "a regression with bands"
     """``mpc_regression`` with ``bands``, as the vertical starter writes it"""
+
+    UNCAPPED_WEIGHTS = 7, 'a secure_sum without weights = "uniform" or a max_weight'
+    """a ``secure_sum`` that weights by examples without ``max_weight``"""
+    CLIPPING_NOTES = 7, "a clip without reports_clipping = false"
+    """a ``clip`` that reports when it changes an update (avoid with ``reports_clipping = false``)"""
     REPEATED_IDS = 6, 'a plan without duplicates = "refuse"'
     """a vertical plan that allows the guest several rows for one ID (avoid with ``duplicates = "refuse"``)"""
     ROLE_FEATURES = 6, "a vertical plan whose sources list their features"

@@ -6,6 +6,7 @@ A run's own epsilon treats its inputs as public. For the model, each ancestor is
   guarantees are converted to that relation and added by basic composition (Dwork and Roth, 2014, theorem 3.16). The
   ancestor's data are assumed to be the same, which gives an upper bound.
 - without such a guarantee, on the same data: the model has no guarantee.
+- the initial weights that the plan's own code has built: public, as they are if a server builds them.
 - anything else: not covered, and named as such.
 """
 
@@ -46,6 +47,7 @@ class Ancestor(msgspec.Struct, frozen=True, omit_defaults=True):
         claims: its own DP guarantees, without those of its ancestors; empty if it had none, None if they are unknown.
         fingerprints: identify its data; see :attr:`hansa.privacy.statement.Statement.fingerprints`.
         code: the digest of the code bundle that it ran; empty if it had none.
+        is_untrained: whether it is only the initial model that a plan's own code has built, and no earlier run.
     """
 
     name: str
@@ -53,12 +55,15 @@ class Ancestor(msgspec.Struct, frozen=True, omit_defaults=True):
     claims: tuple[DPClaim, ...] | None = None
     fingerprints: tuple[str, ...] = ()
     code: str = ""
+    is_untrained: bool = False
 
     def describe(self) -> str:
         """Describe the ancestor and its own guarantee."""
         name = self.name
         if self.code:
             name += f" with the code bundle {printable(self.code[:_SHORT_DIGEST])}"
+        if self.is_untrained:
+            return f"{name}, which count as public"
         if self.claims is None:
             return f"{name}, of unknown origin"
         if not self.claims:
@@ -134,6 +139,20 @@ def make_unknown(reference: str) -> Ancestor:
     return Ancestor(f"run {reference.removeprefix('run:')}", reference)
 
 
+def dump_untrained_lineage() -> str:
+    """Return the lineage of an initial model that a plan's own code has built.
+
+    >>> [ancestor.describe() for ancestor in load_lineage(dump_untrained_lineage(), "sha256:0")]
+    ["the initial weights from the plan's code (as its model file records), which count as public"]
+    """
+    return dump_lineage([Ancestor("the initial weights from the plan's code", "", is_untrained=True)])
+
+
+def select_trained(ancestors: Iterable[Ancestor]) -> list[Ancestor]:
+    """Return the ancestors that may have read data, which a model's guarantee must therefore count."""
+    return [ancestor for ancestor in ancestors if not ancestor.is_untrained]
+
+
 def dump_lineage(ancestors: Iterable[Ancestor]) -> str:
     """Serialize the lineage of a model for its file. It holds no key, time or party size, so equal runs give equal files."""
 
@@ -166,7 +185,7 @@ def load_lineage(text: str, reference: str) -> tuple[Ancestor, ...]:
     ancestors = []
     for index, entry in enumerate(entries):
         name = printable(entry.name.removesuffix(_RECORDED), 200)
-        if entry.claims is not None:
+        if entry.claims is not None or entry.is_untrained:
             name += _RECORDED
         ancestors.append(msgspec.structs.replace(entry, name=name, key=f"{reference}/{index}"))
     return tuple(ancestors)
@@ -203,7 +222,7 @@ def compose(claim: DPClaim, ancestors: Sequence[Ancestor], fingerprints: Collect
     composed = list[str]()
     voided_by = list[str]()
     not_covered = list[str]()
-    for ancestor in ancestors:
+    for ancestor in select_trained(ancestors):
         # Two rehearsals compose as their plans would on nodes, but a rehearsal's model gives a real run no guarantee.
         is_public = any(earlier.has_public_noise for earlier in ancestor.claims or ())
         tightest = None if is_public and not claim.has_public_noise else _find_tightest_claim(ancestor, target)

@@ -12,6 +12,7 @@ from typing import Any, Final, final
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from hansa.privacy.lineage import select_trained
 from hansa._compat import statements as former_statements
 from hansa.core.message import ContentKind
 from hansa.core.privacy.claim import PUBLIC_NOISE, DPClaim
@@ -276,7 +277,7 @@ class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
     @property
     def model_guarantees(self) -> tuple[ModelGuarantee, ...]:
         """Each claim of ``dp``, composed with the ancestors; empty if there are none."""
-        if not self.ancestors:
+        if not select_trained(self.ancestors):
             return ()
         return tuple(compose(claim, self.ancestors, self.fingerprints) for claim in self._claims or ())
 
@@ -332,7 +333,7 @@ class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
 
         A warning follows for each of them that is weak.
         """
-        alone = ", for this run alone" if self.ancestors else ""
+        alone = ", for this run alone" if select_trained(self.ancestors) else ""
         return [
             *([f"not private: {PUBLIC_NOISE}"] if self.caveat else []),
             *(f"privacy: {claim.format(claim.epsilon)}{alone}" for claim in self.dp),
@@ -359,7 +360,7 @@ class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         if not self.dp:
             return [("guarantee", self.guarantee)]
 
-        scope = ", for this run alone" if self.ancestors else ""
+        scope = ", for this run alone" if select_trained(self.ancestors) else ""
         rows = []
         for claim in self.dp:
             rows.append(("Differential privacy", claim.headline + scope))

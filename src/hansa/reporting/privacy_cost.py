@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -22,12 +23,16 @@ _NOT_COVERED: Final = (
 class PrivacyCost(msgspec.Struct, frozen=True, kw_only=True):
     """The exact results of a private model and of the same job without DP, on the same held-out rows.
 
+    A script is not repeated without DP, so it has only ``scores``.
+
     Args:
         private, plain: the results with and without DP; None if there is an ``obstacle``.
         interval: the 95% confidence interval of the private headline minus the plain one, for these two models.
         has_codebook: whether the plan's author has given a codebook.
         shares_encoding: whether the job without DP had to use the private run's features, to get the same rows.
         obstacle: why nothing was compared, as a clause.
+        scores: the metrics of a script's private model, averaged over the sites by their test examples.
+        scored_sites, scored_examples: how many sites and test examples those metrics cover.
     """
 
     private: Assessment | None = None
@@ -36,6 +41,29 @@ class PrivacyCost(msgspec.Struct, frozen=True, kw_only=True):
     has_codebook: bool = False
     shares_encoding: bool = False
     obstacle: str = ""
+    scores: dict[str, float] = {}
+    scored_sites: int = 0
+    scored_examples: int = 0
+
+    @staticmethod
+    def from_site_scores(sites: Iterable[tuple[Mapping[str, float], int]]) -> PrivacyCost | None:
+        """Return the record of each site's metrics and number of test examples; None if no site has evaluated.
+
+        >>> PrivacyCost.from_site_scores([({"accuracy": 0.5}, 100), ({"accuracy": 1.0}, 300), ({}, 0)]).describe()[0]
+        'Score of the private model: accuracy 0.8750, on 400 test examples at 2 sites'
+        """
+        scored = [(metrics, examples) for metrics, examples in sites if metrics and examples]
+        if not scored:
+            return None
+
+        scores = {}
+        for name in dict.fromkeys(name for metrics, _ in scored for name in metrics):
+            values = [(metrics[name], examples) for metrics, examples in scored if name in metrics]
+            total_examples = sum(examples for _, examples in values)
+            scores[name] = sum(value * examples for value, examples in values) / total_examples
+
+        all_examples = sum(examples for _, examples in scored)
+        return PrivacyCost(scores=scores, scored_sites=len(scored), scored_examples=all_examples)
 
     def to_status(self) -> dict[str, Any]:
         """Return the entry of a run's ``status.json``."""
@@ -43,6 +71,9 @@ class PrivacyCost(msgspec.Struct, frozen=True, kw_only=True):
 
     def describe(self) -> list[str]:
         """Return the figures and the verdict, as sentences without a final period."""
+        if self.scores:
+            return [self._describe_scores(), _NOT_COVERED]
+
         private = self.private
         plain = self.plain
         if private is None or plain is None:
@@ -67,6 +98,11 @@ class PrivacyCost(msgspec.Struct, frozen=True, kw_only=True):
         if verdict:
             lines += [verdict, self._list_remedies()]
         return [*lines, _NOT_COVERED]
+
+    def _describe_scores(self) -> str:
+        figures = ", ".join(f"{name} {value:.4f}" for name, value in self.scores.items())
+        sites = "1 site" if self.scored_sites == 1 else f"{self.scored_sites} sites"
+        return f"Score of the private model: {figures}, on {self.scored_examples:,} test examples at {sites}"
 
     def _list_remedies(self) -> str:
         codebook = (

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from hansa.privacy.lineage import dump_untrained_lineage
 from hansa.artifacts import model_file
 from hansa.core.capabilities import get_capabilities
 from hansa.core.examples import Examples, LocalData
@@ -23,7 +24,8 @@ from hansa.simulation.sites import request_initial_model, set_launcher
 def save_initial_model(plan: Plan, plan_file: Path | str, file: Path, *, settings: Simulation | None = None) -> Params:
     """Write the plan's untrained model to ``file``, and return it. ``settings`` has the program of a script."""
     params = _build_initial_model(plan, plan_file, settings or Simulation())
-    model_file.write(file, params, plan.learner, with_digest=False)
+    lineage = "" if "model" in plan.inputs else dump_untrained_lineage()
+    model_file.write(file, params, plan.learner, lineage=lineage, with_digest=False)
     return params
 
 
@@ -42,7 +44,7 @@ def save_bundle_model(plan: Plan, settings: Simulation, file: Path) -> None:
     set_launcher(plan, settings, data)
     params = learner.init(Key.root(plan.seed).child("server/init"), example)
 
-    lineage = ""
+    lineage = dump_untrained_lineage()
     if "model" in plan.files:
         path = plan.files["model"]
         params = apply_inputs("server", {"model": model_file.load_initial_model(path)}, learner, params)

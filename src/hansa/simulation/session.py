@@ -520,6 +520,8 @@ class Session:
         run = add_assessments(self.folder, run, self.data, self.pooled_report)
         if self.measure_cost is not None and status == "completed":
             run = replaced(run, privacy_cost=self.measure_cost(run, self.data))
+        if run.privacy_cost is None and scheduler.runtime.exact_scores:
+            run = replaced(run, privacy_cost=PrivacyCost.from_site_scores(scheduler.runtime.exact_scores.values()))
         if self.folder is not None and run.privacy_cost is not None:
             self.folder.annotate(run.privacy_cost.to_status())
         if self.settings.baselines and status == "completed":

@@ -160,6 +160,11 @@ THREAT_MODEL: Final = ThreatModel(
             " client from the second obtains that client's update.",
             when=lambda run: run.cohort != 2,
         ),
+        ThreatStatement(
+            "Weights by examples reveal their total in each round, and so a client's own count if it misses a round that"
+            " the others complete. The larger a client's share of the examples, the closer the sum is to its own update.",
+            when=lambda run: not run.component.uniform,
+        ),
         ThreatStatement("An eavesdropper who records a round and later breaks X25519 could remove its masks."),
         ThreatStatement(
             "Sums that need every party share their keys for one attempt of a run, so whoever obtains a client's"
@@ -222,8 +227,8 @@ class SecureSum(SecureSumBase[S]):
     Args:
         two_parties: whether the cohort may have only two clients. A run of two sets this in its plan, so that the owners approve
             it, and a server cannot reduce another run to a sum of two.
-        follows_algorithm: whether it applies the algorithm's weights although it has no ``max_weight``. The plan sets this,
-            and it never appears in a plan file.
+        follows_algorithm: whether it applies the weights that an algorithm requires, whatever ``weights`` says. The plan sets
+            this, and it never appears in a plan file.
     """
 
     dropout_rate: float = 0.1
@@ -241,6 +246,16 @@ class SecureSum(SecureSumBase[S]):
                 "secure_sum: max_colluding_fraction + 2 * dropout_rate must be below 1, or no threshold gives both privacy and dropout"
                 f" recovery; got max_colluding_fraction = {self.max_colluding_fraction} and dropout_rate = {self.dropout_rate}"
             )
+
+    @property
+    def can_weight_without_cap(self) -> bool:
+        # Such weights take 64 bits, and a user who lowered `bits` wants small messages.
+        return self.bits == 32
+
+    @property
+    def _has_uncapped_weights(self) -> bool:
+        """Whether the clients have the weights of ``mean()``, however large."""
+        return self.follows_algorithm or (self.weights == "examples" and self.max_weight is None)
 
     @property
     def min_parties(self) -> int:
@@ -266,13 +281,12 @@ class SecureSum(SecureSumBase[S]):
         return (KeyRoster, Delivery, Survivors, Witnesses, SessionRoster, RenewKeys, Excused)
 
     def adapt_to_weights(self, weights: ClientWeights | None) -> SecureSum[S]:
-        # Following the algorithm takes 64 bits. A user who lowered `bits` wants small messages, and is warned instead.
-        can_follow = self.max_weight is None and self.bits == 32
+        can_follow = self.max_weight is None and self.can_weight_without_cap
         algorithm_needs_weights = weights is not None and weights.is_binding
         return replace(self, follows_algorithm=can_follow and algorithm_needs_weights)
 
     def requirements(self) -> Requirements:
-        if self.follows_algorithm:
+        if self._has_uncapped_weights:
             return Requirements(weight_handling=WeightHandling("reported"))
         return SecureSumBase.requirements(self)
 
@@ -280,21 +294,21 @@ class SecureSum(SecureSumBase[S]):
         return replace(
             super().facts(),
             allows_two_parties=self.two_parties,
-            follows_algorithm=self.follows_algorithm,
+            follows_algorithm=self._has_uncapped_weights,
             privacy_warnings=self.privacy_warnings,
         )
 
     @property
     def weight_cap(self) -> float | None:
-        return _MAX_ALGORITHM_WEIGHT if self.follows_algorithm else self.max_weight
+        return _MAX_ALGORITHM_WEIGHT if self._has_uncapped_weights else self.max_weight
 
     @property
     def code_bits(self) -> int:
-        return WORD_BITS if self.follows_algorithm else self.bits
+        return WORD_BITS if self._has_uncapped_weights else self.bits
 
     @property
     def weighting(self) -> str:
-        if self.follows_algorithm:
+        if self._has_uncapped_weights:
             return (
                 "the parties have the weights that the algorithm asks for, as with mean(), so the server learns their"
                 " total. Without max_weight this takes 64 bits per coordinate"
@@ -303,6 +317,8 @@ class SecureSum(SecureSumBase[S]):
 
     @property
     def wire_features(self) -> Sequence[WireFeature]:
+        if self.weights == "examples" and self.max_weight is None:
+            return (*super().wire_features, WireFeature.UNCAPPED_WEIGHTS)
         if self.follows_algorithm:
             # Earlier releases give all clients equal weight.
             return (*super().wire_features, WireFeature.ALGORITHM_AWARE_STAGES)
@@ -646,9 +662,9 @@ def secure_sum(
         weights: ``"uniform"`` gives all clients equal weight, unlike ``mean()``. With ``"examples"`` they have the weights
             of ``mean()``; the server then learns the total, and a client with most of the examples dominates the sum. An
             algorithm that is told to use example counts, such as ``Scaffold(weights="examples")``, gets them in either
-            case: without ``max_weight`` its sum takes 64 bits per coordinate. Under DP, weights are always equal.
-        max_weight: with ``"examples"``, the cap on a client's example count. Set it to about the size of the largest party,
-            because the rounding error grows with it.
+            case. Noise that protects a whole client needs equal weights.
+        max_weight: with ``"examples"``, a cap on a client's example count. Without it, the sum takes 64 bits per coordinate.
+            Set it to about the size of the largest party, because the rounding error grows with it.
         complete_graph: mask with all other clients even above 100, as in the paper, instead of using Hansa's own
             sparse graph. Each client's work is then linear in the cohort size.
         two_parties: allow a cohort of two, each of which can subtract its own update from the sum. A run of two sets it itself.

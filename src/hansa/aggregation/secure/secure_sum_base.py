@@ -165,13 +165,19 @@ class SecureSumBase(RecordsSettings, Stage, Aggregation[S, Mean[S]]):
             raise ConfigError(f"{self.called}: bits must be 16, 24 or 32, not {self.bits}")
         if self.weights not in ("uniform", "examples"):
             raise ConfigError(f"{self.called}: weights must be 'uniform' or 'examples', not {self.weights!r}")
-        if (self.weights == "examples") != (self.max_weight is not None):
+        lacks_cap = self.weights == "examples" and self.max_weight is None and not self.can_weight_without_cap
+        if lacks_cap or (self.weights == "uniform" and self.max_weight is not None):
             raise ConfigError(
                 f"{self.called}: weights = 'examples' needs max_weight (the cap on a client's example count), and"
                 " weights = 'uniform' does not accept it"
             )
         if self.max_weight is not None and not 0 < self.max_weight < math.inf:
             raise ConfigError(f"{self.called}: max_weight must be a positive number, not {self.max_weight}")
+
+    @property
+    def can_weight_without_cap(self) -> bool:
+        """Whether the sum can weight the clients by their examples although it has no ``max_weight``."""
+        return False
 
     @property
     def min_parties(self) -> int:
@@ -213,7 +219,9 @@ class SecureSumBase(RecordsSettings, Stage, Aggregation[S, Mean[S]]):
         if self.max_weight is not None:
             return Requirements(weight_handling=WeightHandling("reported", is_chosen=True, cap=self.max_weight))
 
-        remedy = f"give {self.called} weights = 'examples', and the size of the largest site as max_weight"
+        remedy = f"give {self.called} weights = 'examples'"
+        if not self.can_weight_without_cap:
+            remedy += ", and the size of the largest site as max_weight"
         return Requirements(weight_handling=WeightHandling("uniform", remedy=remedy))
 
     def facts(self) -> StageFacts:

@@ -28,9 +28,10 @@ from hansa.monitoring.progress import Lines, Live
 
 _MAX_LINE_CHARS = 4000
 _NO_QUALITY = (
-    "under a privacy budget the sites report no test metrics, since epsilon would not cover them;"
-    " to measure quality, set evaluation_share in [privacy], bind a test set on the server's machine"
-    " ([data.NAME] in hub.toml), or evaluate in your driver"
+    "under a privacy budget the sites report no test metrics, since epsilon would not cover them. To ask their owners"
+    " for exact ones, outside epsilon, run: hansa evaluate {run} --data NAME (add --trust-code if the plan has code)."
+    " A plan without code can instead set evaluation_share in [privacy], or use a test set on the server's machine"
+    " ([data.NAME] in hub.toml)"
 )
 _NO_DEVICE_QUALITY = (
     "the devices' loss and accuracy are left out if metrics_share is 0 or DP noise dominates them; to measure quality, raise"
@@ -146,7 +147,7 @@ class WatchView:
         if not is_fleet:
             # Only the last round shows whether the budget had a share for an evaluation.
             if progress.round == self._info.rounds and not list_assessments(progress):
-                self.show_text(_NO_QUALITY)
+                self.show_text(_NO_QUALITY.format(run=self._run.run))
         elif is_first and self._has_initial_model and "contributors" in self.metrics:
             # A skipped round has its own note.
             self.show_text(_NO_DEVICE_QUALITY)

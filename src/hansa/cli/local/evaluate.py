@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -11,6 +12,9 @@ from typing import Annotated
 import msgspec
 import typer
 
+from hansa.remote.code_evaluation_plan import make_code_evaluation_plan, runs_user_code
+from hansa.artifacts.saved_run import read_run
+from hansa.plan import Plan
 from hansa.artifacts import model_file
 from hansa.artifacts.assessment_text import describe_assessment
 from hansa.cli.home import Home, hint, home_of
@@ -64,7 +68,7 @@ def evaluate(
 
     Nothing is trained. With TABLE, the command scores the model on this machine. With --data, it submits an evaluation
     to the sites, waits for each owner to approve it once, and then fetches the report. To compare two models on the
-    same rows, name a second run as OTHER.
+    same rows, name a second run as OTHER. The sites score a script's model with that script's own evaluation.
     """
     references = [argument for argument in (run, table, last) if argument is not None]
     local_table = None if data or len(references) == 1 else references.pop()
@@ -75,6 +79,12 @@ def evaluate(
 
     with TemporaryDirectory(prefix="hansa-") as scratch:
         paths = [path if path.exists() else _fetch(str(path), Path(scratch), home) for path in references]
+        if data and (code_plan := _plan_with_own_code(paths, best, trust_code)) is not None:
+            if rows != "auto" or target:
+                raise ConfigError("this model's own code chooses its test rows and labels; remove --rows and --target")
+            _submit(lambda _: code_plan, [], data=data, parties=parties, home=home, json=json)
+            return
+
         needs = [need for path in paths for need in model_needs(path)]
         require("hansa evaluate", [*needs, *(source_needs(Source.parse(local_table.name)) if local_table else ())])
 
@@ -84,9 +94,8 @@ def evaluate(
             models[1] = replace(models[1], name=references[1].resolve().name)
 
         if local_table is None:
-            _evaluate_at_sites(
-                models, Path(scratch), data=data, parties=parties, rows=rows, target=target, home=home, json=json
-            )
+            make = partial(_plan_at_sites, models, Path(scratch), rows=rows, target=target)
+            _submit(make, models, data=data, parties=parties, home=home, json=json)
             return
 
         model, *others = models
@@ -144,18 +153,41 @@ def _fetch(reference: str, scratch: Path, home: Path | None) -> Path:
     return scratch / run
 
 
-def _evaluate_at_sites(
+def _plan_with_own_code(paths: Sequence[Path], best: bool, trust_code: bool) -> Plan | None:
+    """Return the evaluation of a run that trained with a script or a bundled model; None for any other."""
+    runs = [read_run(path, trust_code=trust_code) for path in paths if path.is_dir()]
+    if not any(runs_user_code(run.parse_plan()) for run in runs):
+        return None
+    if len(paths) > 1:
+        raise ConfigError(
+            "the sites cannot compare a script's or a bundle's model with another; evaluate each by itself"
+        )
+    return make_code_evaluation_plan(runs[0], best=best)
+
+
+def _plan_at_sites(
+    models: Sequence[FinishedModel], scratch: Path, sites: Sequence[str], *, rows: Rows, target: str
+) -> Plan:
+    """Return the evaluation of one model of a table, or the comparison of two."""
+    model, *others = models
+    if others:
+        plan = make_comparison_plan(model, others[0], rows=rows, target=target, sites=sites)
+        plan = attach_model(plan, others[0], scratch, OTHER_MODEL)
+    else:
+        plan = make_plan(model, rows=rows, target=target, sites=sites)
+    return attach_model(plan, model, scratch)
+
+
+def _submit(
+    make_plan_for: Callable[[Sequence[str]], Plan],
     models: Sequence[FinishedModel],
-    scratch: Path,
     *,
     data: str,
     parties: str | None,
-    rows: Rows,
-    target: str,
     home: Path | None,
     json: bool,
 ) -> None:
-    """Submit the evaluation, follow it, and fetch its run."""
+    """Submit the evaluation that ``make_plan_for`` returns for the invited sites, follow it, and fetch its run."""
     home_dir = home_of(home, "hansa evaluate")
     from hansa.cli.federation.watch import follow
     from hansa.core.wire_features import WireFeature
@@ -163,24 +195,11 @@ def _evaluate_at_sites(
     from hansa.remote.plan_source import list_names, read_source
     from hansa.remote.submission import submit_source
 
-    if any(model.training is not None and model.training.bundles_learner for model in models):
-        raise ConfigError(
-            "the sites cannot score a model from a code bundle in this way; submit its plan with the protocol cross_site,"
-            " local_models = false, and the run under [inputs] model"
-        )
-
     credentials = client.credentials_at(home_dir)
     client.require_hub_support(credentials, WireFeature.MODEL_EVALUATION)
     sites = list(dict.fromkeys(list_names(parties) or [node.name for node in client.list_nodes(credentials)]))
 
-    model, *others = models
-    if others:
-        plan = make_comparison_plan(model, others[0], rows=rows, target=target, sites=sites)
-        plan = attach_model(plan, others[0], scratch, OTHER_MODEL)
-    else:
-        plan = make_plan(model, rows=rows, target=target, sites=sites)
-
-    source = read_source(attach_model(plan, model, scratch), (), hint).place(data=data, parties=sites)
+    source = read_source(make_plan_for(sites), (), hint).place(data=data, parties=sites)
     run = submit_source(credentials, source, build_model=False, notify=hint)
     if not json:
         show(f"run {run}")

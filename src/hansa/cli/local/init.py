@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from hansa.cli.home import Home, home_of, same_home
+from hansa.cli.local.init_project import PLAN_NAME, list_templates, read_project
+from hansa.cli.home import Home, hint, home_of, same_home
 from hansa.cli.output import Json, Quiet, emit, show, show_step, write
 from hansa.config.source_strings import find_scheme
 from hansa.core.table.spelling import fold
@@ -23,10 +24,6 @@ if TYPE_CHECKING:
     from hansa.starter.draft import Draft
     from hansa.starter.guesses import Guess
     from hansa.starter.vertical.draft import VerticalDraft
-
-PROJECTS = Path(__file__).with_name("templates")
-"""Each folder in it is a template. Its files end in ``.tmpl``, so that no tool takes a script for a module of Hansa."""
-_PLAN_NAME = "plan.toml"
 
 TEMPLATE = """\
 # Run this example with: hansa simulate {name}
@@ -94,16 +91,13 @@ partition = {{ name = "iid" }}
 """
 
 
-def list_templates() -> list[str]:
-    """Return the names of the project templates."""
-    return sorted(plan.parent.name for plan in PROJECTS.glob(f"*/{_PLAN_NAME}.tmpl"))
-
-
 def init(
     file: Annotated[
         Path,
-        typer.Argument(metavar="PLAN", help="The plan file to create. With --data or --template, it may be a folder."),
-    ] = Path(_PLAN_NAME),
+        typer.Argument(
+            metavar="PLAN", help="The plan file to create. With --data, --script or --template, it may be a folder."
+        ),
+    ] = Path(PLAN_NAME),
     private: Annotated[bool, typer.Option("--private", help="Write a plan with differential privacy.")] = False,
     json: Json = False,
     *,
@@ -111,13 +105,17 @@ def init(
         str | None,
         typer.Option("--template", metavar="NAME", help=f"Write a plan with its code: {', '.join(list_templates())}."),
     ] = None,
+    script: Annotated[
+        Path | None,
+        typer.Option("--script", metavar="FILE", help="Write a plan for your own training script, such as train.py."),
+    ] = None,
     data: Annotated[
         list[str] | None,
         typer.Option(
             "--data",
             metavar="TABLES",
             help="The sites' tables ('sites/*.csv') or image folders ('sites/*'). You can also give just one of them,"
-            " or the name of a dataset that the sites have published.",
+            " or the name of a dataset that the sites have published. With --script, each site's file or folder.",
         ),
     ] = None,
     target: Annotated[
@@ -150,6 +148,9 @@ def init(
     The command prints each guess that it makes about your data, such as which column identifies a person. At a
     terminal, it asks you to confirm each guess.
 
+    With --script, the plan runs your script at each site and averages the models with secure aggregation. With
+    --private, the script trains with DP-SGD. The command never changes the script, but shows any lines that it lacks.
+
     For images and free text, the command downloads a pretrained network, and the plan trains a linear model on that
     network's features.
 
@@ -159,14 +160,18 @@ def init(
     """
     tables = data or []
     targets = [target] if isinstance(target, str) else target or []
+    if script is not None:
+        if template is not None or targets or text or model:
+            raise ConfigError("a script has its own model and target; with --script, pass only --data and --private")
+        _init_for_script(script, [file, *(expanded or [])], tables, private=private, json=json)
+        return
+
     if data or target or text or expanded or model:
         file, tables = _separate_arguments([file, *(expanded or [])], tables)
-    if template is not None and (private or tables):
-        raise ConfigError(
-            f"{'--private' if private else '--data'} and --template each choose a plan; pass only one of them"
-        )
+    if template is not None and tables:
+        raise ConfigError("--data and --template each choose a plan; pass only one of them")
     if (tables or template is not None) and file.suffix.lower() != ".toml":
-        file = file / _PLAN_NAME
+        file = file / PLAN_NAME
 
     draft = None
     confirmed: set[Guess] = set()
@@ -187,7 +192,7 @@ def init(
     if draft is not None:
         files = {file: draft.to_toml()}
     elif template is not None:
-        files = _read_project(template, file)
+        files = read_project(template, file, private=private)
     else:
         files = {file: (PRIVATE_TEMPLATE if private else TEMPLATE).format(name=file)}
 
@@ -223,6 +228,40 @@ def init(
         else:
             dataset = next(filter(lambda table: _is_dataset_name(table, home), tables), "NAME")
             show_step(f"Next: hansa submit {file} --data {dataset} --fetch{same_home(home)}")
+
+
+def _init_for_script(script: Path, arguments: list[Path], data: list[str], *, private: bool, json: bool) -> None:
+    """Write the plan for a script. ``arguments`` holds the plan's path, and the sites that a shell has expanded."""
+    from hansa.starter.script_plan import draft_for_script
+
+    # A shell expands --data sites/* into the option's value and further arguments, which exist and are equally deep.
+    def is_site(path: Path) -> bool:
+        is_as_deep = bool(data) and os.path.exists(data[0]) and len(path.parts) == len(Path(data[0]).parts)
+        return is_as_deep and path.exists() and path.suffix.lower() != ".toml" and path != script.parent
+
+    plans = [path for path in arguments if not is_site(path)]
+    if len(plans) > 1:
+        raise ConfigError("name one plan, as in: hansa init plan.toml --script train.py --data 'sites/*'")
+
+    file = plans[0] if plans else Path(PLAN_NAME)
+    if file.suffix.lower() != ".toml":
+        file = file / PLAN_NAME
+    if file.exists():
+        raise ConfigError(f"{file} already exists; choose another file name")
+
+    sites = [*data, *(str(path) for path in arguments if is_site(path))]
+    draft = draft_for_script(script, sites, file, private=private)
+    _create_folder(file.parent)
+    write(file, draft.text)
+
+    for remark in draft.remarks:
+        hint(remark)
+    if json:
+        emit({"plan": str(file), "files": [str(file)]})
+        return
+
+    show(f"Wrote {file}: FedAvg with secure aggregation, {'with' if private else 'without'} differential privacy")
+    show_step(f"Next: hansa simulate {file}")
 
 
 def _ask_about_guesses(
@@ -291,7 +330,7 @@ def _separate_arguments(arguments: list[Path], tables: list[str]) -> tuple[Path,
         raise ConfigError(
             "name one plan and the sites' tables, as in: hansa init plan.toml --data 'sites/*.csv' --target COLUMN"
         )
-    return plans[0] if plans else Path(_PLAN_NAME), tables
+    return plans[0] if plans else Path(PLAN_NAME), tables
 
 
 def _is_dataset_name(table: str, home: Path | None) -> bool:
@@ -336,18 +375,6 @@ def _draft_plan(
             f"every node has '{target}' in {names[0]}, so the plan is horizontal; pass only the name, or files"
         )
     return draft_from_tables(files, targets, folder, private=private, text=text, model=model, published=hosts)
-
-
-def _read_project(template: str, plan: Path) -> dict[Path, str]:
-    """Return the text of each file of a template, by the path that it gets beside ``plan``."""
-    if template not in list_templates():
-        raise ConfigError(f"--template must be one of {', '.join(list_templates())}, not {template!r}")
-
-    files = {}
-    for source in sorted((PROJECTS / template).glob("*.tmpl")):
-        target = plan if source.stem == _PLAN_NAME else plan.with_name(source.stem)
-        files[target] = source.read_text(encoding="utf-8")
-    return files
 
 
 def _create_folder(folder: Path) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from functools import partial
 from typing import Any, Final, Literal, Protocol, TypeAlias, TypeVar, final, overload
 
+from collections.abc import Awaitable, Callable, Mapping
 from hansa.core.examples import Shard
 from hansa.core.message import Message
 from hansa.core.model.scaling import Scaling
@@ -162,6 +163,13 @@ class Party(ABC):
         """Let a node remember a model of this training, so that its owner can recognize it in a later evaluation.
 
         The program learns nothing from this, and nothing is sent.
+        """
+        return
+
+    async def score_in_rehearsal(self, measure: Callable[[], Awaitable[tuple[Mapping[str, float], int]]]) -> None:
+        """Let a simulation show its user exact metrics that a privacy budget keeps this party from sending.
+
+        ``measure`` returns the metrics and their number of examples. A node never calls it, and nothing is sent.
         """
         return
 

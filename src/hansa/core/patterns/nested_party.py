@@ -8,6 +8,7 @@ from typing import Any, TypeVar, final
 
 from msgspec.structs import replace
 
+from collections.abc import Awaitable, Callable, Mapping
 from hansa.core.message import Message
 from hansa.core.model.scaling import Scaling
 from hansa.core.params import Params
@@ -100,6 +101,9 @@ class NestedParty(Party):
 
     def note_trained_model(self, params: Params) -> None:
         self._outer.note_trained_model(params)
+
+    async def score_in_rehearsal(self, measure: Callable[[], Awaitable[tuple[Mapping[str, float], int]]]) -> None:
+        await self._outer.score_in_rehearsal(measure)
 
     def is_invited_by(self, kind: type[Message]) -> bool:
         """Return whether the nested program will first receive an invitation of this class."""

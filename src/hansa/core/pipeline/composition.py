@@ -136,6 +136,14 @@ class Pipeline(Aggregation[Any, Any]):
         return any(map(is_mechanism, self.parts))
 
     @cached_property
+    def reported_scalars(self) -> tuple[str, ...]:
+        """The names of the scalars that the client stages add to an update. DP noise would not cover them."""
+        if self._has_mechanism:
+            return ()
+        names = (name for stage in self._client_stages for name in stage.reported_scalars)
+        return tuple(dict.fromkeys(names))
+
+    @cached_property
     def _packings(self) -> tuple[Packing[Any], ...]:
         return tuple(stage for stage in self._client_stages if isinstance(stage, Packing))
 
@@ -279,7 +287,7 @@ class Pipeline(Aggregation[Any, Any]):
     ) -> Prepared:
         """Run the client stages on ``value``, through ``tracker`` if there is one. Nothing leaves the party yet."""
         self._check_quorum(me, context)
-        context = self._with_cohort(me, me.name, context)
+        context = self._complete_context(me, me.name, context)
 
         # Extra tensors bypass the stages.
         with_extras = value if isinstance(value, WithExtras) else None
@@ -319,8 +327,10 @@ class Pipeline(Aggregation[Any, Any]):
             return prepared.stage_state
         return prepared.stage_state | prefix_stage_state(self.place, core_state)
 
-    def _with_cohort(self, me: Party, contributor: str, context: RoundContext) -> RoundContext:
-        """Return ``context`` with the cohort size that the plan sets for the role of ``contributor``."""
+    def _complete_context(self, me: Party, contributor: str, context: RoundContext) -> RoundContext:
+        """Return ``context`` with the stages' scalars, and the cohort size that the plan sets for the role of ``contributor``."""
+        if self.reported_scalars:
+            context = structs.replace(context, scalars=(*context.scalars, *self.reported_scalars))
         if self.terms is None or not self.is_secure:
             return context
 
@@ -349,6 +359,7 @@ class Pipeline(Aggregation[Any, Any]):
         context = request.occasion
 
         collected = await self.core.collect(me, request, get_stage_state(state, self.place))
+        collected = self._turn_scalars_into_notes(collected)
         new_state = prefix_stage_state(self.place, collected.memory)
 
         value, projection_state = self._unproject(collected.value, sizes, request, state)
@@ -378,12 +389,25 @@ class Pipeline(Aggregation[Any, Any]):
 
         return replace(collected, value=value, memory=new_state)
 
+    def _turn_scalars_into_notes(self, collected: Collected[Any]) -> Collected[Any]:
+        """Replace the client stages' scalars by their notes, so that the protocol does not take them for metrics."""
+        if not self.reported_scalars:
+            return collected
+
+        scalars = dict(collected.value.scalars)
+        means = {name: scalars.pop(name) for name in self.reported_scalars if name in scalars}
+        notes = dict(collected.notes)
+        for stage in self._client_stages:
+            notes |= stage.note_reported_scalars(means)
+
+        return replace(collected, value=replace(collected.value, scalars=scalars), notes=notes)
+
     def _complete_request(self, me: Party, request: CollectRequest, projected_size: int) -> CollectRequest:
         """Return the protocol's request, with what the client stages imply for the contributions that will arrive."""
         context = request.occasion
         if context is not None and request.invited:
             any_contributor = next(iter(request.invited))
-            context = self._with_cohort(me, any_contributor, context)
+            context = self._complete_context(me, any_contributor, context)
 
         size = projected_size + self._n_scalars
         settings = NOTHING if context is None else context.told

@@ -91,6 +91,19 @@ class ClientStage(Stage, Generic[A, B]):
             return Requirements(update_handling=UpdateHandling("unknown", reason="keeps state between rounds"))
         return Requirements()
 
+    @property
+    def reported_scalars(self) -> tuple[str, ...]:
+        """The names of the scalars that the stage adds to an update, to tell the aggregator what it did.
+
+        No noise covers them. The stage therefore adds one only if the round's context lists it, which a pipeline with DP
+        never does.
+        """
+        return ()
+
+    def note_reported_scalars(self, means: Mapping[str, float]) -> dict[str, str]:
+        """Return a round's notes by topic, given the mean of each of the :attr:`reported_scalars` that arrived."""
+        return {}
+
     def bound_after(self, before: float | None) -> float | None:
         """Return the L2 bound on the output, given the bound ``before`` on the input. The aggregator enforces it."""
         return None

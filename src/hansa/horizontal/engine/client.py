@@ -14,6 +14,7 @@ from typing import Any, Final, final
 import numpy as np
 from msgspec.structs import replace as replaced
 
+from hansa.core.learner.script_reports import is_script_report
 from hansa.aggregation.buffers import needs_bounded_buffers, require_constant_buffers, zero_buffers
 from hansa.aggregation.clipping import Clip, clip_update
 from hansa.aggregation.compression.downlink import Change, apply_changes
@@ -500,10 +501,12 @@ class _Client(CohortProgram):
         if self._clips:
             (clip,) = self._clips
             statistics = layout.size - layout.trained
-            clipped = [clip_update(update, clip.clip_norm, statistics) for update in updates]
+            reported = self.aggregation.reported_scalars if isinstance(self.aggregation, Pipeline) else ()
+            clipped = [clip_update(update, clip.clip_norm, statistics, reports=bool(reported)) for update in updates]
             if self._make_plaintext_input is None:
                 return [make_contribution(round, layout, value) for value in clipped]
 
+            scalars = (*scalars, *reported)
             context = RoundContext(round, cohort.agreement, task.params, task.seconds, task.quorum, scalars)
             make_input = self._make_plaintext_input
             return [
@@ -522,8 +525,15 @@ async def _run_client(client: _Client, me: Party) -> None:
     if isinstance(invitation, EvaluateTask):
         if is_finish_task(invitation) or client.allowance is not None:
             # How a script ends may depend on its data, which a privacy budget does not cover.
+            has_budget = client.allowance is not None
             await finish_script(
-                client.algorithm, client.learner, me, server, invitation, reports=client.allowance is None
+                client.algorithm,
+                client.learner,
+                me,
+                server,
+                invitation,
+                reports=not has_budget,
+                scores_in_rehearsal=has_budget,
             )
         else:
             await evaluate(
@@ -727,9 +737,20 @@ async def _train_or_zero(client: _Client, me: Party, local: ClientRound) -> tupl
 
 
 async def finish_script(
-    algorithm: Algorithm, learner: Learner, me: Party, server: str, task: EvaluateTask, *, reports: bool
+    algorithm: Algorithm,
+    learner: Learner,
+    me: Party,
+    server: str,
+    task: EvaluateTask,
+    *,
+    reports: bool,
+    scores_in_rehearsal: bool = False,
 ) -> None:
-    """Give the client's script the final model with its own personal layers. With ``reports``, tell the server how it ended."""
+    """Give the client's script the final model with its own personal layers.
+
+    With ``reports``, the client tells the server how the script ended. With ``scores_in_rehearsal``, a simulation has the
+    script evaluate that model first.
+    """
     model = task.params
     if algorithm.personal_layers(model.layout):
         slots = _to_arrays(me.saved.slots if isinstance(me.saved, PartyState) else {})
@@ -745,7 +766,14 @@ async def finish_script(
         await answer(None)
         return
 
+    async def measure() -> tuple[Mapping[str, float], int]:
+        test = me.data.test.after_round(task.round)
+        metrics, examples = split_count(await me.compute(learner.evaluate, model, test), test)
+        return {name: value for name, value in metrics.items() if not is_script_report(name)}, examples
+
     try:
+        if scores_in_rehearsal and isinstance(me, Party):  # a user's stand-in for a party need not be one
+            await me.score_in_rehearsal(measure)
         report = await me.compute(learner.finish_script, model, me.data.train.after_round(task.round))
     except Exception:
         await answer(Ending.FAILED)

@@ -292,6 +292,7 @@ async def report(
     min_people: int = 0,
     follows_held_out_loss: bool = False,
     assess_privately: Callable[[], Awaitable[Assessment]] | None = None,
+    has_budget: bool = False,
 ) -> Best:
     """Run the evaluations that are due, report the round to the observer, and return the best result so far.
 
@@ -318,6 +319,7 @@ async def report(
         min_people: the fewest people behind a total of the clients' scores that involves an outcome; 0 for no such rule.
         follows_held_out_loss: whether the protocol itself ends by the loss on the clients' held-out rows.
         assess_privately: runs the evaluation that a privacy budget allows after the last round.
+        has_budget: whether the run has a privacy budget.
 
     Raises:
         ConfigError: the stopping rule could never trigger.
@@ -431,7 +433,7 @@ async def report(
             notes["evaluation"] = (
                 "nothing was measured: the server has no test rows, and no site gave metrics of its own"
             )
-        notes |= await finish_scripts(learner, me, round, params, settings.deadline)
+        notes |= await finish_scripts(learner, me, round, params, settings.deadline, has_budget=has_budget)
 
     progress = Progress(
         round=round,

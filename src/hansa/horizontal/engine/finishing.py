@@ -33,11 +33,14 @@ def is_finish_task(task: EvaluateTask) -> bool:
     return _MARK in task.shared
 
 
-async def finish_scripts(learner: Learner, me: Party, round: int, params: Params, deadline: float) -> dict[str, str]:
+async def finish_scripts(
+    learner: Learner, me: Party, round: int, params: Params, deadline: float, *, has_budget: bool = False
+) -> dict[str, str]:
     """Send the final model to all clients, and wait up to ``deadline`` seconds for their scripts to end.
 
     Returns:
-        A note on how they ended, by its topic. If the learner runs no scripts, nothing is sent or returned.
+        A note on how they ended, by its topic. If the learner runs no scripts, nothing is sent or returned. With
+        ``has_budget`` there is no note, because the clients do not report what a privacy budget does not cover.
     """
     if not isinstance(learner, RunsScripts):
         return {}
@@ -45,6 +48,9 @@ async def finish_scripts(learner: Learner, me: Party, round: int, params: Params
     clients = me.roster["client"]
     task = EvaluateTask(round, params, {_MARK: Tensor(np.ones(1, np.uint8))})
     answers = await request_evaluations(me, clients, task, deadline)
+    if has_budget:
+        return {}
+
     endings = {name: answer.ending for name, answer in answers.items()}
 
     parts = []

@@ -863,6 +863,7 @@ async def _finish_round(
         shared=shared,
         aggregation=aggregation,
         assess_privately=assess_privately,
+        has_budget=protocol.allowance is not None,
         **client_results,
     )
     return await _checkpoint(me, replaced(state, best=best))

@@ -9,10 +9,10 @@ from __future__ import annotations
 from typing import Final
 
 from hansa.config import schema
-from hansa.core.capabilities import get_learner_facts
+from hansa.core.capabilities import get_client_weights, get_learner_facts, list_requirements
 from hansa.core.introspection import get_field_values
 from hansa.core.learner import SupportsOutputScale, uses_dp_sgd
-from hansa.core.pipeline import stages
+from hansa.core.pipeline import Codec, stages
 from hansa.core.privacy.events import is_mechanism
 from hansa.core.terms import PartyShare
 from hansa.plan.editions.draft import PlanDraft
@@ -97,6 +97,33 @@ def can_pool_scores(plan: PlanDraft) -> bool:
     return get_learner_facts(plan.learner).metrics is None and not has_noise
 
 
+# The aggregation of updates
+
+
+def averages_updates(plan: PlanDraft) -> bool:
+    """Return whether a server averages the sites' model updates, as opposed to exact sums or a fleet's reports."""
+    weights = get_client_weights(list_requirements(plan.protocol))
+    return weights is not None and not (plan.protocol.sums or plan.protocol.terms().has_devices)
+
+
+def has_unequal_weights(plan: PlanDraft) -> bool:
+    """Return whether the algorithm gives the clients unequal weights."""
+    weights = get_client_weights(list_requirements(plan.protocol))
+    return weights is not None and weights.basis != "uniform"
+
+
+def can_sum_any_weights(plan: PlanDraft) -> bool:
+    """Return whether a secure sum can apply weights. Noise for a whole client, a codec or fewer bits rule that out."""
+    protects_clients = has_budget(plan) and plan.privacy.unit == "client"
+    if protects_clients or has_noise_stage(plan):
+        return False
+
+    for stage in stages(plan.aggregation):
+        if isinstance(stage, Codec) or (schema.display_name(type(stage)) == "secure_sum" and stage.bits < 32):
+            return False
+    return True
+
+
 # Differential privacy
 
 
@@ -115,6 +142,11 @@ def has_noise_stage(plan: PlanDraft) -> bool:
     return any(map(is_mechanism, stages(plan.aggregation)))
 
 
+def has_no_noise_stage(plan: PlanDraft) -> bool:
+    """Return whether no stage of the aggregation adds noise."""
+    return not has_noise_stage(plan)
+
+
 def averages_dp_sgd(plan: PlanDraft) -> bool:
     """Return whether FedAvg or FedProx trains under a budget that protects each example."""
     return has_budget(plan) and plan.privacy.unit == "example" and plan.protocol_name in ("fedavg", "fedprox")
@@ -130,7 +162,10 @@ def adds_own_noise(plan: PlanDraft) -> bool:
     noise = plan.facts.noise
     if noise is None:
         return False
-    return noise.budget is not None or (noise.with_budget is not None and has_budget(plan))
+
+    has_own_budget = noise.budget is not None
+    accepts_plan_budget = noise.with_budget is not None
+    return has_own_budget or (accepts_plan_budget and has_budget(plan))
 
 
 def has_few_parties(plan: PlanDraft) -> bool:
@@ -153,9 +188,13 @@ def samples_clients(plan: PlanDraft) -> bool:
 def learns_codebook(plan: PlanDraft) -> bool:
     """Return whether a private plan leaves columns undescribed. One that lists no features must have no codebook at all."""
     noise = plan.facts.noise
-    if explain_no_setup(vars(plan)) or (noise is not None and noise.with_setup_share is None):
+    cannot_share_budget = noise is not None and noise.with_setup_share is None
+    if explain_no_setup(vars(plan)) or cannot_share_budget:
         return False
-    return lacks_entries(vars(plan)) if plan.features else not plan.codebook
+
+    if plan.features:
+        return lacks_entries(vars(plan))
+    return not plan.codebook
 
 
 def evaluates_privately(plan: PlanDraft) -> bool:
@@ -178,7 +217,8 @@ def evaluates_privately(plan: PlanDraft) -> bool:
     if plan.privacy.unit == "example":
         return True
 
-    # Noise that hides a whole client drowns the scores of a few. A plan with its own noise would pay with rounds.
+    # Noise that hides a whole client drowns the scores of a few. A plan with a noise stage has fixed its noise, so the
+    # evaluation's share of the budget would leave it fewer rounds.
     parties = max(_count_stated_parties(plan), plan.privacy.population or 0)
     return parties >= _MIN_EVALUATING_CLIENTS and not has_noise_stage(plan)
 

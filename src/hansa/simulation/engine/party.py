@@ -19,6 +19,7 @@ from typing import Any, Final, TypeVar, cast, final
 
 import numpy as np
 
+from collections.abc import Awaitable, Callable, Mapping
 from hansa.core.examples import Examples, Shard
 from hansa.core.message import Message, decode, encode, wire_size
 from hansa.core.party import (
@@ -250,6 +251,9 @@ class SimulatedParty(Party):
     @property
     def keeps_session_keys(self) -> bool:
         return self.runtime.keeps_session_keys and get_peers(self).support(WireFeature.SESSION_KEYS)
+
+    async def score_in_rehearsal(self, measure: Callable[[], Awaitable[tuple[Mapping[str, float], int]]]) -> None:
+        self.runtime.exact_scores[self.name] = await measure()
 
     @property
     def cache(self) -> dict[str, Any]:

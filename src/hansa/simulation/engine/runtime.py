@@ -14,6 +14,7 @@ from hashlib import blake2b
 from heapq import heapify, heappush
 from typing import Any, Final, TypeAlias, final
 
+from collections.abc import Mapping
 from hansa.core.disclosure import OutputChecker
 from hansa.core.message import Message
 from hansa.core.party import SecureSumEmulation
@@ -90,6 +91,7 @@ class Runtime:
         "agreement",
         "amnesia",
         "answers",
+        "exact_scores",
         "batching",
         "caches",
         "clock",
@@ -200,6 +202,8 @@ class Runtime:
 
         # What parties sent to their owners.
         self.answers: dict[str, list[Message]] = {}
+        # By party, the metrics and their number of examples that a privacy budget kept it from sending.
+        self.exact_scores: dict[str, tuple[Mapping[str, float], int]] = {}
 
         # The cache of `accepting`.
         self._accepting: dict[tuple[str, type[Message]], frozenset[str]] = {}

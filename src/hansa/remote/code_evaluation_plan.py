@@ -1,0 +1,66 @@
+"""Builds the plan that evaluates the finished model of a script or a code bundle.
+
+Only the user's code can read the sites' data and score such a model. The evaluation therefore runs that code again, in a
+cross-site evaluation without local models.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from hansa.artifacts import model_file
+from hansa.artifacts.saved_run import SavedRun
+from hansa.config.plan_files import content_of
+from hansa.core.learner.script_reports import RunsScripts
+from hansa.errors import ConfigError
+from hansa.horizontal.cross_site import CrossSiteEvaluation
+from hansa.plan import Plan
+from hansa.plan.bundled_code import get_written_learner
+from hansa.config import schema
+
+
+def runs_user_code(plan: Plan) -> bool:
+    """Return whether a plan's learner is a script, or a model from its code bundle."""
+    return plan.bundles_learner or isinstance(plan.learner, RunsScripts)
+
+
+def make_code_evaluation_plan(run: SavedRun, *, best: bool) -> Plan:
+    """Return the plan that evaluates a run's final or best model with the code that trained it.
+
+    Raises:
+        ConfigError: the run has no such model, or its bundle is not trusted.
+    """
+    training = run.parse_plan()
+    if training.code and training.bundle is None:
+        raise ConfigError(
+            f"the sites need the code bundle of {run.folder.name} to score its model, and you would submit that code in"
+            " your name; pass --trust-code"
+        )
+
+    model = run.folder / (model_file.BEST if best else model_file.FILE)
+    if not model.is_file():
+        raise ConfigError(f"{run.folder} has no {model.name}")
+
+    # The metrics are exact, so the plan must not claim DP.
+    learner = get_written_learner(training.learner)
+    if isinstance(learner, RunsScripts):
+        learner = replace(learner, dp_sgd=None)
+    else:
+        learner = {setting: value for setting, value in learner.items() if setting != "dp_sgd"}
+
+    name = training.name or run.folder.resolve().name
+    return Plan(
+        CrossSiteEvaluation(local_models=False),
+        learner,
+        name=f"{name}-evaluation",
+        purpose=f"Measure how good the finished model of {name[:100]} is.",
+        seed=training.seed,
+        code=training.code,
+        bundle=training.bundle,
+        checkpoints=training.checkpoints,
+        codebook=training.codebook,
+        preparation=training.preparation,
+        inputs={"model": content_of(model)},
+        files={"model": model},
+    )
