@@ -192,6 +192,14 @@ class Statement(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         return self._has("hides_updates")
 
     @property
+    def sums_example_counts(self) -> bool:
+        """Whether the plan has a secure sum weight the updates by examples, so that the server learns the total count."""
+        aggregation = self.settings.get("aggregation")
+        stages = aggregation if isinstance(aggregation, list | tuple) else [aggregation]
+        is_weighted = any(isinstance(stage, dict) and stage.get("weights") == "examples" for stage in stages)
+        return self.hides_updates and is_weighted
+
+    @property
     def senders_add_noise(self) -> bool:
         """Whether the updates that the aggregating party sees already have their noise."""
         return self._has("senders_add_noise")

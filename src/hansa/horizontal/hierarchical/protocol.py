@@ -627,8 +627,9 @@ class _Edge:
             server=self.me.name,
             frozen=FrozenTensors() if self.is_inner else FrozenTensors.of(self.learner),
         )
-        if Topic.ROUNDING in collected.notes:  # only the server writes to the run's record
-            _log.warning("%s, round %d: %s", self.me.name, round, collected.notes[Topic.ROUNDING])
+        for topic in (Topic.ROUNDING, Topic.CLIPPING):
+            if topic in collected.notes:  # only the server writes to the run's record
+                _log.warning("%s, round %d: %s", self.me.name, round, collected.notes[topic])
 
         aggregate = unwrap_mean(collected)
         weight = aggregate.weight

@@ -25,6 +25,10 @@ from hansa.privacy.statement import Disclosure, Statement
 _REPORT: Final = (
     "a report on each round: the metrics (including those of individual sites), who took part, and a hash of the model"
 )
+_WEIGHTS_REVEAL: Final = (
+    "That sum is weighted by examples, so the server learns their total number, and this site's own if it misses a round."
+    " The larger this site's share, the closer the sum is to its own update."
+)
 _PROPOSED_SPLITS_TAG: Final = "hansa.proposed-splits/1"
 _OTHER_CODE: Final = (
     "The plan runs code that is not Hansa's. That code decides what an update contains, and can open its own "
@@ -148,6 +152,9 @@ def _summarize_contribution(statement: Statement, facts: RunFacts) -> str:
         further += " The splits of the trees that this site proposes leave without a mask."
     if any(each.content_kind == "test metrics" for each in outgoing):
         further += " The model's metrics on this site's held-out rows also leave the site."
+
+    if statement.sums_example_counts:
+        further = f" {_WEIGHTS_REVEAL}{further}"
 
     if statement.hides_updates:
         return (
