@@ -10,7 +10,7 @@ from pathlib import PurePath
 from typing import Final, NamedTuple, final
 from urllib.parse import parse_qsl
 
-from hansa.config.connection_strings import SQLITE_URL, USER_INFO, is_connection_string, list_passwords, redact
+from hansa.config.connection_strings import SQLITE_URL, is_connection_string, list_passwords, redact, split_query
 
 
 class TableScheme(NamedTuple):
@@ -89,8 +89,12 @@ def to_image_table(source: str) -> str:
     ('images:xrays', 'images:sites/*', 'sites/*.csv')
     """
     explicit = add_scheme(source)
-    is_folder = explicit.startswith("folder:") or (source and not _SCHEME.match(explicit))
-    return f"images:{explicit.removeprefix('folder:')}" if is_folder else source
+
+    # A path without a known suffix, such as sites/*, implies no scheme and can only name folders.
+    is_path_without_suffix = bool(source) and not _SCHEME.match(explicit)
+    if explicit.startswith("folder:") or is_path_without_suffix:
+        return f"images:{explicit.removeprefix('folder:')}"
+    return source
 
 
 @final
@@ -125,11 +129,11 @@ class Source:
         """Return the source that a user's text names. Any text is accepted; see :attr:`is_well_formed`."""
         scheme, _, rest = add_scheme(text).partition(":")
 
-        # A database password may contain a question mark, so the query can only start after it.
-        user_info = USER_INFO.search(rest) if scheme == "sql" else None
-        start = user_info.end() if user_info else 0
-        location, _, query = rest[start:].partition("?")
-        return cls(scheme, rest[:start] + location, query)._remember(text)
+        if scheme == "sql":
+            location, query = split_query(rest)
+        else:
+            location, _, query = rest.partition("?")
+        return cls(scheme, location, query)._remember(text)
 
     @classmethod
     def parse_argument(cls, text: str) -> Source:
@@ -151,12 +155,18 @@ class Source:
 
     @property
     def text(self) -> str:
-        """The text as the user wrote it, for messages and stored settings. A changed source has its full spelling."""
+        """The text as the user wrote it. A changed source has its full spelling.
+
+        It includes any password, so a message must pass it through :func:`~hansa.config.connection_strings.redact`.
+        """
         return str(self) if self._written is None else self._written
 
     @property
     def is_well_formed(self) -> bool:
-        """Whether the text has or implies the form ``scheme:location``. Otherwise all of it counts as the scheme."""
+        """Whether the text has or implies the form ``scheme:location``.
+
+        :meth:`parse` also accepts a text such as ``notes``, which does not. It makes that the scheme, with no location.
+        """
         return ":" in add_scheme(self.text)
 
     @property
@@ -197,11 +207,16 @@ class Source:
     @property
     def has_password(self) -> bool:
         """Whether the source is a connection string with a password."""
-        if self.scheme != "sql" and not self.scheme.startswith("postgres"):
+        # A text such as postgres:host=db is not recognized as `sql`, and has its own prefix as its scheme.
+        is_database = self.scheme == "sql" or self.scheme.startswith("postgres")
+        if not is_database:
             return False
 
-        is_in_query = "&password=" in f"&{self.query}" or bool(list_passwords(f"?{self.query}"))
-        return is_in_query or redact(self.location) != self.location
+        # `list_passwords` skips a parameter without a value, whereas even an empty password= counts here.
+        has_password_key = any(entry.startswith("password=") for entry in self.query.split("&"))
+        is_in_query = has_password_key or bool(list_passwords(f"?{self.query}"))
+        is_in_location = redact(self.location) != self.location
+        return is_in_query or is_in_location
 
     @property
     def site_path(self) -> str:
@@ -218,8 +233,17 @@ class Source:
         return replace(self, location=prefix + path)
 
     def with_site_path(self, path: object) -> Source:
-        """Return the source at the ``path`` of an entry of ``[data.sites]``, which is parsed because it may have options."""
-        return Source.parse(str(replace(self, location=str(path))))
+        """Return the source at the ``path`` of an entry of ``[data.sites]``, with the options of both.
+
+        >>> Source.parse("csv:?target=ill").with_site_path("north.csv?drop=notes")
+        Source('csv:north.csv?drop=notes&target=ill')
+        """
+        at_site = Source.parse(f"{self.scheme}:{path}")
+        if not self.query:
+            return at_site
+
+        query = f"{at_site.query}&{self.query}" if at_site.query else self.query
+        return replace(at_site, query=query)
 
     def without_query(self) -> Source:
         """Return the source without its options."""

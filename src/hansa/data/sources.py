@@ -309,7 +309,9 @@ def load_one(source: Source, options: Mapping[str, Any], context: ReadContext) -
     """
     dataset, report = load_party(source, options, context)
     if isinstance(dataset, LocalDataset):
-        raise DataError(f"{source.text} is read lazily, but arrays are needed here; use an npz, csv or parquet source")
+        raise DataError(
+            f"{redact(source.text)} is read lazily, but arrays are needed here; use an npz, csv or parquet source"
+        )
     if not isinstance(dataset, DeferredDataset):
         return Loaded(dataset, report)
 
@@ -328,7 +330,7 @@ def require_one_party(dataset: object, source: Source) -> Dataset | LocalDataset
     """Return what was loaded from a source, or raise a :class:`DataError` if it is the data of several parties."""
     if not isinstance(dataset, Dataset | LocalDataset):
         raise DataError(
-            f"{source.text} is already partitioned among parties, which only a simulation's [data] accepts; use a single dataset here"
+            f"{redact(source.text)} is already partitioned among parties, which only a simulation's [data] accepts; use a single dataset here"
         )
 
     return dataset

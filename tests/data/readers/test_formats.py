@@ -171,7 +171,10 @@ def test_sqlite_order_is_deterministic_and_writes_are_rejected(monkeypatch):
     assert not Path("copy.db").exists()
 
 
-@pytest.mark.parametrize("password", ["hunter2", "hun@ter2", "hun/ter2", "hun?ter2", "hun%ter2", "hun ter2"])
+@pytest.mark.parametrize(
+    "password",
+    ["hunter2", "hun@ter2", "hun/ter2", "hun?ter2", "hun%ter2", "hun ter2", "hun@ter2?x", "hun@x?ter2", "123?ter2"],
+)
 def test_password_stays_out_of_errors_and_plans(password, tmp_path):
     pytest.importorskip("psycopg")
     source = f"sql:postgresql://ann:{password}@/clinic?host={tmp_path}&table=visits&target=ill"

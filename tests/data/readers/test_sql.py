@@ -374,6 +374,11 @@ def test_url_parameters_reach_the_driver_through_a_binding(odbc_strings, tmp_pat
         "mssql://ann:hun@x/ter2@db/clinic?driver=d",
         "mssql://ann:hun@x:ter2@db/clinic?driver=d",
         "mssql://ann:hun?ter2@db/clinic?driver=d",
+        "mssql://ann:hun@ter2?x@db/clinic?driver=d",
+        "mssql://ann:hun@x?ter2@db/clinic?driver=d",
+        "mssql://ann:hun?a=b@ter2@db/clinic?driver=d",
+        "mssql://ann:123?ter2@db/clinic?driver=d",
+        "mssql://ann:123/x?ter2@db/clinic?driver=d",
         "mssql://ann:hun%3Bter2@db/clinic?driver=d",
         "mssql://ann:123/ter2@db/clinic?driver=d",
         "mssql://ann@server:hunter2@db/clinic?driver=d",
@@ -405,6 +410,7 @@ def test_password_stays_out_of_errors_and_plans(connection, odbc_strings, monkey
     [
         "sql:postgresql://ann@a:5432,b:5432/clinic?query=select * from t where mail = 'x@y'",
         "mssql://ann@db:1433/clinic?driver=d&query=select * from t where token = '@'",
+        "postgresql://db:5432?user=ann@server&table=visits",
         "mssql+pyodbc:///?odbc_connect=DSN%3Dclinic%3BTrusted_Connection%3Dyes&table=visits",
     ],
 )

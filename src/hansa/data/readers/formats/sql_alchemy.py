@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from hansa._installation import describe_machine
-from hansa.config.connection_strings import describe_database_error, list_passwords
+from hansa.config.connection_strings import describe_database_error, get_url_password, list_passwords
 from hansa.data.readers.formats.columns import import_library
 from hansa.data.readers.formats.sql_result import ROWS_PER_BATCH, QueryResult, make_unreadable_date, strip_literals
 from hansa.errors import DataError, HansaError
@@ -72,7 +72,8 @@ def _parse_url(sqlalchemy: Any, connection_string: str, name: str) -> Any:
         url = None
 
     # The rest of a password with an unescaped @ is taken for the host or the database, which a driver would report.
-    if url is None or "@" in f"{url.host}{url.database}" or connection_string.partition("?")[0].count("@") > 2:
+    has_unescaped_at = "@" in get_url_password(connection_string) or connection_string.partition("?")[0].count("@") > 2
+    if url is None or has_unescaped_at or "@" in f"{url.host}{url.database}":
         raise DataError(
             f"{name}: invalid database URL; write DIALECT://USER:PASSWORD@HOST/DATABASE, and percent-encode special "
             "characters in the password"
