@@ -9,7 +9,9 @@ import functools
 import inspect
 import json
 import pickle
+import time
 import tomllib
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pandas as pd
@@ -20,6 +22,7 @@ from hansa.config import registry, schema
 from hansa.config.settings import get_default
 from hansa.config.spellings import renames_of
 from hansa.config.stated import is_stated
+from hansa.core import stated_settings
 from hansa.core.editions import LATEST_EDITION
 from hansa.errors import ResumeError
 from hansa.plan import parse, to_toml
@@ -258,8 +261,8 @@ def plan_trees(rounds=10, **settings):
 @pytest.mark.parametrize(
     ("sites", "settings", "note"),
     [
-        (3, {"learning_rate": 0.5}, "learning_rate: 0.5 is limited to 0.333 in a round with 6 trees"),
-        (5, {}, "learning_rate: 0.3 is limited to 0.25 in a round with 8 trees"),
+        (3, {"learning_rate": 0.5}, "learning_rate: each of the 6 trees of a round uses 0.333"),
+        (5, {}, "learning_rate: each of the 8 trees of a round uses 0.25"),
         (3, {"min_samples_leaf": 2}, "min_samples_leaf: 2 is raised to 10"),
         (3, {}, ""),
     ],
@@ -288,3 +291,25 @@ def test_run_of_an_earlier_release_resumes_with_the_value_that_replaced_the_stat
             resumed = hs.simulate(plan_trees(learning_rate=0.1), data, folder=folder, resume=True, progress=False)
         assert resumed.plan.learner.learning_rate == 0.3
         np.testing.assert_array_equal(resumed.params.flat, whole.params.flat)
+
+
+def test_threads_that_create_the_first_instances_of_a_class_adapt_it_once(monkeypatch):
+    @dataclasses.dataclass
+    class Component(stated_settings.RecordsSettings):
+        __module__ = "hansa.example"
+        rate: float = 0.1
+        depth: int = 3
+        rounds: int = 10
+
+    adapt_class = stated_settings._adapt_class
+
+    def adapt_slowly(kind):
+        time.sleep(0.1)  # the other thread arrives meanwhile
+        adapt_class(kind)
+
+    monkeypatch.setattr(stated_settings, "_adapt_class", adapt_slowly)
+    with ThreadPoolExecutor(2) as pool:
+        components = list(pool.map(Component, [0.2, 0.3]))
+
+    for component in components:
+        assert stated_settings.get_stated_names(dataclasses.replace(component, depth=4)) == ("rate", "depth")

@@ -6,12 +6,18 @@ only for the first. The record is no field, so it has no part in comparisons, ``
 ``dataclasses.replace`` needs special care, because it passes every field to the constructor: first the caller's keywords,
 and then the original's other fields in their order. So that the constructor can tell the two groups apart, an *instance*
 lists an ``InitVar`` before its fields. ``replace`` passes it between the groups, with the original's record as its value.
+For ``trees = BoostedTrees(learning_rate=0.1)``, the call ``replace(trees, l2=1.0)`` thus becomes::
+
+    BoostedTrees(l2=1.0, _stated_settings=("learning_rate",), loss=..., classes=..., learning_rate=0.1, ...)
+
+The new record consists of the old one and of the keywords that precede it.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import functools
+import threading
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import InitVar, dataclass
 from typing import Any, Final, Self, SupportsIndex, TypeVar, cast, final
@@ -22,6 +28,8 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 
 _RECORD: Final = "_stated_settings"
 """The name of the record, as an attribute and as the keyword under which ``dataclasses.replace`` passes it on."""
+_ADAPTING: Final = threading.Lock()
+"""Held while a class is adapted. If two threads wrapped its constructor, ``replace`` would record every field as stated."""
 
 
 class RecordsSettings:
@@ -41,9 +49,10 @@ class RecordsSettings:
         instance = super().__new__(cls)
 
         # @dataclass generates a constructor after __init_subclass__ has run, so it is wrapped on first use.
-        is_adapted = isinstance(vars(cls).get("__dataclass_fields__"), _FieldsWithRecord)
-        if not is_adapted and cls.__module__.startswith("hansa.") and dataclasses.is_dataclass(cls):
-            _adapt_class(cls)
+        if _needs_adapting(cls):
+            with _ADAPTING:
+                if _needs_adapting(cls):  # another thread may have been first
+                    _adapt_class(cls)
         return instance
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
@@ -52,7 +61,8 @@ class RecordsSettings:
         if self._stated_settings is None or isinstance(reduced, str):
             return reduced
 
-        _, _, *state = reduced
+        # Only the function that creates the empty instance is exchanged, with its arguments. The state then fills it.
+        _create, _create_arguments, *state = reduced
         return _create_with_record, (type(self), self._stated_settings), *state
 
 
@@ -109,6 +119,12 @@ class _FieldsWithRecord:
         return fields
 
 
+def _needs_adapting(kind: type) -> bool:
+    """Return whether a class is one of Hansa's dataclasses, and its constructor does not yet record its arguments."""
+    is_adapted = isinstance(vars(kind).get("__dataclass_fields__"), _FieldsWithRecord)
+    return not is_adapted and kind.__module__.startswith("hansa.") and dataclasses.is_dataclass(kind)
+
+
 def _adapt_class(kind: Any) -> None:
     """Make a dataclass's constructor record its arguments."""
     positional_names = [field.name for field in dataclasses.fields(kind) if field.init and not field.kw_only]
@@ -133,6 +149,7 @@ def _name_arguments(positional_names: list[str], keywords: Mapping[str, Any]) ->
     if _RECORD not in keywords:
         return (*positional_names, *names)
 
+    # The call comes from `replace`, with keywords such as l2, _stated_settings, loss, ... Its caller gave only l2.
     changed_names = names[: names.index(_RECORD)]
     inherited_names = keywords[_RECORD] or ()
     return tuple(dict.fromkeys([*inherited_names, *changed_names]))

@@ -29,7 +29,7 @@ def describe_limits(learner: BoostedTrees, n_sites: int) -> dict[str, str]:
     """Return a note for each setting of the learner that a run with this many sites limits, by the setting's name.
 
     >>> describe_limits(BoostedTrees(learning_rate=0.5), n_sites=10)
-    {'learning_rate': '0.5 is limited to 0.154 in a round with 13 trees, whose steps add up'}
+    {'learning_rate': 'each of the 13 trees of a round uses 0.154, because their steps add up'}
     """
     notes = {}
 
@@ -37,9 +37,9 @@ def describe_limits(learner: BoostedTrees, n_sites: int) -> dict[str, str]:
     rate = limit_learning_rate(learner.learning_rate, n_proposed_trees)
     if rate < learner.learning_rate:
         n_trees = n_proposed_trees + CORRECTIONS_PER_ROUND
-        notes["learning_rate"] = (
-            f"{learner.learning_rate:g} is limited to {rate:.3g} in a round with {n_trees} trees, whose steps add up"
-        )
+
+        # From four sites on, even the edition's rate exceeds the limit, so the note gives only the rate that is used.
+        notes["learning_rate"] = f"each of the {n_trees} trees of a round uses {rate:.3g}, because their steps add up"
 
     if learner.min_samples_leaf < MIN_PEOPLE:
         notes["min_samples_leaf"] = (
