@@ -9,6 +9,7 @@ import pytest
 import hansa as hs
 from hansa.analytics import analysis
 from hansa.analytics.agreed_codes import CODING_FLAGS, CodeAgreement
+from hansa.analytics.value_filters import list_frequent_values
 from hansa.core.disclosure import OutputChecker
 from hansa.core.table.column import Column
 from hansa.core.table.table import Table
@@ -180,3 +181,14 @@ def test_flags_of_a_matrix_equal_those_of_single_columns(monkeypatch):
     monkeypatch.setattr(Table, "request_matrix", lambda *_: None)
     np.testing.assert_array_equal(together, agreement.compute_sums(shard, checker)[CODING_FLAGS])
     assert together[:, 2:].tolist() == [[1, 0], [0, 1], [0, 1], [0, 0], [0, 0]]
+
+
+def test_the_values_of_single_people_take_no_room_in_a_filter():
+    rows = [(f"note {person}", person) for person in range(300) for _ in range(5)]
+    rows += [("shared", person) for person in range(5)]
+    values, persons = map(np.array, zip(*rows, strict=True))
+
+    column = Column.from_strings(values.tolist(), np.ones(len(rows), bool))
+    assert list_frequent_values(column, persons, 5) == ["shared"]
+    assert list_frequent_values(column, persons, 6) == []
+    assert list_frequent_values(Column.from_strings([""], np.zeros(1, bool)), persons[:1], 5) == []

@@ -3,7 +3,10 @@
 A site with a Stata, SAS or SPSS file reads "female" where one with a CSV export of the same register reads 2. Only the codes
 are known to both. So in the first exchange of a run each site flags how it holds the columns that the queries read. The server
 then names the columns that are labelled at one site and bare codes at another, and the answer is that of codes at all sites.
-A plain query starts again if there is such a column. A compound one has summed nothing else by then.
+
+A *plain* query, such as a regression, sends its first sums in that same exchange, so it starts again if there is such a
+column. A *compound* query, such as a study, combines the answers of other queries. Its first exchange only asks for the sites'
+consent, so it has nothing to repeat.
 """
 
 from __future__ import annotations
@@ -33,8 +36,12 @@ from hansa.errors import DataError
 CODING_FLAGS: Final = "@coding flags"
 _CODING_FILTERS: Final = "@coding filters"
 
-# What a site flags of a column. Its numbers are either the flags 0 and 1, or any others.
-_LABELS_WITH_ZERO, _LABELS_WITHOUT_ZERO, _FLAGS, _NUMBERS = range(4)
+# The flags that a site sets for a column:
+_LABELS_WITH_ZERO: Final = 0  # it shows labels, one of which has the code 0
+_LABELS_WITHOUT_ZERO: Final = 1  # it shows labels, none of which has the code 0
+_BINARY: Final = 2  # it holds the numbers 0 and 1, which may be codes, or may stand for no and yes
+_NUMBERS: Final = 3  # it holds other numbers, which can only be codes
+
 # The filters of a column of text: the codes and the labels of a site that has both, and the values of any other.
 _CODES, _LABELS, _PLAIN = range(3)
 
@@ -46,7 +53,8 @@ class CodeAgreement:
 
     Args:
         columns: the columns and variables whose values enter an answer.
-        factors: those whose levels are discovered. Only their codes are compared if they are strings.
+        factors: those whose levels are discovered. Codes that are strings, such as the ward A, are recognized in these
+            columns and in no others.
         references: the reference levels that the plan chooses. The server can find a code only among codes.
     """
 
@@ -87,6 +95,7 @@ class CodeAgreement:
         if is_flagged.all():
             return sums
 
+        # A column's type and dictionary come from the whole source. Its values are counted only in the site's own rows.
         source = table.take_all()
         for index in np.flatnonzero(~is_flagged).tolist():
             name = self.columns[index]
@@ -99,9 +108,11 @@ class CodeAgreement:
             if column.labelled is not None and column.shows_labels:
                 dictionary = column.labelled.dictionary
                 flags[_LABELS_WITH_ZERO if dictionary.is_code(0) else _LABELS_WITHOUT_ZERO] = 1
+
+                # If the plan names a reference level by its code, this forces codes, even if all sites have labels.
                 flags[_NUMBERS] = self._has_code_as_reference(name, dictionary)
             elif column.kind in ("integer", "real"):
-                flags[[_FLAGS, _NUMBERS]] = _classify_numbers(table[stored], table.persons, checker.min_rows)
+                flags[[_BINARY, _NUMBERS]] = _classify_numbers(table[stored], table.persons, checker.min_rows)
 
             if column.kind == "string" and name in self.factors:
                 filters = _make_filters(table[stored], table.persons, checker.min_rows)
@@ -127,9 +138,9 @@ class CodeAgreement:
         n_zeros = (values == 0).sum(axis=0)
         n_others = n_valid - n_zeros - (values == 1).sum(axis=0)
 
-        are_flags = (n_zeros >= checker.min_rows) & (n_others < checker.min_rows)
-        flags[is_plain, _FLAGS] = are_flags[is_plain]
-        flags[is_plain, _NUMBERS] = (~are_flags & (n_valid >= checker.min_rows))[is_plain]
+        is_binary = (n_zeros >= checker.min_rows) & (n_others < checker.min_rows)
+        flags[is_plain, _BINARY] = is_binary[is_plain]
+        flags[is_plain, _NUMBERS] = (~is_binary & (n_valid >= checker.min_rows))[is_plain]
         return is_plain
 
     def _has_code_as_reference(self, name: str, dictionary: ValueLabels) -> bool:
@@ -137,20 +148,40 @@ class CodeAgreement:
         return any(dictionary.is_code(level) and not dictionary.is_label(level) for level in levels)
 
     def settle(self, total: Sums) -> tuple[str, ...]:
-        """Return the columns that all sites read as codes, from the sum of :meth:`compute_sums`."""
+        """Return the columns that all sites read as codes, from the sum of :meth:`compute_sums`.
+
+        If one site shows a column's labels, what the others hold decides:
+
+        ======================================  =============================================================
+        Another site holds                      The labelled sites read
+        ======================================  =============================================================
+        numbers other than 0 and 1              codes
+        0 and 1, and every dictionary labels 0  codes
+        0 and 1, and some dictionary does not   labels, since beside 1 "yes" and 2 "no" these mean no and yes
+        strings                                 codes if the strings resemble those more than the labels
+        ======================================  =============================================================
+        """
         filters = dict(zip(self.factors, total[_CODING_FILTERS] > 0.5, strict=True))
 
         agreed = []
         for name, flags in zip(self.columns, total[CODING_FLAGS] > 0.5, strict=True):
-            # Beside the codes 1 "yes" and 2 "no", another site's 0 and 1 stand for the labels.
-            has_codes = flags[_NUMBERS] or (flags[_FLAGS] and not flags[_LABELS_WITHOUT_ZERO])
-            if name in filters:
-                codes, labels, plain = filters[name]
-                has_codes = has_codes or (plain & codes).sum() > (plain & labels).sum()
-
-            if has_codes and (flags[_LABELS_WITH_ZERO] or flags[_LABELS_WITHOUT_ZERO]):
+            has_labels = flags[_LABELS_WITH_ZERO] or flags[_LABELS_WITHOUT_ZERO]
+            has_numeric_codes = flags[_NUMBERS] or (flags[_BINARY] and not flags[_LABELS_WITHOUT_ZERO])
+            has_text_codes = name in filters and _resembles_codes(filters[name])
+            if has_labels and (has_numeric_codes or has_text_codes):
                 agreed.append(name)
         return tuple(agreed)
+
+
+def _resembles_codes(filters: Array) -> bool:
+    """Return whether the strings of the sites without labels share more bits with the others' codes than with their labels.
+
+    The reader of several files compares the cells themselves, so for it a tie means that they are both, and it takes the codes.
+    Filters also tie if they are empty or full, which is no evidence, so here a tie leaves the column as it is.
+    """
+    n_code_bits = np.count_nonzero(filters[_PLAIN] & filters[_CODES])
+    n_label_bits = np.count_nonzero(filters[_PLAIN] & filters[_LABELS])
+    return bool(n_code_bits > n_label_bits)
 
 
 def _resolve(table: Table, name: str) -> str:
@@ -158,11 +189,11 @@ def _resolve(table: Table, name: str) -> str:
 
 
 def _classify_numbers(column: Column, persons: Array | None, min_rows: int) -> tuple[bool, bool]:
-    """Return whether a numeric column holds the flags 0 and 1, and whether it holds other numbers instead."""
+    """Return whether a numeric column holds the numbers 0 and 1, and whether it holds other numbers instead."""
     is_zero = column.valid & (column.values == 0)
     is_other = column.valid & ~is_zero & (column.values != 1)
-    are_flags = count_people(persons, is_zero) >= min_rows > count_people(persons, is_other)
-    return are_flags, not are_flags and count_people(persons, column.valid) >= min_rows
+    is_binary = count_people(persons, is_zero) >= min_rows > count_people(persons, is_other)
+    return is_binary, not is_binary and count_people(persons, column.valid) >= min_rows
 
 
 def _read_offered(table: Table, stored: str, checker: OutputChecker) -> Column | None:

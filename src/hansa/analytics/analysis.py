@@ -126,6 +126,11 @@ THREAT_MODEL: Final = ThreatModel(
             " person's row and one without, reveal that row. Only DP noise limits this.",
             if_exact=True,
         ),
+        ThreatStatement(
+            "If the query has no DP noise, the server learns at how many sites a column has value labels or unusable"
+            " values. It can also test a guess of a value that ``min_rows`` people of a site share.",
+            if_exact=True,
+        ),
     ),
     reveals=(
         SiteOutput("statistics", "may be able to work out individual people's values"),

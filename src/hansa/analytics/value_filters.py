@@ -13,7 +13,7 @@ from typing import Final
 import numpy as np
 
 from hansa.analytics.factors.labels import factorize
-from hansa.core.disclosure.tallies import count_people
+from hansa.core.disclosure.tallies import tally_cells
 from hansa.core.table import Column
 from hansa.core.table.spelling import fold_category
 from hansa.core.tensor import Array
@@ -36,9 +36,7 @@ def make_filter(values: Iterable[str]) -> Array:
 def list_frequent_values(column: Column, persons: Array | None, min_rows: int) -> list[str]:
     """Return the values that at least ``min_rows`` people have, as far as a filter has room for them."""
     texts, indices = factorize(column)
-    rows = np.bincount(indices[indices >= 0], minlength=len(texts))
+    people, _, _ = tally_cells(indices, len(texts), persons, None)
 
-    frequent = np.flatnonzero(rows >= min_rows)[:_MAX_VALUES].tolist()
-    if persons is not None:
-        frequent = [index for index in frequent if count_people(persons, indices == index) >= min_rows]
-    return [texts[index] for index in frequent]
+    frequent = np.flatnonzero(people >= min_rows)[:_MAX_VALUES]
+    return [texts[index] for index in frequent.tolist()]

@@ -173,3 +173,27 @@ def test_a_vertical_run_on_labelled_files_equals_that_on_codes(tmp_path):
         return hs.simulate(hs.plan.parse(text, {})[0], progress=False).raise_if_failed()
 
     assert fit("sav").metrics == pytest.approx(fit("csv").metrics, abs=1e-3)
+
+
+def read_with_plain_file(folder, labels, plain_cells):
+    """Return a table of a labelled file with the codes 1 and 2 in its column x, followed by a CSV file."""
+    write_site(folder / "a.sav", pd.DataFrame({"x": [1, 2], "age": 50}), {"x": labels})
+    write_site(folder / "b.csv", pd.DataFrame({"x": plain_cells, "age": 60}))
+    return read_table(folder / "*", encode="x")
+
+
+@pytest.mark.parametrize("first_cell", ["male", "1"])
+def test_a_word_that_only_a_plain_file_has_is_kept_among_the_codes(tmp_path, first_cell):
+    table = read_with_plain_file(tmp_path, {1: "male", 2: "female"}, [first_cell, "diverse", ""])
+    assert table["x"].to_codes().to_list() == ["1", "2", "1", "diverse", None]
+    assert compute("x = 'diverse'", table)[:4] == [False, False, False, True]
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize(
+    ("labels", "text", "expected"),
+    [({1: "10", 2: "20"}, "x + 0", [10, 20]), ({1: "some", 2: "many"}, "NOT x", [False, False])],
+)
+def test_the_words_of_a_plain_file_do_not_change_how_the_labelled_rows_are_read(tmp_path, labels, text, expected):
+    table = read_with_plain_file(tmp_path, labels, [labels[1], "yes", "high"])
+    assert compute(text, table)[:2] == expected

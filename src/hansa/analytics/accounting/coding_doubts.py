@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Final, cast, final
+from typing import Final, NamedTuple, cast, final
 
 import numpy as np
 
@@ -35,6 +35,18 @@ _MAX_SET_BITS: Final = FILTER_SIZE // 4
 """A fuller filter would too often seem to hold a value that it does not, so it clears no site."""
 
 
+class _ColumnKey(NamedTuple):
+    """Identifies a column of which the plan names labels.
+
+    Args:
+        name: its name in the plan.
+        is_replaced: whether it is a stored column that a variable of the same name replaces. The two have different values.
+    """
+
+    name: str
+    is_replaced: bool
+
+
 @final
 @dataclass(frozen=True)
 class CodingCheck:
@@ -55,14 +67,14 @@ class CodingCheck:
         return list(dict.fromkeys(names))
 
     @cached_property
-    def _positions(self) -> dict[tuple[str, bool], list[int]]:
-        """The positions of each column's labels. A stored column is kept apart from a variable that replaces it."""
+    def _positions(self) -> dict[_ColumnKey, list[int]]:
+        """The positions of each column's labels in :attr:`labels`."""
         variables = {fold_name(outlined.definition.name) for outlined in self.definitions if not outlined.is_criterion}
 
-        positions: dict[tuple[str, bool], list[int]] = {}
+        positions: dict[_ColumnKey, list[int]] = {}
         for position, label in enumerate(self.labels):
             is_replaced = label.origin == "column" and fold_name(label.column) in variables
-            positions.setdefault((label.column, is_replaced), []).append(position)
+            positions.setdefault(_ColumnKey(label.column, is_replaced), []).append(position)
         return positions
 
     @property
@@ -103,12 +115,16 @@ class CodingCheck:
                 continue
 
             column = _read_column(source, self.labels[checked[0]])
-            lacked = [self.labels[position] for position in checked if is_absent[position]]
-            is_lacking = not all(_is_declared(label, column) for label in lacked)
+            absent = [self.labels[position] for position in checked if is_absent[position]]
+            undeclared = [label for label in absent if not _is_declared(label, column)]
+            is_lacking = bool(undeclared)
 
             is_named = np.logical_or.reduce([label_rows[position] for position in checked])
             unnamed = replace(column, valid=column.valid & ~is_named)
             values = list_frequent_values(unnamed, source.persons, min_rows)
+
+            # A site with all the labels vouches for its values in both spellings, since another may have only the codes.
+            # The codes of a lacking site would look like further values that nobody else has.
             if not is_lacking and column.shows_labels:
                 values += list_frequent_values(unnamed.to_codes(), source.persons, min_rows)
             sums[_UNNAMED_VALUES][index, int(is_lacking)] = make_filter(values)
@@ -120,9 +136,12 @@ class CodingCheck:
         read = set(map(fold_name, names_read))
 
         faults = []
-        for definition, is_criterion, variables, readers in self.definitions:
-            if readers is not None and readers.isdisjoint(read):
+        for definition, is_criterion, variables, dependent_variables in self.definitions:
+            # None means that the cohort depends on the definition. Otherwise the query must read one of those variables.
+            is_needed = dependent_variables is None or not dependent_variables.isdisjoint(read)
+            if not is_needed:
                 continue
+
             try:
                 faults += find_faults(
                     definition, source.to_typed(), variables, is_criterion=is_criterion, min_people=min_rows
@@ -144,7 +163,11 @@ class CodingCheck:
         # A fault says more precisely what is wrong with a column.
         explained = {fold_name(doubt.column) for doubt in doubts}
         for (column, _), (complete, lacking) in zip(self._positions, np.rint(total[_UNNAMED_VALUES]), strict=True):
-            is_foreign = (complete == 0) | (np.count_nonzero(complete) > _MAX_SET_BITS)
+            # A bit is foreign if no site with all the labels has set it. A filter that is too full vouches for no bit.
+            is_too_full = np.count_nonzero(complete) > _MAX_SET_BITS
+            is_foreign = (complete == 0) | is_too_full
+
+            # A site adds at most 1 to each bit, so the largest sum is a lower bound on the sites with foreign values.
             sites = int(lacking[is_foreign].max(initial=0))
             if sites and fold_name(column) not in explained:
                 doubts.append(CodingDoubt(column, OTHER_VALUES, sites))
@@ -154,8 +177,11 @@ class CodingCheck:
 def _read_column(source: Table, label: PlanLabel) -> Column:
     if label.origin in ("column", "variable"):
         return source.read_operand(label.column, is_variable=label.origin == "variable")
+
+    # The indicator sex=F is split into the column sex and the label F. If the table has no such column, the whole name is
+    # read, since it may be an alias, or a column with a = of its own, such as "age>=65".
     if label.origin == "indicator" and source.to_typed().resolve(label.column) not in source.to_typed():
-        return source.read_column(f"{label.column}={label.label}")  # the name is an alias, or has a = of its own
+        return source.read_column(f"{label.column}={label.label}")
     return source.read_column(label.column)
 
 

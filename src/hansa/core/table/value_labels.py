@@ -20,7 +20,7 @@ from hansa.core.tensor import Array
 
 Code: TypeAlias = int | float | str
 NO_CODE: Final = math.nan
-"""The code of a word that an expression has put among numeric codes, as ``COALESCE(sex, 'unknown')`` does."""
+"""The code of a word among numeric codes, which comes from ``COALESCE(sex, 'unknown')`` or from a file without labels."""
 
 
 def read_number(value: Code) -> float | None:
@@ -38,30 +38,43 @@ def format_code(code: Code) -> str:
     return str(int(code)) if is_whole else str(code)
 
 
+def _read_truth(label: str) -> bool | None:
+    """Return the value of a word such as yes or no; None for any other word, and for a number."""
+    return None if read_number(label) is not None else parse_ascii_boolean(label)
+
+
+def _is_no_code(code: Code) -> bool:
+    return isinstance(code, float) and math.isnan(code)
+
+
 @final
 class _Index:
     """Finds the entries whose code, or whose label, equals a value."""
 
     def __init__(self, values: Iterable[Code]) -> None:
-        self._entries = defaultdict[Code, set[int]](set)
-        self._numeric_entries = defaultdict[float, set[int]](set)
+        # A text finds the texts that equal it, and the number that it spells. A number finds itself in either form.
+        self._texts = defaultdict[str, set[int]](set)
+        self._numbers = defaultdict[float, set[int]](set)
+        self._numbers_in_any_form = defaultdict[float, set[int]](set)
+
         for entry, value in enumerate(values):
-            number = read_number(value)
             if not isinstance(value, str):
-                self._numeric_entries[value].add(entry)
+                self._numbers[value].add(entry)
             elif value:
-                self._entries[fold_category(value)].add(entry)
+                self._texts[fold_category(value)].add(entry)
+
+            number = read_number(value)
             if number is not None:
-                self._entries[number].add(entry)
+                self._numbers_in_any_form[number].add(entry)
 
     def find(self, value: Code) -> set[int]:
         """Return the entries. Two texts are compared as text, which keeps the codes 01 and 1 apart."""
         if not isinstance(value, str):
-            return self._entries.get(value, set())
+            return self._numbers_in_any_form.get(value, set())
 
         number = read_number(value)
-        as_number = set() if number is None else self._numeric_entries.get(number, set())
-        return self._entries.get(fold_category(value), set()) | as_number
+        as_number = set() if number is None else self._numbers.get(number, set())
+        return self._texts.get(fold_category(value), set()) | as_number
 
 
 class Match(NamedTuple):
@@ -109,6 +122,11 @@ class ValueLabels:
         return [(code, label) for code, label in zip(self.codes, self.labels, strict=True) if label]
 
     @cached_property
+    def _coded_labels(self) -> list[str]:
+        """The labels that have a code. A word without one may come from a row, so it must not decide how others are read."""
+        return [label for code, label in self.declared if not _is_no_code(code)]
+
+    @cached_property
     def has_text_codes(self) -> bool:
         """Whether the codes are strings."""
         return any(isinstance(code, str) for code in self.codes)
@@ -117,7 +135,7 @@ class ValueLabels:
     def code_texts(self) -> list[str]:
         """Each entry as a file without labels spells it."""
         pairs = zip(self.codes, self.labels, strict=True)
-        return [label if isinstance(code, float) and math.isnan(code) else format_code(code) for code, label in pairs]
+        return [label if _is_no_code(code) else format_code(code) for code, label in pairs]
 
     def is_code(self, value: Code) -> bool:
         """Return whether a value is a code that has a label."""
@@ -130,9 +148,14 @@ class ValueLabels:
     @cached_property
     def labels_are_quantities(self) -> bool:
         """Whether the labels are the column's numbers, as the doses 10 and 20 are that a file stores as 1 and 2."""
-        numbers = [number for _, label in self.declared if (number := read_number(label)) is not None]
-        are_mostly_numbers = 2 * len(numbers) > len(self.declared)
-        return self.shows_labels and are_mostly_numbers and not all(map(self.is_code, numbers))
+        numbers = [number for number in map(read_number, self._coded_labels) if number is not None]
+        are_mostly_numbers = 2 * len(numbers) > len(self._coded_labels)
+
+        # Labels that only repeat the codes, even in another order, are taken for names and not for another scale.
+        are_all_codes = all(map(self.is_code, numbers))
+
+        # A column that is read as its codes computes with those, whatever its labels are.
+        return self.shows_labels and are_mostly_numbers and not are_all_codes
 
     @cached_property
     def numbers(self) -> Array:
@@ -145,35 +168,42 @@ class ValueLabels:
     @cached_property
     def truths(self) -> Array:
         """Each entry as 1 or 0 if the labels are words such as yes and no, whatever their codes; else :attr:`numbers`."""
-        truths = [None if read_number(label) is not None else parse_ascii_boolean(label) for label in self.labels]
-        if not self.shows_labels or set(truths) <= {None}:
+        has_truth_words = any(_read_truth(label) is not None for label in self._coded_labels)
+        if not (self.shows_labels and has_truth_words):
             return self.numbers
-        return np.array(truths, np.float64)
+        return np.array(list(map(_read_truth, self.labels)), np.float64)
 
     def match(self, values: Sequence[Code]) -> Match:
         """Return the entries that each value of a list names, by their code or by their label.
 
-        A value may be the code of one entry and the label of another. It is then of the same sort as the list's other
-        values. If those do not tell, a number is a code and a text is what the column shows.
+        A value is ambiguous if it is the code of one entry and the label of another. The first rule that applies decides:
+
+        1. In a column that shows its codes, it is a code.
+        2. If the list's unambiguous values are all codes, or all labels, it is of the same sort.
+        3. Otherwise the match is a guess. A text is a label, and a number is a code unless :attr:`labels_are_quantities`.
         """
-        sorts = {(self.is_code(value), self.is_label(value)) for value in values}
-        has_plain_code = (True, False) in sorts
-        has_plain_label = (False, True) in sorts
+        lists_clear_code = any(self.is_code(value) and not self.is_label(value) for value in values)
+        lists_clear_label = any(self.is_label(value) and not self.is_code(value) for value in values)
+        is_list_of_one_sort = lists_clear_code != lists_clear_label
 
         entries = []
         is_guessed = False
         for value in values:
             by_code = self._by_code.find(value)
             by_label = self._by_label.find(value)
-            if not (self.is_code(value) and by_label) or by_code == by_label:
+            is_ambiguous = self.is_code(value) and self.is_label(value) and by_code != by_label
+            if not is_ambiguous:
                 entries.append(by_code | by_label)
-            elif not self.shows_labels:
-                entries.append(by_code)
-            elif has_plain_code != has_plain_label:
-                entries.append(by_label if has_plain_label else by_code)
+                continue
+
+            if not self.shows_labels:
+                means_label = False
+            elif is_list_of_one_sort:
+                means_label = lists_clear_label
             else:
+                means_label = isinstance(value, str) or self.labels_are_quantities
                 is_guessed = True
-                entries.append(by_label if isinstance(value, str) or self.labels_are_quantities else by_code)
+            entries.append(by_label if means_label else by_code)
 
         return Match(entries, is_guessed)
 

@@ -44,8 +44,11 @@ def to_flags(vector: Vector) -> Vector:
     dictionary = vector.labelled.dictionary
     truths = dictionary.truths
 
+    # With 1 "yes" and 2 "no", a site that has only the codes takes 2 for true. Codes such as Y and N are no numbers, so
+    # comparing them with 0 would find a contradiction where there is none.
     is_contrary = ~np.isnan(truths) & ((truths != 0) != (dictionary.numbers != 0))
-    if dictionary.labels_are_quantities or (is_contrary.any() and not dictionary.has_text_codes):
+    has_contrary_codes = is_contrary.any() and not dictionary.has_text_codes
+    if dictionary.labels_are_quantities or has_contrary_codes:
         problems.report_ambiguity(vector, "is true or false by its labels, which its codes contradict")
     return _look_up_numbers(vector, truths, "is not a truth value")
 
@@ -60,7 +63,7 @@ def _look_up_numbers(vector: Vector, by_entry: Array, fault: str) -> Vector:
 
 
 def match_literals(subject: Vector, keys: Sequence[Vector]) -> Array | None:
-    """Return for each row the index of the first key that is its code or its label, or their number if none is.
+    """Return for each row the index of the first key that is its code or its label, or ``len(keys)`` if none is.
 
     The result is None if labels play no part, so that the ordinary comparison applies.
     """
@@ -104,15 +107,29 @@ def choose_sides(left: Vector, right: Vector, *, is_ordering: bool) -> Sequence[
 
     if right.is_constant:
         bound = right.categories[right.values[0]]
-        is_code = not dictionary.is_label(bound) if dictionary.has_text_codes else read_number(bound) is not None
+        if dictionary.has_text_codes:
+            is_code = not dictionary.is_label(bound)
+        else:
+            is_code = read_number(bound) is not None
         return (_to_stored(left) if is_code else left), right
 
-    # Each cell of a plain text column may be a code or a label.
-    codes = to_codes(left)
-    is_label = np.array([dictionary.is_label(text) for text in right.categories] + [False])
-    uses_label = is_label.take(right.values, mode="clip") & (left.kind == "text")
-    values = np.where(uses_label, left.values + len(codes.categories), codes.values)
-    return replace(codes, values=values, categories=[*codes.categories, *left.categories]), right
+    return _spell_like(left, right), right
+
+
+def _spell_like(labelled: Vector, plain: Vector) -> Vector:
+    """Return a labelled text with its label in the rows where a plain text holds a label, and with its code elsewhere."""
+    assert labelled.labelled is not None
+    dictionary = labelled.labelled.dictionary
+
+    # A missing value's index is arbitrary, so it is clipped. The final False gives it an element even without categories.
+    is_label_by_category = np.array([*map(dictionary.is_label, plain.categories), False])
+    uses_label = is_label_by_category.take(plain.values, mode="clip") & (labelled.kind == "text")
+
+    # The result's categories are the codes followed by the labels, so a label's index moves up by the number of codes.
+    codes = to_codes(labelled)
+    label_indices = labelled.values + len(codes.categories)
+    values = np.where(uses_label, label_indices, codes.values)
+    return replace(codes, values=values, categories=[*codes.categories, *labelled.categories])
 
 
 def _to_stored(vector: Vector) -> Vector:
@@ -123,12 +140,18 @@ def _to_stored(vector: Vector) -> Vector:
 
 def _code_differently(left: ValueLabels, right: ValueLabels) -> bool:
     """Return whether two dictionaries have different codes for a label that they share."""
-    for _, label in left.declared:
-        if right.is_label(label):
-            codes = [{each.codes[entry] for entry in each.match([label]).entries[0]} for each in (left, right)]
-            if codes[0] != codes[1]:
-                return True
+    shared_labels = [label for _, label in left.declared if right.is_label(label)]
+    for label in shared_labels:
+        left_codes = _find_codes(left, label)
+        right_codes = _find_codes(right, label)
+        if left_codes != right_codes:
+            return True
     return False
+
+
+def _find_codes(dictionary: ValueLabels, label: str) -> set[Code]:
+    (entries,) = dictionary.match([label]).entries
+    return {dictionary.codes[entry] for entry in entries}
 
 
 def apply_to_text(name: str, function: Callable[..., Vector], operands: Sequence[Vector]) -> Vector:
@@ -159,7 +182,10 @@ def _test_each(test: Callable[..., Vector], texts: Sequence[str], arguments: Seq
 
 
 def merge_labels(alternatives: Sequence[Vector]) -> list[LabelledRows] | None:
-    """Return the labels of a choice's texts with one dictionary; None unless each is labelled or a literal."""
+    """Return the texts among which a CASE or a COALESCE chooses, with one dictionary of labels for all of them.
+
+    The result is None unless at least one is labelled, the others are literals, and their dictionaries can be merged.
+    """
     dictionaries = [vector.labelled.dictionary for vector in alternatives if vector.labelled is not None]
     if not dictionaries or not all(vector.labelled or vector.is_constant for vector in alternatives):
         return None

@@ -46,6 +46,7 @@ def _are_codes(counts: Counter[str], dictionary: ValueLabels) -> bool:
     if 0 in numbers and numbers <= {0, 1} and not dictionary.is_code(0):
         return False
 
+    # A tie arises if the labels are numbers that are codes too. Sites that are read apart take numbers for codes as well.
     codes = sum(count for text, count in counts.items() if dictionary.is_code(text))
     labels = sum(count for text, count in counts.items() if dictionary.is_label(text))
     return codes > 0 and codes >= labels
@@ -57,27 +58,34 @@ def show_codes(cells: Sequence[str]) -> Sequence[str]:
     if labelled is None or not labelled.dictionary.shows_labels:
         return cells
 
+    # The `codes` of DictionaryCells are not the file's codes, but each row's index into the distinct texts.
     encoded = DictionaryCells.encode(cells)
     is_blank = np.array([not text for text in encoded.distinct]).take(encoded.codes)
-    codes = DictionaryCells.of([*labelled.dictionary.code_texts, ""], np.where(is_blank, -1, labelled.entries))
-    return attach_labels(codes, labelled.showing_codes())
+
+    # A blank cell's entry is arbitrary, so it gets the index -1, which selects the empty text at the end.
+    texts = [*labelled.dictionary.code_texts, ""]
+    text_indices = np.where(is_blank, -1, labelled.entries)
+    return attach_labels(DictionaryCells.of(texts, text_indices), labelled.showing_codes())
 
 
 def _look_up(cells: Sequence[str], dictionary: ValueLabels) -> LabelledRows:
     """Return the entries of a column without labels, whose cells are what the other files show."""
     encoded = DictionaryCells.encode(cells)
+    pairs = [_find_pair(text, dictionary) for text in encoded.distinct]
 
-    codes: list[Code] = []
-    labels = []
-    for text in encoded.distinct:
-        (entries,) = dictionary.match([text]).entries
-        number = read_number(text)
-        if entries:
-            codes.append(dictionary.codes[min(entries)])
-        elif dictionary.has_text_codes:
-            codes.append(text)
-        else:
-            codes.append(NO_CODE if number is None else number)
-        labels.append(dictionary.labels[min(entries)] if entries else "")
+    codes = tuple(code for code, _ in pairs)
+    labels = tuple(label for _, label in pairs)
+    return LabelledRows(ValueLabels(codes, labels, dictionary.shows_labels), encoded.codes)
 
-    return LabelledRows(ValueLabels(tuple(codes), tuple(labels), dictionary.shows_labels), encoded.codes)
+
+def _find_pair(text: str, dictionary: ValueLabels) -> tuple[Code, str]:
+    """Return the code and the label of a cell. One that the dictionary lacks stands for itself."""
+    (entries,) = dictionary.match([text]).entries
+    if entries:
+        return dictionary.codes[min(entries)], dictionary.labels[min(entries)]
+    if dictionary.has_text_codes:
+        return text, ""
+
+    # A word cannot be one of the numeric codes, so it is kept as a label.
+    number = read_number(text)
+    return (NO_CODE, text) if number is None else (number, "")

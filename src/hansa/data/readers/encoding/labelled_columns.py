@@ -34,17 +34,25 @@ def settle_labels(table: RawTable, options: TableOptions) -> tuple[RawTable, Tab
             options = replace(options, event_value=_respell(options.event_value, dictionary, shows_labels))
         if name == options.target and options.positive_class:
             classes = _respell([options.positive_class], dictionary, shows_labels)
-            options = replace(options, positive_class=classes[0]) if len(classes) == 1 else options
+
+            # A label such as "unknown" may have several codes. The option takes one class, so it then stays as written.
+            if len(classes) == 1:
+                options = replace(options, positive_class=classes[0])
 
     return replace(table, columns=columns), options
 
 
 def _needs_codes(name: str, dictionary: ValueLabels, options: TableOptions) -> bool:
     """Return whether a column must show its codes. If an option names a code, it then agrees with sites that lack labels."""
-    if not uses_labels(name, dict(dictionary.declared), "unknown", True, options):
+    # The reader has chosen labels, so only a role or a codebook entry from the plan can still overrule that choice.
+    if not uses_labels(name, dict(dictionary.declared), measure="unknown", requested=True, options=options):
         return True
+
+    # The codebook lists this column's labels, or `uses_labels` would have chosen the codes.
     if name in options.codebook:
         return False
+
+    # Without `event_value`, the values must tell an event themselves. Labels such as yes do, and otherwise only codes can.
     if name == options.event and not options.event_value:
         return not any(is_indicator(label) for _, label in dictionary.declared)
 
