@@ -11,12 +11,8 @@ from pathlib import Path
 
 from smoke import ROOT, check_wheel
 
-TEST_TOOLS = (
-    "hypothesis",
-    "pytest",
-    "pytest-randomly",
-    "onnxruntime",
-)  # a recorded hub has a fleet, which needs the last
+# The tests open a recorded hub that has a fleet, which needs onnxruntime.
+TEST_TOOLS = ("hypothesis", "pytest", "pytest-randomly", "onnxruntime")
 TESTS = (
     "tests/deployment/store",
     "tests/deployment/hub/test_failover.py",

@@ -1,7 +1,8 @@
 """Resumes a simulation that began before 0.8.0 with the values that its edition put in place of stated ones.
 
-Those releases took an argument that equals its class's default for one that was left out. The same program now gives another
-plan, with which the stored state would not end as it began.
+Those releases took an argument that equals its class's default for one that was left out. For example,
+``BoostedTrees(learning_rate=0.1)`` trained proposed trees with the edition's 0.3, and now trains them with 0.1. The same
+program thus gives another plan, with which the stored state would not end as it began.
 """
 
 from __future__ import annotations
@@ -38,7 +39,8 @@ def restore_replaced_settings(plan: Plan, stored_tables: Mapping[str, Any]) -> P
                 setting = renames_of(type(owner)).standard(keys[-1])
                 stated_paths.append(".".join([part, *keys[:-1], setting]))
 
-    # The other differences follow from a stated setting. Without one, the user has changed the plan.
+    # A setting that was not stated can differ from the stored run as a consequence of one that was. If no stated setting
+    # differs, the earlier release's fault cannot be the cause, so the user has changed the plan and nothing is restored.
     if not stated_paths:
         return plan
 
@@ -47,6 +49,8 @@ def restore_replaced_settings(plan: Plan, stored_tables: Mapping[str, Any]) -> P
         " began; start a new run to train with the stated values",
         stacklevel=2,
     )
+
+    # A plan adapts its aggregation to its other parts and keeps noise that is already there, so it must start from the original.
     return replace(plan, aggregation=plan.get_original("aggregation"), **restored)
 
 

@@ -49,7 +49,9 @@ def _parse_code(note: str) -> Code | None:
         return LayersInEvaluationMode()
     if _MERGED_BINS.fullmatch(note):
         return TreesChanged((MERGED_BINS,))
-    if note.startswith("min_rows: "):  # its words without the counts stand for the kind of change
+
+    # The digits are dropped, so that notes with "fewer than 5 rows" and "fewer than 10 rows" report the same kind of change.
+    if note.startswith("min_rows: "):
         return TreesChanged((re.sub(r"\d+", "", note),))
     return None
 

@@ -44,7 +44,9 @@ def adapt_starter(tables: dict[str, Any], overrides: Sequence[Override]) -> list
         return _adapt_vertical_starter(tables["protocol"], overrides)
     if name == _REGRESSION and not _names_other_protocol(overrides):
         _reject_secureboost_settings(overrides)
-    if name == "fedavg" and is_starter and not paths & {"protocol.name", "learner", "learner.name"}:
+
+    chooses_own_model = bool(paths & {"protocol.name", "learner", "learner.name"})
+    if name == "fedavg" and is_starter and not chooses_own_model:
         _adapt_private_starter(tables, overrides)
     return list(overrides)
 
@@ -52,7 +54,8 @@ def adapt_starter(tables: dict[str, Any], overrides: Sequence[Override]) -> list
 def _find_path(overrides: Sequence[Override], settings_by_table: Mapping[str, Sequence[str]]) -> str:
     """Return the path of the first override that changes one of these settings, or a part of it; empty if none does."""
     for path, _ in overrides:
-        table, setting, *_ = [*path.split("."), ""]
+        table, _, path_in_table = path.partition(".")
+        setting, _, _ = path_in_table.partition(".")
         if setting in settings_by_table.get(table, ()):
             return path
     return ""
@@ -81,7 +84,9 @@ def _adapt_vertical_starter(protocol: dict[str, Any], overrides: Sequence[Overri
     tree_path = _find_path(overrides, _SECUREBOOST_SETTINGS)
     names_other_protocol = _names_other_protocol(overrides)
     if not (tree_path or names_other_protocol):
-        return _skip_key_length(overrides) if "encryption" not in protocol else list(overrides)
+        # The regression stays. It has keys only with `encryption`, and otherwise gets its randomness from a dealer.
+        has_keys = "encryption" in protocol
+        return list(overrides) if has_keys else _skip_security_level(overrides)
 
     for setting in _SCORECARD_SETTINGS:
         protocol.pop(setting, None)
@@ -95,8 +100,11 @@ def _adapt_vertical_starter(protocol: dict[str, Any], overrides: Sequence[Overri
     return list(overrides)
 
 
-def _skip_key_length(overrides: Sequence[Override]) -> list[Override]:
-    """Return the overrides without the security level, for a starter's regression that needs a dealer and so has no keys."""
+def _skip_security_level(overrides: Sequence[Override]) -> list[Override]:
+    """Return the overrides without ``protocol.security_level``, for a regression that uses a dealer.
+
+    That setting chose the length of SecureBoost's keys. A regression with a dealer has no keys to which it could apply.
+    """
     kept = [override for override in overrides if override.path != "protocol.security_level"]
     if len(kept) < len(overrides):
         warnings.warn(

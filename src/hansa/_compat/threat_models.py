@@ -16,6 +16,8 @@ def upgrade_threat_model(model: ThreatModel) -> ThreatModel:
     for prose, if_exact in ((model.text, False), (model.if_exact, True)):
         for sentence in filter(None, re.split(r"(?<=\.) ", prose.strip())):
             conditions = [applies for opening, applies in model.only_if.items() if sentence.startswith(opening)]
+
+            # Submitted code decides what an update contains, so those releases omitted a promise that data stays at a site.
             if "never leave" in sentence:
                 conditions.append(lambda run: not run.runs_submitted_code)
             statements.append(ThreatStatement(sentence, when=partial(_meets_all, conditions), if_exact=if_exact))

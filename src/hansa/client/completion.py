@@ -3,9 +3,10 @@
 PyTorch can abort a process while the interpreter shuts down: a thread of Gloo that frees a tensor then is ended by
 ``std::terminate``. The status of that abort replaces the script's own, be it 0 or 1, and torchrun reports both as 1.
 
-So each process keeps a file ``running-ID`` in the exchange folder from its first task on. If its code ends without an
-error, it renames that to ``completed``. Python tells an exit handler nothing about ``SystemExit``, so after the loop, a
-trace function watches how the script's outermost frame ends.
+A script takes the node's tasks in a loop, and may run further code after it, for example to save the model. So each process
+keeps a file ``running-ID`` in the exchange folder from its first task on. If its code ends without an error, it renames that
+to ``completed``. Python tells an exit handler nothing about ``SystemExit``, so once the loop is over, a trace function
+watches how the script's outermost frame ends.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ class CompletionRecord:
                 fcntl.lockf(self._locked, fcntl.LOCK_EX)
 
     def watch_end(self) -> None:
-        """Start to watch the script. Tracing slows Python down, so call this only when the loop is over."""
+        """Start to watch the script. Tracing slows Python down, so call this only after the script's last task."""
         is_traced = sys.gettrace() is not None  # by an earlier call, a debugger or a measurement of coverage
         if is_traced or threading.current_thread() is not threading.main_thread():
             return
@@ -75,6 +76,8 @@ class CompletionRecord:
         if os.getpid() != self._pid:  # a forked child has ended, and not the script
             return
 
+        # All ranks rename their files to the same name. The node counts the script as completed if that file exists and no
+        # `running-` file is left, so a rank that has failed is known by the file that it leaves behind.
         with contextlib.suppress(OSError):
             self._path.replace(self._folder / exchange.COMPLETED)
 

@@ -71,11 +71,15 @@ def override_settings(tables: dict[str, Any], overrides: Sequence[Override], fol
 
     # A table that has been given a name selects another component, whose own defaults apply.
     unfilled_places = [place for place in new_places if _lacks_name(_get_table(tables, place))]
+
+    # Outer tables come first, because the default of learner.optimizer depends on the component at learner.
     unfilled_places.sort(key=len)
     while unfilled_places:
         place = unfilled_places[0]
         default = _find_default_table(tables, place, unfilled_places, folder)
         _merge_default(_get_table(tables, place), default)
+
+        # The merge has also filled the nested tables that the default spells out, and those now have their names.
         unfilled_places = [other for other in unfilled_places[1:] if _lacks_name(_get_table(tables, other))]
 
 
@@ -129,12 +133,17 @@ def _find_default_table(
 ) -> dict[str, Any]:
     """Return the table that a plan means by omitting the one at ``place``; empty if an empty table means the same.
 
+    For ``learner.optimizer.momentum=0.9``, the plan is read without ``learner.optimizer``, which yields the optimizer that it
+    would get. Its table is returned, to be merged with the momentum. For ``protocol.evaluation.every=5`` nothing is needed,
+    since the plan reads the same with an empty ``protocol.evaluation`` as without one.
+
     Args:
         tables: the plan with its overrides.
         place: a table that only the overrides have created.
         unfilled_places: all such tables that are still incomplete, and so cannot be read.
         folder: as for :func:`override_settings`.
     """
+    # Read the plan without the incomplete tables. The inner ones go first, while their parents still exist.
     complete = deepcopy(dict(tables))
     for unfilled in reversed(unfilled_places):
         del _get_table(complete, unfilled[:-1])[unfilled[-1]]
@@ -149,7 +158,7 @@ def _find_default_table(
         return {}
 
     default_table: dict[str, Any] = schema.write(default)
-    if place == ("privacy",):
+    if place == ("privacy",):  # this table's key already selects its class, so a plan file gives it no name
         default_table.pop("name", None)
     return _respell_like(_get_table(tables, place), default_table, default)
 
@@ -184,8 +193,9 @@ def _read_component(tables: Mapping[str, Any], place: Place, folder: Path | None
     part, index = split_index(place[0])
     value = getattr(draft, part, None)
     if index is not None and part == "aggregation":
-        # The file has no table for a stage that is implied, and such stages come first.
-        value = stages(value)[index - len(tables[part])]
+        # The file has no table for a stage that is implied. Such stages come first, so a negative index counts from the end.
+        index_from_end = index - len(tables[part])
+        value = stages(value)[index_from_end]
     elif part == "learner" and (bundled_table := get_learner_facts(value).bundled_table) is not None:
         # A bundle's learner is not built here, and no edition changes it.
         learner_settings = settings(registry.find("learners", bundled_table["name"]))

@@ -82,6 +82,7 @@ def find_faults(
         source = table if fold_name(name) in variables else stored
         return source[source.resolve(name)]
 
+    # Of a link's expressions, only `around` reads this table. The others read the linked one, and are checked at the end.
     link = definition.link
     expression = definition.expression if link is None else link.around
     masks: dict[ColumnFault, Mask] = {}
@@ -89,7 +90,8 @@ def find_faults(
         derived = [name for name in expression.columns if fold_name(name) in variables]
         masks = _mark_faults(expression, read_column, is_condition=is_criterion, variables=derived)
 
-    if definition.recoded:  # a value that it cannot convert is one that it does not list
+    # A value that a recoding cannot convert is also missing from its list, so such a value is reported only as unlisted.
+    if definition.recoded:
         (name,) = definition.expression.columns
         masks = {fault: rows for fault, rows in masks.items() if fault.kind == "ambiguous"}
         masks[ColumnFault(name, "unlisted")] = find_unlisted(read_column(name), definition.recoded)
@@ -121,7 +123,8 @@ def _mark_faults(
     masks: dict[ColumnFault, Mask] = {}
     for kind, part, rows in list_faults(expression, read_column, is_condition=is_condition, variables=variables):
         for name in dict.fromkeys(node.name for node in walk(part) if isinstance(node, Name)):
-            # `crp = '<5' OR crp < 5` is right at a site that has only numbers.
+            # In `crp = '<5' OR crp < 5`, the first test never matches at a site that has only numbers, yet the result is
+            # right. So "never equal" is a fault only if the expression tests the column against words and nothing else.
             if kind != "never equal" or expects_words(expression, name):
                 fault = ColumnFault(name, kind)
                 masks[fault] = masks.get(fault, False) | rows

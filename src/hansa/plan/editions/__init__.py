@@ -6,6 +6,8 @@ of this package. The values are written into the plan as it is read, so its text
 knows which edition they came from.
 
 - :mod:`~hansa.plan.editions.table` reads those files.
-- :mod:`~hansa.plan.editions.conditions` defines the conditions that their rows name.
+- :mod:`~hansa.plan.editions.draft` holds the parts of a plan while they are filled in.
+- :mod:`~hansa.plan.editions.setting_paths` reads and changes the nested settings that a row names.
+- :mod:`~hansa.plan.editions.conditions` defines the conditions that the rows name.
 - :mod:`~hansa.plan.editions.filling` gives a plan the values for the settings that it leaves open.
 """

@@ -20,8 +20,8 @@ from hansa.plan.defaults import NoLearner
 class PlanDraft:
     """A plan before its parts are checked and adapted to each other. The fields are those of :class:`~hansa.plan.Plan`.
 
-    The protocol's and the budget's own settings differ from class to class, so a condition reads them only in a row that
-    names the class.
+    Not every protocol or budget has every setting. A condition may therefore read one such as ``propose_trees`` only if its
+    row, or the condition itself, has first made sure that the plan has the class which declares it.
     """
 
     protocol: Protocol

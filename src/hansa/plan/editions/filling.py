@@ -70,10 +70,11 @@ def _fill_own_fields(edition: Edition, plan: PlanDraft, stated_fields: Collectio
 
 
 def _fill_budget(edition: Edition, plan: PlanDraft) -> PlanDraft:
-    """Return the plan with the edition's budget, if its protocol needs DP and it has neither a budget nor noise."""
+    """Return the plan with the edition's budget, if it is a fleet's plan that asks for DP but has neither a budget nor noise."""
     table = edition.budgets.get(plan.protocol_name)
     has_dp = conditions.has_budget(plan) or conditions.has_noise_stage(plan)
-    if table is None or has_dp or not conditions.protects_devices(plan):
+    is_private_fleet = conditions.protects_devices(plan)
+    if table is None or has_dp or not is_private_fleet:
         return plan
 
     budget_class = registry.find("budgets", "privacy")

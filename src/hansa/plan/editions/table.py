@@ -84,6 +84,8 @@ def _read_editions() -> dict[str, Edition]:
 
         earlier = editions[table.pop("extends")] if "extends" in table else Edition()
         own_rows = tuple(_read_row(row) for row in table.pop("default", ()))
+
+        # Only the rows add up. Any other key, even a table such as [preparation], replaces the earlier edition's as a whole.
         editions[name] = earlier._replace(rows=earlier.rows + own_rows, **table)
     return editions
 
