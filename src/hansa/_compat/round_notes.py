@@ -50,7 +50,7 @@ def _parse_code(note: str) -> Code | None:
     if _MERGED_BINS.fullmatch(note):
         return TreesChanged((MERGED_BINS,))
 
-    # The digits are dropped, so that notes with "fewer than 5 rows" and "fewer than 10 rows" report the same kind of change.
+    # The digits are dropped, so that "2 of the parties merged ..." and "3 of the parties merged ..." get the same code.
     if note.startswith("min_rows: "):
         return TreesChanged((re.sub(r"\d+", "", note),))
     return None
