@@ -49,7 +49,9 @@ def _parse_code(note: str) -> Code | None:
         return LayersInEvaluationMode()
     if _MERGED_BINS.fullmatch(note):
         return TreesChanged((MERGED_BINS,))
-    if note.startswith("min_rows: "):  # its words without the counts stand for the kind of change
+
+    # The digits are dropped, so that "2 of the parties merged ..." and "3 of the parties merged ..." get the same code.
+    if note.startswith("min_rows: "):
         return TreesChanged((re.sub(r"\d+", "", note),))
     return None
 
