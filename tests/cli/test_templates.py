@@ -24,7 +24,14 @@ def test_plan_loads(template, tmp_path):
 
 
 @pytest.mark.parametrize(
-    "options", [{}, {"private": True}, *({"template": name} for name in list_templates())], ids=str
+    "options",
+    [
+        {},
+        {"private": True},
+        {"private": True, "template": "pytorch"},
+        *({"template": name} for name in list_templates()),
+    ],
+    ids=str,
 )
 def test_policy_of_three_new_nodes_admits_every_starter(options, tmp_path):
     init(tmp_path / "plan.toml", **options)
@@ -48,7 +55,7 @@ def test_invalid_choices_are_rejected(tmp_path):
     with pytest.raises(ConfigError, match="pytorch"):
         init(tmp_path, template="../templates")
     with pytest.raises(ConfigError, match="--private"):
-        init(tmp_path, private=True, template="pytorch")
+        init(tmp_path, private=True, template="lightning")
 
 
 @pytest.mark.slow

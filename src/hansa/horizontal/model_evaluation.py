@@ -7,6 +7,8 @@
 
 To compare two models, the server sends both. A site scores them on the same rows, and its totals also hold the paired
 difference of their scores; see :mod:`hansa.learners.evaluation.within_sites`.
+
+A script or a bundled model is scored by its own code instead; see :mod:`hansa.horizontal.own_metrics`.
 """
 
 from __future__ import annotations
@@ -18,6 +20,10 @@ from typing import Any, Final, Literal, TypeAlias, final
 import numpy as np
 from msgspec import structs
 
+from hansa.horizontal import own_metrics
+from hansa.config.schema import ASIDE
+from functools import partial
+from dataclasses import replace
 from hansa._compat.wire.evaluations import read_entries, write_entries
 from hansa.aggregation.statistics.exact_sum import ExactSum, make_summation
 from hansa.config import schema, validation
@@ -184,6 +190,7 @@ class ModelEvaluation(Protocol):
         other_name: the name of the model of ``[inputs] other_model``, with which the first is compared; empty for none.
         other_weights, other_signature: as ``weights`` and ``signature``, for that model.
         other_learner: its learner, if that is not the plan's.
+        uses_own_metrics: whether the learner computes its own metrics. The plan sets this, and it never appears in a plan file.
     """
 
     rows: Rows = "auto"
@@ -200,6 +207,7 @@ class ModelEvaluation(Protocol):
     other_weights: str = field(default="", repr=False)
     other_signature: str = field(default="", repr=False)
     other_learner: Learner | None = field(default=None, repr=False)
+    uses_own_metrics: bool = field(default=False, compare=False, repr=False, metadata={ASIDE: True})
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -219,12 +227,15 @@ class ModelEvaluation(Protocol):
             return ("Only one site evaluates, so the submitter gets that site's own figures.", _DIFFERENCING)
         return (_DIFFERENCING,)
 
+    def adapt_to(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> ModelEvaluation:
+        return replace(self, uses_own_metrics=own_metrics.computes_own_metrics(learner))
+
     def requirements(self) -> Requirements:
         other_input = [f"inputs.{OTHER_MODEL}"] if self.other_name else []
         return Requirements(
             data_options=("weight", "missing", "split_by", "inputs.model", *other_input),
             rejects_dp_sgd="reports exact scores",
-            needs_arrays="counts the scores of single rows",
+            needs_arrays="" if self.uses_own_metrics else "counts the scores of single rows",
             trains_once=True,
         )
 
@@ -237,6 +248,7 @@ class ModelEvaluation(Protocol):
             WireFeature.MODEL_EVALUATION: True,
             WireFeature.SPLIT_KEYS: self.keeps_parts,
             WireFeature.MODEL_COMPARISON: other is not None,
+            WireFeature.OWN_METRICS: self.uses_own_metrics,
         }
         return ProtocolFacts(
             lowest_quorum=self.quorum,
@@ -263,6 +275,11 @@ class ModelEvaluation(Protocol):
         names = [schema.display_name(type(stage)) for stage in stages(aggregation)]
         if names not in (["mean"], ["clip", "secure_sum"]):
             raise PlanError(["ModelEvaluation adds up exact counts, so its aggregation must be secure_sum or mean"])
+        if own_metrics.computes_own_metrics(learner):
+            if self.other_name or self.rows == "all":
+                raise PlanError(["ModelEvaluation: a script or a bundled model scores one model on its own test rows"])
+            check_model = partial(_require_digest, digest=self.weights)
+            return own_metrics.make_roles(learner, aggregation, self.terms(), check_model)
         if not isinstance(learner, SupportsOutputScale):
             remedy = "use cross_site with local_models = false"
             raise PlanError([f"ModelEvaluation needs scores, which {type(learner).__name__} does not expose; {remedy}"])

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final, final
 
+from hansa.core.wire_features import WireFeature
 from hansa.config import registry
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork, Metrics
@@ -55,5 +56,7 @@ def add_implied_clip(protocol: object, parts: Sequence[Any], is_standardized: bo
     if is_bare_secure_sum and isinstance(protocol, Protocol) and protocol.sums:
         return [registry.find("stages", "clip")(1.0), *parts]
     if is_bare_secure_sum and is_standardized:
-        return [registry.find("stages", "clip")(100.0), *parts]
+        # Earlier releases cannot report clipping, and they cannot run this kind of sum either.
+        reports = WireFeature.UNCAPPED_WEIGHTS in parts[0].wire_features
+        return [registry.find("stages", "clip")(100.0, reports_clipping=reports), *parts]
     return list(parts)

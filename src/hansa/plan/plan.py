@@ -429,7 +429,7 @@ class Plan(RecordsSettings):
         errors = []
         roles = self.protocol.roles(self.learner, self.aggregation).values()
         starts_from_model = any(role.starts and role.result is Params for role in roles)
-        scores_model = get_protocol_facts(self.protocol).scored_model is not None or self.protocol.compares_sites
+        scores_model = get_protocol_facts(self.protocol).scored_model is not None
         if files_of(self.inputs) and not (starts_from_model or scores_model):
             errors.append("[inputs] names a model file, but no party in this protocol starts from a model")
 

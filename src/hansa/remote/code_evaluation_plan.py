@@ -1,7 +1,6 @@
 """Builds the plan that evaluates the finished model of a script or a code bundle.
 
-Only the user's code can read the sites' data and score such a model. The evaluation therefore runs that code again, in a
-cross-site evaluation without local models.
+Only the user's code can read the sites' data and score such a model. The evaluation therefore runs that code again.
 """
 
 from __future__ import annotations
@@ -14,19 +13,17 @@ from hansa.artifacts.saved_run import SavedRun
 from hansa.config.plan_files import content_of
 from hansa.core.learner.script_reports import RunsScripts
 from hansa.errors import ConfigError
-from hansa.horizontal.cross_site import CrossSiteEvaluation
+from hansa.horizontal.model_evaluation import ModelEvaluation
+from hansa.config import registry
+from collections.abc import Sequence
+from hansa.core.initial_model import digest_weights
 from hansa.plan import Plan
 from hansa.plan.bundled_code import get_written_learner
 from hansa.config import schema
 
 
-def runs_user_code(plan: Plan) -> bool:
-    """Return whether a plan's learner is a script, or a model from its code bundle."""
-    return plan.bundles_learner or isinstance(plan.learner, RunsScripts)
-
-
-def make_code_evaluation_plan(run: SavedRun, *, best: bool) -> Plan:
-    """Return the plan that evaluates a run's final or best model with the code that trained it.
+def make_code_evaluation_plan(run: SavedRun, sites: Sequence[str], *, best: bool) -> Plan:
+    """Return the plan that evaluates a run's final or best model at ``sites``, with the code that trained it.
 
     Raises:
         ConfigError: the run has no such model, or its bundle is not trusted.
@@ -50,9 +47,12 @@ def make_code_evaluation_plan(run: SavedRun, *, best: bool) -> Plan:
         learner = {setting: value for setting, value in learner.items() if setting != "dp_sgd"}
 
     name = training.name or run.folder.resolve().name
+    site = sites[0] if len(sites) == 1 else ""
+    weights = digest_weights(model_file.load_initial_model(model).params)
     return Plan(
-        CrossSiteEvaluation(local_models=False),
+        ModelEvaluation(weights=weights, site=site),
         learner,
+        registry.find("stages", "mean" if site else "secure_sum")(),
         name=f"{name}-evaluation",
         purpose=f"Measure how good the finished model of {name[:100]} is.",
         seed=training.seed,

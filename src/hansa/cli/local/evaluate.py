@@ -12,7 +12,9 @@ from typing import Annotated
 import msgspec
 import typer
 
-from hansa.remote.code_evaluation_plan import make_code_evaluation_plan, runs_user_code
+from hansa.horizontal.own_metrics import computes_own_metrics
+from hansa.artifacts.saved_run import SavedRun
+from hansa.remote.code_evaluation_plan import make_code_evaluation_plan
 from hansa.artifacts.saved_run import read_run
 from hansa.plan import Plan
 from hansa.artifacts import model_file
@@ -79,10 +81,17 @@ def evaluate(
 
     with TemporaryDirectory(prefix="hansa-") as scratch:
         paths = [path if path.exists() else _fetch(str(path), Path(scratch), home) for path in references]
-        if data and (code_plan := _plan_with_own_code(paths, best, trust_code)) is not None:
+        if data and (code_run := _find_run_with_own_code(paths, trust_code)) is not None:
             if rows != "auto" or target:
                 raise ConfigError("this model's own code chooses its test rows and labels; remove --rows and --target")
-            _submit(lambda _: code_plan, [], data=data, parties=parties, home=home, json=json)
+            _submit(
+                partial(make_code_evaluation_plan, code_run, best=best),
+                [],
+                data=data,
+                parties=parties,
+                home=home,
+                json=json,
+            )
             return
 
         needs = [need for path in paths for need in model_needs(path)]
@@ -153,16 +162,16 @@ def _fetch(reference: str, scratch: Path, home: Path | None) -> Path:
     return scratch / run
 
 
-def _plan_with_own_code(paths: Sequence[Path], best: bool, trust_code: bool) -> Plan | None:
-    """Return the evaluation of a run that trained with a script or a bundled model; None for any other."""
+def _find_run_with_own_code(paths: Sequence[Path], trust_code: bool) -> SavedRun | None:
+    """Return the run to evaluate if it trained with a script or a bundled model; None for any other."""
     runs = [read_run(path, trust_code=trust_code) for path in paths if path.is_dir()]
-    if not any(runs_user_code(run.parse_plan()) for run in runs):
+    if not any(computes_own_metrics(run.parse_plan().learner) for run in runs):
         return None
     if len(paths) > 1:
         raise ConfigError(
             "the sites cannot compare a script's or a bundle's model with another; evaluate each by itself"
         )
-    return make_code_evaluation_plan(runs[0], best=best)
+    return runs[0]
 
 
 def _plan_at_sites(

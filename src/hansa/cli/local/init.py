@@ -161,7 +161,7 @@ def init(
     tables = data or []
     targets = [target] if isinstance(target, str) else target or []
     if script is not None:
-        if template is not None or targets or text or model:
+        if template is not None or target or text or model:
             raise ConfigError("a script has its own model and target; with --script, pass only --data and --private")
         _init_for_script(script, [file, *(expanded or [])], tables, private=private, json=json)
         return

@@ -533,7 +533,7 @@ async def _run_client(client: _Client, me: Party) -> None:
                 server,
                 invitation,
                 reports=not has_budget,
-                scores_in_rehearsal=has_budget,
+                has_budget=has_budget,
             )
         else:
             await evaluate(
@@ -744,12 +744,12 @@ async def finish_script(
     task: EvaluateTask,
     *,
     reports: bool,
-    scores_in_rehearsal: bool = False,
+    has_budget: bool = False,
 ) -> None:
     """Give the client's script the final model with its own personal layers.
 
-    With ``reports``, the client tells the server how the script ended. With ``scores_in_rehearsal``, a simulation has the
-    script evaluate that model first.
+    With ``reports``, the client tells the server how the script ended. With ``has_budget``, the run has no
+    federated evaluation, so a simulation has the script evaluate the model first.
     """
     model = task.params
     if algorithm.personal_layers(model.layout):
@@ -772,7 +772,8 @@ async def finish_script(
         return {name: value for name, value in metrics.items() if not is_script_report(name)}, examples
 
     try:
-        if scores_in_rehearsal and isinstance(me, Party):  # a user's stand-in for a party need not be one
+        if has_budget and isinstance(me, Party):  # a user's stand-in for a party need not be one
+            me.note_trained_model(task.params)  # no evaluation has done so
             await me.score_in_rehearsal(measure)
         report = await me.compute(learner.finish_script, model, me.data.train.after_round(task.round))
     except Exception:

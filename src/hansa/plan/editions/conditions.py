@@ -113,11 +113,7 @@ def has_unequal_weights(plan: PlanDraft) -> bool:
 
 
 def can_sum_any_weights(plan: PlanDraft) -> bool:
-    """Return whether a secure sum can apply weights. Noise for a whole client, a codec or fewer bits rule that out."""
-    protects_clients = has_budget(plan) and plan.privacy.unit == "client"
-    if protects_clients or has_noise_stage(plan):
-        return False
-
+    """Return whether a secure sum can apply weights, which a codec or fewer than 32 bits rule out."""
     for stage in stages(plan.aggregation):
         if isinstance(stage, Codec) or (schema.display_name(type(stage)) == "secure_sum" and stage.bits < 32):
             return False
@@ -142,9 +138,10 @@ def has_noise_stage(plan: PlanDraft) -> bool:
     return any(map(is_mechanism, stages(plan.aggregation)))
 
 
-def has_no_noise_stage(plan: PlanDraft) -> bool:
-    """Return whether no stage of the aggregation adds noise."""
-    return not has_noise_stage(plan)
+def has_no_noise_for_clients(plan: PlanDraft) -> bool:
+    """Return whether the aggregation has no noise stage, and will get none from a budget that protects whole clients."""
+    protects_clients = has_budget(plan) and plan.privacy.unit == "client"
+    return not (protects_clients or has_noise_stage(plan))
 
 
 def averages_dp_sgd(plan: PlanDraft) -> bool:

@@ -132,7 +132,9 @@ def _summarize_contribution(statement: Statement, facts: RunFacts) -> str:
     if facts.data is None or server is None or server.here:
         return ""
 
-    if facts.scored_weights:
+    if facts.scored_weights and (facts.bundle or facts.programs):
+        contribution = "The metrics that the model's own code computes, and their number of examples"
+    elif facts.scored_weights:
         contribution = "Counts of the model's scores by class, or sums of its errors, and counts of unusable rows"
     elif facts.is_query or not statement.model:
         contribution = "Statistics of this site's rows"

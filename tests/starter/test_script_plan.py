@@ -1,0 +1,163 @@
+"""``hansa init --script`` writes a protected plan for a user's script, or shows the lines that the script lacks."""
+
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import hansa as hs
+from hansa.cli.local.init import init
+from hansa.core.pipeline import stages
+from hansa.errors import ConfigError
+from hansa.starter.script_outline import outline_script
+
+LOOP = """\
+import os
+import numpy as np
+from hansa import client
+
+rows = np.loadtxt(os.environ["HANSA_DATA"], ndmin=1)
+model = {"mean": np.zeros(1)}
+for task in client.rounds(model, evaluate=lambda: (len(rows), {"error": abs(model["mean"][0] - rows.mean())})):
+    model["mean"][0] = rows.mean()
+    client.send(model, examples=len(rows))
+"""
+PRIVATE_LOOP = LOOP + "client.make_private(model, optimizer, loader)\n"
+WITHOUT_VARIABLE = LOOP.replace('os.environ["HANSA_DATA"]', "arguments.data_dir")
+ROWS = {"north": [1.0] * 60, "south": [4.0] * 25, "west": [10.0] * 15}
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("project").mkdir()
+    Path("sites").mkdir()
+    for site, rows in ROWS.items():
+        np.savetxt(f"sites/{site}.txt", rows)
+
+
+def write_plan(text=LOOP, file="plan.toml", data=("sites/*.txt",), **options):
+    Path("project/train.py").write_text(text)
+    init(Path(file), script=Path("project/train.py"), data=list(data), **options)
+    assert Path("project/train.py").read_text() == text
+    return hs.Plan.load(file)
+
+
+@pytest.mark.slow
+@pytest.mark.essential
+@pytest.mark.skipif(sys.platform == "win32", reason="scripts need POSIX")
+@pytest.mark.parametrize("file", ["plan.toml", "project/plan.toml", "plans/new/first.toml"])
+def test_unedited_plan_finds_the_pooled_mean_through_a_secure_sum(file):
+    plan = write_plan(file=file)
+    run = hs.simulate(file).raise_if_failed()
+
+    pooled = np.concatenate(list(ROWS.values()))
+    assert plan.aggregation.is_secure
+    assert run.params.flat == pytest.approx([pooled.mean()], abs=1e-6)
+    assert run.metrics["party_error"] == pytest.approx(np.abs(pooled - pooled.mean()).mean(), abs=1e-6)
+
+
+def test_private_plan_has_a_budget_for_records_and_a_weighted_secure_sum():
+    plan = write_plan(PRIVATE_LOOP, private=True)
+    assert (plan.privacy.unit, plan.learner.dp_sgd.sample_rate) == ("example", 0.1)
+    assert stages(plan.aggregation)[-1].weights == "examples"
+
+
+def test_large_folders_get_batches_that_fit_in_memory():
+    for site, count in [("a", 3000), ("b", 10)]:
+        Path(f"images/{site}").mkdir(parents=True)
+        for index in range(count):
+            Path(f"images/{site}/{index}.png").touch()
+    Path("images/README").touch()
+
+    plan = write_plan(PRIVATE_LOOP, data=["images/*"], private=True)
+    assert plan.learner.dp_sgd.sample_rate == 0.05
+    assert list(plan.data.sites) == ["a", "b"]
+
+
+@pytest.mark.parametrize(
+    ("text", "private", "line"),
+    [
+        ("for epoch in range(3): pass", False, r"for task in client\.rounds\(model"),
+        ("trainer.fit(model)", False, r"client\.patch\(trainer\)"),
+        (LOOP.replace("client.send", "print"), False, r"client\.send\(model, examples="),
+        (LOOP, True, r"optimizer, loader = client\.make_private\(model, optimizer, loader\)"),
+        ("from hansa import client\nclient.patch(trainer)", True, "patched trainer cannot train with DP-SGD"),
+        (PRIVATE_LOOP, False, "pass --private"),
+        (WITHOUT_VARIABLE, False, r'os\.environ\["HANSA_DATA"\]'),
+        ("# client.rounds(model); client.send(model)", False, "not federated yet"),
+        ("for (", False, "line 1, is not valid Python"),
+    ],
+)
+def test_missing_lines_are_shown_and_nothing_is_written(text, private, line):
+    with pytest.raises(ConfigError, match=line):
+        write_plan(text, private=private)
+    assert not Path("plan.toml").exists()
+
+
+def test_script_without_an_evaluation_gets_a_plan_and_the_lines(capsys):
+    text = LOOP[: LOOP.index(", evaluate=")] + "):\n    client.send(model)\n"
+    assert not write_plan(text).protocol.evaluation.parties_every
+    assert "def evaluate():" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("argument", "expected"), [("--data-dir", ("--data-dir", "{path}")), ("data", ("{path}",))])
+def test_data_reaches_a_script_through_its_own_argument(argument, expected):
+    plan = write_plan(f"parser.add_argument('{argument}')\n{WITHOUT_VARIABLE}")
+    assert plan.learner.args == expected
+
+
+def test_paths_that_a_shell_has_expanded_are_sites():
+    Path("project/train.py").write_text(LOOP)
+    init(
+        Path("sites/south.txt"),
+        script=Path("project/train.py"),
+        data=["sites/north.txt"],
+        expanded=[Path("sites/west.txt")],
+    )
+    assert list(hs.Plan.load("plan.toml").data.sites) == list(ROWS)
+
+
+def test_site_files_that_would_enter_the_bundle_are_rejected():
+    for site in "ab":
+        Path(f"project/sites/{site}").mkdir(parents=True)
+        Path(f"project/sites/{site}/labels.yaml").write_text("patient: ill")
+    with pytest.raises(ConfigError, match=r"list sites in project.\.hansaignore"):
+        write_plan(data=["project/sites/*"])
+
+    Path("project/.hansaignore").write_text("sites\n")
+    assert list(write_plan(data=["project/sites/*"]).bundle.files) == ["train.py"]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "import hansa\nhansa.client.send()",
+        "import hansa as hs\nhs.client.send()",
+        "import hansa.client as flare\nflare.send()",
+        "from hansa.client import send as reply\nreply()",
+        "import tools.loop",
+        "from tools import loop",
+        "from tools.start import run",
+    ],
+)
+def test_calls_are_found_under_any_name_and_in_imported_modules(text):
+    files = {
+        "train.py": text,
+        "tools/start.py": "from .loop import run",
+        "tools/loop.py": "from hansa import client\nclient.send()",
+        "other.py": "from hansa import client\nclient.patch()",
+    }
+    assert outline_script("train.py", files).client_calls == {"send"}
+
+
+def test_pretrained_models_are_found():
+    text = """
+NAME = "org/encoder"
+AutoModel.from_pretrained(NAME)
+AutoModel.from_pretrained("./local")
+timm.create_model("resnet18.a1_in1k", pretrained=True)
+timm.create_model("resnet34.a1_in1k")
+"""
+    assert outline_script("train.py", {"train.py": text}).pretrained_models == ("org/encoder", "timm/resnet18.a1_in1k")
