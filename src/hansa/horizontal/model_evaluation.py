@@ -14,19 +14,17 @@ A script or a bundled model is scored by its own code instead; see :mod:`hansa.h
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Final, Literal, TypeAlias, final
 
 import numpy as np
 from msgspec import structs
 
-from hansa.horizontal import own_metrics
-from hansa.config.schema import ASIDE
-from functools import partial
-from dataclasses import replace
 from hansa._compat.wire.evaluations import read_entries, write_entries
 from hansa.aggregation.statistics.exact_sum import ExactSum, make_summation
 from hansa.config import schema, validation
+from hansa.config.schema import ASIDE
 from hansa.config.settings import coerce_fields
 from hansa.core.assessment import Assessment
 from hansa.core.capabilities import Requirements
@@ -59,6 +57,7 @@ from hansa.core.site import list_programs, uses_site
 from hansa.core.terms import Terms, share_of
 from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError, PlanError, QuorumNotReached, RunError, join_names
+from hansa.horizontal import own_metrics
 from hansa.horizontal.engine.packed_totals import Packing, choose_packing
 from hansa.learners.evaluation import pooled_totals
 from hansa.learners.evaluation.finished_models import add_difference, sum_site_scores

@@ -6,12 +6,12 @@ would after a round of training, and average their metrics in the plan's secure 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from hansa.core.capabilities import get_learner_facts
 from hansa.core.learner import Learner
-from hansa.core.learner.script_reports import RunsScripts, is_script_report
+from hansa.core.learner.script_reports import RunsScripts
 from hansa.core.params import Params
 from hansa.core.party import HasParams, Party, get_initial_model
 from hansa.core.patterns.progress import add_notes
@@ -19,7 +19,7 @@ from hansa.core.protocol import OBSERVER, Aggregation, Progress, Role, Withdraw,
 from hansa.core.round_notes import make_notes
 from hansa.core.terms import Terms, share_of
 from hansa.errors import RunError
-from hansa.horizontal.engine.scoring import EVALUATIONS, EvaluateTask, request_evaluations
+from hansa.horizontal.engine.scoring import EVALUATIONS, EvaluateTask
 from hansa.horizontal.engine.secure_scores import decline_sum, is_sum_request, require_offer, send_scores
 from hansa.learners.evaluation.metric_checks import check_metrics
 from hansa.learners.evaluation.site_evaluation import make_empty_evaluation, make_evaluation

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final, final
 
-from hansa.core.wire_features import WireFeature
 from hansa.config import registry
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork, Metrics
@@ -14,6 +13,7 @@ from hansa.core.params import Params
 from hansa.core.protocol import Aggregation, Protocol
 from hansa.core.rng import Key
 from hansa.core.update import Update
+from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError
 
 _NO_LEARNER: Final = "this plan has no learner, because its protocol uses none"

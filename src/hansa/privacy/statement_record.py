@@ -12,7 +12,6 @@ from typing import Any, Final, final
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from hansa.privacy.lineage import select_trained
 from hansa._compat import statements as former_statements
 from hansa.core.message import ContentKind
 from hansa.core.privacy.claim import PUBLIC_NOISE, DPClaim
@@ -26,6 +25,7 @@ from hansa.privacy.lineage import (
     compose,
     deduplicate,
     dump_lineage,
+    select_trained,
 )
 from hansa.privacy.rating import Rating, rate_guarantee
 

@@ -5,21 +5,19 @@ Only the user's code can read the sites' data and score such a model. The evalua
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
-from pathlib import Path
 
 from hansa.artifacts import model_file
 from hansa.artifacts.saved_run import SavedRun
+from hansa.config import registry
 from hansa.config.plan_files import content_of
+from hansa.core.initial_model import digest_weights
 from hansa.core.learner.script_reports import RunsScripts
 from hansa.errors import ConfigError
 from hansa.horizontal.model_evaluation import ModelEvaluation
-from hansa.config import registry
-from collections.abc import Sequence
-from hansa.core.initial_model import digest_weights
 from hansa.plan import Plan
 from hansa.plan.bundled_code import get_written_learner
-from hansa.config import schema
 
 
 def make_code_evaluation_plan(run: SavedRun, sites: Sequence[str], *, best: bool) -> Plan:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from hansa.privacy.lineage import dump_untrained_lineage
 from hansa.artifacts import model_file
 from hansa.core.capabilities import get_capabilities
 from hansa.core.examples import Examples, LocalData
@@ -16,6 +15,7 @@ from hansa.core.rng import Key
 from hansa.data import FederatedData
 from hansa.errors import ConfigError, ProgramFailed
 from hansa.plan import Plan
+from hansa.privacy.lineage import dump_untrained_lineage
 from hansa.simulation.plan_data import load_data
 from hansa.simulation.settings import Simulation
 from hansa.simulation.sites import request_initial_model, set_launcher

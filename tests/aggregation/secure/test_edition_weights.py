@@ -1,7 +1,5 @@
 """From the edition 0.8 on, a secure sum trains the model that a plain mean would, or the run says why not."""
 
-from dataclasses import replace
-
 import numpy as np
 import pytest
 
@@ -10,6 +8,7 @@ from hansa.config import registry
 from hansa.core.pipeline import stages
 from hansa.core.round_notes import Topic
 from hansa.deployment.wire.plan_summary import summary_of
+from hansa.privacy.budget import PrivacyBudget
 from hansa.privacy.statement import statement
 
 

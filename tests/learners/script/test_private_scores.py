@@ -8,6 +8,7 @@ import hansa as hs
 from hansa.artifacts import model_file
 from hansa.deployment.guard.policy import RunRequest, list_obstacles
 from hansa.deployment.machine.settings import load_new_node_policy
+from hansa.privacy.budget import PrivacyBudget
 from hansa.privacy.lineage import load_lineage
 from hansa.privacy.statement import statement
 from hansa.remote.code_evaluation_plan import make_code_evaluation_plan

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Annotated
@@ -12,13 +12,9 @@ from typing import Annotated
 import msgspec
 import typer
 
-from hansa.horizontal.own_metrics import computes_own_metrics
-from hansa.artifacts.saved_run import SavedRun
-from hansa.remote.code_evaluation_plan import make_code_evaluation_plan
-from hansa.artifacts.saved_run import read_run
-from hansa.plan import Plan
 from hansa.artifacts import model_file
 from hansa.artifacts.assessment_text import describe_assessment
+from hansa.artifacts.saved_run import SavedRun, read_run
 from hansa.cli.home import Home, hint, home_of
 from hansa.cli.local.file_evaluation import evaluate_file
 from hansa.cli.model_choice import Best, TrustCode
@@ -29,6 +25,9 @@ from hansa.config.source_strings import Source
 from hansa.core.initial_model import OTHER_MODEL, digest_weights
 from hansa.errors import ConfigError, HansaError
 from hansa.horizontal.model_evaluation import Rows
+from hansa.horizontal.own_metrics import computes_own_metrics
+from hansa.plan import Plan
+from hansa.remote.code_evaluation_plan import make_code_evaluation_plan
 from hansa.remote.comparison_plan import make_comparison_plan
 from hansa.remote.evaluation_plan import FinishedModel, attach_model, make_plan, read_finished_model
 

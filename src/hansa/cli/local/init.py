@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from hansa.cli.local.init_project import PLAN_NAME, list_templates, read_project
 from hansa.cli.home import Home, hint, home_of, same_home
+from hansa.cli.local.init_project import PLAN_NAME, list_templates, read_project
 from hansa.cli.output import Json, Quiet, emit, show, show_step, write
 from hansa.config.source_strings import find_scheme
 from hansa.core.table.spelling import fold

@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from functools import partial
 from typing import Any, Final, Literal, Protocol, TypeAlias, TypeVar, final, overload
 
-from collections.abc import Awaitable, Callable, Mapping
 from hansa.core.examples import Shard
 from hansa.core.message import Message
 from hansa.core.model.scaling import Scaling

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from hashlib import sha256
 from typing import Any, TypeVar, final
 
 from msgspec.structs import replace
 
-from collections.abc import Awaitable, Callable, Mapping
 from hansa.core.message import Message
 from hansa.core.model.scaling import Scaling
 from hansa.core.params import Params

@@ -14,7 +14,6 @@ from typing import Any, Final, final
 import numpy as np
 from msgspec.structs import replace as replaced
 
-from hansa.core.learner.script_reports import is_script_report
 from hansa.aggregation.buffers import needs_bounded_buffers, require_constant_buffers, zero_buffers
 from hansa.aggregation.clipping import Clip, clip_update
 from hansa.aggregation.compression.downlink import Change, apply_changes
@@ -30,7 +29,7 @@ from hansa.core.examples import Examples
 from hansa.core.extra_tensors import Payload, SentExtra, WithExtras
 from hansa.core.learner import Learner, LocalWork, has_local_statistics, uses_dp_sgd
 from hansa.core.learner.optional import keeps_statistics
-from hansa.core.learner.script_reports import ENDING, Ending, RunsScripts
+from hansa.core.learner.script_reports import ENDING, Ending, RunsScripts, is_script_report
 from hansa.core.message import Message
 from hansa.core.model.roles import has_local_tensors
 from hansa.core.model.scaling import Scaling

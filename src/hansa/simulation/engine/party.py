@@ -19,7 +19,6 @@ from typing import Any, Final, TypeVar, cast, final
 
 import numpy as np
 
-from collections.abc import Awaitable, Callable, Mapping
 from hansa.core.examples import Examples, Shard
 from hansa.core.message import Message, decode, encode, wire_size
 from hansa.core.party import (

@@ -14,7 +14,6 @@ from hashlib import blake2b
 from heapq import heapify, heappush
 from typing import Any, Final, TypeAlias, final
 
-from collections.abc import Mapping
 from hansa.core.disclosure import OutputChecker
 from hansa.core.message import Message
 from hansa.core.party import SecureSumEmulation
@@ -91,11 +90,11 @@ class Runtime:
         "agreement",
         "amnesia",
         "answers",
-        "exact_scores",
         "batching",
         "caches",
         "clock",
         "delayed_invitations",
+        "exact_scores",
         "former_secure_sums",
         "heap",
         "inputs",
