@@ -120,6 +120,7 @@ SUITES: Final[dict[str, Callable[[Size], Iterable[Figure]]]] = {
     "horizontal/boosting": horizontal_boosting.measure,
     "horizontal/pooled_boosting": horizontal_boosting.measure_against_xgboost,
     "horizontal/proposed_trees": horizontal_boosting.measure_proposed_trees,
+    "learners/secure_noise": dp_noise.measure_dp_sgd,
     "aggregation/mean": averaging.measure,
     "aggregation/noise": dp_noise.measure,
     "aggregation/robust": robust.measure,

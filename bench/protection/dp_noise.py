@@ -1,6 +1,8 @@
 """aggregation/noise: clipping and DP noise on a million values: Gaussian, distributed Skellam and DP-FTRL (BLT).
 
 The baseline is clipping plus one pass of Gaussian samples from the CSPRNG.
+
+learners/secure_noise: the noise of one DP-SGD step, in a script and in a managed learner.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from hansa.privacy.discrete_sampling import skellam
 from hansa.privacy.secure_sampling import add_gaussian_noise, add_noise_on_grid, normal
 
 LENGTH = 1_000_000
+RESNET_WEIGHTS = 11_000_000
 KEY = bytes(32)
 STEPS = 4000.0
 
@@ -65,4 +68,31 @@ def measure(size: Size) -> Figures:
             ("aggregation/noise/distributed", "distributed"),
             ("aggregation/noise/correlated", "correlated"),
         )
+    ]
+
+
+def measure_dp_sgd(size: Size) -> Figures:
+    """Measure the noise of one DP-SGD step on as many weights as ResNet-18 has, against ``torch.randn``."""
+    import torch
+
+    from hansa.client.round_spec import PrivateSpec
+    from hansa.client.torch.private_round import PrivateRound
+
+    length = size.of(RESNET_WEIGHTS, 100_000)
+    total = torch.zeros(length)
+    sums = list(total.chunk(62))
+    spec = PrivateSpec(noise_multiplier=1.0, max_grad_norm=1.0, sample_rate=0.1, steps=1, examples=100, key=KEY.hex())
+    functions = {
+        "script": lambda: PrivateRound(spec).add_noise(sums),
+        "shake": lambda: PrivateRound(spec, allows_aes=False).add_noise(sums),
+        "managed": lambda: add_gaussian_noise(total.numpy(), 1.0, KEY),
+    }
+
+    if abs(float(torch.cat(PrivateRound(spec).add_noise(sums)).std()) - 1) > 0.02:
+        raise Disagreement("the noise does not have the plan's standard deviation")
+
+    seconds = time_interleaved({**functions, "randn": lambda: torch.randn(length)}, size.of(9, 1))
+    return [
+        Figure(f"learners/secure_noise/{kind}", seconds[kind] * 1e3, "ms", "torch.randn", seconds["randn"] * 1e3)
+        for kind in functions
     ]

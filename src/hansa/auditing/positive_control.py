@@ -17,9 +17,9 @@ from hansa.core.learner import uses_dp_sgd
 from hansa.core.pipeline import stages
 from hansa.core.privacy.events import Mechanism
 from hansa.errors import ConfigError, RunError
-from hansa.learners import DPSGDConfig
 from hansa.plan import Plan
 from hansa.privacy import AuditResult
+from hansa.privacy.dp_sgd import DPSGDConfig, replace_dp_sgd
 
 _NEGLIGIBLE_NOISE: Final = 1e-4
 """The control's noise multiplier in DP-SGD, which must be positive."""
@@ -44,7 +44,7 @@ def _remove_noise(plan: Plan) -> Plan:
     """Return the plan without its noise and its privacy budget, but with its clipping."""
     learner: Any = plan.learner
     if uses_dp_sgd(plan.learner):
-        learner = replace(learner, private=DPSGDConfig(_NEGLIGIBLE_NOISE, learner.private.max_grad_norm))
+        learner = replace_dp_sgd(learner, DPSGDConfig(_NEGLIGIBLE_NOISE, learner.private.max_grad_norm))
 
     noiseless_stages: list[Any] = [stage for stage in stages(plan.aggregation) if not isinstance(stage, Mechanism)]
     return replace(plan, learner=learner, aggregation=reduce(or_, noiseless_stages), privacy=None)

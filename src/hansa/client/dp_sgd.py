@@ -20,7 +20,8 @@ def make_private(model: Any, optimizer: Any, loader: Any, *, loss_reduction: str
     the loader raises an error. Outside Hansa, the arguments are returned as they are.
 
     Args:
-        model: a torch module whose layers take the examples in their first dimension. It gets Opacus' hooks.
+        model: a torch module whose layers take the examples in their first dimension. It gets Opacus' hooks, and may
+            work in place, as with ``ReLU(inplace=True)`` or ``+=``.
         optimizer: a torch optimizer that holds all trainable parameters.
         loader: a ``DataLoader``. Poisson sampling replaces its batch size and order.
         loss_reduction: whether the loss is the ``"mean"`` or the ``"sum"`` over a batch's examples.

@@ -122,6 +122,8 @@ class WireFeature(Enum):
     """a vertical plan that allows the guest several rows for one ID (avoid with ``duplicates = "refuse"``)"""
     ROLE_FEATURES = 6, "a vertical plan whose sources list their features"
 
+    PRIVATE_BUNDLES = 7, "DP-SGD for a model in a code bundle"
+
     # Optional in a run: used if all of its machines have it. A docstring says what happens otherwise.
     PLAN_IN_ENVELOPES = 2, "the plan's digest in encrypted envelopes"
     """**A malicious hub can offer the nodes different plans**, because encrypted messages are not bound to the plan.

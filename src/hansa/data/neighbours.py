@@ -83,7 +83,7 @@ def split_for_unit(data: FederatedData, unit: str, *, secret: bytes = b"") -> Fe
 
 def list_public_sizes(data: FederatedData) -> list[int]:
     """Return the number of training examples of each party as DP-SGD counts them: in people, if the data names them."""
-    if data.origin.persons is None:
+    if data.origin.persons is None and not isinstance(data, LocalParties):
         return list(data.sizes.tolist())
     return [data.shard(party).train.public_size for party in range(len(data))]
 

@@ -60,7 +60,7 @@ from hansa.plan.study_outline import outline_study
 from hansa.plan.targets import adapt_to_targets, check_targets
 
 _MAX_PURPOSE_CHARS: Final = 500  # a longer one would push the risks off an owner's screen
-_BUNDLE_LIMITS: Final = " (a model from a code bundle supports only plain local training, and no DP-SGD)"
+_BUNDLE_LIMITS: Final = " (a model from a code bundle supports only plain local training)"
 
 
 class Budget(ABC):

@@ -41,7 +41,7 @@ from hansa.privacy.budget_clipping import add_clipping, add_fixed_clipping
 from hansa.privacy.budget_shares import calibrate_share, check_share
 from hansa.privacy.calibration import noise_multiplier
 from hansa.privacy.dp_ftrl import BLT
-from hansa.privacy.dp_sgd import DPSGDConfig, ExampleBudget
+from hansa.privacy.dp_sgd import DPSGDConfig, ExampleBudget, replace_dp_sgd
 from hansa.privacy.evaluation_budget import plan_evaluation
 from hansa.privacy.event_conversion import samples_without_replacement
 from hansa.privacy.opacus_config import TrainsWithOpacus
@@ -308,7 +308,7 @@ def _enable_dp_sgd(budget: PrivacyBudget, plan: Plan) -> Learner:
         return learner.with_example_budget(example_budget)
 
     config = learner.private if isinstance(learner.private, DPSGDConfig) else DPSGDConfig()
-    return replace(learner, private=replace(config, budget=example_budget))  # type: ignore[type-var]
+    return replace_dp_sgd(learner, replace(config, budget=example_budget))
 
 
 def accounting_terms(terms: Terms, aggregation: Aggregation[Any, Any]) -> Terms:

@@ -16,6 +16,7 @@ from typing import Final
 from msgspec import structs
 
 from hansa._compat import statements as former_statements
+from hansa.core.capabilities import get_learner_facts
 from hansa.core.learner import Learner, SupportsDP, example_release, uses_dp_sgd
 from hansa.core.pipeline import Pipeline, stages
 from hansa.core.privacy import events
@@ -60,6 +61,10 @@ _OWN_LOOP_ASSUMPTIONS: Final = (
         "each party's number of training examples is public; it sets the divisor of a step, so removing an example means"
         " zeroing its gradient (zero-out adjacency)"
     ),
+)
+_BUNDLED_MODEL: Final = (
+    "the bundle's code, which can read every example, uses each only to compute that example's gradient; Hansa cannot"
+    " enforce that, so this claim relies on the approved code"
 )
 _EXPERIMENTER_METRICS: Final = (
     "test metrics, and the best round or early stop that they select: a simulation computes them exactly from the"
@@ -356,6 +361,9 @@ def _list_example_claims(plan: Plan, terms: Terms, sizes: Collection[int]) -> li
     if isinstance(learner, SupportsDP) and isinstance(learner.private, DPSGDConfig):
         multiplier = None if learner.private.budget else learner.private.noise_multiplier
         claim = structs.replace(claim, noise_multiplier=multiplier, clip_norm=learner.private.max_grad_norm)
+
+    if get_learner_facts(learner).bundled_table is not None:
+        claim = structs.replace(claim, assumptions=(_BUNDLED_MODEL, _PUBLIC_SIZES))
 
     # With Opacus, the plan fixes the sampling rate and the steps, so a party's size does not affect its epsilon.
     has_fixed_rate = isinstance(learner, TrainsWithOpacus)

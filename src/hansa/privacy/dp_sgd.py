@@ -18,7 +18,7 @@ import math
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Final, TypeAlias, final
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, final
 
 import numpy as np
 import numpy.typing as npt
@@ -27,7 +27,8 @@ from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Feature
 from hansa.core.examples import Examples
-from hansa.core.learner import LocalWork
+from hansa.core.introspection import implements
+from hansa.core.learner import Learner, LocalWork
 from hansa.core.privacy.events import DPSGDEvent
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
@@ -117,6 +118,23 @@ class DPSGDConfig:
             )
 
 
+class ForwardsDPSGD(Protocol):
+    """A learner that stands in for another, among whose settings it keeps those of DP-SGD."""
+
+    def with_dp_sgd(self, config: DPSGDConfig | None) -> Learner:
+        """Return the learner with these settings; with None, without DP-SGD."""
+        ...
+
+
+def replace_dp_sgd(learner: Any, config: DPSGDConfig | None) -> Learner:
+    """Return a :class:`~hansa.core.learner.SupportsDP` learner with other settings of DP-SGD."""
+    if implements(learner, ForwardsDPSGD):
+        return learner.with_dp_sgd(config)
+
+    replaced: Learner = replace(learner, private=config)
+    return replaced
+
+
 @final
 @dataclass(frozen=True, slots=True)
 class PrivateSteps:
@@ -195,6 +213,12 @@ class PrivateSteps:
         from hansa.crypto.primitives.prg import subkey
 
         return int.from_bytes(subkey(key, "model", step)[:7], "little")
+
+    def augmentation_seed(self, key: bytes, step: int, row: int) -> int:
+        """Return the secret seed of the random transforms of one example in one step."""
+        from hansa.crypto.primitives.prg import subkey
+
+        return int.from_bytes(subkey(subkey(key, "augmentation", step), "row", row)[:7], "little")
 
     def mean(self, total: Array, key: bytes, step: int) -> Array:
         """Add noise to a sum of clipped gradients, shape (size,), and divide by the expected batch size."""

@@ -10,11 +10,12 @@ Reference: Box and Muller, "A Note on the Generation of Random Normal Deviates",
 from __future__ import annotations
 
 import math
+from functools import partial
 
 import numpy as np
 import numpy.typing as npt
 
-from hansa._noise import GRID, GRID_BITS, count_normal_bytes, to_normal
+from hansa._noise import BLOCK_PAIRS, GRID, GRID_BITS, add_normal_noise, count_normal_bytes, open_aes_stream, to_normal
 from hansa._noise import add_noise_on_grid as add_noise_on_grid  # noqa: PLC0414 - the mechanisms import it from here
 from hansa.core.tensor import Array
 from hansa.crypto.primitives.prg import keystream, subkey
@@ -28,7 +29,12 @@ def add_gaussian_noise(values: Array, stddev: float, key: bytes) -> Array:
         stddev: the standard deviation of the noise; positive.
         key: 32 secret bytes, not used for any other noise.
     """
-    return add_noise_on_grid(values, stddev, normal(key, values.size))
+    if values.size <= 2 * BLOCK_PAIRS:  # both ways give the same result, and this one has less overhead
+        return add_noise_on_grid(values, stddev, normal(key, values.size))
+
+    noised = values.copy()
+    add_normal_noise(noised, stddev, partial(open_aes_stream, key))
+    return noised
 
 
 def add_laplace_noise(values: Array, scale: float, key: bytes) -> Array:

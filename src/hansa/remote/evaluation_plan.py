@@ -19,6 +19,7 @@ from hansa.artifacts.saved_run import read_run
 from hansa.config import registry
 from hansa.config.plan_files import content_of
 from hansa.core.initial_model import digest_weights
+from hansa.core.introspection import implements
 from hansa.core.learner import Learner, uses_dp_sgd
 from hansa.core.protocol import get_protocol_facts
 from hansa.core.study import Study
@@ -30,6 +31,7 @@ from hansa.horizontal.model_evaluation import ModelEvaluation, Rows
 from hansa.plan import Plan
 from hansa.plan.preparation import get_stated_options, has_split_key, is_vertical, may_read_table
 from hansa.privacy.data_versions import list_data_versions
+from hansa.privacy.dp_sgd import ForwardsDPSGD
 from hansa.privacy.lineage import load_lineage
 
 _ENCODING_KEYS: Final = ("encode", "categories", "drop_first", "missing", "codebook")
@@ -192,6 +194,9 @@ def make_plan(model: FinishedModel, *, rows: Rows = "auto", target: str = "", si
 
 def _omit_dp_sgd(learner: Any) -> Learner:
     """Return the learner without DP-SGD. The evaluation's metrics are exact, so its plan must not claim DP."""
+    if implements(learner, ForwardsDPSGD):
+        return learner.with_dp_sgd(None)
+
     plain: Learner = replace(learner, dp_sgd=None) if uses_dp_sgd(learner) else learner
     return plain
 

@@ -290,9 +290,13 @@ def _load_sites(plan: Plan, spec: DataSpec, addresses: Mapping[str, Address]) ->
         scheme = "site"
         addresses = {name: Address(Source(scheme, address.source.location), {}) for name, address in addresses.items()}
 
+    # A folder stays lazy, so no later step could screen its images as a node does.
+    is_screened = scheme == "folder" and plan.dp_unit == "example" and not plan.embeddings
+    for_training = ReadContext.for_unit("example") if is_screened else WITHOUT_DP
+
     parties = {}
     for name, (source, options) in addresses.items():
-        context = adapt_to_query(WITHOUT_DP, source, None) if choose_form(plan) == "table" else WITHOUT_DP
+        context = adapt_to_query(WITHOUT_DP, source, None) if choose_form(plan) == "table" else for_training
         parties[name] = read_source(plan, source, options, context, read=load_party).data
 
     if scheme in ("loader", "site"):  # as hs.data.local: the parties' code runs only at the parties

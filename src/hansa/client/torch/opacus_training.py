@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Iterator
 from typing import Any, Final, final
 
 import torch
-from opacus import GradSampleModule
 from opacus.optimizers import DPOptimizer
 from opacus.validators import ModuleValidator
 from torch import nn
 from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
 
 from hansa.client.round_spec import UnsupportedTraining
+from hansa.client.torch.opacus_hooks import GradientRecorder
 from hansa.client.torch.private_round import PrivateRound
 
 _WRAPPER: Final = "hansa_grad_sample_module"
@@ -84,10 +83,7 @@ def _add_hooks(module: nn.Module, loss_reduction: str) -> None:
     if errors:
         raise UnsupportedTraining(f"make_private: Opacus cannot train this model with DP-SGD: {errors[0]}")
 
-    # PyTorch warns about Opacus' hook on the first layer, whose input needs no gradient. That is as intended.
-    warnings.filterwarnings("ignore", "Full backward hook is firing")
-
-    wrapper = GradSampleModule(module, loss_reduction=loss_reduction)
+    wrapper = GradientRecorder(module, loss_reduction)
     wrapper.forbid_grad_accumulation()
     vars(module)[_WRAPPER] = wrapper  # setattr would register it as a submodule
 

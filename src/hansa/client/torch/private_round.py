@@ -6,7 +6,8 @@ With per-example gradients g_i, clip norm C, noise multiplier sigma, sampling ra
 
 Opacus computes the clipped sum; see :mod:`hansa.client.torch.opacus_training`. By default it would draw batches and noise from
 PyTorch's global generator, which scripts seed with a public number, so anyone could subtract the noise. Here both come from
-SHAKE-256 under the party's secret key.
+SHAKE-256 under the party's secret key. Where ``cryptography`` is installed, SHAKE-256 only derives a key for each step's
+noise, which the much faster AES-256-CTR expands.
 
 The checks catch mistakes. They run in the user's process, so they are no defence against code that is meant to leak.
 
@@ -16,14 +17,18 @@ Reference: Abadi, Chu, Goodfellow, McMahan, Mironov, Talwar and Zhang, "Deep Lea
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
+import io
+from collections.abc import Callable, Mapping
+from functools import partial
+from importlib.util import find_spec
 from typing import Any, final
 
 import numpy as np
+import numpy.typing as npt
 import torch
 from torch import nn
 
-from hansa._noise import add_noise_on_grid, count_normal_bytes, to_normal
+from hansa._noise import Floats, Reader, add_normal_noise, count_normal_bytes, open_aes_stream
 from hansa.client.round_spec import PrivateSpec, UnsupportedTraining
 from hansa.client.tensors import to_array
 
@@ -32,6 +37,10 @@ from hansa.client.tensors import to_array
 class PrivateRound:
     """The progress of one round.
 
+    Args:
+        spec: the attribute of this name.
+        allows_aes: False draws the noise from SHAKE-256 in any environment.
+
     Attributes:
         spec: the plan's settings and the round's secret key.
         steps: the number of steps taken.
@@ -39,8 +48,9 @@ class PrivateRound:
         batch_size: the true size of the batch that awaits its step; None if there is none.
     """
 
-    def __init__(self, spec: PrivateSpec) -> None:
+    def __init__(self, spec: PrivateSpec, *, allows_aes: bool = True) -> None:
         self.spec = spec
+        self._uses_aes = allows_aes and find_spec("cryptography") is not None
         self.steps = 0
         self.examples = spec.examples
         self.batch_size: int | None = None
@@ -62,15 +72,14 @@ class PrivateRound:
 
     def add_noise(self, clipped_sums: list[torch.Tensor]) -> list[torch.Tensor]:
         """Return the current step's sums of clipped gradients with Gaussian noise."""
-        flat = torch.cat([total.detach().cpu().double().flatten() for total in clipped_sums]).numpy()
+        is_float32 = all(total.dtype == torch.float32 for total in clipped_sums)
+        dtype = torch.float32 if is_float32 else torch.float64
+        flat = torch.cat([total.detach().cpu().to(dtype).flatten() for total in clipped_sums]).numpy()
 
-        # A round that is repeated after a crash has the same key, but the user's code need not be deterministic. Equal noise
-        # on two different sums would cancel in their difference, so the sum enters the derivation.
-        label = f"noise/{self.steps}/{hashlib.sha256(flat.tobytes()).hexdigest()}"
-        noise = to_normal(self._derive_bytes(label, count_normal_bytes(flat.size)), flat.size)
-        noised = add_noise_on_grid(flat, self.spec.noise_multiplier * self.spec.max_grad_norm, noise)
+        open_stream = self._derive_stream(flat)
+        add_normal_noise(flat, self.spec.noise_multiplier * self.spec.max_grad_norm, open_stream, _box_muller)
 
-        parts = torch.split(torch.from_numpy(noised), [total.numel() for total in clipped_sums])
+        parts = torch.split(torch.from_numpy(flat), [total.numel() for total in clipped_sums])
         return [part.reshape(total.shape).to(total) for part, total in zip(parts, clipped_sums)]
 
     def begin_step(self, module: nn.Module) -> None:
@@ -121,8 +130,40 @@ class PrivateRound:
             if not (is_private or torch.equal(before.to(after), after)):
                 raise _make_change_error(name)
 
+    def _derive_stream(self, total: npt.NDArray[Any]) -> Callable[[int], Reader]:
+        """Return the function that opens, at an offset, the secret bytes for the noise on the current step's sum."""
+        # A round that is repeated after a crash has the same key, but the user's code need not be deterministic. Equal noise
+        # on two different sums would cancel in their difference, so the sum enters the derivation.
+        if self._uses_aes:
+            label = f"aes/{self.steps}/{hashlib.sha256(total.data).hexdigest()}"
+            return partial(open_aes_stream, self._derive_bytes(label, 32))
+
+        label = f"noise/{self.steps}/{hashlib.sha256(total.astype(np.float64).data).hexdigest()}"
+        random_bytes = self._derive_bytes(label, count_normal_bytes(total.size))
+
+        def open_stream(offset: int) -> Reader:
+            stream = io.BytesIO(random_bytes)
+            stream.seek(offset)
+            return stream.read
+
+        return open_stream
+
     def _derive_bytes(self, label: str, count: int) -> bytes:
         return hashlib.shake_256(bytes.fromhex(self.spec.key) + label.encode()).digest(count)
+
+
+def _box_muller(first: Floats, second: Floats) -> tuple[Floats, Floats]:
+    """Compute :func:`hansa._noise.box_muller` with PyTorch, whose float64 sine and cosine are five times as fast."""
+    radius = torch.from_numpy(1.0 - first).log_().numpy()
+    radius *= -2.0
+    np.sqrt(radius, out=radius)
+
+    angle = torch.from_numpy((2.0 * np.pi) * second)
+    cosine = angle.cos().numpy()
+    sine = angle.sin_().numpy()
+    cosine *= radius
+    sine *= radius
+    return cosine, sine
 
 
 def _get_tensors(module: nn.Module) -> dict[str, torch.Tensor]:

@@ -68,6 +68,8 @@ class ImageListing:
         labels: each image's class; None if there are no class folders.
         subfolders: each image's folder below its class folder, or an empty string.
         persons: each image's person, or its path if it has none; None if no image has one and the run has no DP.
+        private_persons: each image's person or path as DP needs it, where no file decides the person of another.
+        n_training_persons: the number of such persons outside the test set, counting unreadable images too.
         is_test: whether each image is in the predefined test set; None if there is no such set.
         classes: the sorted names of the class folders, including empty ones.
         skipped: the other files, apart from those that operating systems leave behind.
@@ -78,6 +80,8 @@ class ImageListing:
     labels: tuple[str, ...] | None
     subfolders: tuple[str, ...]
     persons: tuple[str, ...] | None
+    private_persons: tuple[str, ...] = ()
+    n_training_persons: int = 0
     is_test: tuple[bool, ...] | None
     classes: tuple[str, ...]
     skipped: tuple[SkippedFile, ...]
@@ -137,6 +141,7 @@ def list_images(
     has_labels = bool(layout.classes) if is_private else _has_labels([file for file in is_image if is_image[file]])
 
     patients: dict[FoundFile, str] = {}
+    unreadable = []
     skipped = []
     for file in layout.files:
         if not is_image[file]:
@@ -149,6 +154,7 @@ def list_images(
             header = inspect_file(folder / file.path)
             if header.fault:
                 skipped.append(SkippedFile(file.path, header.fault, file.label, is_unreadable=True))
+                unreadable.append(file)
             else:
                 patients[file] = header.patient
 
@@ -160,16 +166,27 @@ def list_images(
     subfolders = tuple(file.subfolder for file in patients)
     known_persons = find_persons(labels, subfolders, list(patients.values()), is_private=is_private)
     persons = tuple(person or path for person, path in zip(known_persons, paths, strict=True))
+    private_persons = _find_private_persons(patients | dict.fromkeys(unreadable, ""))
     return ImageListing(
         folder=folder,
         paths=paths,
         labels=labels if has_labels else None,
         subfolders=subfolders,
         persons=persons if is_private or any(known_persons) else None,
+        private_persons=tuple(private_persons[file] for file in patients),
+        n_training_persons=len({person for file, person in private_persons.items() if not file.is_test}),
         is_test=tuple(file.is_test for file in patients) if layout.has_test else None,
         classes=layout.classes if has_labels else (),
         skipped=tuple(skipped),
     )
+
+
+def _find_private_persons(patients: Mapping[FoundFile, str]) -> dict[FoundFile, str]:
+    """Return each file's person under DP, or else its path, given its patient ID."""
+    labels = [file.label for file in patients]
+    subfolders = [file.subfolder for file in patients]
+    persons = find_persons(labels, subfolders, list(patients.values()), is_private=True)
+    return {file: person or file.path for file, person in zip(patients, persons, strict=True)}
 
 
 def find_listed_persons(paths: Sequence[str], folder: Path, *, is_private: bool) -> list[str]:

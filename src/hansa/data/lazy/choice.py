@@ -25,11 +25,19 @@ def _find_array_need(plan: Any) -> str:
     if plan.protocol.list_analyses(plan.aggregation):
         return "a driver's query"
 
-    # Example-level DP constrains how Hansa splits and encodes rows. A script reads its own, so Hansa does neither.
-    is_private_script = uses_dp_sgd(plan.learner) and bool(list_programs(plan.learner))
-    if plan.hides_rows and not is_private_script:
+    if plan.hides_rows and not (_is_private_script(plan.learner) or _samples_by_index(plan.learner)):
         return "example-level differential privacy"
     return ""
+
+
+def _is_private_script(learner: Any) -> bool:
+    """Return whether a program trains with DP-SGD on data that it reads itself, so that Hansa neither splits nor encodes it."""
+    return uses_dp_sgd(learner) and bool(list_programs(learner)) and not _samples_by_index(learner)
+
+
+def _samples_by_index(learner: Any) -> bool:
+    """Return whether the learner's DP-SGD can read its batches from a map-style dataset."""
+    return uses_dp_sgd(learner) and get_learner_facts(learner).samples_by_index
 
 
 def reads_lazily(plan: Any, prefers_arrays: bool = False) -> bool:
@@ -41,6 +49,10 @@ def reads_lazily(plan: Any, prefers_arrays: bool = False) -> bool:
             takes the arrays, on which its fast engines run.
     """
     if _find_array_need(plan):
+        return False
+
+    # Rows that are arrays can be split by their content, and their classes can be screened.
+    if _samples_by_index(plan.learner):
         return False
 
     # A dataset of the party's own code cannot be sent to a bundle's process, but its arrays can.
@@ -70,10 +82,14 @@ def check_lazy_data(plan: Any, example: Examples) -> None:
             from hansa.data.lazy.portable import open_portable  # it imports PyTorch
 
             open_portable(example)
+        if len(example) and _samples_by_index(plan.learner):
+            from hansa.data.lazy.indexed_pairs import IndexedPairs  # it imports PyTorch
+
+            IndexedPairs(example).make_placeholder()
 
 
 def check_plan_data(plan: Any, example: Examples) -> None:
-    """Check before a run that analytics and example-level DP get arrays.
+    """Check before a run that analytics, and example-level DP with most learners, get arrays.
 
     Raises:
         ConfigError: the data is lazy, and the plan needs arrays.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import warnings
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from hashlib import sha256
@@ -18,6 +19,7 @@ from hansa.data.entry_points import get_caller_context
 from hansa.data.images.listing import ImageListing, list_images, report_listing
 from hansa.data.lazy.parties import LocalDataset
 from hansa.data.option_values import Names, import_function, parse_count, parse_list, parse_shape
+from hansa.data.read_context import ReadContext
 from hansa.errors import DataError, nearest
 
 Transform = str | Callable[[Any], Any] | None
@@ -76,7 +78,8 @@ def read_folder(
     from hansa.data.lazy import images
 
     name = f"folder:{rest}"
-    is_private = get_caller_context().is_private
+    context = get_caller_context()
+    is_private = context.is_private
     strict = corrupt == "refuse" and not is_private
     _require_choice("corrupt", corrupt, ("skip", "refuse"))
     _require_choice("codebook_mismatch", codebook_mismatch, ("error", "adjust"))
@@ -118,9 +121,14 @@ def read_folder(
 
         train_files = _group_by_class(listing, is_test=False)
         test_files = _group_by_class(listing, is_test=True)
-        if drops_unlisted:
-            train_files = _drop_unlisted_classes(train_files, declared_classes, name)
-            test_files = _drop_unlisted_classes(test_files, declared_classes, name)
+
+        # Under example-level DP, one person's images must neither fail the run nor add a class to the model.
+        kept_classes = declared_classes or listing.classes
+        if context.drops_unique and not declared_classes:
+            kept_classes = context.classes or _list_shared_classes(listing)
+        if drops_unlisted or context.drops_unique:
+            train_files = _drop_unlisted_classes(train_files, kept_classes, name)
+            test_files = _drop_unlisted_classes(test_files, kept_classes, name)
 
         # The shape is only stated for labelled images, and is unknown after a user's transform.
         shape = (num_channels, *image_size) if user_transform is None and listing.classes else ()
@@ -151,11 +159,13 @@ def read_folder(
                 unaugmented=open_images(train_files, class_names, for_testing),
                 identity=_hash_names(train_files),
                 preparation=describe_recipe("folder", recipe),
-                persons=_list_persons(listing, train_files),
+                persons=_list_persons(listing, listing.persons, train_files),
+                private_persons=_list_persons(listing, listing.private_persons, train_files),
+                n_source_persons=listing.n_training_persons,
                 read_former=lambda: build_former(class_names),
             )
 
-        dataset = with_classes(declared_classes or listing.classes)
+        dataset = with_classes(kept_classes)
         if declared_classes or not listing.classes:
             return dataset
         return replace(dataset, inferred_classes="distinct")
@@ -167,7 +177,7 @@ def read_folder(
         assert former.with_classes is not None
         return former.with_classes(class_names)
 
-    return build(_list_checked(rest, test, strict=strict, is_private=is_private), decode)
+    return build(_list_checked(rest, test, context, strict=strict), decode)
 
 
 def make_image_reader(preparation: Mapping[str, str]) -> Callable[[str], Any]:
@@ -183,14 +193,14 @@ def make_image_reader(preparation: Mapping[str, str]) -> Callable[[str], Any]:
     return images.ImageFolder({}, (), channels, convert, strict=True, decode=decode).read
 
 
-def _list_checked(folder: str, test: str, *, strict: bool, is_private: bool) -> ImageListing:
-    # Lazy data has no example-level DP, so the persons may depend on all of a site's files.
-    listing = list_images(folder, test=test)
+def _list_checked(folder: str, test: str, context: ReadContext, *, strict: bool) -> ImageListing:
+    # Client-level DP hides a whole site, so there the persons may depend on all of its files.
+    listing = list_images(folder, test=test, is_private=context.drops_unique)
     unreadable = [file.path for file in listing.skipped if file.is_unreadable]
     if strict and unreadable:
         raise DataError(f"{listing.folder / min(unreadable)} is not a readable image; remove it, or set corrupt=skip")
 
-    report_listing(listing, is_private=is_private)
+    report_listing(listing, is_private=context.is_private)
     return listing
 
 
@@ -206,10 +216,18 @@ def _group_by_class(listing: ImageListing, *, is_test: bool) -> Files:
     return files
 
 
-def _list_persons(listing: ImageListing, files: Files) -> tuple[str, ...]:
-    if listing.persons is None:
+def _list_shared_classes(listing: ImageListing) -> tuple[str, ...]:
+    """Return the classes that have the images of at least two persons."""
+    pairs = set(zip(listing.labels or (), listing.private_persons, strict=False))
+    n_persons = Counter(label for label, _ in pairs)
+    return tuple(label for label in listing.classes if n_persons[label] > 1)
+
+
+def _list_persons(listing: ImageListing, persons: Sequence[str] | None, files: Files) -> tuple[str, ...]:
+    """Return the persons of ``files``, given those of the listing's paths; empty if these are unknown."""
+    if not persons:
         return ()
-    by_path = {str(listing.folder / path): person for path, person in zip(listing.paths, listing.persons, strict=True)}
+    by_path = {str(listing.folder / path): person for path, person in zip(listing.paths, persons, strict=True)}
     return tuple(by_path[path] for paths in files.values() for path in paths)
 
 

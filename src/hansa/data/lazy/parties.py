@@ -63,6 +63,8 @@ class LocalDataset:
         selection: the part of another dataset that this one is; None if it is whole.
         preparation: as in :class:`~hansa.data.signature.signature.Signature`.
         persons: the person of each example of ``train``, whom a split keeps together; empty if unknown.
+        private_persons: the same as example-level DP needs it, where no example decides the person of another.
+        n_source_persons: the number of such persons before any example is skipped or held out.
         read_former: reads the source as releases before 0.6.0 did; None if they read it alike.
     """
 
@@ -78,6 +80,8 @@ class LocalDataset:
     selection: SelectedRows | None = field(default=None, kw_only=True)
     preparation: Mapping[str, str] = field(default_factory=dict, kw_only=True)
     persons: tuple[str, ...] = field(default=(), kw_only=True)
+    private_persons: tuple[str, ...] = field(default=(), kw_only=True)
+    n_source_persons: int = field(default=0, kw_only=True)
     read_former: Callable[[], LocalDataset] | None = field(default=None, kw_only=True)
 
     def __len__(self) -> int:
@@ -169,6 +173,7 @@ class LocalDataset:
             test=self._select_test(test),
             selection=SelectedRows(self, train, test),
             persons=(),
+            private_persons=(),
             read_former=None,
         )
 
@@ -349,7 +354,7 @@ def federate(parties: Mapping[str, LocalDataset], seed: int, test: float, apart:
     if indexed_parties:
         datasets |= _split_indexed(parties, indexed_parties, test, seed, apart)
 
-    central = _pool_test_sets(datasets)
+    central = pool_test_sets(datasets)
 
     # Under client-level DP, the caller repeats the split so that no party's size affects another party's.
     split_apart = None
@@ -379,7 +384,7 @@ def restore_former_parties(data: FederatedData) -> FederatedData:
     return former
 
 
-def _pool_test_sets(parties: Mapping[str, LocalDataset]) -> LocalData | None:
+def pool_test_sets(parties: Mapping[str, LocalDataset]) -> LocalData | None:
     """Return the union of the parties' test sets; None if Hansa cannot open one, so that the server cannot evaluate."""
     test_sets = [data.test for data in parties.values() if data.test is not None]
     if all(part.has_loader for part in test_sets):

@@ -200,6 +200,13 @@ def _convert_batch(batch: Any) -> Any:
     return _convert_pair_like(batch, batched=True) if _is_pair(batch) else batch
 
 
+def batch_to_pair(batch: Any) -> tuple[torch.Tensor, torch.Tensor] | None:
+    """Return a batch's features and targets with the dtypes of arrays; None unless it has exactly these two parts."""
+    if _is_pair_dict(batch, is_table=False):
+        return dict_to_pair(batch)
+    return _convert_pair(batch[0], batch[1], batched=True) if _is_pair(batch) else None
+
+
 @final
 @dataclass(frozen=True)
 class Adapted:

@@ -31,7 +31,8 @@ from hansa.data.dataset import Dataset, forget_persons
 from hansa.data.federated import FederatedData
 from hansa.data.folds import hold_out
 from hansa.data.forms import Tables, add_table, convert_form, prepare_for, require_form, select_study
-from hansa.data.lazy.parties import LocalDataset, federate
+from hansa.data.lazy.parties import LocalDataset, LocalParties, federate
+from hansa.data.lazy.private_split import split_by_person
 from hansa.data.neighbours import find_dependence, require_independent_clients, split_for_unit
 from hansa.data.partitioners import IID
 from hansa.data.readers.encoding.target import order_classes
@@ -220,7 +221,10 @@ def split_and_convert(
     require_form(data, request.form)
     if request.trains and request.form != "table":
         data = count_groups_as_persons(data, request, warns=request.dp_unit == "example")
-        data = split_for_unit(data, request.dp_unit, secret=secret)
+        if isinstance(data, LocalParties) and request.dp_unit == "example" and not request.passes_path:
+            data = split_by_person(data, secret)
+        else:
+            data = split_for_unit(data, request.dp_unit, secret=secret)
         data = hold_out(data, request.held_out, is_whole=is_whole)
     return convert_form(data, request.form)
 

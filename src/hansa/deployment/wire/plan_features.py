@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from hansa._compat.wire.changed_rules import list_changed_rules
 from hansa.core.capabilities import get_learner_facts, get_stage_facts
 from hansa.core.introspection import get_field_values
+from hansa.core.learner import uses_dp_sgd
 from hansa.core.pipeline import stages
 from hansa.core.protocol.lookup import get_protocol_facts
 from hansa.core.wire_features import WireFeature, find_min_protocol
@@ -32,9 +33,11 @@ def _list_used_features(plan: Plan) -> Iterator[WireFeature]:
     """Yield the features that the plan's own tables and its components ask for."""
     protocol = plan.protocol
     source = find_stated_source(plan)
+    is_bundled_model = get_learner_facts(plan.learner).bundled_table is not None
     is_used = {
         WireFeature.SOURCE_OPTIONS: source is not None and source.prepares_other_data,
         WireFeature.CODE_BUNDLES: bool(plan.code),
+        WireFeature.PRIVATE_BUNDLES: is_bundled_model and uses_dp_sgd(plan.learner),
         WireFeature.CHECKPOINTS: bool(plan.checkpoints),
         WireFeature.DRIVERS: bool(protocol.driver),
         WireFeature.DEFINITIONS: bool(plan.study),

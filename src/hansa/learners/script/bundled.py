@@ -46,6 +46,7 @@ from hansa.core.learner import (
 from hansa.core.learner.optional import keeps_statistics
 from hansa.core.model.roles import has_local_tensors
 from hansa.core.params import Layout, Params
+from hansa.core.privacy.events import DPSGDEvent
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.renames.table import LEARNER
@@ -54,11 +55,13 @@ from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.errors import ConfigError
 from hansa.learners.script.bundle_code import find_launcher, importing
+from hansa.learners.script.bundled_dp_sgd import ONLY_TORCH, plan_private_steps, read_dp_sgd, write_dp_sgd
 from hansa.learners.script.entry import watch_models
 from hansa.learners.script.process import Answer, Fault, ScriptProcess, read_metrics, stop_processes
 from hansa.learners.script.unlisted_models import explain_unlisted, warn_once
 from hansa.learners.training.layer_rates import declare_frozen_tensors
 from hansa.plan.bundled_code import WRAP_LEARNER
+from hansa.privacy.dp_sgd import DP_SGD_FEATURES, DPSGDConfig, training_key
 
 _HEADER_KEYS: Final = {"lr_scale": "learning_rate"}
 """The fields of ``LocalWork`` that a task's header still calls by their former names, which every release accepts."""
@@ -129,6 +132,23 @@ class Bundled:
         with importing(self.code):
             return _build_learner(self.table, self.code.bundle.provides)
 
+    @cached_property
+    def private(self) -> DPSGDConfig | None:
+        """The table's settings of DP-SGD; None if it is off."""
+        return read_dp_sgd(self.table)
+
+    def with_dp_sgd(self, config: DPSGDConfig | None) -> Bundled:
+        """Return the learner with these settings of DP-SGD; with None, without it.
+
+        Raises:
+            ConfigError: the wrapped learner is not ``Torch``.
+        """
+        return self if config == self.private else replace(self, table=write_dp_sgd(self.table, config))
+
+    def privacy_event(self, examples: int) -> DPSGDEvent | None:
+        """Return the privacy event of one local training on this many examples, or None without DP-SGD."""
+        return None if self.private is None else plan_private_steps(self.table, self.private, examples).release
+
     def close(self) -> None:
         """End the launched processes."""
         stop_processes(self._processes)
@@ -140,6 +160,9 @@ class Bundled:
         request again.
         """
         features = BASIC_FEATURES | {Feature.TRAINING_LOSS}
+        is_private = self.private is not None
+        if is_private:
+            features &= DP_SGD_FEATURES
 
         # The table has the canonical spelling of Torch's layer_lr_scales and unfreeze_at_round.
         frozen_tensors = None
@@ -159,6 +182,7 @@ class Bundled:
             frozen_tensors=frozen_tensors,
             features=features,
             limited_by="code",
+            uses_dp_sgd=is_private,
             lazy_data="supported" if name in _LAZY_LEARNERS else "unsupported",
             data_options=("weight", "missing", "event"),
         )
@@ -166,7 +190,11 @@ class Bundled:
     def facts(self) -> LearnerFacts:
         """Return the settings that others need to know."""
         return LearnerFacts(
-            reads="examples", bundled_table=self.table, list_devices=lambda: [str(self.table.get("device", "cpu"))]
+            reads="examples",
+            bundled_table=self.table,
+            list_devices=lambda: [str(self.table.get("device", "cpu"))],
+            has_dp_sgd=self.private is not None,
+            samples_by_index=True,
         )
 
     def check_weights(self) -> None:
@@ -212,11 +240,22 @@ class Bundled:
 
         settings, arrays = _serialize_work(work)
         header = {"round": work.round, "work": settings, "rng": rng.digest.hex()}
+        if self.private is not None:
+            # The process runs the submitter's code, so the checks that the guarantee needs are made here too.
+            training_key("Torch", params.flat, data, work, rng)
+            header["public_size"] = data.public_size
+            if data.persons is not None:
+                arrays["persons"] = data.persons
+
         with self._request("train", header, params, data, arrays) as answer:
             weight, scalars = read_metrics(answer)
             delta = answer.file.get_tensor("delta")
             if delta.shape != params.flat.shape or delta.dtype.kind != "f":
                 raise Fault("sent a wrong shape", f"{delta.dtype} {delta.shape}, expected {params.flat.shape}")
+
+        if self.private is not None:  # no noise covers the numbers of the answer, so public ones replace them
+            weight = float(data.public_size)
+            scalars = {"steps": float(plan_private_steps(self.table, self.private, data.public_size).steps)}
 
         return Update(Tensor(delta), weight, scalars)
 
@@ -347,6 +386,11 @@ def serve(table: Mapping[str, Any]) -> None:
             session.answer({}, len(data), learner.evaluate(params, data))
             continue
 
+        if "persons" in task.tensors:
+            data = data.with_persons(task.tensors["persons"])
+        if "public_size" in task.header:
+            data = data.with_public_size(task.header["public_size"])
+
         work = _parse_work(task.header["work"], task.tensors)
         rng = Key(bytes.fromhex(task.header["rng"]))
         update = _fit(learner, params, data, work, rng)
@@ -416,11 +460,8 @@ def _build_learner(table: Mapping[str, Any], provides: Callable[[str], bool]) ->
     learner: Any = schema.read(Learner, table, "learner", lambda place, text: errors.append(f"[{place}] {text}"))
     if errors:
         raise ConfigError("\n".join(errors))
-    if uses_dp_sgd(learner):
-        raise ConfigError(
-            "DP-SGD gives no guarantee with a code bundle, whose code sees every example; use client-level DP, or"
-            " install the model at the nodes"
-        )
+    if uses_dp_sgd(learner) and read_dp_sgd(table) is None:
+        raise ConfigError(ONLY_TORCH)
     if isinstance(learner, TreeLearner) or has_local_tensors(learner) or keeps_statistics(learner):
         raise ConfigError("a code bundle supports neither trees nor tensors that stay local; use the learner script")
 

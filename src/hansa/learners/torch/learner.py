@@ -163,7 +163,8 @@ class Torch:
     pins to evaluation mode stays there. The torch, NumPy and Python RNGs are seeded from the training's key.
 
     Lazy data is read one batch at a time, in the forms of :mod:`hansa.learners.torch.lazy.forward`; a party's own
-    ``DataLoader`` keeps its sampler, and its batch size unless the algorithm has one. ``dp_sgd`` and the fast engines need arrays. A loader that only batches and
+    ``DataLoader`` keeps its sampler, and its batch size unless the algorithm has one. ``dp_sgd`` reads
+    (features, target) pairs by index instead, and the fast engines need arrays. A loader that only batches and
     shuffles a ``TensorDataset`` is read into arrays too, so the learner's ``batch_size`` and shuffling apply to it.
 
     An algorithm's step rule, loss term and logit offsets (see :mod:`hansa.core.local_step`) apply inside the learner's own
@@ -334,7 +335,7 @@ class Torch:
             optimizer=optimizer,
             settings=read_settings(self, *_TRAINING_SETTINGS),
             data_options=data_options,
-            lazy_data="unsupported" if self._limiting_setting else "supported",
+            lazy_data="unsupported" if self._names_fast_engine else "supported",
             uses_dp_sgd=is_private,
             has_local_tensors=has_local_tensors(self),
             frozen_tensors=declare_frozen_tensors(self.layer_lr_scales, self.unfreeze_at_round),
@@ -359,6 +360,7 @@ class Torch:
             keep_optimizer=self.keep_optimizer,
             precision=self.precision,
             has_dp_sgd=self.dp_sgd is not None,
+            samples_by_index=True,
         )
 
     def init(self, rng: Key, example: Examples) -> Params:
@@ -377,7 +379,13 @@ class Torch:
             return check_lora_roles(init_lora(self.model, rng), self.roles)
 
         if isinstance(example, LocalData):  # only its batches tell how to call the model
-            return init_params(self._spec, example.shape or None, rng)
+            params = init_params(self._spec, example.shape or None, rng)
+            require_noise(self.dp_sgd)
+            if self.dp_sgd is not None and example.shape:
+                cached = get_cached_module(self._make_config(), params, example.shape)
+                weights = tensor_of(cached.extract_exchanged(params).flat).to(cached.device)
+                check_model(cached, weights, Examples(np.zeros((0, *example.shape), np.float32)))
+            return params
 
         # Trial passes find the mistakes in the model and the loss before round 1.
         params = init_params(self._spec, example.shape, rng)
@@ -468,7 +476,7 @@ class Torch:
         """
         if not datas:
             return []
-        if self._limiting_setting and has_lazy_data(datas):
+        if self._names_fast_engine and has_lazy_data(datas):
             self._check_lazy()
 
         params, works = apply_start_values(params, works)
@@ -664,7 +672,7 @@ class Torch:
 
     @property
     def _limiting_setting(self) -> str:
-        """The setting that rules out lazy data and some of an algorithm's requests; empty if there is none."""
+        """The setting that rules out some of an algorithm's requests; empty if there is none."""
         if self.dp_sgd is not None:
             return "dp_sgd"
         if self._names_fast_engine:
@@ -672,7 +680,7 @@ class Torch:
         return ""
 
     def _check_lazy(self) -> None:
-        if self._limiting_setting:
+        if self._names_fast_engine:
             raise ConfigError(
                 f"Torch.{self._limiting_setting} needs arrays, but the data is read lazily; remove the setting, or load the"
                 " data with hs.data.arrays or from an npz, csv or parquet source"

@@ -15,6 +15,7 @@ from hansa.core.params import Params
 from hansa.core.rng import Key
 from hansa.core.tensor import Tensor
 from hansa.core.update import Update
+from hansa.data.lazy.indexed_pairs import IndexedPairs
 from hansa.learners.torch.accelerators.selection import accelerate
 from hansa.learners.torch.engines.client_batch import ClientBatch, TrainedGroup
 from hansa.learners.torch.engines.config import TrainConfig
@@ -95,7 +96,7 @@ class LocalTraining:
         )
 
     def _fit_alone(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
-        if not isinstance(data, LocalData):
+        if not isinstance(data, LocalData) or self.dp_sgd is not None:
             return self._fit_arrays(params, [data], [work], [rng])[0]
 
         make_frozen_mask(params.layout, work.trainable)  # only to validate the names
@@ -121,6 +122,9 @@ class LocalTraining:
         example = next((data for data in datas if len(data)), None)
         if example is None:
             return [make_zero_update(model, is_private=self.dp_sgd is not None) for _ in datas]
+
+        if isinstance(example, LocalData) and not example.shape:  # DP-SGD, which reads it by index
+            example = IndexedPairs(example).make_placeholder()
 
         config = self._get_config(works[0])
         cached = get_cached_module(config, model, example.shape)

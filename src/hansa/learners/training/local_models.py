@@ -23,6 +23,7 @@ import numpy as np
 from hansa.core.capabilities import get_capabilities, list_requirements
 from hansa.core.examples import Examples, LocalData
 from hansa.core.fitted_steps import SPLIT_BY
+from hansa.core.introspection import implements
 from hansa.core.learner import BatchLearner, Learner, LocalWork, uses_dp_sgd
 from hansa.core.learner.script_reports import RunsScripts
 from hansa.core.params import Params
@@ -32,6 +33,7 @@ from hansa.core.row_keys import hold_out_by_key, hold_out_latest, number_groups
 from hansa.core.tensor import Array
 from hansa.learners.metrics import direction, of_classes, own_metrics, rank_metrics, values
 from hansa.learners.training.stopping import StoppingRule
+from hansa.privacy.dp_sgd import ForwardsDPSGD
 
 if typing.TYPE_CHECKING:
     from hansa.data.federated import Origin
@@ -57,6 +59,9 @@ def remove_dp_sgd(learner: Learner) -> Learner:
     # A script that calls ``make_private`` refuses to train under a plan without DP-SGD.
     if not uses_dp_sgd(learner) or isinstance(learner, RunsScripts):
         return learner
+
+    if implements(learner, ForwardsDPSGD):
+        return learner.with_dp_sgd(None)
 
     # The built-in learners store the setting under its former name.
     private_learner: Any = learner

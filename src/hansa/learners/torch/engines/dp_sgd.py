@@ -7,7 +7,7 @@ is a scratch copy: whatever a forward pass or a hook writes to it is discarded.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 
 import numpy as np
@@ -16,17 +16,17 @@ import torch
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
-from hansa.core.tensor import Array, Dense, Tensor
+from hansa.core.tensor import Dense, Tensor
 from hansa.core.update import Update
-from hansa.errors import DataError
 from hansa.learners.torch.engines.config import TrainConfig
+from hansa.learners.torch.engines.dp_batches import BatchReader, open_reader
 from hansa.learners.torch.engines.dp_trials import check_model, select_method
 from hansa.learners.torch.engines.per_sample_gradients import Method, Objective, clip_batch
 from hansa.learners.torch.engines.step.optimizer import make_optimizer_step
 from hansa.learners.torch.global_rng import forked
 from hansa.learners.torch.model.module import CachedModule, array_of, tensor_of
 from hansa.learners.training.minibatches import Minibatches, rates
-from hansa.privacy.dp_sgd import DPSGDConfig, PrivateSteps, log_invalid_examples, training_key
+from hansa.privacy.dp_sgd import DPSGDConfig, PrivateSteps, training_key
 
 _log = logging.getLogger(__name__)
 
@@ -64,10 +64,11 @@ def fit_private(
             continue
 
         key = training_key("Torch", array_of(origin), data, work, rng)
-        check_model(cached, origin, data)
-        method = select_method(config.loss, cached, origin, data, use_loop)
+        reader = open_reader(cached, config.loss, data)
+        check_model(cached, origin, reader.example)
+        method = select_method(config.loss, cached, origin, reader.example, use_loop)
         private_steps = PrivateSteps(privacy, data.public_size, config.batch_size, schedule.steps).for_data(data)
-        delta[:] = array_of(_train(config, cached, private_steps, origin, data, work, schedule, key, method) - origin)
+        delta[:] = array_of(_train(config, cached, private_steps, origin, reader, work, schedule, key, method) - origin)
 
     rows = Dense(deltas)
     updates = []
@@ -78,32 +79,12 @@ def fit_private(
     return updates
 
 
-def _convert_valid_rows(convert: Callable[[Array], torch.Tensor], array: Array) -> tuple[torch.Tensor, Array]:
-    """Convert ``array``, with zeros for the rows that ``convert`` rejects; also return the mask of the other rows.
-
-    Raises:
-        DataError: ``convert`` rejects zeros too, so the shape or dtype is wrong, whatever the values.
-    """
-    try:
-        return convert(array), np.ones(len(array), bool)
-    except DataError:
-        pass
-
-    if len(array) == 1:
-        return convert(np.zeros_like(array)), np.zeros(1, bool)
-
-    # Bisection finds the invalid rows without converting every row on its own.
-    halves = [_convert_valid_rows(convert, half) for half in np.array_split(array, 2)]
-    tensors, masks = zip(*halves, strict=True)
-    return torch.cat(tensors), np.concatenate(masks)
-
-
 def _train(
     config: TrainConfig,
     cached: CachedModule,
     private_steps: PrivateSteps,
     origin: torch.Tensor,
-    data: Examples,
+    reader: BatchReader,
     work: LocalWork,
     schedule: Minibatches,
     key: bytes,
@@ -115,17 +96,11 @@ def _train(
         config, cached: the training settings and the isolated module.
         private_steps: draws each step's batch and noise from ``key``.
         origin: the received weights, shape (size,).
-        data, work, schedule: the party's examples, the algorithm's settings and the steps to run.
+        reader, work, schedule: the party's examples, the algorithm's settings and the steps to run.
         key: the secret key of this training.
         method: computes the sum of a batch's clipped per-sample gradients.
     """
-    x_all, valid_features = _convert_valid_rows(cached.features, data.x)
-    y_all, valid_targets = _convert_valid_rows(partial(cached.targets, config.loss, data.shape), data.y)
-    valid = valid_features & valid_targets
-    if not valid.all():
-        log_invalid_examples(valid)
-
-    objective = Objective(cached, config.loss, cached.output_shape(tuple(x_all.shape[1:])), origin.clone())
+    objective = Objective(cached, config.loss, cached.output_shape(reader.example.shape), origin.clone())
     objective.restore()
 
     step = make_optimizer_step(config, cached, origin, work)
@@ -134,13 +109,16 @@ def _train(
     errors: list[str] = []
     with forked(cached.device, user_code=True) as seed:
         for index, rate in enumerate(rates(config.optimizer, work, schedule)):
-            seed(private_steps.model_seed(key, index))
-
             # Invalid examples are dropped after sampling, so that they do not affect which others are drawn.
-            sampled = private_steps.batch(key, index, rows=len(data))
-            batch = torch.from_numpy(sampled[valid[sampled]]).to(cached.device)
-            clipped_sum, batch_errors = clip_batch(method, objective, x_all[batch], y_all[batch], max_grad_norm)
-            errors += batch_errors
+            sampled = private_steps.batch(key, index, rows=len(reader))
+            groups = reader.read(sampled, seed, partial(private_steps.augmentation_seed, key, index))
+
+            seed(private_steps.model_seed(key, index))
+            clipped_sum = objective.weights.new_zeros(cached.trained_size)
+            for x, y in groups:
+                group_sum, group_errors = clip_batch(method, objective, x, y, max_grad_norm)
+                clipped_sum += group_sum
+                errors += group_errors
 
             noisy_gradient = tensor_of(private_steps.mean(array_of(clipped_sum), key, index)).to(cached.device)
 
@@ -154,5 +132,6 @@ def _train(
     # The errors depend on the data, so they go only to the party's own log.
     if errors:
         _log.warning("DP-SGD dropped %d sampled examples on which the model or loss raised %s", len(errors), errors[0])
+    reader.log_skipped()
 
     return objective.weights

@@ -1,0 +1,73 @@
+"""Single (features, target) pairs of a party's lazy data, read by their position, as DP-SGD needs them."""
+
+from __future__ import annotations
+
+from typing import Final, final
+
+import numpy as np
+from torch.utils.data import DataLoader, default_collate
+
+from hansa.core.examples import Examples, LocalData
+from hansa.core.tensor import Array
+from hansa.data.lazy.samples import batch_to_pair
+from hansa.data.lazy.views import is_indexed, list_rows
+from hansa.data.readers.randomness import preserve_generators
+from hansa.errors import ConfigError
+
+_NEEDS_PAIRS: Final = (
+    "DP-SGD needs a map-style dataset of (features, target) pairs, such as a folder: source with class subfolders"
+)
+
+
+@final
+class IndexedPairs:
+    """The examples of a map-style dataset, or of a loader of one, whose sampler and batch size are not used.
+
+    Raises:
+        ConfigError: single examples of the data cannot be addressed.
+    """
+
+    def __init__(self, data: LocalData) -> None:
+        source = data.open()
+        has_batches_as_items = isinstance(source, DataLoader) and source.batch_sampler is None
+        if not is_indexed(source) or has_batches_as_items:
+            raise ConfigError(f"{_NEEDS_PAIRS}, but this data can be read only as a stream or in whole batches")
+
+        self._dataset = source.dataset if isinstance(source, DataLoader) else source
+        self._rows = list_rows(source)
+        self._collate = getattr(source, "collate_fn", None) or default_collate
+
+    def __len__(self) -> int:
+        return len(self._rows)
+
+    def read(self, position: int) -> tuple[Array, Array]:
+        """Return an example as a batch of one. It is collated alone, so that no other example can affect it.
+
+        Raises:
+            ConfigError: it is no pair. The dataset's own code may raise anything else.
+        """
+        pair = batch_to_pair(self._collate([self._dataset[int(self._rows[position])]]))
+        if pair is None or any(part.shape[:1] != (1,) for part in pair):
+            raise ConfigError(f"{_NEEDS_PAIRS}, but this data has examples of another form")
+
+        features, target = pair
+        return features.numpy(force=True), target.numpy(force=True)
+
+    def make_placeholder(self) -> Examples:
+        """Return an example of zeros with the shapes and dtypes of the first one that can be read.
+
+        Raises:
+            ConfigError: there is none.
+        """
+        failure: Exception | None = None
+        with preserve_generators():
+            for position in range(len(self)):
+                try:
+                    features, target = self.read(position)
+                except Exception as error:  # one damaged example must not decide whether the run fails
+                    failure = error
+                else:
+                    return Examples(np.zeros_like(features), np.zeros_like(target))
+
+        # The dataset's own message may name a file, so it is left to the traceback in the party's log.
+        raise ConfigError(f"{_NEEDS_PAIRS}, but no example of this data can be read as such a pair") from failure
