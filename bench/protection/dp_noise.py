@@ -76,6 +76,7 @@ def measure_dp_sgd(size: Size) -> Figures:
     import torch
 
     from hansa.client.round_spec import PrivateSpec
+    from hansa.client.torch.box_muller import fast_box_muller
     from hansa.client.torch.private_round import PrivateRound
 
     length = size.of(RESNET_WEIGHTS, 100_000)
@@ -85,7 +86,7 @@ def measure_dp_sgd(size: Size) -> Figures:
     functions = {
         "script": lambda: PrivateRound(spec).add_noise(sums),
         "shake": lambda: PrivateRound(spec, allows_aes=False).add_noise(sums),
-        "managed": lambda: add_gaussian_noise(total.numpy(), 1.0, KEY),
+        "managed": lambda: add_gaussian_noise(total.numpy(), 1.0, KEY, transform=fast_box_muller),
     }
 
     if abs(float(torch.cat(PrivateRound(spec).add_noise(sums)).std()) - 1) > 0.02:

@@ -17,6 +17,8 @@ GRID: Final = 2.0**-GRID_BITS
 """The output grid spacing relative to the noise scale. Without it, floating-point low bits would leak the input."""
 BLOCK_PAIRS: Final = 16_384
 """The pairs of samples that are computed at a time, so that the intermediate arrays stay in the CPU cache."""
+_ROUNDING_MARGIN: Final = 2.0**-10
+"""A bound on the difference between two implementations, in steps of the grid. One unit in the last place is below 2^-17."""
 
 Floats = npt.NDArray[np.float64]
 BoxMuller = Callable[[Floats, Floats], tuple[Floats, Floats]]
@@ -69,20 +71,29 @@ def add_normal_noise(
         values: floats of shape (size,).
         scale: the standard deviation of the noise; positive.
         open_stream: returns a reader of the secret random bytes, from the given offset on.
-        transform: the implementation of the Box-Muller transform.
+        transform: a faster :func:`box_muller`, which may differ from it in the last bits. The result does not.
     """
     # A pair takes its two words from the same place in each half of the stream, and gives its two samples to the same
     # place in each half of the values. For an odd size, the last sample is not used.
     n_pairs = (values.size + 1) // 2
     readers = open_stream(0), open_stream(8 * n_pairs)
     halves = values[:n_pairs], values[n_pairs:]
+    grid = _choose_grid(scale)
 
     for start in range(0, n_pairs, BLOCK_PAIRS):
         count = min(BLOCK_PAIRS, n_pairs - start)
         first, second = (_to_uniform(np.frombuffer(read(8 * count), "<u8")) for read in readers)
-        for half, noise in zip(halves, transform(first, second)):  # noqa: B905 - a script may run on Python 3.9
-            part = half[start : start + count]
-            part[:] = add_noise_on_grid(part, scale, noise[: len(part)])
+        for side, noise in enumerate(transform(first, second)):
+            scaled = noise * (scale / grid)
+            steps = np.rint(scaled)
+
+            # The last bits matter only where a sample is close to the middle between two points of the grid.
+            scaled -= steps
+            doubtful = np.flatnonzero(np.abs(scaled, out=scaled) > 0.5 - _ROUNDING_MARGIN)
+            steps[doubtful] = np.rint(box_muller(first[doubtful], second[doubtful])[side] * (scale / grid))
+
+            part = halves[side][start : start + count]
+            part[:] = _add_steps(part, steps[: len(part)], grid)
 
 
 def add_noise_on_grid(values: npt.NDArray[Any], scale: float, noise: npt.NDArray[np.float64]) -> npt.NDArray[Any]:
@@ -93,13 +104,19 @@ def add_noise_on_grid(values: npt.NDArray[Any], scale: float, noise: npt.NDArray
         scale: the scale of the noise; positive.
         noise: unit-scale noise, shape (size,).
     """
-    grid = 2.0 ** math.floor(math.log2(scale)) * GRID
-    noise_steps = noise * (scale / grid)
-    np.rint(noise_steps, out=noise_steps)
+    grid = _choose_grid(scale)
+    return _add_steps(values, np.rint(noise * (scale / grid)), grid).astype(values.dtype, copy=False)
 
+
+def _choose_grid(scale: float) -> float:
+    return math.ldexp(GRID, math.floor(math.log2(scale)))
+
+
+def _add_steps(values: npt.NDArray[Any], noise_steps: Floats, grid: float) -> Floats:
+    """Round ``values`` to the grid, and move each by its number of steps."""
     steps = values.astype(np.float64)
     steps /= grid
     np.rint(steps, out=steps)
     steps += noise_steps
     steps *= grid
-    return steps.astype(values.dtype, copy=False)
+    return steps

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, final
 import numpy as np
 import numpy.typing as npt
 
+from hansa._noise import BoxMuller, box_muller
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Feature
@@ -220,13 +221,13 @@ class PrivateSteps:
 
         return int.from_bytes(subkey(subkey(key, "augmentation", step), "row", row)[:7], "little")
 
-    def mean(self, total: Array, key: bytes, step: int) -> Array:
+    def mean(self, total: Array, key: bytes, step: int, *, transform: BoxMuller = box_muller) -> Array:
         """Add noise to a sum of clipped gradients, shape (size,), and divide by the expected batch size."""
         from hansa.crypto.primitives.prg import subkey
         from hansa.privacy.secure_sampling import add_gaussian_noise
 
         stddev = self.release.multiplier * self.privacy.max_grad_norm
-        gradient = add_gaussian_noise(total, stddev, subkey(key, "noise", step))
+        gradient = add_gaussian_noise(total, stddev, subkey(key, "noise", step), transform=transform)
         gradient /= min(self.batch_size, self.examples)
         return gradient
 

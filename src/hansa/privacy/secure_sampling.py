@@ -15,25 +15,36 @@ from functools import partial
 import numpy as np
 import numpy.typing as npt
 
-from hansa._noise import BLOCK_PAIRS, GRID, GRID_BITS, add_normal_noise, count_normal_bytes, open_aes_stream, to_normal
+from hansa._noise import (
+    BLOCK_PAIRS,
+    GRID,
+    GRID_BITS,
+    BoxMuller,
+    add_normal_noise,
+    box_muller,
+    count_normal_bytes,
+    open_aes_stream,
+    to_normal,
+)
 from hansa._noise import add_noise_on_grid as add_noise_on_grid  # noqa: PLC0414 - the mechanisms import it from here
 from hansa.core.tensor import Array
 from hansa.crypto.primitives.prg import keystream, subkey
 
 
-def add_gaussian_noise(values: Array, stddev: float, key: bytes) -> Array:
+def add_gaussian_noise(values: Array, stddev: float, key: bytes, *, transform: BoxMuller = box_muller) -> Array:
     """Add Gaussian noise to ``values``, on a grid that depends only on the noise scale.
 
     Args:
         values: floats of shape (size,).
         stddev: the standard deviation of the noise; positive.
         key: 32 secret bytes, not used for any other noise.
+        transform: as for :func:`hansa._noise.add_normal_noise`.
     """
     if values.size <= 2 * BLOCK_PAIRS:  # both ways give the same result, and this one has less overhead
         return add_noise_on_grid(values, stddev, normal(key, values.size))
 
     noised = values.copy()
-    add_normal_noise(noised, stddev, partial(open_aes_stream, key))
+    add_normal_noise(noised, stddev, partial(open_aes_stream, key), transform)
     return noised
 
 

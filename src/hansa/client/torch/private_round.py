@@ -28,9 +28,10 @@ import numpy.typing as npt
 import torch
 from torch import nn
 
-from hansa._noise import Floats, Reader, add_normal_noise, count_normal_bytes, open_aes_stream
+from hansa._noise import Reader, add_normal_noise, count_normal_bytes, open_aes_stream
 from hansa.client.round_spec import PrivateSpec, UnsupportedTraining
 from hansa.client.tensors import to_array
+from hansa.client.torch.box_muller import fast_box_muller
 
 
 @final
@@ -77,7 +78,7 @@ class PrivateRound:
         flat = torch.cat([total.detach().cpu().to(dtype).flatten() for total in clipped_sums]).numpy()
 
         open_stream = self._derive_stream(flat)
-        add_normal_noise(flat, self.spec.noise_multiplier * self.spec.max_grad_norm, open_stream, _box_muller)
+        add_normal_noise(flat, self.spec.noise_multiplier * self.spec.max_grad_norm, open_stream, fast_box_muller)
 
         parts = torch.split(torch.from_numpy(flat), [total.numel() for total in clipped_sums])
         return [part.reshape(total.shape).to(total) for part, total in zip(parts, clipped_sums)]
@@ -150,20 +151,6 @@ class PrivateRound:
 
     def _derive_bytes(self, label: str, count: int) -> bytes:
         return hashlib.shake_256(bytes.fromhex(self.spec.key) + label.encode()).digest(count)
-
-
-def _box_muller(first: Floats, second: Floats) -> tuple[Floats, Floats]:
-    """Compute :func:`hansa._noise.box_muller` with PyTorch, whose float64 sine and cosine are five times as fast."""
-    radius = torch.from_numpy(1.0 - first).log_().numpy()
-    radius *= -2.0
-    np.sqrt(radius, out=radius)
-
-    angle = torch.from_numpy((2.0 * np.pi) * second)
-    cosine = angle.cos().numpy()
-    sine = angle.sin_().numpy()
-    cosine *= radius
-    sine *= radius
-    return cosine, sine
 
 
 def _get_tensors(module: nn.Module) -> dict[str, torch.Tensor]:

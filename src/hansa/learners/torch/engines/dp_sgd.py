@@ -13,6 +13,7 @@ from functools import partial
 import numpy as np
 import torch
 
+from hansa.client.torch.box_muller import fast_box_muller
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
@@ -120,7 +121,8 @@ def _train(
                 clipped_sum += group_sum
                 errors += group_errors
 
-            noisy_gradient = tensor_of(private_steps.mean(array_of(clipped_sum), key, index)).to(cached.device)
+            noisy_mean = private_steps.mean(array_of(clipped_sum), key, index, transform=fast_box_muller)
+            noisy_gradient = tensor_of(noisy_mean).to(cached.device)
 
             # The optimizer steps the module's parameters. Restoring them first discards whatever the examples wrote
             # there, and the result is copied out of the module's reach again.
