@@ -13,7 +13,7 @@ from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
 from hansa.errors import ConfigError
-from hansa.learners import DPSGDConfig, Torch
+from hansa.learners import Torch
 from hansa.learners.optimizers import AdamW
 from hansa.learners.schedules import StepDecay
 from hansa.learners.torch.lazy.training import fit_lazy
@@ -170,10 +170,9 @@ def test_algorithms_give_the_same_model_as_on_arrays(name):
     np.testing.assert_allclose(actual.params.flat, expected.params.flat, atol=1e-5)
 
 
-@pytest.mark.parametrize("setting", [{"dp_sgd": DPSGDConfig(1.0)}, {"engine": "vectorized"}])
-def test_settings_that_need_arrays_are_rejected_by_name(setting):
-    with pytest.raises(ConfigError, match=f"Torch.{next(iter(setting))}.* needs arrays"):
-        Torch(model=net, **setting).init(Key.root(0), LocalData.empty())
+def test_settings_that_need_arrays_are_rejected_by_name():
+    with pytest.raises(ConfigError, match=r"Torch.engine.* needs arrays"):
+        Torch(model=net, engine="vectorized").init(Key.root(0), LocalData.empty())
 
 
 @pytest.mark.slow(except_for=["cross_entropy-3-3", "loss1-None-64"])

@@ -216,7 +216,7 @@ def test_model_class_in_a_bundle_equals_its_simulation_and_predicts(tmp_path):
     assert [type(net.layers[2]).__name__ for net in (fetched, newer.model())] == ["Tanh", "ReLU"]
     with pytest.raises(ConfigError, match="not an instance of Net"):
         hs.Plan(hs.FedAvg(rounds=1, cohort=2), hs.learners.Torch(model=fetched), code=project)
-    with pytest.raises(ConfigError, match="DP-SGD gives no guarantee"):
+    with pytest.raises(ConfigError, match="uses batch statistics"):
         private = plan.replace("drop_last = true", "private = { noise_multiplier = 1.0, bound = 1.0 }")
         hs.simulate(write(project, {"plan.toml": private}) / "plan.toml", TWO)
 

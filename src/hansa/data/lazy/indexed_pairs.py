@@ -14,6 +14,8 @@ from hansa.data.lazy.views import is_indexed, list_rows
 from hansa.data.readers.randomness import preserve_generators
 from hansa.errors import ConfigError
 
+_INSPECTED_EXAMPLES: Final = 3
+"""The fewest examples among which a single one of another shape is outvoted."""
 _NEEDS_PAIRS: Final = (
     "DP-SGD needs a map-style dataset of (features, target) pairs, such as a folder: source with class subfolders"
 )
@@ -54,20 +56,26 @@ class IndexedPairs:
         return features.numpy(force=True), target.numpy(force=True)
 
     def make_placeholder(self) -> Examples:
-        """Return an example of zeros with the shapes and dtypes of the first one that can be read.
+        """Return an example of zeros with the shapes and dtypes that most of the first readable ones have.
 
         Raises:
             ConfigError: there is none.
         """
         failure: Exception | None = None
+        pairs = []
         with preserve_generators():
             for position in range(len(self)):
                 try:
-                    features, target = self.read(position)
+                    pairs.append(self.read(position))
                 except Exception as error:  # one damaged example must not decide whether the run fails
                     failure = error
-                else:
-                    return Examples(np.zeros_like(features), np.zeros_like(target))
+                if len(pairs) == _INSPECTED_EXAMPLES:
+                    break
 
         # The dataset's own message may name a file, so it is left to the traceback in the party's log.
-        raise ConfigError(f"{_NEEDS_PAIRS}, but no example of this data can be read as such a pair") from failure
+        if not pairs:
+            raise ConfigError(f"{_NEEDS_PAIRS}, but no example of this data can be read as such a pair") from failure
+
+        forms = [(x.shape, x.dtype, y.shape, y.dtype) for x, y in pairs]
+        features, target = pairs[forms.index(max(forms, key=forms.count))]
+        return Examples(np.zeros_like(features), np.zeros_like(target))
