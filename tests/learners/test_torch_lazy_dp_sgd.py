@@ -68,7 +68,10 @@ def test_lazy_data_trains_as_its_arrays_do(source, declare):
     assert (actual.weight, actual.scalars) == (expected.weight, expected.scalars)
 
 
-def test_unreadable_example_counts_as_a_zero_gradient(caplog):
+def test_unreadable_example_counts_as_a_zero_gradient(monkeypatch):
+    logged = []
+    monkeypatch.setattr("hansa.learners.torch.engines.dp_batches._log.warning", lambda *parts: logged.append(parts))
+
     def fail_on_some(row, x):
         if row % 4 == 0:
             raise OSError("damaged")
@@ -77,7 +80,7 @@ def test_unreadable_example_counts_as_a_zero_gradient(caplog):
     is_invalid = (np.arange(40) % 4 == 0) | (np.arange(40) == 1)
     expected = fit(Examples(np.where(is_invalid[:, None], np.float32("nan"), X), Y))
     np.testing.assert_allclose(fit(LocalData(lambda: Pairs(fail_on_some))).delta.array, expected.delta.array, atol=1e-6)
-    assert "OSError: damaged" in caplog.text
+    assert len(logged) == 1 and "cannot be read" in logged[0][0]
 
 
 def test_augmentation_follows_the_secret_and_not_the_other_examples():
