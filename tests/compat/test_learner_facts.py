@@ -48,7 +48,7 @@ def check_agreement(learner):
     derived = adapt_learner_facts(learner)
 
     # No attribute of an earlier release said these, and the sensitivity of a noised evaluation must not rest on a guess.
-    assert replace(declared, predicts_rows_apart=False, frozen_base=None, reads="") == derived
+    assert replace(declared, predicts_rows_apart=False, samples_by_index=False, frozen_base=None, reads="") == derived
     assert list(declared.list_devices()) == derived.list_devices()
 
 

@@ -197,14 +197,14 @@ def test_plan_that_does_not_fit_its_bundle_is_rejected(tmp_path, old, new, messa
         hs.Plan.load(tmp_path / "plan.toml")
 
 
-def test_example_level_budget_is_rejected_for_a_bundled_model(tmp_path):
+def test_example_level_budget_does_not_import_a_bundled_model(tmp_path):
     learner = PLAN.replace('"script", program = "train.py"', '"torch", model = "model:Net"')
     write(
         tmp_path,
         {"src/model.py": "raise SystemExit", "plan.toml": f'{learner}privacy = {{ unit = "example", epsilon = 1.0 }}'},
     )
-    with pytest.raises(PlanError, match="no DP-SGD"):
-        hs.Plan.load(tmp_path / "plan.toml")
+    plan = hs.Plan.load(tmp_path / "plan.toml")
+    assert plan.dp_unit == "example" and plan.learner.privacy_event(100).multiplier > 1
 
 
 @pytest.mark.parametrize(

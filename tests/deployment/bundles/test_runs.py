@@ -221,6 +221,24 @@ def test_model_class_in_a_bundle_equals_its_simulation_and_predicts(tmp_path):
         hs.simulate(write(project, {"plan.toml": private}) / "plan.toml", TWO)
 
 
+def test_model_class_in_a_bundle_gets_the_accounted_noise_on_nodes(tmp_path):
+    pytest.importorskip("torch")
+    net = "from torch import nn\ndef make(): return nn.Sequential(nn.Linear(4, 500), nn.Linear(500, 3))"
+    learner = '{ name = "torch", model = "model:make", batch_size = 8, steps = 2, dp_sgd = { noise_multiplier = 1e4 } }'
+    project = write(tmp_path / "project", {"model.py": net, "plan.toml": f"{FEDAVG}learner = {learner}"})
+
+    async def scenario():
+        async with federation(tmp_path / "homes", TWO) as fed:
+            for node in fed.nodes.values():
+                node.settings = replace(node.settings, bundles=ENABLED, policy=replace(ANYTHING, learners=("torch",)))
+            run = await submit(fed, project)
+            await review(fed, run)
+            return await finish(fed, run)
+
+    # Four steps at the learning rate 0.05, averaged over two sites of equal size.
+    assert drive(scenario(), 600).flat.std() == pytest.approx(0.05 * 1e4 / 8 * (4 / 2) ** 0.5, rel=0.05)
+
+
 QUADRATIC = """
 import os, torch
 from hansa import client
