@@ -18,16 +18,18 @@ import math
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Final, TypeAlias, final
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, final
 
 import numpy as np
 import numpy.typing as npt
 
+from hansa._noise import BoxMuller, box_muller
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Feature
 from hansa.core.examples import Examples
-from hansa.core.learner import LocalWork
+from hansa.core.introspection import implements
+from hansa.core.learner import Learner, LocalWork
 from hansa.core.privacy.events import DPSGDEvent
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
@@ -117,6 +119,23 @@ class DPSGDConfig:
             )
 
 
+class ForwardsDPSGD(Protocol):
+    """A learner that stands in for another, among whose settings it keeps those of DP-SGD."""
+
+    def with_dp_sgd(self, config: DPSGDConfig | None) -> Learner:
+        """Return the learner with these settings; with None, without DP-SGD."""
+        ...
+
+
+def replace_dp_sgd(learner: Any, config: DPSGDConfig | None) -> Learner:
+    """Return a :class:`~hansa.core.learner.SupportsDP` learner with other settings of DP-SGD."""
+    if implements(learner, ForwardsDPSGD):
+        return learner.with_dp_sgd(config)
+
+    replaced: Learner = replace(learner, private=config)
+    return replaced
+
+
 @final
 @dataclass(frozen=True, slots=True)
 class PrivateSteps:
@@ -196,13 +215,19 @@ class PrivateSteps:
 
         return int.from_bytes(subkey(key, "model", step)[:7], "little")
 
-    def mean(self, total: Array, key: bytes, step: int) -> Array:
+    def augmentation_seed(self, key: bytes, step: int, row: int) -> int:
+        """Return the secret seed of the random transforms of one example in one step."""
+        from hansa.crypto.primitives.prg import subkey
+
+        return int.from_bytes(subkey(subkey(key, "augmentation", step), "row", row)[:7], "little")
+
+    def mean(self, total: Array, key: bytes, step: int, *, transform: BoxMuller = box_muller) -> Array:
         """Add noise to a sum of clipped gradients, shape (size,), and divide by the expected batch size."""
         from hansa.crypto.primitives.prg import subkey
         from hansa.privacy.secure_sampling import add_gaussian_noise
 
         stddev = self.release.multiplier * self.privacy.max_grad_norm
-        gradient = add_gaussian_noise(total, stddev, subkey(key, "noise", step))
+        gradient = add_gaussian_noise(total, stddev, subkey(key, "noise", step), transform=transform)
         gradient /= min(self.batch_size, self.examples)
         return gradient
 
