@@ -11,6 +11,7 @@
     completed   script  the code of at least one of its processes has run to its end without an error
     site.json   node    the variables that name the party, its data, the run and the output folder
     stop        node    no further task follows
+    suspend     node    the script must end without the code after its loop, and will be launched again
     heartbeat   node    changes every second while the node is alive
     task-bell   node    a named pipe, to which the node writes after each task
     answer-bell node    a named pipe, to which the script writes after each answer
@@ -36,6 +37,7 @@ VERSION: Final = 1
 FOLDER_VARIABLE: Final = "HANSA_EXCHANGE"
 SITE: Final = "site.json"
 STOP: Final = "stop"
+SUSPEND: Final = "suspend"
 RUNNING_PREFIX: Final = "running-"
 COMPLETED: Final = "completed"
 OUTPUT: Final = "work"

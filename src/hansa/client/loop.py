@@ -264,6 +264,7 @@ def declare_model(model: Any, *, prefix: str = "") -> ModelView:
     """Register the script's model; outside Hansa, write it and exit if ``HANSA_SAVE_MODEL`` asks for that."""
     session = get_session()
     session.model = make_view(model, prefix)
+    session.on_end = None
 
     path = os.environ.get(SAVE_VARIABLE)
     if session.folder is None and path:

@@ -9,7 +9,7 @@ import time
 import traceback
 import weakref
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from typing import Any, Final
@@ -62,6 +62,7 @@ class Session:
         kept: the objects whose ``state_dict`` is saved with each update.
         is_restored: whether this process has loaded the state that an earlier one saved.
         patched: the optimizers that were passed to ``patch``.
+        on_end: a patched trainer's function that is called once when the loop is over, and loads ``final``.
         hooks: the ``ScriptHooks`` that apply the current task's requests, if it has any.
     """
 
@@ -77,6 +78,7 @@ class Session:
         self.kept: Sequence[Any] = ()
         self.is_restored = False
         self.patched: weakref.WeakSet[Any] = weakref.WeakSet()
+        self.on_end: Callable[[Task | None], None] | None = None
         self.hooks: Any = None
         self._number = 0  # of the latest task
         self._last_update: Path | None = None  # the file of the latest answer to a training task
@@ -130,6 +132,12 @@ class Session:
             self._requests.clear()
             if task.header["kind"] == "initialize":
                 self._send_initial_model(task)
+
+        if self.task is None and self.on_end is not None:
+            try:
+                self.on_end(self.final)
+            finally:
+                self.on_end = None
 
         return self.task
 
@@ -204,6 +212,7 @@ class Session:
             "evaluates": task.kind_was_read,
             "uses_proximal": task.proximal_was_read or "proximal_mu" in receipt.applied,
             "declares_model": self.model is not None,
+            "polls": self.polls,
             "receipt": receipt_entry,
             **header,
         }
@@ -230,6 +239,8 @@ class Session:
             numbers = [number for number in _list_tasks(folder) if number > self._number]
             if numbers:
                 break
+            if (folder / exchange.SUSPEND).exists():
+                raise SystemExit(0)  # the code after the loop runs in a later launch, which has the final model
             if stopped:
                 return None
             self._task_bell.wait(exchange.POLL_INTERVAL)
@@ -261,6 +272,9 @@ class Session:
     def _finish(self, task: Task) -> None:
         """Load the final global model into the declared model, or else into the one that the script has sent last."""
         self.final = task
+        if self.on_end is not None:  # a new process may not yet know the prefix of the trainer's tensor names
+            return
+
         if self.model is not None:
             self.load(task)
         elif isinstance(self.sent, TreeView):

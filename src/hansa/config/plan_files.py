@@ -33,6 +33,8 @@ LAZY_PATHS: Final = frozenset({"folder", "text", "site"})
 """The lazy schemes whose location is a path."""
 LAZY: Final = LAZY_PATHS | {"loader"}
 """All lazy schemes."""
+PLAN_FOLDERS: Final[set[Path]] = set()
+"""The folders that are on ``sys.path`` only because :func:`open_modules` has put them there."""
 
 _PATH_OPTION: Final = re.compile(r"(?:^|[_-])(?:path|root|dir|directory|folder|file)$")
 """Matches the key of a user's option that may hold a path, such as ``data_dir``."""
@@ -54,6 +56,7 @@ def open_modules(folder: Path, plan: Mapping[str, Any]) -> None:
     directory = str(folder.resolve())
     if directory not in sys.path:
         sys.path.append(directory)
+        PLAN_FOLDERS.add(Path(directory))
 
     importlib.invalidate_caches()
     tables = [plan.get(key) for key in ("protocol", "learner", "aggregation", "data")]

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final, final
 
 from hansa.config.hardware_probe import PROBE_COMMAND
+from hansa.config.plan_files import PLAN_FOLDERS
 
 _SYSTEM_PATHS: Final = (
     "/usr",
@@ -120,10 +121,12 @@ def _list_python_paths(home: Path | None) -> list[Path]:
         executable = Path(os.path.normpath(executable.parent / executable.readlink()))
         paths.append(executable)
 
-    # Python also imports from the folder in which it was started. That is no part of the environment, and often holds data.
+    # Python also imports from the folder in which it was started, and from that of a plan. These are no part of the
+    # environment, and often hold data.
+    projects = {Path.cwd(), *PLAN_FOLDERS}
     for folder in map(Path, sys.path):
         contains_home = home is not None and home.is_relative_to(folder)
-        if folder.is_absolute() and folder != Path.cwd() and not contains_home:
+        if folder.is_absolute() and folder not in projects and not contains_home:
             paths.append(folder)
     return paths
 

@@ -60,6 +60,7 @@ class RunContext:
         driver_folder: on a coordinator, the driver's working directory; None for that of this process.
         checkpoints: the digests of the pretrained models that a program finds in its cache, by name.
         rehearses_sandbox: whether a simulation confines the programs as a new node would.
+        clients_per_round: in a simulation that samples its clients, how many a round invites; otherwise None.
     """
 
     id: str = "simulation"
@@ -74,6 +75,7 @@ class RunContext:
     driver_folder: Path | None = field(default=None, kw_only=True)
     checkpoints: Mapping[str, str] = field(default_factory=dict, kw_only=True)
     rehearses_sandbox: bool = field(default=False, kw_only=True)
+    clients_per_round: int | None = field(default=None, kw_only=True)
 
 
 @final

@@ -66,7 +66,7 @@ def _launch_for_initial_model(plan: Plan, settings: Simulation, data: FederatedD
         if data is None:
             first_remedy = 'give it sample data, with source = "site:" and sites.sample = { path = "..." } under [data]'
         else:
-            first_remedy = "try the plan with hansa simulate, which keeps the whole log"
+            first_remedy = "correct what it reports"
 
         remedy = (
             f"it was started on this machine to build the initial model; {first_remedy}; or name that model, as"

@@ -182,6 +182,11 @@ def _read_data(plan: Plan, scratch: Path | None) -> FederatedData:
         return read_after_setup(plan, _read_for_survey(plan, spec, addresses), read, NEW_NODE_CHECKER.min_rows)
     if spec.sites:
         return _load_sites(plan, spec, addresses)
+    if spec.partition and spec.parsed_source.scheme in ("folder", "site") and DataRequest.of(plan).passes_path:
+        from hansa.data.shares.division import divide_among_programs  # other simulations start faster without it
+
+        address = _resolve_paths(plan, Address(spec.parsed_source, spec.options))
+        return divide_among_programs(address, spec.partition, spec.parties, spec.seed)
 
     if choose_form(plan) == "table":
         context = adapt_to_query(WITHOUT_DP, spec.parsed_source, spec.partition, prefers_features=scratch is not None)

@@ -29,7 +29,9 @@ from hansa.core.initial_model import SupportsGivenLayout
 from hansa.core.learner.script_reports import RunsScripts
 from hansa.core.params import Params
 from hansa.core.platforms import remove_tree, write_atomically
+from hansa.core.protocol import get_protocol_facts
 from hansa.core.site import LOG_FOLDER, STATE_FOLDER, RunContext, Site, SupportsSite, get_site_folder, list_programs
+from hansa.core.terms import share_of
 from hansa.data import FederatedData
 from hansa.errors import ConfigError
 from hansa.plan import Plan
@@ -133,6 +135,7 @@ def open_sites(plan: Plan, settings: Simulation, run_folder: Path | None, resume
             bundle=bundle,
             checkpoints=plan.checkpoints,
             rehearses_sandbox=_rehearses_sandbox(plan, settings),
+            clients_per_round=_count_clients_per_round(plan),
         )
         yield Sites(
             root=root,
@@ -145,6 +148,21 @@ def open_sites(plan: Plan, settings: Simulation, run_folder: Path | None, resume
 def _rehearses_sandbox(plan: Plan, settings: Simulation) -> bool:
     """Return whether the parties' code gets a new node's sandbox. As on a node, a launcher of one's own replaces it."""
     return plan.rehearses_sandbox and plan.bundles_learner and not settings.programs and not find_sandbox_problem()
+
+
+def _count_clients_per_round(plan: Plan) -> int | None:
+    """Return how many clients a round invites to train or holds out to evaluate; None if the plan sets no such limit."""
+    facts = get_protocol_facts(plan.protocol)
+    terms = plan.protocol.terms()
+    if terms.named is not None:
+        return len(terms.named)
+
+    # The terms count the updates in an aggregate, which is 1 where all clients train in turn or with their neighbours.
+    if facts.cohort is None or not isinstance(terms.cohort, int):
+        return None
+    if facts.leaf_means is not None:  # in a hierarchy, each region has a cohort
+        return terms.min_parties
+    return share_of(terms.cohort, facts.over_selection) + facts.evaluation.n_held_out
 
 
 def _assign_run_id(root: Path, resume: bool) -> str:

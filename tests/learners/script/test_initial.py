@@ -114,3 +114,26 @@ def test_installed_script_builds_the_model_that_only_it_can_import(tmp_path):
     plan = hs.Plan(ONE_ROUND, Script(program="p", initial="network:build", nvflare=True))
     programs = {"p": {"command": ["python", "train.py"], "folder": tmp_path}}
     assert hs.simulate(plan, SITE, programs=programs).raise_if_failed().params["w"].tolist() == [5]
+
+
+FAILURES = {
+    "several lines": 'raise RuntimeError("no archive xyzzy:\\nfirst mirror:\\nno route\\n")',
+    "long": 'raise RuntimeError("no archive xyzzy" + "\\nanother mirror has failed" * 200 + "\\n\\n")',
+    "exit": 'raise SystemExit("no archive xyzzy\\nsee the manual\\n")',
+    "output at exit": 'import atexit; atexit.register(print, "bye\\n"); raise OSError("no archive xyzzy")',
+}
+
+
+@pytest.mark.parametrize("command", ["simulate", "submit"])
+@pytest.mark.parametrize("initial", [None, "train:build"])
+@pytest.mark.parametrize("failure", FAILURES)
+def test_failure_in_building_the_model_shows_its_message(failure, initial, command, tmp_path):
+    write(tmp_path / "code", {"train.py": FAILURES[failure]})
+    plan = hs.Plan(ONE_ROUND, Script(program="train.py", initial=initial), code=tmp_path / "code")
+
+    with pytest.raises(hs.errors.HansaError, match=r"its last output: [^|]*no archive xyzzy") as raised:
+        if command == "simulate":
+            hs.simulate(plan, SITE)
+        else:
+            save_bundle_model(plan, Simulation(), tmp_path / "initial.safetensors")
+    assert "keeps the whole log" not in str(raised.value)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable, Collection
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from hansa.client import loop
@@ -63,6 +64,40 @@ class PatchedTrainer:
     def declare_model(self, model: Any) -> None:
         """Make ``model`` the one that receives the global weights."""
         loop.declare_model(model, prefix=self._prefix)
+        get_session().on_end = partial(self._end, model)
+
+    def writes_checkpoints(self) -> bool:
+        """Return whether the trainer is configured to write checkpoints."""
+        raise NotImplementedError
+
+    def save_final_model(self, model: Any, state: dict[str, Any]) -> list[str]:
+        """Make ``model`` the trainer's best and last checkpoint, and return their paths. Every rank calls it.
+
+        Args:
+            model: the trainer's model, which holds the final global weights.
+            state: what the site's last round has saved, perhaps in an earlier process; empty if it never trained.
+        """
+        raise NotImplementedError
+
+    def _end(self, model: Any, final: Task | None) -> None:
+        """Load the final model, and save it as a checkpoint, since those of the rounds precede the aggregation."""
+        if final is not None:
+            self._load(model, final)
+        if not self.writes_checkpoints():
+            return
+
+        if final is None:
+            message = "this process got no final model, so the trainer's checkpoints hold this site's own model"
+        else:
+            state = read_state(final.state / _STATE) if (final.state / _STATE).exists() else {}
+            paths = self.save_final_model(model, state)
+            message = (
+                f"the federated model is now the trainer's best and last checkpoint: {', '.join(paths)}. Earlier"
+                " checkpoints, and the scores that the trainer has recorded, are those of this site's own model"
+            )
+
+        if get_rank() == 0:
+            sys.stderr.write(f"hansa.client: {message}\n")
 
     def report_ignored_checkpoint(self, argument: str) -> None:
         """Tell the user, once, that the trainer does not resume from the checkpoint that ``argument`` names."""

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import math
+import shutil
 from functools import cached_property, partial
-from typing import Any, final
+from pathlib import Path
+from typing import Any, Final, final
 
 from hansa.client import loop
 from hansa.client.patched.base import Evaluated, FormerState, PatchedTrainer, TrainedRound, reload_global_model
@@ -11,6 +14,8 @@ from hansa.client.round_spec import RoundSpec
 from hansa.client.session import get_session
 from hansa.client.torch.hf_round import RoundTrainer, run_evaluation
 from hansa.client.torch.resuming import ResumePoint
+
+_CHECKPOINT_PREFIX: Final = "checkpoint-"
 
 
 @final
@@ -63,7 +68,32 @@ class PatchedHuggingFace(PatchedTrainer):
             result = self._rounds.train(point, steps, train_from, before_training=reload_global_model)
             return TrainedRound(result.output, result.examples, result.loss, result.state)
 
-        return self.serve(trainer.model, train_round, None if trainer.eval_dataset is None else self._score)
+        output = self.serve(trainer.model, train_round, None if trainer.eval_dataset is None else self._score)
+        if output is None:  # this process has not trained, but scripts go on to read the output's metrics
+            from transformers.trainer_utils import TrainOutput
+
+            return TrainOutput(trainer.state.global_step, math.nan, {})
+        return output
+
+    def writes_checkpoints(self) -> bool:
+        return bool(self.trainer.args.save_strategy != "no")
+
+    def save_final_model(self, model: Any, state: dict[str, Any]) -> list[str]:
+        trainer = self.trainer
+        step = state.get("step", trainer.state.global_step)
+        folder = Path(trainer.args.output_dir, f"{_CHECKPOINT_PREFIX}{step}")
+        trainer.state.global_step = step
+        trainer.state.best_global_step = step
+        trainer.state.best_model_checkpoint = str(folder)
+
+        # As for the trainer's own checkpoints, the second argument keeps it from pushing the model to the Hub.
+        trainer.save_model(str(folder), _internal_call=True)
+        if trainer.args.should_save:
+            trainer.state.save_to_json(str(folder / "trainer_state.json"))
+            _remove_oldest_checkpoints(folder.parent, step, trainer.args.save_total_limit)
+
+        trainer.accelerator.wait_for_everyone()
+        return [str(folder)]
 
     def evaluate(self, *args: Any, **kwargs: Any) -> Any:
         """Evaluate, in place of ``Trainer.evaluate``."""
@@ -87,3 +117,14 @@ class PatchedHuggingFace(PatchedTrainer):
             state["optimizer"] = former.optimizers[0]
             state["scheduler"] = former.schedulers[0]
         return state
+
+
+def _remove_oldest_checkpoints(output: Path, last_step: int, limit: int | None) -> None:
+    """Keep to the trainer's ``save_total_limit``, among the checkpoints up to ``last_step``."""
+    if not limit or limit < 0:
+        return
+
+    suffixes = [path.name.removeprefix(_CHECKPOINT_PREFIX) for path in output.glob(f"{_CHECKPOINT_PREFIX}*")]
+    steps = sorted(int(suffix) for suffix in suffixes if suffix.isdecimal() and int(suffix) <= last_step)
+    for step in steps[:-limit]:
+        shutil.rmtree(output / f"{_CHECKPOINT_PREFIX}{step}", ignore_errors=True)

@@ -10,6 +10,7 @@ from typing import Any, final
 
 from hansa.client import loop
 from hansa.client.patched.base import Evaluated, FormerState, PatchedTrainer, TrainedRound, reload_global_model
+from hansa.client.patched.lightning_checkpoints import list_checkpoint_callbacks, save_as_best_and_last
 from hansa.client.round_spec import RoundSpec
 from hansa.client.session import get_session
 from hansa.client.torch.counting import estimate_batch, sum_over_ranks
@@ -79,6 +80,12 @@ class PatchedLightning(PatchedTrainer):
         if task is None:
             return self._validate(model, *args, **kwargs)
         return self.serve_evaluation(module, task, partial(self._score, module, *args, **kwargs))
+
+    def writes_checkpoints(self) -> bool:
+        return bool(list_checkpoint_callbacks(self.trainer))
+
+    def save_final_model(self, model: Any, state: dict[str, Any]) -> list[str]:
+        return save_as_best_and_last(self._package, self.trainer, model, state.get("owners", {}))
 
     def convert_state(self, former: FormerState, elapsed: int) -> dict[str, Any]:
         checkpoint = {

@@ -278,7 +278,7 @@ def find_files(folder: Path, test: str | Path = "", *, labelled: bool = True) ->
     classes: set[str] = set()
     for index, root in enumerate(sets):
         # macOS stores accents decomposed, so names are normalized.
-        classes.update(normalize("NFC", path.name) for path in _list_subfolders(root))
+        classes.update(normalize("NFC", path.name) for path in list_subfolders(root))
         prefix = root.relative_to(folder) if root.is_relative_to(folder) else root.absolute()
         for parts in _walk(root):
             label, _, subfolder = normalize("NFC", "/".join(parts[:-1])).partition("/")
@@ -289,12 +289,12 @@ def find_files(folder: Path, test: str | Path = "", *, labelled: bool = True) ->
 
 def _find_sets(root: Path, test: str | Path) -> list[Path]:
     """Return the folder of the training set, followed by that of the test set if there is one."""
-    subfolders = {path.name.lower(): path for path in _list_subfolders(root)}
+    subfolders = {path.name.lower(): path for path in list_subfolders(root)}
     train = _find_first(subfolders, _TRAIN)
 
     # A subfolder "train" may be a class, as among vehicles. It then holds images directly, and has other classes beside it.
     has_only_set_names = set(subfolders) <= {*_TRAIN, *_TEST}
-    if train is not None and (has_only_set_names or _list_subfolders(train)):
+    if train is not None and (has_only_set_names or list_subfolders(train)):
         default_test = _find_first(subfolders, _TEST)
     else:
         train = root
@@ -302,6 +302,14 @@ def _find_sets(root: Path, test: str | Path) -> list[Path]:
 
     test_folder = Path(test) if test else default_test
     return [train] if test_folder is None else [train, test_folder]
+
+
+def list_set_folders(root: Path) -> list[Path]:
+    """Return the folder of the training set, followed by those of all validation and test sets."""
+    train = _find_sets(root, "")[0]
+    if train == root:
+        return [root]
+    return [train, *(path for path in list_subfolders(root) if path.name.lower() in _TEST)]
 
 
 def _list_outside_sets(root: Path, test: str | Path) -> list[SkippedFile]:
@@ -323,7 +331,8 @@ def _is_hidden(name: str) -> bool:
     return name.startswith(".") or name in _LITTER_FOLDERS
 
 
-def _list_subfolders(folder: Path) -> list[Path]:
+def list_subfolders(folder: Path) -> list[Path]:
+    """Return a folder's subfolders that are not hidden, sorted."""
     if not folder.is_dir():
         raise DataError(f"the folder {folder} does not exist")
     return sorted(path for path in folder.iterdir() if not _is_hidden(path.name) and path.is_dir())

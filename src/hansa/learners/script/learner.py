@@ -24,7 +24,7 @@ from hansa.core.capabilities import Capabilities, LearnerFacts, check_work
 from hansa.core.encoded_tensors import decode_tensors
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import LocalWork, Metrics
-from hansa.core.learner.script_reports import ENDING, RECEIVED, UNCOUNTED
+from hansa.core.learner.script_reports import ENDING, RECEIVED, UNCOUNTED, Ending
 from hansa.core.message import MAX_SCALARS
 from hansa.core.model.roles import (
     TensorRole,
@@ -39,7 +39,7 @@ from hansa.core.rng import Key
 from hansa.core.site import Site
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
-from hansa.errors import ConfigError
+from hansa.errors import ConfigError, ProgramFailed
 from hansa.learners.script.bundle_code import attach_code, find_launcher, require_provided
 from hansa.learners.script.dp_sgd import verify_private_update
 from hansa.learners.script.initial import InitialBuilder
@@ -57,6 +57,7 @@ from hansa.learners.script.model import (
 from hansa.learners.script.placeholders import list_undefined
 from hansa.learners.script.process import Answer, Fault, ScriptProcess, read_metrics, stop_processes
 from hansa.learners.script.requests import SCRIPT_FEATURES, complete_delta, read_receipt
+from hansa.learners.script.suspension import make_room
 from hansa.learners.training.round_spec import add_dp_sgd, make_round_spec
 from hansa.privacy.opacus_config import OpacusConfig, TrainsWithOpacus
 
@@ -305,6 +306,7 @@ class Script(TrainsWithOpacus):
         if process.last_round and process.last_round >= work.round:
             process.stop()  # a replayed round must start from the committed state, not from the script's memory
 
+        make_room(self._processes, site)
         state = site.find_state(before=work.round or None)
         with process.request(header, {**decode_tensors(params), **request_arrays}, state) as answer:
             weight, metrics = read_metrics(answer)
@@ -329,7 +331,7 @@ class Script(TrainsWithOpacus):
                 answer.copy_state(folder)
 
             process.evaluates = answer.header["evaluates"]
-            process.declares_model = bool(answer.header.get("declares_model"))
+            _record_loop(process, answer)
             # Training outside any round counts as later than all rounds, so the next training restarts the script.
             process.last_round = work.round or math.inf
 
@@ -346,9 +348,11 @@ class Script(TrainsWithOpacus):
         if process.trains_always or not process.evaluates:
             return {"examples": 0.0}
 
+        make_room(self._processes, site)
         state = site.find_state(before=None if round is None else round + 1)
         with process.request(header | self._describe_model(params), decode_tensors(params), state) as answer:
             examples, metrics = read_metrics(answer)
+            _record_loop(process, answer)
             if answer.header.get("is_declined"):
                 return {"examples": 0.0}
 
@@ -374,8 +378,18 @@ class Script(TrainsWithOpacus):
         """Hand the final model to the party's script, wait for its end, and return how it ended."""
         round = None if data.site is None else data.site.round
         process, header, site = self._prepare_task("finish", data, round=round or 0, seed=0)
-        ending = process.finish(header | self._describe_model(params), decode_tensors(params), site.find_state())
-        return {ENDING: float(ending)}
+        header |= self._describe_model(params)
+        tensors = decode_tensors(params)
+        state = site.find_state()
+        if process.was_suspended or state is not None:  # otherwise nothing is launched
+            make_room(self._processes, site)
+
+        needs_task = process.polls or not process.declares_model
+        must_reenter = needs_task and process.was_suspended and not process.is_running
+        if must_reenter and not _reenter_loop(process, header, tensors, state):
+            return {ENDING: float(Ending.FAILED)}
+
+        return {ENDING: float(process.finish(header, tensors, state))}
 
     def _describe_model(self, params: Params) -> dict[str, Any]:
         """Return the entries of a task's header from which the script completes the model's tensors."""
@@ -453,6 +467,32 @@ class Script(TrainsWithOpacus):
             "options": dict(data.options),
         }
         return self._processes[site.folder], header, site
+
+
+def _record_loop(process: ScriptProcess, answer: Answer) -> None:
+    """Record what kind of loop the script has, which decides how a new process can get the final model."""
+    process.declares_model = bool(answer.header.get("declares_model"))
+    process.polls = bool(answer.header.get("polls"))
+
+
+def _reenter_loop(
+    process: ScriptProcess, header: Mapping[str, Any], tensors: Mapping[str, Array], state: Path | None
+) -> bool:
+    """Launch a suspended script whose model only its own loop can load, and return whether that went without a failure.
+
+    It gets the final model as an evaluation task, whose answer is discarded. If it skips that task, the code after its
+    loop would see an untrained model, so it is suspended again.
+    """
+    try:
+        with process.request({**header, "kind": "evaluate"}, tensors, state) as answer:
+            has_model = answer.header.get("declares_model") or not answer.header.get("is_declined")
+    except ProgramFailed:  # the party's log has the cause
+        return False
+
+    if not has_model:
+        process.log("the code after the loop does not run, because the script skips the task with the final model")
+        process.suspend()
+    return True
 
 
 def _check_loaded(answer: Answer, examples: float) -> None:

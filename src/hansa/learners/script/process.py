@@ -44,11 +44,14 @@ from hansa.core.untrusted_folder import SizeLimitError, UnsafeEntryError, Untrus
 from hansa.errors import ConfigError, ProgramFailed
 from hansa.learners.script import guardian
 from hansa.learners.script.bundle_code import Launch
+from hansa.learners.script.last_output import quote_failure, read_last_output
 from hansa.learners.script.placeholders import substitute
 from hansa.learners.script.unlisted_models import explain_unlisted, read_requested, warn_once
 
 _SPARE: Final = "spare"
 _LOG_TAIL_BYTES: Final = 1500
+_SEARCHED_LOG_BYTES: Final = 50_000
+"""How much of the log's end is searched for an exception, which a launcher's own report may follow."""
 _BASE_MAX_BYTES: Final = 8 * 10**9
 _MAX_BYTES_PER_TASK_BYTE: Final = 10
 """With the constant above, the default limit on an answer or a state. An optimizer's state is a few times the model."""
@@ -124,6 +127,8 @@ class ScriptProcess:
         trains_always: whether it has trained on an evaluation task.
         declares_model: False once the script has shown that a new process could not load the final model.
         last_round: the last round in which the running process trained; 0 if none.
+        polls: whether the script loops on ``is_running``, so that it may declare its model only within a task.
+        was_suspended: whether :meth:`suspend` has ever ended it.
     """
 
     def __init__(
@@ -147,6 +152,13 @@ class ScriptProcess:
         self.trains_always = False
         self.declares_model = True
         self.last_round = 0.0
+        self.polls = False
+        self.was_suspended = False
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the script has been launched, and not stopped since."""
+        return self._guardian is not None
 
     @property
     def _folder(self) -> UntrustedFolder:
@@ -175,7 +187,7 @@ class ScriptProcess:
             summary = self._read_failure() or fault.summary
             detail = "; ".join([fault.detail, *self._explain_unlisted_models()])
             self.stop()
-            raise self._report(summary, detail) from None
+            raise self._report(summary, detail, header["kind"]) from None
         except BaseException:
             self.stop()
             raise
@@ -190,7 +202,8 @@ class ScriptProcess:
                 ending, was_taken = self._wait_for_end()
 
             # A script that has trained but is no longer in its loop, as with lifetime = "round", is launched once more.
-            if not was_taken and state is not None and self.declares_model and ending != Ending.TIMED_OUT:
+            has_taken_part = state is not None or self.was_suspended
+            if not was_taken and has_taken_part and self.declares_model and ending != Ending.TIMED_OUT:
                 self._launch()
                 self._post(header, tensors, state)
                 self._wait(was_running=False, suffix="taken")
@@ -232,7 +245,7 @@ class ScriptProcess:
     def _was_aborted(self, status: int) -> bool:
         """Return whether an abort caused this status, and not, for example, a later command of a shell script."""
         # torchrun exits with 1 however a rank has failed, and names the signal only in the last lines of its report.
-        is_named = any(_TORCHRUN_ABORT in line for line in self._read_last_output())
+        is_named = any(_TORCHRUN_ABORT in line for line in read_last_output(self._site.log, _LOG_TAIL_BYTES))
         return status in _ABORT_STATUSES or is_named
 
     def run_to_end(self) -> None:
@@ -256,6 +269,15 @@ class ScriptProcess:
             self._guardian.stdin.close()
         else:
             self._guardian.terminate()
+
+    def suspend(self) -> None:
+        """End an idle script without the code after its loop. Its next task launches it again, from its committed state."""
+        self.log("suspending the script until its next task, to make room for that of another client")
+        with contextlib.suppress(OSError):
+            self._folder.publish(exchange.SUSPEND)
+        self._task_bell.ring()
+        self.stop()
+        self.was_suspended = True
 
     def stop(self) -> None:
         """End the script and all its descendants. An idle script may first run the code after its loop."""
@@ -567,7 +589,7 @@ class ScriptProcess:
         if self._site.run.is_simulated and self._bundle is not None and self._bundle.runs_on_nodes:
             warn_once(self._bundle.digest, self._explain_unlisted_models())
 
-    def _report(self, what: str, detail: str) -> ProgramFailed:
+    def _report(self, what: str, detail: str, kind: str) -> ProgramFailed:
         """Log a fault, and return the error to raise. Only a simulation's error has the detail and the script's output."""
         summary = f"the program {self._name!r} {what}"
         self.log(f"{summary}: {detail}")
@@ -581,28 +603,20 @@ class ScriptProcess:
             )
             return ProgramFailed(summary, remedy=remedy)
 
-        output = self._read_last_output()
-        last_line = f"; its last output: {output[-1].strip()}" if output else ""
-        remedy = f"see {path}" if self._site.run.keeps_logs else "a run with a folder keeps the whole log"
+        quote = quote_failure(read_last_output(path, _SEARCHED_LOG_BYTES))
+        last_output = f"; its last output: {quote}" if quote else ""
+
+        if self._site.run.keeps_logs:
+            remedy = f"see {path}"
+        elif kind == "initialize":
+            remedy = "it was started to build the initial model, before the run has a log"
+        else:
+            remedy = "a run with a folder keeps the whole log"
         if self._site.run.rehearses_sandbox:
             remedy += f". {_REHEARSAL_NOTE}"
-        error = ProgramFailed(f"{summary} ({detail}){last_line}", remedy=remedy)
-        error.add_note("\n".join(output))
+        error = ProgramFailed(f"{summary} ({detail}){last_output}", remedy=remedy)
+        error.add_note("\n".join(read_last_output(path, _LOG_TAIL_BYTES)))
         return error
-
-    def _read_last_output(self) -> list[str]:
-        """Return the last lines that the script has written to the log since its latest launch."""
-        path = self._site.log
-        with path.open("rb") as log:
-            log.seek(max(0, path.stat().st_size - _LOG_TAIL_BYTES))
-            tail = log.read().decode(errors="replace")
-
-        # The first line is the rest of the launch line, or else a line that the seek may have cut.
-        _, _, since_launch = tail.rpartition("launching hansa-")
-        lines = since_launch.splitlines()[1:]
-
-        # The lines that log() writes continue with the year.
-        return [line for line in lines if not line.startswith("hansa: 2")]
 
 
 def copy_client(target: Path) -> None:
