@@ -162,7 +162,9 @@ def _count_clients_per_round(plan: Plan) -> int | None:
         return None
     if facts.leaf_means is not None:  # in a hierarchy, each region has a cohort
         return terms.min_parties
-    return share_of(terms.cohort, facts.over_selection) + facts.evaluation.n_held_out
+
+    n_held_out = 0 if facts.evaluation is None else facts.evaluation.n_held_out
+    return share_of(terms.cohort, facts.over_selection) + n_held_out
 
 
 def _assign_run_id(root: Path, resume: bool) -> str:

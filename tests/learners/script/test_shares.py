@@ -55,7 +55,7 @@ READERS = {
 def make_plan(folder, source, partition=SKEW, more="", script=""):
     plan = PLAN.format(source=source, partition=partition, more=more)
     write(folder, {"plan.toml": plan, "code/train.py": script})
-    return hs.load_plan(folder / "plan.toml")
+    return hs.Plan.load(folder / "plan.toml")
 
 
 def list_shares(folder, *args, **options):
@@ -166,7 +166,8 @@ import numpy as np
 from hansa import client
 
 share = os.environ["HANSA_DATA"]
-for task in client.rounds({{"w": np.zeros(1)}}):
+model = {{"w": np.zeros(1)}}
+for task in client.rounds(model):
     own = [open(file).read() for file in glob.glob(f"{{share}}/*/*")]
     all_shares = glob.glob(f"{{share}}/../../*/*/*/*")
     print("SEEN", json.dumps([len(own), len(all_shares), os.path.exists({source!r})]))

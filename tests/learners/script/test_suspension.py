@@ -59,7 +59,7 @@ def read_values(folder, mark):
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_sampled_clients_are_suspended_and_continue_from_their_state(loop, tmp_path, monkeypatch, caplog):
+def test_sampled_clients_are_suspended_and_continue_from_their_state(loop, tmp_path, monkeypatch, capsys):
     def run_in(folder):
         folder.mkdir()
         protocol = hs.FedAvg(rounds=5, cohort=2, evaluation=hs.Evaluation(parties_every=3))
@@ -74,7 +74,7 @@ def test_sampled_clients_are_suspended_and_continue_from_their_state(loop, tmp_p
     assert limited.params.flat.tolist() == unlimited.params.flat.tolist()
     assert limited.metrics["party_loss"] == unlimited.metrics["party_loss"]
     assert read_values(tmp_path / "limited", "FINAL") == pytest.approx([limited.params.flat[0]] * 5)
-    assert caplog.text.count("scripts stay alive") == 1
+    assert capsys.readouterr().err.count("scripts stay alive") == 1
 
 
 @pytest.mark.parametrize(
