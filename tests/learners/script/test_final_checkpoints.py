@@ -12,7 +12,7 @@ import pytest
 import hansa as hs
 from hansa import client
 from tests.learners.script.in_thread import simulate_script
-from tests.learners.script.test_patched_trainers import DAMPED, GLOBAL_MODELS, ROWS, Scalar, make_lightning
+from tests.learners.script.scalar_trainers import DAMPED, GLOBAL_MODELS, ROWS, Scalar, make_lightning
 
 torch = pytest.importorskip("torch")
 DataLoader = torch.utils.data.DataLoader
@@ -158,7 +158,8 @@ for path in (trainer.state.best_model_checkpoint, get_last_checkpoint(folder / "
 
 @pytest.mark.parametrize("library", RELAUNCHED)
 def test_process_that_is_launched_only_for_the_final_model(library, tmp_path):
-    imports = "from tests.learners.script.test_patched_trainers import *\nfrom pathlib import Path\n"
+    imports = "from tests.learners.script.scalar_trainers import *\nfrom pathlib import Path\n"
+    imports += "from torch.utils.data import DataLoader\n"
     script = f"{imports}folder = Path(client.get_site_name()){RELAUNCHED[library]}"
     (tmp_path / "train.py").write_text(script)
     environment = {"PYTHONPATH": str(Path(__file__).parents[3])}

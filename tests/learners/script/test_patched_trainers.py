@@ -14,6 +14,7 @@ from hansa import client
 from hansa.client import loop
 from hansa.client.tracking import make_lightning_logger
 from tests.learners.script.in_thread import simulate_script
+from tests.learners.script.scalar_trainers import DAMPED, GLOBAL_MODELS, ROWS, Scalar, make_hugging_face, make_lightning
 
 torch = pytest.importorskip("torch")
 DataLoader = torch.utils.data.DataLoader
@@ -23,64 +24,12 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning", "ignore::DeprecationWarning"),
 ]
 
-ROWS = [{"labels": torch.tensor([8.0])}] * 30
-# The server takes half of each update, so the global model differs from the site's own checkpoint.
-DAMPED = hs.FedAvg(rounds=3, cohort=1, server_learning_rate=0.5)
-GLOBAL_MODELS = [8 * (1 - 0.75**round) for round in range(4)]
 GLOBAL_LOSSES = [(8 - w) ** 2 / 2 for w in GLOBAL_MODELS]
 
 
 class Stream(torch.utils.data.IterableDataset):
     def __iter__(self):
         return iter(ROWS[:11])
-
-
-class Scalar(torch.nn.Module):
-    def __init__(self):
-        super().__init__()
-        self.w = torch.nn.Parameter(torch.zeros(1))
-
-    def forward(self, labels):
-        return {"loss": ((self.w - labels) ** 2).mean() / 2}
-
-
-def make_lightning(folder, **settings):
-    lightning = pytest.importorskip("lightning")
-
-    class Module(Scalar, lightning.LightningModule):
-        def training_step(self, batch):
-            return self(**batch)
-
-        def validation_step(self, batch):
-            self.log("val_loss", self(**batch)["loss"])
-
-        def configure_optimizers(self):
-            return torch.optim.SGD(self.parameters(), 0.5)
-
-    checkpoints = lightning.pytorch.callbacks.ModelCheckpoint(folder / "checkpoints", save_last=True)
-    quiet = dict.fromkeys(("logger", "enable_progress_bar", "enable_model_summary"), False)
-    trainer = lightning.Trainer(accelerator="cpu", callbacks=[checkpoints], **quiet, **settings)
-    client.patch(trainer)
-    return trainer, Module()
-
-
-def make_hugging_face(folder, dataset=ROWS, **options):
-    transformers = pytest.importorskip("transformers")
-    arguments = transformers.TrainingArguments(
-        str(folder / "checkpoints"),
-        max_steps=1,
-        per_device_train_batch_size=16,
-        optim="sgd",
-        learning_rate=0.5,
-        lr_scheduler_type="constant",
-        max_grad_norm=0,
-        report_to=[],
-        use_cpu=True,
-        disable_tqdm=True,
-    )
-    trainer = transformers.Trainer(Scalar(), arguments, train_dataset=dataset)
-    client.patch(trainer, **options)
-    return trainer
 
 
 @pytest.fixture
