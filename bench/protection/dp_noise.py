@@ -7,6 +7,7 @@ learners/secure_noise: the noise of one DP-SGD step, in a script and in a manage
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import count
 
 import numpy as np
@@ -85,7 +86,7 @@ def measure_dp_sgd(size: Size) -> Figures:
     spec = PrivateSpec(noise_multiplier=1.0, max_grad_norm=1.0, sample_rate=0.1, steps=1, examples=100, key=KEY.hex())
     functions = {
         "script": lambda: PrivateRound(spec).add_noise(sums),
-        "shake": lambda: PrivateRound(spec, allows_aes=False).add_noise(sums),
+        "shake": lambda: PrivateRound(replace(spec, allows_aes=False)).add_noise(sums),
         "managed": lambda: add_gaussian_noise(total.numpy(), 1.0, KEY, transform=fast_box_muller),
     }
 

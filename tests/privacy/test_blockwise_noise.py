@@ -2,6 +2,7 @@
 
 import hashlib
 import sys
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -47,7 +48,7 @@ def test_private_round_has_gaussian_noise_with_and_without_a_cipher(monkeypatch)
     zeros = torch.zeros(SIZE)
 
     def draw(total=zeros, step=0, **options):
-        round = PrivateRound(spec, **options)
+        round = PrivateRound(replace(spec, **options))
         round.steps = step
         return (torch.cat(round.add_noise(list(total.split(1000)))) - total).numpy()
 

@@ -24,6 +24,7 @@ class PrivateSpec:
         noise_multiplier, max_grad_norm, sample_rate, steps: as in :class:`hansa.learners.OpacusConfig`.
         examples: the party's public number of examples; 0 if that is the length of the user's dataset.
         key: the secret from which the batches and the noise derive, in hexadecimal.
+        allows_aes: False draws the noise from SHAKE-256, also where the faster AES is installed.
     """
 
     noise_multiplier: float
@@ -32,6 +33,7 @@ class PrivateSpec:
     steps: int
     examples: int
     key: str = field(repr=False)
+    allows_aes: bool = True
 
 
 @dataclass(frozen=True)

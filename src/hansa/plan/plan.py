@@ -147,6 +147,8 @@ class Plan(RecordsSettings):
             were. The simulator sets it, and it is not part of the agreed configuration.
         rehearses_sandbox: whether a simulation confines the bundle as a new node does, where bubblewrap works. The edition
             sets it, and it is not part of the agreed configuration.
+        lean_scripts: whether a simulation suspends idle scripts, and lets them draw DP noise from AES as they do on nodes.
+            Both can change a seeded run. The edition sets it, and it is not part of the agreed configuration.
         learned_codebook: the entries that the run's private setup has learned; None before then. The runtime sets them.
             They are added to ``codebook``, but not to the plan's text or digest.
 
@@ -188,6 +190,7 @@ class Plan(RecordsSettings):
     adapted_parts: Mapping[str, tuple[Any, Any]] = field(default_factory=dict, kw_only=True, compare=False, repr=False)
     keeps_former_request: bool = field(default=False, kw_only=True, compare=False, repr=False)
     rehearses_sandbox: bool = field(default=False, kw_only=True, compare=False, repr=False)
+    lean_scripts: bool = field(default=False, kw_only=True, compare=False, repr=False)
     learned_codebook: Mapping[str, Any] | None = field(default=None, kw_only=True, compare=False, repr=False)
     study: Study = field(default=Study(), init=False, repr=False)
 

@@ -6,18 +6,16 @@ Only the user's code can read the sites' data and score such a model. The evalua
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 
 from hansa.artifacts import model_file
 from hansa.artifacts.saved_run import SavedRun
 from hansa.config import registry
 from hansa.config.plan_files import content_of
 from hansa.core.initial_model import digest_weights
-from hansa.core.learner.script_reports import RunsScripts
 from hansa.errors import ConfigError
 from hansa.horizontal.model_evaluation import ModelEvaluation
 from hansa.plan import Plan
-from hansa.plan.bundled_code import get_written_learner
+from hansa.remote.evaluation_plan import omit_dp_sgd
 
 
 def make_code_evaluation_plan(run: SavedRun, sites: Sequence[str], *, best: bool) -> Plan:
@@ -37,19 +35,12 @@ def make_code_evaluation_plan(run: SavedRun, sites: Sequence[str], *, best: bool
     if not model.is_file():
         raise ConfigError(f"{run.folder} has no {model.name}")
 
-    # The metrics are exact, so the plan must not claim DP.
-    learner = get_written_learner(training.learner)
-    if isinstance(learner, RunsScripts):
-        learner = replace(learner, dp_sgd=None)
-    else:
-        learner = {setting: value for setting, value in learner.items() if setting != "dp_sgd"}
-
     name = training.name or run.folder.resolve().name
     site = sites[0] if len(sites) == 1 else ""
     weights = digest_weights(model_file.load_initial_model(model).params)
     return Plan(
         ModelEvaluation(weights=weights, site=site),
-        learner,
+        omit_dp_sgd(training.learner),
         registry.find("stages", "mean" if site else "secure_sum")(),
         name=f"{name}-evaluation",
         purpose=f"Measure how good the finished model of {name[:100]} is.",

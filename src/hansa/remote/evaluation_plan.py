@@ -181,7 +181,7 @@ def make_plan(model: FinishedModel, *, rows: Rows = "auto", target: str = "", si
 
     return Plan(
         protocol,
-        _omit_dp_sgd(artifact.learner),
+        omit_dp_sgd(artifact.learner),
         registry.find("stages", "mean" if site else "secure_sum")(),
         name=f"{model.name}-evaluation",
         purpose=f"Measure how good the finished model of {model.name[:100]} is.",
@@ -192,7 +192,7 @@ def make_plan(model: FinishedModel, *, rows: Rows = "auto", target: str = "", si
     )
 
 
-def _omit_dp_sgd(learner: Any) -> Learner:
+def omit_dp_sgd(learner: Any) -> Learner:
     """Return the learner without DP-SGD. The evaluation's metrics are exact, so its plan must not claim DP."""
     if implements(learner, ForwardsDPSGD):
         return learner.with_dp_sgd(None)

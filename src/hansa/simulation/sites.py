@@ -136,6 +136,7 @@ def open_sites(plan: Plan, settings: Simulation, run_folder: Path | None, resume
             checkpoints=plan.checkpoints,
             rehearses_sandbox=_rehearses_sandbox(plan, settings),
             clients_per_round=_count_clients_per_round(plan),
+            allows_aes_noise=plan.lean_scripts,
         )
         yield Sites(
             root=root,
@@ -152,6 +153,11 @@ def _rehearses_sandbox(plan: Plan, settings: Simulation) -> bool:
 
 def _count_clients_per_round(plan: Plan) -> int | None:
     """Return how many clients a round invites to train or holds out to evaluate; None if the plan sets no such limit."""
+    # A suspended script loses what it does not save, so earlier editions keep theirs alive. They had no shares of one data set.
+    has_shares = plan.data is not None and bool(plan.data.partition)
+    if not (plan.lean_scripts or has_shares):
+        return None
+
     facts = get_protocol_facts(plan.protocol)
     terms = plan.protocol.terms()
     if terms.named is not None:

@@ -132,7 +132,7 @@ def _find_calls(module: ast.Module) -> Iterator[_Call]:
 
 def _map_imported_names(module: ast.Module) -> dict[str, str]:
     """Return the full dotted name behind each name that the module imports."""
-    full_names = {}
+    full_names: dict[str, str] = {}
     for node in ast.walk(module):
         if isinstance(node, ast.Import):
             full_names |= {alias.asname: alias.name for alias in node.names if alias.asname}
@@ -143,7 +143,7 @@ def _map_imported_names(module: ast.Module) -> dict[str, str]:
 
 def _map_string_constants(module: ast.Module) -> dict[str, str]:
     """Return the strings that the module assigns to its top-level names."""
-    constants = {}
+    constants: dict[str, str] = {}
     for statement in module.body:
         if isinstance(statement, ast.Assign):
             constants |= {ast.unparse(target): _read_string(statement.value) for target in statement.targets}

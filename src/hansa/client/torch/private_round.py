@@ -38,10 +38,6 @@ from hansa.client.torch.box_muller import fast_box_muller
 class PrivateRound:
     """The progress of one round.
 
-    Args:
-        spec: the attribute of this name.
-        allows_aes: False draws the noise from SHAKE-256 in any environment.
-
     Attributes:
         spec: the plan's settings and the round's secret key.
         steps: the number of steps taken.
@@ -49,9 +45,9 @@ class PrivateRound:
         batch_size: the true size of the batch that awaits its step; None if there is none.
     """
 
-    def __init__(self, spec: PrivateSpec, *, allows_aes: bool = True) -> None:
+    def __init__(self, spec: PrivateSpec) -> None:
         self.spec = spec
-        self._uses_aes = allows_aes and find_spec("cryptography") is not None
+        self._uses_aes = spec.allows_aes and find_spec("cryptography") is not None
         self.steps = 0
         self.examples = spec.examples
         self.batch_size: int | None = None

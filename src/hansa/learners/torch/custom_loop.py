@@ -228,8 +228,7 @@ class TorchLoop(FreshModuleLearner, TrainsWithOpacus):
 
         params, work = apply_start_value(params, work)
         private_spec = add_dp_sgd(RoundSpec(), self, params, data, work, rng).dp_sgd
-        # A seeded simulation of a stored plan must keep its noise.
-        private_round = None if private_spec is None else PrivateRound(private_spec, allows_aes=False)
+        private_round = None if private_spec is None else PrivateRound(private_spec)
         if private_spec is not None:
             data = draw_one_row_per_person(data, bytes.fromhex(private_spec.key))
 

@@ -42,6 +42,7 @@ class PlanDraft:
     embed_whole: bool | None = None
     require_same_classes: bool = False
     rehearses_sandbox: bool = False
+    lean_scripts: bool = False
 
     @staticmethod
     def from_fields(fields: Mapping[str, Any]) -> PlanDraft:

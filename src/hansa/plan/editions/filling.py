@@ -58,6 +58,8 @@ def _fill_own_fields(edition: Edition, plan: PlanDraft, stated_fields: Collectio
         changes["require_same_classes"] = True
     if edition.rehearses_sandbox and "rehearses_sandbox" not in stated_fields:
         changes["rehearses_sandbox"] = True
+    if edition.lean_scripts and "lean_scripts" not in stated_fields:
+        changes["lean_scripts"] = True
     if edition.embed_whole and plan.embeddings and plan.embed_whole is None:
         changes["embed_whole"] = True
 
