@@ -32,7 +32,9 @@ from bench.jobs import scale, trees
 from bench.jobs import vertical as vertical_jobs
 from bench.learners import (
     boosting,
+    convolutions,
     dp_sgd,
+    epoch_memory,
     horizontal_boosting,
     hugging_face,
     image_folder,
@@ -111,6 +113,9 @@ SUITES: Final[dict[str, Callable[[Size], Iterable[Figure]]]] = {
     "simulation/personal": personalization.measure,
     "data/embedding": embedding.measure,
     "simulation/image_folder": image_folder.measure,
+    "learners/convolutions": convolutions.measure,
+    "learners/epochs": epoch_memory.measure,
+    "learners/decoding": image_folder.measure_decoding,
     "learners/jax": jax_training.measure,
     "learners/hugging_face": hugging_face.measure,
     "learners/own_loop": own_loop.measure,

@@ -40,6 +40,12 @@ def read_memory(pid: int) -> tuple[int, int]:
         return 0, 0
 
 
+def read_own_peak() -> int:
+    """Return this process's peak resident memory in bytes."""
+    status = Path("/proc/self/status").read_text(encoding="ascii")
+    return int(status.partition("VmHWM:")[2].split()[0]) << 10
+
+
 def read_memory_share(pid: int) -> int:
     """Return a process's anonymous memory in bytes, with each page divided among the forks that share it."""
     lines = Path(f"/proc/{pid}/smaps_rollup").read_text(encoding="ascii").splitlines()

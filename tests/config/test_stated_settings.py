@@ -79,6 +79,7 @@ PLANS = [
     tables("choco", "softmax", {"codec": {"name": "top_k", "fraction": 0.5}, "gamma": 0.5}, **TABLE),
     tables("one_shot", "softmax", **TABLE),
     tables("fedavg", "softmax"),
+    {**tables("fedavg"), "learner": {"name": "torch", "model": "torch.nn:Identity"}},
     *(tables(protocol, **others) for protocol in ("secureboost", "mpc_regression") for others in ({}, NUMERIC_GUEST)),
     tables("split_learning"),
     tables("psi", None, {"split": {"test": 0.2}}),

@@ -1,13 +1,21 @@
-"""Thread limits for numerical libraries. Multithreading slows small models, and makes sums depend on the thread count."""
+"""Thread limits for numerical libraries, and calls in threads.
+
+Multithreading slows small models, and makes sums depend on the thread count.
+"""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Callable, Generator, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import lru_cache
+from typing import TypeVar
 
 from threadpoolctl import ThreadpoolController
+
+T = TypeVar("T")
 
 
 def _get_import_state() -> tuple[int, str]:
@@ -37,3 +45,41 @@ def limit_threads(count: int) -> Iterator[None]:
     finally:
         if torch is not None:
             torch.set_num_threads(previous)
+
+
+def has_address_space_limit() -> bool:
+    """Return whether this process should start no threads, each of which reserves address space that it never uses."""
+    if sys.platform == "win32":
+        return False
+
+    import resource
+
+    kinds = (resource.RLIMIT_AS, resource.RLIMIT_DATA)
+    return any(resource.getrlimit(kind)[0] != resource.RLIM_INFINITY for kind in kinds)
+
+
+def call_ahead(calls: Iterable[Callable[[], T]], *, threads: int) -> Generator[T, None, None]:
+    """Yield the results of the calls in their order. Close the generator to end its threads."""
+    if threads <= 1:
+        yield from (call() for call in calls)
+        return
+
+    pending: deque[Callable[[], T]] = deque()
+    with ThreadPoolExecutor(threads) as pool:
+        for call in calls:
+            pending.append(_submit(pool, call))
+            if len(pending) > threads:
+                get_result = pending.popleft()
+                yield get_result()
+
+        while pending:
+            get_result = pending.popleft()
+            yield get_result()
+
+
+def _submit(pool: ThreadPoolExecutor, call: Callable[[], T]) -> Callable[[], T]:
+    """Start a call, and return the function that waits for its result."""
+    try:
+        return pool.submit(call).result
+    except RuntimeError:  # no thread can be started, or the program's main thread has ended
+        return call

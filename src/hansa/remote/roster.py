@@ -37,6 +37,11 @@ from hansa.plan.preparation import AUTO
 from hansa.remote.plan_source import Notify, PlanSource
 
 _CLIENT_ROLE: Final = "client"
+_OPTIONAL_FLAGS: Final = {
+    "boosted_trees": ("adaptive_bins", WireFeature.ADAPTIVE_BINS, "for wider bins, lower max_bins"),
+    "torch": ("channels_last", WireFeature.CHANNELS_LAST, "this affects only the speed and rounding of convolutions"),
+}
+"""By learner, the flag without which a run can do, its feature, and the end of the notice to the user."""
 
 
 def fix_roster(credentials: Credentials, source: PlanSource, notify: Notify) -> PlanSource:
@@ -52,7 +57,7 @@ def fix_roster(credentials: Credentials, source: PlanSource, notify: Notify) -> 
     if list_shares(_read_protocol(source)) or list_shares(source.deployment):
         source = resolve_for_nodes(source, client.list_nodes(credentials), notify)
     source = _fit_evaluation(credentials, source, notify)
-    source = _fit_bins(credentials, source, notify)
+    source = _fit_learner(credentials, source, notify)
     source = _fit_split(credentials, source, notify)
     return replace(_fit_stages(credentials, source), is_fitted=True)
 
@@ -87,23 +92,26 @@ def _fit_evaluation(credentials: Credentials, source: PlanSource, notify: Notify
     return replace(source, table=table, text=plans.to_toml(table), plan=plan)
 
 
-def _fit_bins(credentials: Credentials, source: PlanSource, notify: Notify) -> PlanSource:
-    """Turn off the trees' ``adaptive_bins`` unless every machine of the run is known to support it."""
+def _fit_learner(credentials: Credentials, source: PlanSource, notify: Notify) -> PlanSource:
+    """Turn off the learner's optional flag unless every machine of the run is known to support it."""
     settings = source.table.get("learner")
-    if source.plan is None or not isinstance(settings, Mapping) or not settings.get("adaptive_bins"):
+    if source.plan is None or not isinstance(settings, Mapping):
         return source
-    if _all_support(credentials, source.deployment, WireFeature.ADAPTIVE_BINS):
+
+    learner: Any = source.plan.learner
+    name = schema.display_name(type(learner))
+    if name not in _OPTIONAL_FLAGS:
+        return source
+
+    flag, feature, remark = _OPTIONAL_FLAGS[name]
+    if not settings.get(flag) or _all_support(credentials, source.deployment, feature):
         return source
 
     table = deepcopy(dict(source.table))
-    del table["learner"]["adaptive_bins"]
+    del table["learner"][flag]
 
-    learner: Any = source.plan.learner
-    plan = replace(source.plan, learner=replace(learner, adaptive_bins=False))
-    notify(
-        "adaptive_bins is off, because not every machine of the run is known to have"
-        f" {WireFeature.ADAPTIVE_BINS.release}; for wider bins, lower max_bins"
-    )
+    plan = replace(source.plan, learner=replace(learner, **{flag: False}))
+    notify(f"{flag} is off, because not every machine of the run is known to have {feature.release}; {remark}")
     return replace(source, table=table, text=plans.to_toml(table), plan=plan)
 
 

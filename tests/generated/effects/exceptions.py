@@ -9,6 +9,7 @@ EXCEPTIONS = {
         "so few trees never overfit; tests/generated/months/test_stopping.py trains until they do"
     ),
     "learners|torch|mlp:*:engine": "the engines compute the same update, and differ only in speed",
+    "learners|torch:*:channels_last": "it changes only speed and rounding; tests/learners/test_channels_last.py has its effect",
     "learners|torch:*:expected_fits": "it is accepted only so that stored plans still load",
     "learners|torch:*:evaluation_batch_size": "it bounds the memory of evaluation, whose result is a mean over all examples",
     "torch:dpsgd|gradient_tracking|exact_diffusion|d2|push_sum|gosgd|choco:drop_last": (

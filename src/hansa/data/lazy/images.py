@@ -5,14 +5,18 @@ from __future__ import annotations
 import os
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass
-from typing import Any, Final, TypeAlias, final
+from functools import partial
+from typing import Any, Final, NamedTuple, TypeAlias, final
 
 import numpy as np
 import torch
 from PIL import Image
 from torch.utils.data import Dataset
 
+from hansa.core.tensor import Array
+from hansa.core.threads import call_ahead, has_address_space_limit
 from hansa.data.images.decoding import Pixels, decode
 from hansa.data.option_values import import_function
 from hansa.errors import DataError
@@ -32,6 +36,18 @@ def _get_mode(channels: int) -> str:
     return "RGB" if channels == 3 else "L"
 
 
+class Augmentation(NamedTuple):
+    """The random choices for one image.
+
+    Args:
+        crop: three numbers in [0, 1), for the area, the left edge and the top edge; None for the largest central crop.
+        flips: whether the image is mirrored.
+    """
+
+    crop: Sequence[float] | None
+    flips: bool
+
+
 @final
 @dataclass(frozen=True)
 class Preprocessing:
@@ -49,34 +65,49 @@ class Preprocessing:
     augment: tuple[str, ...] = ()
 
     def __call__(self, image: Image.Image | Pixels) -> torch.Tensor:
+        return torch.from_numpy(self.apply(image, self.draw()))
+
+    def draw(self) -> Augmentation:
+        """Draw the augmentation of the next image."""
+        crop = torch.rand(3).tolist() if "crop" in self.augment else None
+        flips = "flip" in self.augment and bool(torch.rand(()) < 0.5)
+        return Augmentation(crop, flips)
+
+    def apply(self, image: Image.Image | Pixels, augmentation: Augmentation) -> Array:
+        """Return the model's input, shape (channels, height, width).
+
+        Several threads call this at once. It uses NumPy, because PyTorch would start more threads for each of them.
+        """
         # Pillow's float images have a single channel.
         if isinstance(image, np.ndarray):
-            x = self._resize([Image.fromarray(channel) for channel in image.transpose(2, 0, 1)])
+            layers = [Image.fromarray(channel) for channel in image.transpose(2, 0, 1)]
         else:
-            x = self._resize([image]) / 255
+            layers = [image]
 
-        if "flip" in self.augment and torch.rand(()) < 0.5:
-            x = x.flip(2)
+        height, width = self.size
+        box = self._choose_crop(layers[0], augmentation.crop)
+        resized = [np.asarray(layer.resize((width, height), Image.Resampling.BILINEAR, box)) for layer in layers]
 
-        mean = torch.tensor(self.mean)[:, None, None]
-        std = torch.tensor(self.std)[:, None, None]
+        pixels = np.dstack(resized).transpose(2, 0, 1)
+        if augmentation.flips:
+            pixels = pixels[:, :, ::-1]
+
+        x = np.ascontiguousarray(pixels, np.float32)
+        if not isinstance(image, np.ndarray):
+            x /= 255
+
+        mean = np.array(self.mean, np.float32)[:, None, None]
+        std = np.array(self.std, np.float32)[:, None, None]
         return (x - mean) / std
 
-    def _resize(self, layers: Sequence[Image.Image]) -> torch.Tensor:
-        """Crop and resize images alike, and stack their channels."""
-        height, width = self.size
-        box = self._choose_crop(layers[0])
-        resized = [np.asarray(layer.resize((width, height), Image.Resampling.BILINEAR, box)) for layer in layers]
-        return torch.from_numpy(np.dstack(resized)).permute(2, 0, 1).contiguous()
-
-    def _choose_crop(self, image: Image.Image) -> tuple[float, float, float, float]:
+    def _choose_crop(self, image: Image.Image, crop: Sequence[float] | None) -> tuple[float, float, float, float]:
         """Return a box (left, top, right, bottom) with the output's aspect ratio: the largest central one, or a random one."""
         height, width = self.size
         scale = min(image.width / width, image.height / height)
         relative_left = 0.5
         relative_top = 0.5
-        if "crop" in self.augment:
-            draw, relative_left, relative_top = torch.rand(3).tolist()
+        if crop is not None:
+            draw, relative_left, relative_top = crop
             relative_area = _MIN_CROP_AREA + (1 - _MIN_CROP_AREA) * draw
             scale *= relative_area**0.5
 
@@ -101,7 +132,7 @@ class ImageFolderSpec:
 
 @final
 class ImageFolder(Dataset[Any]):
-    """Images that are decoded on access.
+    """Images that are decoded on access, those of a batch on as many threads as PyTorch may use.
 
     Args:
         files: the images' paths by class name; the name is empty for images without a label.
@@ -161,32 +192,74 @@ class ImageFolder(Dataset[Any]):
         return len(self._paths)
 
     def __getitem__(self, index: int) -> Any:
-        try:
-            image = self._decode(self._paths[index], _get_mode(self._channels))
-        except DataError as error:
-            # The path goes to the log, since an error's message may reach the hub.
-            warnings.warn(f"{self._paths[index]} cannot be decoded: {error}", stacklevel=2)
-            if self._strict or not os.path.exists(self._paths[index]):
-                raise DataError("an image cannot be decoded; the warning in the party's log names it") from None
-            image = Image.new(_get_mode(self._channels), _PLACEHOLDER_SIZE)
+        return self.__getitems__([index])[0]
 
-        x = self._convert(image)
-        return (x, self.targets[index]) if self.targets else x
+    def __getitems__(self, indices: Sequence[int]) -> list[Any]:
+        """Return the samples of a batch, which is how a ``DataLoader`` asks for them.
+
+        The samples must not depend on the number of threads. All random numbers are therefore drawn in the caller's thread
+        and in the order of the images, and a user's transform runs there too.
+        """
+        paths = [self._paths[index] for index in indices]
+        augmentations = [self._draw() for _ in paths]
+        calls = [partial(self._try_to_load, *pair) for pair in zip(paths, augmentations, strict=True)]
+
+        samples = []
+        with closing(call_ahead(calls, threads=_count_threads(paths))) as results:
+            for index, augmentation, result in zip(indices, augmentations, results, strict=True):
+                image = self._replace(index, result, augmentation) if isinstance(result, DataError) else result
+                x = self._convert(image)
+                samples.append((x, self.targets[index]) if self.targets else x)
+
+        return samples
 
     def read(self, path: str) -> Any:
         """Return the model's input for any file, or raise a ``DataError``."""
-        return self._convert(self._decode(path, _get_mode(self._channels)))
+        return self._convert(self._load(path, self._draw()))
 
-    def _convert(self, image: Image.Image | Pixels) -> Any:
-        return self._transform_floats(image) if isinstance(image, np.ndarray) else self._transform(image)
-
-    def _transform_floats(self, pixels: Pixels) -> Any:
-        if pixels.shape[2] > self._channels:
-            pixels = pixels @ _LUMA
+    def _draw(self) -> Augmentation:
         if isinstance(self._transform, Preprocessing):
-            return self._transform(pixels).expand(self._channels, -1, -1).contiguous()
+            return self._transform.draw()
+        return Augmentation(crop=None, flips=False)  # a user's transform draws its own
+
+    def _try_to_load(self, path: str, augmentation: Augmentation) -> Image.Image | Array | DataError:
+        try:
+            return self._load(path, augmentation)
+        except DataError as error:
+            return error
+
+    def _load(self, path: str, augmentation: Augmentation) -> Image.Image | Array:
+        return self._prepare(self._decode(path, _get_mode(self._channels)), augmentation)
+
+    def _replace(self, index: int, error: DataError, augmentation: Augmentation) -> Image.Image | Array:
+        """Return a black image in place of one that cannot be decoded, if that is allowed."""
+        # The path goes to the log, since an error's message may reach the hub.
+        warnings.warn(f"{self._paths[index]} cannot be decoded: {error}", stacklevel=3)
+        if self._strict or not os.path.exists(self._paths[index]):
+            raise DataError("an image cannot be decoded; the warning in the party's log names it")
+        return self._prepare(Image.new(_get_mode(self._channels), _PLACEHOLDER_SIZE), augmentation)
+
+    def _prepare(self, image: Image.Image | Pixels, augmentation: Augmentation) -> Image.Image | Array:
+        """Do the part of the work on a decoded image that any thread may do."""
+        if isinstance(image, np.ndarray) and image.shape[2] > self._channels:
+            image = image @ _LUMA
+        if isinstance(self._transform, Preprocessing):
+            return self._transform.apply(image, augmentation)
+        if not isinstance(image, np.ndarray):
+            return image
 
         # A user's transform expects an ordinary PIL image.
-        rounded = (pixels * 255).round().astype(np.uint8)
-        image = Image.fromarray(rounded if rounded.shape[2] == 3 else rounded[..., 0])
-        return self._transform(image.convert(_get_mode(self._channels)))
+        rounded = (image * 255).round().astype(np.uint8)
+        return Image.fromarray(rounded if rounded.shape[2] == 3 else rounded[..., 0]).convert(_get_mode(self._channels))
+
+    def _convert(self, prepared: Any) -> Any:
+        """Return the model's input for the result of :meth:`_prepare`."""
+        if isinstance(self._transform, Preprocessing):
+            return torch.from_numpy(prepared).expand(self._channels, -1, -1).contiguous()
+        return self._transform(prepared)
+
+
+def _count_threads(paths: Sequence[str]) -> int:
+    """Return the number of threads for a batch. A node and a simulation set PyTorch's limit to their own."""
+    threads = min(torch.get_num_threads(), len(paths))
+    return 1 if threads <= 1 or has_address_space_limit() else threads

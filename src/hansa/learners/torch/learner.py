@@ -40,6 +40,7 @@ from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
 from hansa.core.round_notes import CodedText, LayersInEvaluationMode
+from hansa.core.stated_settings import RecordsSettings
 from hansa.core.tensor import Array, Dense
 from hansa.core.update import Update
 from hansa.errors import ConfigError, DataError, nearest
@@ -137,7 +138,7 @@ _SMALL_MODEL_SIZE = 10_000
 @keep_former_names(LEARNER)
 @dataclass(frozen=True, kw_only=True)
 @applies_scaling
-class Torch:
+class Torch(RecordsSettings):
     """Train any ``torch.nn.Module``.
 
     >>> import numpy as np
@@ -210,6 +211,9 @@ class Torch:
         roles: overrides tensor roles by name or glob pattern, such as ``{"head.*": "local"}``.
         keep_optimizer: whether each party keeps its optimizer's momentum or moments, and its step count, between rounds.
             Only the sequential engine can do so.
+        channels_last: whether a convolutional network that trains on the CPU gets its images in the faster memory format
+            ``torch.channels_last``, if a trial gives the same update. It changes only speed and rounding, and does not apply
+            to ``dp_sgd``.
 
     Raises:
         ConfigError: a setting is invalid.
@@ -236,12 +240,13 @@ class Torch:
     evaluation_batch_size: int | None = None
     roles: Mapping[str, TensorRole] = field(default_factory=dict, hash=False)
     keep_optimizer: bool = False
+    channels_last: bool = field(default=False, repr=False)
     resolved_loss: Loss = field(init=False, repr=False, compare=False)
     resolved_metrics: tuple[Metric, ...] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         coerce_fields(self, "batch_size", "epochs", "steps", "max_grad_norm", "drop_last", "device", "expected_fits")
-        coerce_fields(self, "accumulate_grad_batches", "evaluation_batch_size", "keep_optimizer")
+        coerce_fields(self, "accumulate_grad_batches", "evaluation_batch_size", "keep_optimizer", "channels_last")
 
         self._check_model_and_optimizer()
         self._check_ranges_and_choices()
@@ -728,4 +733,5 @@ class Torch:
             accumulate=self.accumulate_grad_batches,
             evaluation_batch_size=self.evaluation_batch_size,
             uses_views=uses_views,
+            channels_last=self.channels_last,
         )

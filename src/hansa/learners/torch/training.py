@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import final
 
 import msgspec
@@ -15,6 +16,11 @@ from hansa.core.params import Params
 from hansa.core.rng import Key
 from hansa.core.tensor import Tensor
 from hansa.core.update import Update
+from hansa.learners.torch.accelerators.channels_last import (
+    may_use_channels_last,
+    suits_channels_last,
+    try_channels_last,
+)
 from hansa.learners.torch.accelerators.selection import accelerate
 from hansa.learners.torch.engines.client_batch import ClientBatch, TrainedGroup
 from hansa.learners.torch.engines.config import TrainConfig
@@ -104,7 +110,11 @@ class LocalTraining:
         exchanged = cached.extract_exchanged(params)
         origin = tensor_of(exchanged.flat).to(cached.device)
 
-        update = fit_lazy(config, cached, origin, data, work, self.duration, rng)
+        def train(channels_last: bool) -> Update:
+            suits = partial(suits_channels_last, config, cached) if channels_last else None
+            return fit_lazy(config, cached, origin, data, work, self.duration, rng, suits_channels_last=suits)
+
+        update = try_channels_last(train, work) if may_use_channels_last(config, cached) else train(False)
         return self._complete(cached, update, work)
 
     def _fit_arrays(
@@ -184,12 +194,15 @@ class LocalTraining:
             updates = {index: self._complete(cached, update) for index, update in updates.items()}
 
         remaining = [index for index in range(len(active)) if index not in updates]
-        if remaining and cached.received is None and not cached.has_other_state:
-            updates |= _train_sequentially(batch, remaining)
-        else:  # the buffers outside the flat buffer are read from the module after each party
+        channels_last = bool(remaining) and suits_channels_last(config, cached, example.shape)
+        if remaining and cached.received is None and not cached.has_other_state and not channels_last:
+            updates |= _train_sequentially(batch, remaining, channels_last=False)
+        else:  # the buffers outside the flat buffer are read after each party, and each may need a second attempt
             for index in remaining:
-                update = _train_sequentially(batch, [index])[index]
-                updates[index] = self._complete(cached, update, batch.works[index])
+                work = batch.works[index]
+                train = partial(_train_sequentially, batch, [index])
+                trained = try_channels_last(train, work) if channels_last else train(False)
+                updates[index] = self._complete(cached, trained[index], work)
 
         results: list[Update | None] = [None] * len(datas)
         for index, party in enumerate(active):
@@ -246,8 +259,8 @@ class LocalTraining:
         return replace(self.config, batch_size=work.batch_size)
 
 
-def _train_sequentially(batch: ClientBatch, parties: list[int]) -> dict[int, Update]:
-    deltas, losses = fit_sequential(batch.select(parties))
+def _train_sequentially(batch: ClientBatch, parties: list[int], channels_last: bool) -> dict[int, Update]:
+    deltas, losses = fit_sequential(batch.select(parties), channels_last=channels_last)
     return batch.make_updates([TrainedGroup(parties, deltas, losses)])
 
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import compress
+from itertools import accumulate, compress, pairwise
 from operator import is_
 
 import numpy as np
@@ -21,6 +21,11 @@ _MAX_ROWS = 4096
 _MAX_ELEMENTS = 2**22
 _SMALL_ELEMENTS = 2**19
 _MAX_BATCHES = 32
+
+_MAX_LISTED_EXAMPLES = 2**14
+"""The length up to which the order of a whole training is drawn before its first step."""
+_WINDOW_ELEMENTS = 2**20
+"""The size of the features that are gathered ahead of their steps."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,15 +153,47 @@ def rates(optimizer: Optimizer, work: LocalWork, schedule: Minibatches) -> list[
 
 def batches(schedule: Minibatches, rng: Key) -> list[npt.NDArray[np.int64]]:
     """Return the example indices of each step."""
-    schedule = _without_resampling(schedule)
-    orders = [rng.permutation(schedule.examples, epoch) for epoch in range(schedule.epochs)]
-    indices = []
-    for step in range(schedule.steps):
-        epoch = step // schedule.per_epoch
-        start = (step % schedule.per_epoch) * schedule.batch
-        indices.append(orders[epoch][start : start + schedule.size(step)])
+    return list(iter_batches(schedule, rng))
 
-    return indices
+
+def iter_batches(schedule: Minibatches, rng: Key) -> Iterator[npt.NDArray[np.int64]]:
+    """Yield the :func:`batches`, and hold the order of only one epoch at a time."""
+    schedule = _without_resampling(schedule)
+    for epoch in range(schedule.epochs):
+        order = rng.permutation(schedule.examples, epoch)
+        steps = min(schedule.per_epoch, schedule.steps - epoch * schedule.per_epoch)
+        for start in range(0, steps * schedule.batch, schedule.batch):
+            yield order[start : start + schedule.batch]
+
+
+def iter_batches_of_parties(
+    schedules: Sequence[Minibatches], rngs: Sequence[Key]
+) -> list[Iterator[npt.NDArray[np.int64]]]:
+    """Return each party's :func:`iter_batches`. Short trainings are shuffled together, which is much faster."""
+    iterators = list(map(iter_batches, schedules, rngs))
+
+    short = [party for party, schedule in enumerate(schedules) if schedule.total_examples <= _MAX_LISTED_EXAMPLES]
+    if short:
+        orders = list_orders([schedules[party] for party in short], [rngs[party] for party in short])
+        for party, order in zip(short, orders, strict=True):
+            iterators[party] = _split_order(order, schedules[party])
+
+    return iterators
+
+
+def _split_order(order: npt.NDArray[np.int64], schedule: Minibatches) -> Iterator[npt.NDArray[np.int64]]:
+    for first, last in pairwise(accumulate(schedule.sizes(), initial=0)):
+        yield order[first:last]
+
+
+def divide_into_windows(steps: range, elements_per_step: int) -> list[range]:
+    """Return runs of steps whose batches may be gathered at once, so that memory does not grow with the epochs.
+
+    >>> divide_into_windows(range(1, 6), elements_per_step=2**19)
+    [range(1, 3), range(3, 5), range(5, 6)]
+    """
+    length = max(1, _WINDOW_ELEMENTS // max(elements_per_step, 1))
+    return [steps[first : first + length] for first in range(0, len(steps), length)]
 
 
 def list_orders(schedules: Sequence[Minibatches], rngs: Sequence[Key]) -> list[npt.NDArray[np.int64]]:

@@ -39,6 +39,14 @@ def reads_table(plan: PlanDraft) -> bool:
     return names_data and may_read_table(plan.data)
 
 
+def may_train_on_images(plan: PlanDraft) -> bool:
+    """Return whether the learner may get images, in Hansa's own process.
+
+    A fleet's devices train an exported model, and a bundle's model runs in a process that the node's launcher starts.
+    """
+    return not (reads_table(plan) or plan.facts.fleet.population or plan.code)
+
+
 def classifies(plan: PlanDraft) -> bool:
     """Return whether the plan says that it predicts classes or findings."""
     return plan.preparation.get("task") == "classification" or bool(plan.targets)

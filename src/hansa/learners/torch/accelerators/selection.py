@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from functools import cache
+from functools import cache, partial
 from typing import Any, Final, final
 
 import numpy as np
@@ -156,7 +156,8 @@ class _Gate:
 
     def run_trial(self, engine: Accelerator, example: Examples) -> None:
         """Check that the engine's updates equal the plain module's."""
-        self._run_once(engine, lambda: check_engine(engine, self._config, self._seed, example))
+        fit = partial(engine.fit, is_forced=True)
+        self._run_once(engine, lambda: check_engine(fit, self._config, self._seed, example))
 
     def _make_probe(self) -> ModelProbe:
         module = build(self._config.model, self._x_shape, self._seed)

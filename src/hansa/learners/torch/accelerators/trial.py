@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import pairwise
+from typing import TypeAlias
 
 import numpy as np
 
@@ -23,7 +24,6 @@ from hansa.core.update import Update
 from hansa.errors import ConfigError, DataError
 from hansa.learners.optimizers import SGD
 from hansa.learners.torch.accelerators.errors import NotBatchableError
-from hansa.learners.torch.accelerators.interface import Accelerator
 from hansa.learners.torch.engines.client_batch import ClientBatch, TrainedGroup
 from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.engines.sequential import fit_sequential
@@ -33,40 +33,47 @@ from hansa.learners.torch.model.module import CachedModule
 from hansa.learners.torch.model.trials import get_tolerance, perturb_parameters, spread_rows
 from hansa.learners.training.minibatches import minibatches
 
+Fit: TypeAlias = Callable[[ClientBatch, list[int]], list[TrainedGroup]]
+"""Trains some parties of a call in the way that is on trial."""
+
 _TRIAL_SIZES = (10, 7, 4)
 _TRIAL_BATCH = 4
 _STEP = 0.1
 """The largest weight change in a trial step, as a fraction of the largest weight."""
 
 
-def check_engine(engine: Accelerator, config: TrainConfig, seed: int, example: Examples) -> None:
+def check_engine(
+    fit: Fit, config: TrainConfig, seed: int, example: Examples, sizes: Sequence[int] = _TRIAL_SIZES
+) -> None:
     """Run the trial on a fresh copy of the model.
 
     The trial's rows are spread over the base arrays of ``example``. Simulated parties share those, so every worker
-    process reaches the same decision.
+    process reaches the same decision. ``sizes`` has the number of examples of each of the trial's parties.
 
     Raises:
         NotBatchableError: the engine's updates differ from the plain module's.
     """
     cached = CachedModule(build(config.model, example.shape, seed), config.device, seed)
-    error = _measure_error(engine, config, cached, example)
+    error = _measure_error(fit, config, cached, example, sizes)
     if error <= get_tolerance(cached):
         return
 
     # Among a large model's activations, float32 rounding often flips a ReLU or the winner of a max pooling.
     with suppress(ConfigError, RuntimeError):  # the forward or the device may insist on float32
         cached = CachedModule(build(config.model, example.shape, seed).double(), config.device, seed)
-        if _measure_error(engine, config, cached, example) <= get_tolerance(cached):
+        if _measure_error(fit, config, cached, example, sizes) <= get_tolerance(cached):
             return
 
     raise NotBatchableError(f"its updates differ from the sequential engine's by {error:.1%} in a trial")
 
 
 @disable_tf32()
-def _measure_error(engine: Accelerator, config: TrainConfig, cached: CachedModule, example: Examples) -> float:
-    """Train the trial's parties with ``engine`` and sequentially, and return the relative difference."""
+def _measure_error(
+    fit: Fit, config: TrainConfig, cached: CachedModule, example: Examples, sizes: Sequence[int]
+) -> float:
+    """Train the trial's parties with ``fit`` and sequentially, and return the relative difference."""
     start = perturb_parameters(cached)
-    datas = _choose_trial_parties(config, cached, example)
+    datas = _choose_trial_parties(config, cached, example, sizes)
     parties = list(range(len(datas)))
 
     def train(rate: float, work: LocalWork, *, is_fast: bool) -> list[Update]:
@@ -83,9 +90,7 @@ def _measure_error(engine: Accelerator, config: TrainConfig, cached: CachedModul
             schedules=schedules,
             rngs=[Key.root(party) for party in parties],
         )
-        groups = (
-            engine.fit(batch, parties, is_forced=True) if is_fast else [TrainedGroup(parties, *fit_sequential(batch))]
-        )
+        groups = fit(batch, parties) if is_fast else [TrainedGroup(parties, *fit_sequential(batch))]
         updates = batch.make_updates(groups)
         return [updates[party] for party in parties]
 
@@ -105,27 +110,29 @@ def _measure_error(engine: Accelerator, config: TrainConfig, cached: CachedModul
     return _relative_error(cached, expected, actual)
 
 
-def _choose_trial_parties(config: TrainConfig, cached: CachedModule, example: Examples) -> list[Examples]:
+def _choose_trial_parties(
+    config: TrainConfig, cached: CachedModule, example: Examples, sizes: Sequence[int]
+) -> list[Examples]:
     """Return the trial's parties, with their real targets if the loss accepts those, and otherwise with zeros."""
     features, targets = example.base
-    datas = _make_trial_parties(features, targets)
+    datas = _make_trial_parties(features, targets, sizes)
     try:
         cached.targets(config.loss, example.shape, np.concatenate([data.y for data in datas]))
     except DataError:  # a party with such targets gets the error itself
         output_shape = cached.output_shape(example.shape)
         target_shape = output_shape[1:] if config.loss.kind == "classes" else output_shape
-        zeros = np.zeros((sum(_TRIAL_SIZES), *target_shape), np.int64)
-        return _make_trial_parties(features, zeros)
+        zeros = np.zeros((sum(sizes), *target_shape), np.int64)
+        return _make_trial_parties(features, zeros, sizes)
 
     return datas
 
 
-def _make_trial_parties(x: Array, y: Array) -> list[Examples]:
+def _make_trial_parties(x: Array, y: Array, sizes: Sequence[int]) -> list[Examples]:
     """Return small trial parties with rows spread evenly over ``x`` and ``y``, which may differ in length."""
-    x = spread_rows(x, sum(_TRIAL_SIZES))
-    y = spread_rows(y, sum(_TRIAL_SIZES))
-    ends = np.cumsum(_TRIAL_SIZES)
-    return [Examples(x, y, np.arange(end - size, end)) for size, end in zip(_TRIAL_SIZES, ends, strict=True)]
+    x = spread_rows(x, sum(sizes))
+    y = spread_rows(y, sum(sizes))
+    ends = np.cumsum(sizes)
+    return [Examples(x, y, np.arange(end - size, end)) for size, end in zip(sizes, ends, strict=True)]
 
 
 def _max_abs_delta(updates: Sequence[Update], size: int) -> float:

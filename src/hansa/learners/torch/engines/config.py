@@ -32,6 +32,7 @@ class TrainConfig:
         accumulate: batches per optimizer step.
         evaluation_batch_size: examples per forward pass outside training; None to derive it from the model.
         uses_views: whether the module's parameters become views of one flat buffer.
+        channels_last: whether images may be passed in that memory format.
     """
 
     model: ModelSpec
@@ -47,6 +48,7 @@ class TrainConfig:
     accumulate: int = 1
     evaluation_batch_size: int | None = None
     uses_views: bool = True
+    channels_last: bool = False
 
     def make_autocast(self) -> AbstractContextManager[object]:
         """Return the context of a forward pass."""

@@ -7,9 +7,9 @@ over between parties.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
-from itertools import accumulate, chain, islice
+from itertools import accumulate, islice
 from operator import is_, mul
 from typing import NamedTuple, final
 
@@ -32,14 +32,27 @@ from hansa.learners.torch.global_rng import forked, seed_from
 from hansa.learners.torch.growing_tensor import GrowingTensor
 from hansa.learners.torch.model.device import allow_rnn_backward
 from hansa.learners.torch.model.module import CachedModule
-from hansa.learners.training.minibatches import Minibatches, draw_batch, list_orders, rates
+from hansa.learners.training.minibatches import (
+    Minibatches,
+    divide_into_windows,
+    draw_batch,
+    iter_batches_of_parties,
+    rates,
+)
 
 _BLOCK_ELEMENTS = 2**20
 """The size of the tensors that are prepared ahead of their parties' training."""
+_BATCH_OVERHEAD = 2**10
+"""The memory of a batch's Python objects, counted as elements."""
 
 
-def fit_sequential(batch: ClientBatch) -> tuple[Dense, list[float]]:
-    """Train each party; return deltas as rows, and mean training losses."""
+def fit_sequential(batch: ClientBatch, *, channels_last: bool = False) -> tuple[Dense, list[float]]:
+    """Train each party; return deltas as rows, and mean training losses.
+
+    Args:
+        batch: the parties.
+        channels_last: whether the features, which must be images, are passed in that memory format.
+    """
     config = batch.config
     cached = batch.cached
     start = batch.start
@@ -54,7 +67,7 @@ def fit_sequential(batch: ClientBatch) -> tuple[Dense, list[float]]:
     losses = []
     cached.set_training(True)
 
-    orders = list_orders(batch.schedules, batch.rngs)
+    batch_indices = iter_batches_of_parties(batch.schedules, batch.rngs)
     trainable = cached.select_trainable(works[0].trainable)
     runs_user_code = cached.runs_user_code or config.loss.each is None or any(work.has_callables for work in works)
     with (
@@ -62,8 +75,8 @@ def fit_sequential(batch: ClientBatch) -> tuple[Dense, list[float]]:
         cached.track_gradients(trainable),
         allow_rnn_backward(cached.module, cached.device),
     ):
-        parties = map(_Party, origins, datas, works, batch.schedules, orders, batch.rngs)
-        for row, training in zip(deltas, _prepare_in_blocks(config, cached, parties), strict=True):
+        parties = map(_Party, origins, datas, works, batch.schedules, batch_indices, batch.rngs)
+        for row, training in zip(deltas, _prepare_in_blocks(config, cached, parties, channels_last), strict=True):
             origin = training.origin
             cached.load(origin)
             seed(training.seed)
@@ -83,33 +96,32 @@ def fit_sequential(batch: ClientBatch) -> tuple[Dense, list[float]]:
 
 
 class _Party(NamedTuple):
-    """The arguments of one party's training; ``order`` has its example indices in the order of training."""
+    """The arguments of one party's training; ``batch_indices`` yields the example indices of each step."""
 
     origin: torch.Tensor
     data: Examples
     work: LocalWork
     schedule: Minibatches
-    order: npt.NDArray[np.int64]
+    batch_indices: Iterator[npt.NDArray[np.int64]]
     rng: Key
 
 
 def _prepare_in_blocks(
-    config: TrainConfig, cached: CachedModule, parties: Iterable[_Party]
+    config: TrainConfig, cached: CachedModule, parties: Iterable[_Party], channels_last: bool
 ) -> Iterator[_LocalTraining]:
     """Yield each party's training, but prepare several at a time.
 
-    The examples of a block are converted, checked and cut into batches at once. Besides, a model's passes evict the
+    The examples of a block are converted and checked at once. Besides, a model's passes evict the
     interpreter from the CPU caches, so Python code between them takes several times as long.
     """
     for block in _divide_into_blocks(cached, parties):
-        examples = _TensorExamples(config, cached, [party.data for party in block])
-        sizes = [party.schedule.sizes() for party in block]
-        steps = examples.split_steps({index: party.order for index, party in enumerate(block)}, sizes)
+        examples = _TensorExamples(config, cached, [party.data for party in block], channels_last)
 
         trainings = []
         for index, party in enumerate(block):
+            steps = examples.iter_steps(index, party.schedule, party.batch_indices)
             draw_batches = partial(examples.draw_batches, index, party.schedule, party.rng)
-            trainings.append(_LocalTraining(config, cached, party, steps[index], sizes[index], draw_batches))
+            trainings.append(_LocalTraining(config, cached, party, steps, draw_batches))
 
         while trainings:  # each optimizer's state is freed after its use
             yield trainings.pop(0)
@@ -127,7 +139,7 @@ def _divide_into_blocks(cached: CachedModule, parties: Iterable[_Party]) -> Iter
 
         # An algorithm's linear term or a kept optimizer state is as large as the model.
         block.append(party)
-        elements += max(len(party.order), len(party.data)) * math.prod(party.data.shape) + cached.trained_size
+        elements += len(party.data) * math.prod(party.data.shape) + cached.trained_size
 
     yield block
 
@@ -142,7 +154,7 @@ class _LocalTraining:
 
     Args:
         config, cached, party: the training settings, the module and the party.
-        steps, sizes: the batches of each step, and its number of examples.
+        steps: the batches of each step, which are gathered shortly before it is taken.
         draw_batches: the source of a step rule's new batches.
 
     Attributes:
@@ -155,8 +167,7 @@ class _LocalTraining:
         config: TrainConfig,
         cached: CachedModule,
         party: _Party,
-        steps: list[list[Batch]],
-        sizes: list[int],
+        steps: Iterator[list[Batch]],
         draw_batches: DrawBatches,
     ) -> None:
         work = party.work
@@ -168,7 +179,7 @@ class _LocalTraining:
         self._cached = cached
         self._rng = party.rng
         self._steps = steps
-        self._sizes = sizes
+        self._sizes = party.schedule.sizes()
         self._draw_batches = draw_batches
         self._rates = rates(config.optimizer, work, party.schedule)
         self._take_step = make_optimizer_step(config, cached, party.origin, work)
@@ -219,52 +230,44 @@ class _LocalTraining:
 
 @final
 class _TensorExamples:
-    """The examples of a block's parties as tensors on the model's device, from which the batches of their steps are cut."""
+    """The examples of a block's parties as tensors on the model's device, from which each step gathers its own."""
 
-    def __init__(self, config: TrainConfig, cached: CachedModule, datas: Sequence[Examples]) -> None:
+    def __init__(
+        self, config: TrainConfig, cached: CachedModule, datas: Sequence[Examples], channels_last: bool
+    ) -> None:
         merged = datas[0]
         if len(datas) > 1:
             merged = Examples(*merged.base, np.concatenate([data.rows for data in datas if data.rows is not None]))
 
         self._config = config
+        self._channels_last = channels_last
         self._x = cached.features(merged.x)
         self._y = cached.targets(config.loss, tuple(self._x.shape[1:]), merged.y)
         self._first_rows = [0, *accumulate(map(len, datas))]
         self._sample_weights = [data.normalized_weights() for data in datas]
 
-    def split_steps(
-        self, orders: Mapping[int, npt.NDArray[np.int64]], sizes: Sequence[list[int]]
-    ) -> list[list[list[Batch]]]:
-        """Return the batches of each step of some parties.
+    def iter_steps(
+        self, party: int, schedule: Minibatches, batch_indices: Iterator[npt.NDArray[np.int64]]
+    ) -> Iterator[list[Batch]]:
+        """Yield the batches of each step. Small ones are gathered several at a time, while that code is in the caches."""
+        example_elements = math.prod(self._x.shape[1:]) + math.prod(self._y.shape[1:])
+        for window in divide_into_windows(range(schedule.steps), schedule.batch * example_elements + _BATCH_OVERHEAD):
+            yield from [self.gather(party, indices) for indices in islice(batch_indices, len(window))]
 
-        Args:
-            orders: the indices of the examples in the order of training, by the party's place in the block.
-            sizes: for each of those parties, the number of examples that each step takes.
-        """
-        rows = np.concatenate([order + self._first_rows[party] for party, order in orders.items()])
-        indices = torch.from_numpy(rows).to(self._x.device)
-        all_sizes = list(chain.from_iterable(sizes))
-        pairs = zip(torch.split(self._x[indices], all_sizes), torch.split(self._y[indices], all_sizes), strict=True)
+    def gather(self, party: int, indices: npt.NDArray[np.int64]) -> list[Batch]:
+        """Return a copy of some examples as the batches of one step. ``party`` is their party's place in the block."""
+        rows = torch.from_numpy(indices + self._first_rows[party]).to(self._x.device)
+        x = _take_rows(self._x, rows)
+        if self._channels_last:
+            x = x.clone(memory_format=torch.channels_last)
 
-        steps_by_party = []
-        for (party, order), step_sizes in zip(orders.items(), sizes, strict=True):
-            sample_weights = self._sample_weights[party]
-            weights: Sequence[torch.Tensor | None] = [None] * len(step_sizes)
-            if sample_weights is not None:
-                weights = torch.split(torch.from_numpy(sample_weights[order]), step_sizes)
-
-            # A kernel's rounding may depend on its input's alignment, so a copy keeps it independent of the block.
-            steps = zip(islice(pairs, len(step_sizes)), step_sizes, weights, strict=True)
-            whole_batches = [Batch((x.clone(),), {}, y, size, factors) for (x, y), size, factors in steps]
-            steps_by_party.append([self._split_for_accumulation(batch) for batch in whole_batches])
-
-        return steps_by_party
+        sample_weights = self._sample_weights[party]
+        factors = None if sample_weights is None else torch.from_numpy(sample_weights[indices])
+        return self._split_for_accumulation(Batch((x,), {}, _take_rows(self._y, rows), len(indices), factors))
 
     def draw_batches(self, party: int, schedule: Minibatches, rng: Key, step: int, draw: int) -> list[Batch]:
         """Return a new batch for a step rule, split for accumulation."""
-        rows = draw_batch(schedule, rng, step, draw)
-        (steps,) = self.split_steps({party: rows}, [[len(rows)]])
-        return steps[0]
+        return self.gather(party, draw_batch(schedule, rng, step, draw))
 
     def _split_for_accumulation(self, batch: Batch) -> list[Batch]:
         if self._config.accumulate == 1:
@@ -277,3 +280,10 @@ class _TensorExamples:
             weights = None if batch.sample_weights is None else batch.sample_weights[rows]
             parts.append(Batch((x[rows],), {}, batch.target[rows], len(x[rows]), weights))
         return parts
+
+
+def _take_rows(tensor: torch.Tensor, rows: torch.Tensor) -> torch.Tensor:
+    """Return ``tensor[rows]``. ``index_select`` is faster, but loses a memory order, on which dropout masks depend."""
+    if tensor.ndim <= 2 and tensor.is_contiguous():
+        return tensor.index_select(0, rows)
+    return tensor[rows]

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain, count, islice
 from typing import Any, final
@@ -52,10 +52,13 @@ def fit_lazy(
     work: LocalWork,
     duration: Duration,
     rng: Key,
+    *,
+    suits_channels_last: Callable[[tuple[int, ...]], bool] | None = None,
 ) -> Update:
     """Train from ``origin`` on batches that are read, augmented and shuffled under the seed of ``rng``.
 
     The update's weight is the number of examples; for a stream or a list of batches, those read in its first pass.
+    ``suits_channels_last`` takes an image's shape, and returns whether to pass the images in that memory format.
     """
     if work.batch_size is not None:  # the algorithm's batch size also replaces that of the party's own loader
         data = data.derive(partial(with_batch_size, batch_size=work.batch_size))
@@ -63,7 +66,7 @@ def fit_lazy(
     cached.load(origin)
     cached.set_training(True)
 
-    training = _Training(config, cached, origin, data, work, rng)
+    training = _Training(config, cached, origin, data, work, rng, suits_channels_last)
 
     with (
         torch.enable_grad(),
@@ -164,10 +167,13 @@ class _Training:
         data: LocalData,
         work: LocalWork,
         rng: Key,
+        suits_channels_last: Callable[[tuple[int, ...]], bool] | None,
     ) -> None:
         self._config = config
         self._cached = cached
         self._work = work
+        self._suits_channels_last = suits_channels_last
+        self._uses_channels_last: bool | None = None
         self.caller = ModelCaller(cached, config.loss)
 
         objective = Objective(config, cached, self.caller, origin, work)
@@ -185,7 +191,7 @@ class _Training:
     def run_epoch(self, batches: Iterator[Batch], epoch: int, max_steps: int | None) -> int:
         """Train on ``batches`` until they or the steps run out; return the number of examples read."""
         before = self.examples
-        steps = _group_into_steps(batches, self._config.accumulate, self._work.full_batch)
+        steps = _group_into_steps(map(self._set_memory_format, batches), self._config.accumulate, self._work.full_batch)
         for position, batches_of_step in enumerate(steps):
             self.second_reader.own_position = position
             rate = learning_rate(self._config.optimizer, self._work, epoch, self.steps)
@@ -200,6 +206,21 @@ class _Training:
                 break
 
         return self.examples - before
+
+    def _set_memory_format(self, batch: Batch) -> Batch:
+        """Return a batch of images as channels last, if that suits the model. Sizes may vary, so the first batch decides."""
+        if self._suits_channels_last is None or len(batch.args) != 1 or batch.kwargs:
+            return batch
+
+        (x,) = batch.args
+        if not torch.is_tensor(x) or x.ndim != 4:
+            return batch
+
+        if self._uses_channels_last is None:
+            self._uses_channels_last = self._suits_channels_last(tuple(x.shape[1:]))
+        if not self._uses_channels_last:
+            return batch
+        return replace(batch, args=(x.clone(memory_format=torch.channels_last),))
 
 
 @final

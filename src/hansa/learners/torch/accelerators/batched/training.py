@@ -38,7 +38,7 @@ from hansa.learners.torch.global_rng import forked, seed_from
 from hansa.learners.torch.losses.logit_offsets import LogitOffsets
 from hansa.learners.torch.losses.sample_weights import require_per_example, weighted
 from hansa.learners.torch.model.module import CachedModule
-from hansa.learners.training.minibatches import list_orders, rates
+from hansa.learners.training.minibatches import divide_into_windows, list_orders, rates
 
 _PASS_COST = 2**16
 """The overhead of a pass, as the elements of the largest activation whose arithmetic takes as long."""
@@ -246,14 +246,7 @@ class _Training:
         if is_plain_sgd(config, party.work):  # it has no state, and needs no flat gradient
             take_step = make_optimizer_step(config, cached, self._origins[party.row], party.work)
 
-        # The features keep their memory order, on which the dropout masks depend.
-        rows = np.concatenate([party.get_base_rows(step) for step in steps])
-        features, targets = party.data.base
-        x = cached.features(features[rows])
-        y = cached.targets(config.loss, tuple(x.shape[1:]), targets[rows])
-
-        sizes = [len(party.batches[step]) for step in steps]
-        for step, inputs, target in zip(steps, torch.split(x, sizes), torch.split(y, sizes), strict=True):
+        for step, inputs, target in self._iter_own_batches(party, steps):
             compute_loss = config.loss.mean
             if party.sample_weights is not None:
                 compute_loss = weighted(config.loss, torch.from_numpy(party.sample_weights[party.batches[step]]))
@@ -266,6 +259,18 @@ class _Training:
 
         party.generator.set_state(torch.get_rng_state())
         self._weights[party.row] = cached.flat
+
+    def _iter_own_batches(self, party: _Party, steps: range) -> Iterator[tuple[int, torch.Tensor, torch.Tensor]]:
+        """Yield each of a party's ``steps`` with its features and targets."""
+        features, targets = party.data.base
+        for window in divide_into_windows(steps, len(party.batches[0]) * math.prod(party.data.shape)):
+            # The features keep their memory order, on which the dropout masks depend.
+            rows = np.concatenate([party.get_base_rows(step) for step in window])
+            x = self._cached.features(features[rows])
+            y = self._cached.targets(self._config.loss, tuple(x.shape[1:]), targets[rows])
+
+            sizes = [len(party.batches[step]) for step in window]
+            yield from zip(window, torch.split(x, sizes), torch.split(y, sizes), strict=True)
 
     def _differentiate(self, objective: torch.Tensor, stacks: list[torch.Tensor]) -> list[torch.Tensor]:
         """Return the gradients of the stacked parameters.

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from itertools import accumulate
+import math
+from collections.abc import Iterator, Sequence
+from itertools import accumulate, pairwise
 from typing import final
 
 import numpy as np
@@ -14,7 +15,7 @@ from hansa.core.examples import Examples
 from hansa.core.tensor import Array
 from hansa.errors import DataError
 from hansa.learners.torch.engines.client_batch import ClientBatch
-from hansa.learners.training.minibatches import factors, padded_batches, rate_table
+from hansa.learners.training.minibatches import divide_into_windows, factors, padded_batches, rate_table
 
 
 @final
@@ -63,13 +64,26 @@ class PaddedBatches:
         means: list[float] = (sums / np.maximum(self.sizes.sum(1), 1)).tolist()
         return means
 
-    def batch(self, step: int | None = None) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return features and targets of one step, (parties, its width, ...); for None, of all steps as in :meth:`pack`.
+    def batch(self, step: int) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the features and targets of one step, shape (parties, its width, ...).
 
         Raises:
             ConfigError: the model does not accept the features, or the loss the targets.
         """
-        rows = self.pack(self._rows) if step is None else self._rows[:, step, : self.widths[step]]
+        return self._load(self._rows[:, step, : self.widths[step]])
+
+    def iter_arrays(self) -> Iterator[tuple[Array, Array]]:
+        """Yield each step's :meth:`batch` as arrays. Small steps are loaded several at a time, which is faster."""
+        elements_per_step = self._rows[:, 0].size * math.prod(self._x.shape[1:])
+        for window in divide_into_windows(range(self.steps), elements_per_step):
+            steps = slice(window.start, window.stop)
+            rows = self._rows[:, steps].reshape(self.parties, -1).compress(self._columns[steps].ravel(), axis=1)
+            x, y = (tensor.numpy() for tensor in self._load(rows))
+
+            for first, last in pairwise(accumulate(self.widths[steps], initial=0)):
+                yield x[:, first:last], y[:, first:last]
+
+    def _load(self, rows: npt.NDArray[np.int64]) -> tuple[torch.Tensor, torch.Tensor]:
         flat = rows.reshape(-1)
         x = self._cached.features(self._x.take(flat, axis=0))
         y = self._cached.targets(self._loss, tuple(x.shape[1:]), self._y.take(flat, axis=0))

@@ -45,20 +45,19 @@ def fit_softmax_regression(layer: Layer, start: torch.Tensor, data: PaddedBatche
     classes, inputs = layer.weight.shape
     size = classes * inputs  # of the weight matrix, which the bias follows
 
-    # Each party's examples of all steps lie side by side: x has the shape (parties, examples, inputs), and y, step_sizes
-    # and losses the shape (parties, examples). A step size is -rate times the example's weight in its batch.
-    x, y = (tensor.numpy() for tensor in data.batch())
-    x = x.reshape(parties, -1, inputs)
+    # Each party's examples of all steps lie side by side, so step_sizes and losses have the shape (parties, examples).
+    # A step size is -rate times the example's weight in its batch.
     step_sizes = data.pack(data.example_weights * -data.rates[:, :, None]).astype(origin.dtype)
-    losses = np.empty(y.shape, origin.dtype)
+    losses = np.empty(step_sizes.shape, origin.dtype)
 
     # These have a row of flat parameters for each party.
     deltas = np.empty((parties, len(origin)), origin.dtype)  # the change in the current step
     total = None  # the sum of the steps so far
     models = origin[None]  # a single row, shared by all parties, until the first step
     with np.errstate(all="ignore"):  # a diverged party's update is rejected later
-        for first, last in pairwise([0, *accumulate(data.widths)]):
-            features = x[:, first:last]
+        bounds = pairwise([0, *accumulate(data.widths)])
+        for (first, last), (x, y) in zip(bounds, data.iter_arrays(), strict=True):
+            features = x.reshape(parties, -1, inputs)
             scales = step_sizes[:, first:last]
 
             # The logits, shape (classes, parties, batch). Classes come first, as NumPy reduces short last axes slowly.
@@ -70,7 +69,7 @@ def fit_softmax_regression(layer: Layer, start: torch.Tensor, data: PaddedBatche
 
             # The cross-entropy. ``labels`` holds the flat index in z of each example's true class.
             z -= z.max(0)
-            labels = y[:, first:last] * scales.size + np.arange(scales.size).reshape(scales.shape)
+            labels = y * scales.size + np.arange(scales.size).reshape(scales.shape)
             label_logits = z.take(labels)
             partition = np.exp(z, out=z).sum(0)
             losses[:, first:last] = np.log(partition) - label_logits
@@ -86,7 +85,7 @@ def fit_softmax_regression(layer: Layer, start: torch.Tensor, data: PaddedBatche
                 total = deltas.copy()
             else:
                 total += deltas
-            if last < y.shape[1]:  # another step follows, whose models can use the buffer of the deltas
+            if last < losses.shape[1]:  # another step follows, whose models can use the buffer of the deltas
                 models = np.add(total, origin, out=deltas)
 
     assert total is not None
