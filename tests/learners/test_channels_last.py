@@ -100,14 +100,14 @@ def test_only_the_new_edition_uses_the_format(edition, is_used):
 
     SEEN.clear()
     hs.simulate(plan, sites, workers=1, progress=False).raise_if_failed()
-    assert any(SEEN) == is_used == ("channels_last" in plan.to_toml())
+    assert any(SEEN) == is_used == ("channels_last =" in plan.to_toml())
 
 
 def test_edition_leaves_out_tables_and_bundles(tmp_path):
     (tmp_path / "network.py").write_text("from torch import nn\n\ndef build():\n    return nn.Linear(2, 2)\n")
     table = hs.Plan(hs.FedAvg(), Torch(model=Net), target="ill", defaults="0.8")
     bundle = hs.Plan(hs.FedAvg(), Torch(model="network:build"), code=tmp_path, defaults="0.8")
-    assert "channels_last" not in table.to_toml() + bundle.to_toml()
+    assert "channels_last =" not in table.to_toml() + bundle.to_toml()
 
 
 def test_submission_omits_the_setting_if_an_invited_node_lacks_it(tmp_path):

@@ -112,7 +112,7 @@ class LocalTraining:
 
         def train(channels_last: bool) -> Update:
             suits = partial(suits_channels_last, config, cached) if channels_last else None
-            return fit_lazy(config, cached, origin, data, work, self.duration, rng, suits_channels_last=suits)
+            return fit_lazy(config, cached, origin, data, work, self.duration, rng, suits)
 
         update = try_channels_last(train, work) if may_use_channels_last(config, cached) else train(False)
         return self._complete(cached, update, work)

@@ -52,7 +52,6 @@ def fit_lazy(
     work: LocalWork,
     duration: Duration,
     rng: Key,
-    *,
     suits_channels_last: Callable[[tuple[int, ...]], bool] | None = None,
 ) -> Update:
     """Train from ``origin`` on batches that are read, augmented and shuffled under the seed of ``rng``.
