@@ -39,7 +39,7 @@ def measure_decoding(size: Size) -> Figures:
     from hansa.learners.torch.loop.batches import open_batches
 
     with tempfile.TemporaryDirectory() as folder:
-        _write_images(folder, size.of(320, 8), (500, 375))
+        _write_images(folder, size.of(128, 8), (500, 375))
         data = hs.data.load(f"folder:{folder}?augment=crop,flip").partition(hs.data.IID(), parties=1).shard(0).train
 
         def read(threads: int) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
-from itertools import accumulate, islice
+from itertools import accumulate, chain, islice
 from operator import is_, mul
 from typing import NamedTuple, final
 
@@ -139,7 +139,8 @@ def _divide_into_blocks(cached: CachedModule, parties: Iterable[_Party]) -> Iter
 
         # An algorithm's linear term or a kept optimizer state is as large as the model.
         block.append(party)
-        elements += len(party.data) * math.prod(party.data.shape) + cached.trained_size
+        examples = max(party.schedule.total_examples, len(party.data))
+        elements += examples * math.prod(party.data.shape) + cached.trained_size
 
     yield block
 
@@ -249,10 +250,15 @@ class _TensorExamples:
     def iter_steps(
         self, party: int, schedule: Minibatches, batch_indices: Iterator[npt.NDArray[np.int64]]
     ) -> Iterator[list[Batch]]:
-        """Yield the batches of each step. Small ones are gathered several at a time, while that code is in the caches."""
+        """Return the batches of each step. They are gathered a window of steps at a time, and the first window at once."""
+
+        def gather_window(window: range) -> list[list[Batch]]:
+            return [self.gather(party, indices) for indices in islice(batch_indices, len(window))]
+
         example_elements = math.prod(self._x.shape[1:]) + math.prod(self._y.shape[1:])
-        for window in divide_into_windows(range(schedule.steps), schedule.batch * example_elements + _BATCH_OVERHEAD):
-            yield from [self.gather(party, indices) for indices in islice(batch_indices, len(window))]
+        windows = divide_into_windows(range(schedule.steps), schedule.batch * example_elements + _BATCH_OVERHEAD)
+        gathered = map(gather_window, windows)
+        return chain(iter(next(gathered, [])), chain.from_iterable(gathered))  # a list's iterator frees it at its end
 
     def gather(self, party: int, indices: npt.NDArray[np.int64]) -> list[Batch]:
         """Return a copy of some examples as the batches of one step. ``party`` is their party's place in the block."""
