@@ -34,18 +34,16 @@ def measure(size: Size) -> Figures:
 
 def measure_decoding(size: Size) -> Figures:
     """Return the rate at which a learner gets photographs, and what one costs the thread that trains."""
-    from torch import nn
-
-    from hansa.learners.torch.loop.batches import open_batches
+    from torch.utils.data import DataLoader
 
     with tempfile.TemporaryDirectory() as folder:
-        _write_images(folder, size.of(128, 8), (500, 375))
+        _write_images(folder, size.of(96, 8), (500, 375))
         data = hs.data.load(f"folder:{folder}?augment=crop,flip").partition(hs.data.IID(), parties=1).shard(0).train
 
         def read(threads: int) -> None:
+            # Stacking a batch is left out, because PyTorch does that on its own threads.
             with limit_threads(threads):
-                batches, _ = open_batches(nn.Identity(), data, batch_size=32, shuffle=True)
-                for _ in batches:
+                for _ in DataLoader(data.open(), batch_size=32, shuffle=True, collate_fn=list):
                     pass
 
         epochs = {"two": partial(read, 2), "one": partial(read, 1)}
