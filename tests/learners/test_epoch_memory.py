@@ -13,7 +13,7 @@ from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
 from hansa.learners import Torch
 from hansa.learners.optimizers import SGD, Adam
-from hansa.learners.training.minibatches import Minibatches, iter_batches, iter_batches_of_parties, list_orders
+from hansa.learners.training.minibatches import Minibatches, iter_batches, list_orders
 
 FEATURES = 1024
 
@@ -68,10 +68,9 @@ def test_more_epochs_gather_no_more_features(settings):
 )
 def test_orders_of_single_epochs_equal_that_of_the_whole_training(schedule):
     (order,) = list_orders([schedule], [Key.root(3)])
-    for indices in (iter_batches(schedule, Key.root(3)), *iter_batches_of_parties([schedule], [Key.root(3)])):
-        steps = list(indices)
-        assert list(map(len, steps)) == schedule.sizes()
-        np.testing.assert_array_equal(np.concatenate(steps), order)
+    steps = list(iter_batches(schedule, Key.root(3)))
+    assert list(map(len, steps)) == schedule.sizes()
+    np.testing.assert_array_equal(np.concatenate(steps), order)
 
 
 def test_long_training_holds_the_order_of_few_epochs():
@@ -79,7 +78,7 @@ def test_long_training_holds_the_order_of_few_epochs():
         schedule = Minibatches(examples=50_000, batch=5000, per_epoch=10, steps=10 * epochs)
         tracemalloc.start()
         try:
-            for _ in iter_batches_of_parties([schedule], [Key.root(0)])[0]:
+            for _ in iter_batches(schedule, Key.root(0)):
                 pass
             return tracemalloc.get_traced_memory()[1]
         finally:

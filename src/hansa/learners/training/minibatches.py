@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import accumulate, compress, pairwise
+from itertools import compress
 from operator import is_
 
 import numpy as np
@@ -22,8 +22,6 @@ _MAX_ELEMENTS = 2**22
 _SMALL_ELEMENTS = 2**19
 _MAX_BATCHES = 32
 
-_MAX_LISTED_EXAMPLES = 2**14
-"""The length up to which the order of a whole training is drawn before its first step."""
 _WINDOW_ELEMENTS = 2**20
 """The size of the features that are gathered ahead of their steps."""
 
@@ -164,26 +162,6 @@ def iter_batches(schedule: Minibatches, rng: Key) -> Iterator[npt.NDArray[np.int
         steps = min(schedule.per_epoch, schedule.steps - epoch * schedule.per_epoch)
         for start in range(0, steps * schedule.batch, schedule.batch):
             yield order[start : start + schedule.batch]
-
-
-def iter_batches_of_parties(
-    schedules: Sequence[Minibatches], rngs: Sequence[Key]
-) -> list[Iterator[npt.NDArray[np.int64]]]:
-    """Return each party's :func:`iter_batches`. Short trainings are shuffled together, which is much faster."""
-    iterators = list(map(iter_batches, schedules, rngs))
-
-    short = [party for party, schedule in enumerate(schedules) if schedule.total_examples <= _MAX_LISTED_EXAMPLES]
-    if short:
-        orders = list_orders([schedules[party] for party in short], [rngs[party] for party in short])
-        for party, order in zip(short, orders, strict=True):
-            iterators[party] = _split_order(order, schedules[party])
-
-    return iterators
-
-
-def _split_order(order: npt.NDArray[np.int64], schedule: Minibatches) -> Iterator[npt.NDArray[np.int64]]:
-    for first, last in pairwise(accumulate(schedule.sizes(), initial=0)):
-        yield order[first:last]
 
 
 def divide_into_windows(steps: range, elements_per_step: int) -> list[range]:

@@ -7,7 +7,7 @@ over between parties.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import accumulate, chain, islice
 from operator import is_, mul
@@ -36,7 +36,8 @@ from hansa.learners.training.minibatches import (
     Minibatches,
     divide_into_windows,
     draw_batch,
-    iter_batches_of_parties,
+    iter_batches,
+    list_orders,
     rates,
 )
 
@@ -67,7 +68,7 @@ def fit_sequential(batch: ClientBatch, *, channels_last: bool = False) -> tuple[
     losses = []
     cached.set_training(True)
 
-    batch_indices = iter_batches_of_parties(batch.schedules, batch.rngs)
+    orders = _list_short_orders(batch)
     trainable = cached.select_trainable(works[0].trainable)
     runs_user_code = cached.runs_user_code or config.loss.each is None or any(work.has_callables for work in works)
     with (
@@ -75,7 +76,7 @@ def fit_sequential(batch: ClientBatch, *, channels_last: bool = False) -> tuple[
         cached.track_gradients(trainable),
         allow_rnn_backward(cached.module, cached.device),
     ):
-        parties = map(_Party, origins, datas, works, batch.schedules, batch_indices, batch.rngs)
+        parties = map(_Party, origins, datas, works, batch.schedules, orders, batch.rngs)
         for row, training in zip(deltas, _prepare_in_blocks(config, cached, parties, channels_last), strict=True):
             origin = training.origin
             cached.load(origin)
@@ -95,14 +96,33 @@ def fit_sequential(batch: ClientBatch, *, channels_last: bool = False) -> tuple[
     return Dense(matrix if half is None else rounded(matrix, half)), losses
 
 
+def _list_short_orders(batch: ClientBatch) -> list[npt.NDArray[np.int64] | None]:
+    """Return each party's example indices in the order of training; None if its batches are too large to gather at once."""
+    features = batch.datas[0].base[0][0].size
+    short = [
+        party
+        for party, schedule in enumerate(batch.schedules)
+        if schedule.steps * (schedule.batch * features + _BATCH_OVERHEAD) <= _BLOCK_ELEMENTS
+    ]
+
+    orders: list[npt.NDArray[np.int64] | None] = [None] * len(batch.schedules)
+    if short:
+        schedules = [batch.schedules[party] for party in short]
+        rngs = [batch.rngs[party] for party in short]
+        for party, order in zip(short, list_orders(schedules, rngs), strict=True):
+            orders[party] = order
+
+    return orders
+
+
 class _Party(NamedTuple):
-    """The arguments of one party's training; ``batch_indices`` yields the example indices of each step."""
+    """The arguments of one party's training; ``order`` is its entry of :func:`_list_short_orders`."""
 
     origin: torch.Tensor
     data: Examples
     work: LocalWork
     schedule: Minibatches
-    batch_indices: Iterator[npt.NDArray[np.int64]]
+    order: npt.NDArray[np.int64] | None
     rng: Key
 
 
@@ -111,17 +131,22 @@ def _prepare_in_blocks(
 ) -> Iterator[_LocalTraining]:
     """Yield each party's training, but prepare several at a time.
 
-    The examples of a block are converted and checked at once. Besides, a model's passes evict the
+    The examples of a block are converted and checked at once, and so are the batches of its short trainings. Besides, a model's passes evict the
     interpreter from the CPU caches, so Python code between them takes several times as long.
     """
     for block in _divide_into_blocks(cached, parties):
         examples = _TensorExamples(config, cached, [party.data for party in block], channels_last)
+        sizes = [party.schedule.sizes() for party in block]
+
+        orders = {index: party.order for index, party in enumerate(block) if party.order is not None}
+        short_steps = examples.split_steps(orders, [sizes[index] for index in orders]) if orders else []
+        steps_by_party = dict(zip(orders, short_steps, strict=True))
 
         trainings = []
         for index, party in enumerate(block):
-            steps = examples.iter_steps(index, party.schedule, party.batch_indices)
+            steps = steps_by_party[index] if index in orders else examples.iter_steps(index, party.schedule, party.rng)
             draw_batches = partial(examples.draw_batches, index, party.schedule, party.rng)
-            trainings.append(_LocalTraining(config, cached, party, steps, draw_batches))
+            trainings.append(_LocalTraining(config, cached, party, steps, sizes[index], draw_batches))
 
         while trainings:  # each optimizer's state is freed after its use
             yield trainings.pop(0)
@@ -139,7 +164,7 @@ def _divide_into_blocks(cached: CachedModule, parties: Iterable[_Party]) -> Iter
 
         # An algorithm's linear term or a kept optimizer state is as large as the model.
         block.append(party)
-        examples = max(party.schedule.total_examples, len(party.data))
+        examples = max(party.schedule.steps * party.schedule.batch, len(party.data))
         elements += examples * math.prod(party.data.shape) + cached.trained_size
 
     yield block
@@ -155,7 +180,7 @@ class _LocalTraining:
 
     Args:
         config, cached, party: the training settings, the module and the party.
-        steps: the batches of each step, which are gathered shortly before it is taken.
+        steps, sizes: the batches of each step, and its number of examples.
         draw_batches: the source of a step rule's new batches.
 
     Attributes:
@@ -168,7 +193,8 @@ class _LocalTraining:
         config: TrainConfig,
         cached: CachedModule,
         party: _Party,
-        steps: Iterator[list[Batch]],
+        steps: Iterable[list[Batch]],
+        sizes: list[int],
         draw_batches: DrawBatches,
     ) -> None:
         work = party.work
@@ -180,7 +206,7 @@ class _LocalTraining:
         self._cached = cached
         self._rng = party.rng
         self._steps = steps
-        self._sizes = party.schedule.sizes()
+        self._sizes = sizes
         self._draw_batches = draw_batches
         self._rates = rates(config.optimizer, work, party.schedule)
         self._take_step = make_optimizer_step(config, cached, party.origin, work)
@@ -231,7 +257,7 @@ class _LocalTraining:
 
 @final
 class _TensorExamples:
-    """The examples of a block's parties as tensors on the model's device, from which each step gathers its own."""
+    """The examples of a block's parties as tensors on the model's device, from which the batches of their steps are cut."""
 
     def __init__(
         self, config: TrainConfig, cached: CachedModule, datas: Sequence[Examples], channels_last: bool
@@ -241,39 +267,57 @@ class _TensorExamples:
             merged = Examples(*merged.base, np.concatenate([data.rows for data in datas if data.rows is not None]))
 
         self._config = config
-        self._channels_last = channels_last
+        self._memory_format = torch.channels_last if channels_last else torch.preserve_format
         self._x = cached.features(merged.x)
         self._y = cached.targets(config.loss, tuple(self._x.shape[1:]), merged.y)
         self._first_rows = [0, *accumulate(map(len, datas))]
         self._sample_weights = [data.normalized_weights() for data in datas]
 
-    def iter_steps(
-        self, party: int, schedule: Minibatches, batch_indices: Iterator[npt.NDArray[np.int64]]
-    ) -> Iterator[list[Batch]]:
-        """Return the batches of each step. They are gathered a window of steps at a time, and the first window at once."""
-
-        def gather_window(window: range) -> list[list[Batch]]:
-            return [self.gather(party, indices) for indices in islice(batch_indices, len(window))]
-
+    def iter_steps(self, party: int, schedule: Minibatches, rng: Key) -> Iterator[list[Batch]]:
+        """Yield the batches of each step of a long training, of which only a window of steps is in memory at a time."""
+        batch_indices = iter_batches(schedule, rng)
         example_elements = math.prod(self._x.shape[1:]) + math.prod(self._y.shape[1:])
-        windows = divide_into_windows(range(schedule.steps), schedule.batch * example_elements + _BATCH_OVERHEAD)
-        gathered = map(gather_window, windows)
-        return chain(iter(next(gathered, [])), chain.from_iterable(gathered))  # a list's iterator frees it at its end
 
-    def gather(self, party: int, indices: npt.NDArray[np.int64]) -> list[Batch]:
-        """Return a copy of some examples as the batches of one step. ``party`` is their party's place in the block."""
-        rows = torch.from_numpy(indices + self._first_rows[party]).to(self._x.device)
-        x = _take_rows(self._x, rows)
-        if self._channels_last:
-            x = x.clone(memory_format=torch.channels_last)
+        for window in divide_into_windows(range(schedule.steps), schedule.batch * example_elements + _BATCH_OVERHEAD):
+            indices = list(islice(batch_indices, len(window)))
+            yield from self.split_steps({party: np.concatenate(indices)}, [list(map(len, indices))])[0]
 
-        sample_weights = self._sample_weights[party]
-        factors = None if sample_weights is None else torch.from_numpy(sample_weights[indices])
-        return self._split_for_accumulation(Batch((x,), {}, _take_rows(self._y, rows), len(indices), factors))
+    def split_steps(
+        self, orders: Mapping[int, npt.NDArray[np.int64]], sizes: Sequence[list[int]]
+    ) -> list[list[list[Batch]]]:
+        """Return the batches of each step of some parties.
+
+        Args:
+            orders: the indices of the examples in the order of training, by the party's place in the block.
+            sizes: for each of those parties, the number of examples that each step takes.
+        """
+        rows = np.concatenate([order + self._first_rows[party] for party, order in orders.items()])
+        indices = torch.from_numpy(rows).to(self._x.device)
+        all_sizes = list(chain.from_iterable(sizes))
+        pairs = zip(torch.split(self._x[indices], all_sizes), torch.split(self._y[indices], all_sizes), strict=True)
+
+        steps_by_party = []
+        for (party, order), step_sizes in zip(orders.items(), sizes, strict=True):
+            sample_weights = self._sample_weights[party]
+            weights: Sequence[torch.Tensor | None] = [None] * len(step_sizes)
+            if sample_weights is not None:
+                weights = torch.split(torch.from_numpy(sample_weights[order]), step_sizes)
+
+            # A kernel's rounding may depend on its input's alignment, so a copy keeps it independent of the block.
+            steps = zip(islice(pairs, len(step_sizes)), step_sizes, weights, strict=True)
+            whole_batches = [
+                Batch((x.clone(memory_format=self._memory_format),), {}, y, size, factors)
+                for (x, y), size, factors in steps
+            ]
+            steps_by_party.append([self._split_for_accumulation(batch) for batch in whole_batches])
+
+        return steps_by_party
 
     def draw_batches(self, party: int, schedule: Minibatches, rng: Key, step: int, draw: int) -> list[Batch]:
         """Return a new batch for a step rule, split for accumulation."""
-        return self.gather(party, draw_batch(schedule, rng, step, draw))
+        rows = draw_batch(schedule, rng, step, draw)
+        (steps,) = self.split_steps({party: rows}, [[len(rows)]])
+        return steps[0]
 
     def _split_for_accumulation(self, batch: Batch) -> list[Batch]:
         if self._config.accumulate == 1:
@@ -286,10 +330,3 @@ class _TensorExamples:
             weights = None if batch.sample_weights is None else batch.sample_weights[rows]
             parts.append(Batch((x[rows],), {}, batch.target[rows], len(x[rows]), weights))
         return parts
-
-
-def _take_rows(tensor: torch.Tensor, rows: torch.Tensor) -> torch.Tensor:
-    """Return ``tensor[rows]``. ``index_select`` is faster, but loses a memory order, on which dropout masks depend."""
-    if tensor.ndim <= 2 and tensor.is_contiguous():
-        return tensor.index_select(0, rows)
-    return tensor[rows]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Sequence
 from itertools import accumulate, pairwise
 from typing import final
@@ -74,11 +73,13 @@ class PaddedBatches:
 
     def iter_arrays(self) -> Iterator[tuple[Array, Array]]:
         """Yield each step's :meth:`batch` as arrays. Small steps are loaded several at a time, which is faster."""
-        elements_per_step = self._rows[:, 0].size * math.prod(self._x.shape[1:])
+        elements_per_step = self._rows[:, 0].size * self._x[0].size
         for window in divide_into_windows(range(self.steps), elements_per_step):
             steps = slice(window.start, window.stop)
             rows = self._rows[:, steps].reshape(self.parties, -1).compress(self._columns[steps].ravel(), axis=1)
-            x, y = (tensor.numpy() for tensor in self._load(rows))
+            features, targets = self._load(rows)
+            x = features.numpy()
+            y = targets.numpy()
 
             for first, last in pairwise(accumulate(self.widths[steps], initial=0)):
                 yield x[:, first:last], y[:, first:last]
