@@ -76,9 +76,10 @@ def test_round_zero_notes_that_default_weights_are_replaced(protocol: Any) -> No
     learner = LeastSquares()
     note = run(protocol, CONSTANT_LABELS, learner, CLIP | hs.secure_sum()).history[0].note
     assert "secure_sum gives them equal weights" in note
-    assert "max_weight" in note
+    assert "give secure_sum weights = 'examples'" in note
 
-    assert "weights" not in run(protocol, CONSTANT_LABELS, learner, hs.mean("uniform")).history[0].note
+    for aggregation in (hs.mean("uniform"), CLIP | hs.secure_sum(weights="examples")):
+        assert "weights" not in run(protocol, CONSTANT_LABELS, learner, aggregation).history[0].note
 
 
 @pytest.mark.slow

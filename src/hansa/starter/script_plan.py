@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from hansa.config.bundles.folder import IGNORE_FILE, collect_bundle
 from hansa.config.file_patterns import match_paths
+from hansa.config.source_strings import Source
 from hansa.config.toml import inline
 from hansa.core.editions import LATEST_EDITION
 from hansa.errors import ConfigError
@@ -166,7 +167,8 @@ def _find_site_paths(data: Sequence[str]) -> list[Path]:
     """Return the files or folders that the arguments of ``--data`` match, one for each site."""
     paths: list[Path] = []
     for pattern in data:
-        matches = match_paths(pattern.removeprefix("site:"))
+        source = Source.parse(pattern)  # a user may write it as a node's binding
+        matches = match_paths(pattern) or match_paths(source.location)
         if not matches:
             raise ConfigError(f"--data: nothing matches {pattern}; name each site's file or folder, as in 'sites/*'")
         paths += map(Path, matches)

@@ -161,7 +161,7 @@ def test_dp_run_shows_epsilon_and_excludes_the_wait_for_approval(
     display.end(view)
     lines = capfd.readouterr().err.splitlines()
     assert lines[2].endswith(" 1.00 s") and "epsilon 0.432 of 1 " in lines[-2] and lines[-1] == "completed in 3.0 s"
-    assert any("bind a test set" in line for line in lines) != tested
+    assert any("hansa evaluate 1234 --data NAME" in line for line in lines) != tested
 
 
 @pytest.mark.parametrize(

@@ -32,14 +32,28 @@ from hansa.learners.torch.global_rng import forked, seed_from
 from hansa.learners.torch.growing_tensor import GrowingTensor
 from hansa.learners.torch.model.device import allow_rnn_backward
 from hansa.learners.torch.model.module import CachedModule
-from hansa.learners.training.minibatches import Minibatches, draw_batch, list_orders, rates
+from hansa.learners.training.minibatches import (
+    Minibatches,
+    divide_into_windows,
+    draw_batch,
+    iter_batches,
+    list_orders,
+    rates,
+)
 
 _BLOCK_ELEMENTS = 2**20
 """The size of the tensors that are prepared ahead of their parties' training."""
+_BATCH_OVERHEAD = 2**10
+"""The memory of a batch's Python objects, counted as elements."""
 
 
-def fit_sequential(batch: ClientBatch) -> tuple[Dense, list[float]]:
-    """Train each party; return deltas as rows, and mean training losses."""
+def fit_sequential(batch: ClientBatch, *, channels_last: bool = False) -> tuple[Dense, list[float]]:
+    """Train each party; return deltas as rows, and mean training losses.
+
+    Args:
+        batch: the parties.
+        channels_last: whether the features, which must be images, are passed in that memory format.
+    """
     config = batch.config
     cached = batch.cached
     start = batch.start
@@ -54,7 +68,7 @@ def fit_sequential(batch: ClientBatch) -> tuple[Dense, list[float]]:
     losses = []
     cached.set_training(True)
 
-    orders = list_orders(batch.schedules, batch.rngs)
+    orders = _list_short_orders(batch)
     trainable = cached.select_trainable(works[0].trainable)
     runs_user_code = cached.runs_user_code or config.loss.each is None or any(work.has_callables for work in works)
     with (
@@ -63,7 +77,7 @@ def fit_sequential(batch: ClientBatch) -> tuple[Dense, list[float]]:
         allow_rnn_backward(cached.module, cached.device),
     ):
         parties = map(_Party, origins, datas, works, batch.schedules, orders, batch.rngs)
-        for row, training in zip(deltas, _prepare_in_blocks(config, cached, parties), strict=True):
+        for row, training in zip(deltas, _prepare_in_blocks(config, cached, parties, channels_last), strict=True):
             origin = training.origin
             cached.load(origin)
             seed(training.seed)
@@ -82,34 +96,57 @@ def fit_sequential(batch: ClientBatch) -> tuple[Dense, list[float]]:
     return Dense(matrix if half is None else rounded(matrix, half)), losses
 
 
+def _list_short_orders(batch: ClientBatch) -> list[npt.NDArray[np.int64] | None]:
+    """Return each party's example indices in the order of training; None if its batches are too large to gather at once."""
+    features = batch.datas[0].base[0][0].size
+    short = [
+        party
+        for party, schedule in enumerate(batch.schedules)
+        if schedule.steps * (schedule.batch * features + _BATCH_OVERHEAD) <= _BLOCK_ELEMENTS
+    ]
+
+    orders: list[npt.NDArray[np.int64] | None] = [None] * len(batch.schedules)
+    if short:
+        schedules = [batch.schedules[party] for party in short]
+        rngs = [batch.rngs[party] for party in short]
+        for party, order in zip(short, list_orders(schedules, rngs), strict=True):
+            orders[party] = order
+
+    return orders
+
+
 class _Party(NamedTuple):
-    """The arguments of one party's training; ``order`` has its example indices in the order of training."""
+    """The arguments of one party's training; ``order`` is its entry of :func:`_list_short_orders`."""
 
     origin: torch.Tensor
     data: Examples
     work: LocalWork
     schedule: Minibatches
-    order: npt.NDArray[np.int64]
+    order: npt.NDArray[np.int64] | None
     rng: Key
 
 
 def _prepare_in_blocks(
-    config: TrainConfig, cached: CachedModule, parties: Iterable[_Party]
+    config: TrainConfig, cached: CachedModule, parties: Iterable[_Party], channels_last: bool
 ) -> Iterator[_LocalTraining]:
     """Yield each party's training, but prepare several at a time.
 
-    The examples of a block are converted, checked and cut into batches at once. Besides, a model's passes evict the
+    The examples of a block are converted and checked at once, and so are the batches of its short trainings. Besides, a model's passes evict the
     interpreter from the CPU caches, so Python code between them takes several times as long.
     """
     for block in _divide_into_blocks(cached, parties):
-        examples = _TensorExamples(config, cached, [party.data for party in block])
+        examples = _TensorExamples(config, cached, [party.data for party in block], channels_last)
         sizes = [party.schedule.sizes() for party in block]
-        steps = examples.split_steps({index: party.order for index, party in enumerate(block)}, sizes)
+
+        orders = {index: party.order for index, party in enumerate(block) if party.order is not None}
+        short_steps = examples.split_steps(orders, [sizes[index] for index in orders]) if orders else []
+        steps_by_party = dict(zip(orders, short_steps, strict=True))
 
         trainings = []
         for index, party in enumerate(block):
+            steps = steps_by_party[index] if index in orders else examples.iter_steps(index, party.schedule, party.rng)
             draw_batches = partial(examples.draw_batches, index, party.schedule, party.rng)
-            trainings.append(_LocalTraining(config, cached, party, steps[index], sizes[index], draw_batches))
+            trainings.append(_LocalTraining(config, cached, party, steps, sizes[index], draw_batches))
 
         while trainings:  # each optimizer's state is freed after its use
             yield trainings.pop(0)
@@ -127,7 +164,8 @@ def _divide_into_blocks(cached: CachedModule, parties: Iterable[_Party]) -> Iter
 
         # An algorithm's linear term or a kept optimizer state is as large as the model.
         block.append(party)
-        elements += max(len(party.order), len(party.data)) * math.prod(party.data.shape) + cached.trained_size
+        examples = max(party.schedule.steps * party.schedule.batch, len(party.data))
+        elements += examples * math.prod(party.data.shape) + cached.trained_size
 
     yield block
 
@@ -155,7 +193,7 @@ class _LocalTraining:
         config: TrainConfig,
         cached: CachedModule,
         party: _Party,
-        steps: list[list[Batch]],
+        steps: Iterable[list[Batch]],
         sizes: list[int],
         draw_batches: DrawBatches,
     ) -> None:
@@ -221,16 +259,28 @@ class _LocalTraining:
 class _TensorExamples:
     """The examples of a block's parties as tensors on the model's device, from which the batches of their steps are cut."""
 
-    def __init__(self, config: TrainConfig, cached: CachedModule, datas: Sequence[Examples]) -> None:
+    def __init__(
+        self, config: TrainConfig, cached: CachedModule, datas: Sequence[Examples], channels_last: bool
+    ) -> None:
         merged = datas[0]
         if len(datas) > 1:
             merged = Examples(*merged.base, np.concatenate([data.rows for data in datas if data.rows is not None]))
 
         self._config = config
+        self._memory_format = torch.channels_last if channels_last else torch.preserve_format
         self._x = cached.features(merged.x)
         self._y = cached.targets(config.loss, tuple(self._x.shape[1:]), merged.y)
         self._first_rows = [0, *accumulate(map(len, datas))]
         self._sample_weights = [data.normalized_weights() for data in datas]
+
+    def iter_steps(self, party: int, schedule: Minibatches, rng: Key) -> Iterator[list[Batch]]:
+        """Yield the batches of each step of a long training, of which only a window of steps is in memory at a time."""
+        batch_indices = iter_batches(schedule, rng)
+        example_elements = math.prod(self._x.shape[1:]) + math.prod(self._y.shape[1:])
+
+        for window in divide_into_windows(range(schedule.steps), schedule.batch * example_elements + _BATCH_OVERHEAD):
+            indices = list(islice(batch_indices, len(window)))
+            yield from self.split_steps({party: np.concatenate(indices)}, [list(map(len, indices))])[0]
 
     def split_steps(
         self, orders: Mapping[int, npt.NDArray[np.int64]], sizes: Sequence[list[int]]
@@ -255,7 +305,10 @@ class _TensorExamples:
 
             # A kernel's rounding may depend on its input's alignment, so a copy keeps it independent of the block.
             steps = zip(islice(pairs, len(step_sizes)), step_sizes, weights, strict=True)
-            whole_batches = [Batch((x.clone(),), {}, y, size, factors) for (x, y), size, factors in steps]
+            whole_batches = [
+                Batch((x.clone(memory_format=self._memory_format),), {}, y, size, factors)
+                for (x, y), size, factors in steps
+            ]
             steps_by_party.append([self._split_for_accumulation(batch) for batch in whole_batches])
 
         return steps_by_party
