@@ -123,7 +123,7 @@ def test_site_files_that_would_enter_the_bundle_are_rejected():
     for site in "ab":
         Path(f"project/sites/{site}").mkdir(parents=True)
         Path(f"project/sites/{site}/labels.yaml").write_text("patient: ill")
-    with pytest.raises(ConfigError, match=r"list sites in project.\.hansaignore"):
+    with pytest.raises(ConfigError, match=r"list it or its folder in project.\.hansaignore"):
         write_plan(data=["project/sites/*"])
 
     Path("project/.hansaignore").write_text("sites\n")
@@ -137,6 +137,7 @@ def test_site_files_that_would_enter_the_bundle_are_rejected():
         "import hansa as hs\nhs.client.send()",
         "import hansa.client as flare\nflare.send()",
         "from hansa.client import send as reply\nreply()",
+        "from hansa.client import *\nsend()",
         "import tools.loop",
         "from tools import loop",
         "from tools.start import run",
@@ -157,7 +158,37 @@ def test_pretrained_models_are_found():
 NAME = "org/encoder"
 AutoModel.from_pretrained(NAME)
 AutoModel.from_pretrained("./local")
+model.save_pretrained("output/final")
+AutoModel.from_pretrained("output/final")
+parser.add_argument("--model-name", default="org/decoder")
+AutoModel.from_pretrained(args.model_name)
 timm.create_model("resnet18.a1_in1k", pretrained=True)
 timm.create_model("resnet34.a1_in1k")
 """
-    assert outline_script("train.py", {"train.py": text}).pretrained_models == ("org/encoder", "timm/resnet18.a1_in1k")
+    outline = outline_script("train.py", {"train.py": text})
+    assert outline.pretrained_models == ("org/encoder", "org/decoder", "timm/resnet18.a1_in1k")
+    assert not outline.has_unnamed_model
+    assert outline_script("train.py", {"train.py": "Model.from_pretrained(choose())"}).has_unnamed_model
+
+
+@pytest.mark.parametrize(
+    ("declarations", "expected"),
+    [
+        ('p.add_argument("--dataset", default="cifar10")', ()),
+        ('p.add_argument("--dataset", default="cifar10"); p.add_argument("-d", "--data-dir")', ("--data-dir",)),
+        ('p.add_argument("--dataset"); p.add_argument("--train_file")', ("--train_file",)),
+        ('p.add_argument("--data", default="./data")', ("--data",)),
+    ],
+)
+def test_name_of_a_data_set_is_not_taken_for_a_path(declarations, expected):
+    assert outline_script("train.py", {"train.py": declarations}).data_arguments == expected
+
+
+def test_documents_and_the_sets_of_one_data_set_are_no_sites():
+    Path("sites/README.md").touch()
+    assert list(write_plan(data=["sites/*"]).data.sites) == list(ROWS)
+
+    for part in ("train", "test"):
+        Path("data", part).mkdir(parents=True)
+    with pytest.raises(ConfigError, match="not sites"):
+        write_plan(file="other.toml", data=["data/*"])

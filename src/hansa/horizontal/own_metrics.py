@@ -71,8 +71,11 @@ async def _serve(learner: Learner, aggregation: Aggregation[Any, Any], terms: Te
 
     assert terms.timeout is not None
     sites = terms.named or me.roster["client"]
+    unseen_sites = ()
     task = EvaluateTask(_ROUND, params)
-    evaluated, run_notes = await evaluate_parties(me, task, sites, (), terms.timeout, aggregation, own_metrics(learner))
+    evaluated, run_notes = await evaluate_parties(
+        me, task, sites, unseen_sites, terms.timeout, aggregation, own_metrics(learner)
+    )
 
     required = share_of(len(sites), terms.quorum)
     if evaluated.n_reporting < required or not evaluated.metrics:
@@ -90,7 +93,10 @@ async def _run_client(
 ) -> None:
     """Evaluate the server's model on this site's test examples."""
     server, task = await me.recv(EvaluateTask, within=None)
-    if is_sum_request(task):  # the program that held the metrics has ended
+
+    # The server first offers a secure sum, and then requests it from the waiting program. If the request starts a new
+    # program instead, this site has restarted in between, and has lost its metrics.
+    if is_sum_request(task):
         await decline_sum(me, server, task)
         return
 

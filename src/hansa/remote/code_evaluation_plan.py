@@ -25,6 +25,7 @@ def make_code_evaluation_plan(run: SavedRun, sites: Sequence[str], *, best: bool
         ConfigError: the run has no such model, or its bundle is not trusted.
     """
     training = run.parse_plan()
+    # A saved run attaches its bundle to the plan only if the user trusts it.
     if training.code and training.bundle is None:
         raise ConfigError(
             f"the sites need the code bundle of {run.folder.name} to score its model, and you would submit that code in"
@@ -36,6 +37,7 @@ def make_code_evaluation_plan(run: SavedRun, sites: Sequence[str], *, best: bool
         raise ConfigError(f"{run.folder} has no {model.name}")
 
     name = training.name or run.folder.resolve().name
+    # A single site has nobody among whom a secure sum could hide it.
     site = sites[0] if len(sites) == 1 else ""
     weights = digest_weights(model_file.load_initial_model(model).params)
     return Plan(

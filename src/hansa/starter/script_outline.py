@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import ast
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import PurePosixPath
 from typing import Final, NamedTuple
 
 from hansa.errors import ConfigError
 
 _CLIENT: Final = "hansa.client."
+_LOOP_FUNCTIONS: Final = ("rounds", "receive", "send", "patch", "make_private", "is_evaluate")
 _DATA_VARIABLE: Final = "HANSA_DATA"
-_DATA_OPTION: Final = re.compile(r"(--)?(data|dataset)([-_]?(dir|path|root|folder|file))?|--root")
-"""Matches the usual names of the command-line argument that tells a script where its data is."""
+_PATH_ARGUMENT: Final = re.compile(r"(--)?(data|dataset|train)[-_]?(dir|path|root|folder|file)|--root|--csv")
+"""Matches a command-line argument that clearly takes the data's path, such as ``--data-dir`` or ``--train_file``."""
+_VAGUE_ARGUMENT: Final = re.compile(r"(--)?(data|dataset)")
+"""Matches one that takes either the data's path or the name of a data set."""
 _HUB_NAME: Final = re.compile(r"[\w-][\w.-]*(/[\w.-]+)?")
 
 
@@ -25,7 +28,8 @@ class ScriptOutline(NamedTuple):
         passes_evaluate: whether a call of ``rounds`` has an ``evaluate`` function.
         reads_data_variable: whether they mention the environment variable ``HANSA_DATA``.
         data_arguments: the command-line arguments that seem to name their data, such as ``--data-dir``.
-        pretrained_models: the models that they load from the Hugging Face Hub under a constant name.
+        pretrained_models: the models that they load from the Hugging Face Hub under a known name.
+        has_unnamed_model: whether they load a pretrained model whose name only a run would show.
     """
 
     client_calls: frozenset[str]
@@ -33,6 +37,7 @@ class ScriptOutline(NamedTuple):
     reads_data_variable: bool
     data_arguments: tuple[str, ...]
     pretrained_models: tuple[str, ...]
+    has_unnamed_model: bool
 
 
 class _Call(NamedTuple):
@@ -40,7 +45,7 @@ class _Call(NamedTuple):
 
     Args:
         function: the function's dotted name, with imported names in full, such as ``hansa.client.send``.
-        first_text: its first argument if that is a string or a constant of the module, and otherwise empty.
+        first_text: its first argument if the module shows which string that is, and otherwise empty.
         node: the call itself.
     """
 
@@ -63,13 +68,17 @@ def outline_script(script: str, files: Mapping[str, str]) -> ScriptOutline:
     calls = [call for module in modules for call in _find_calls(module)]
     client_calls = [call for call in calls if call.function.startswith(_CLIENT)]
 
+    loaded_models = dict.fromkeys(map(_name_pretrained_model, calls))
+    saved_folders = {call.first_text for call in calls if call.function.endswith((".save_pretrained", ".save_model"))}
+
     constants = (node.value for module in modules for node in ast.walk(module) if isinstance(node, ast.Constant))
     return ScriptOutline(
         client_calls=frozenset(call.function.removeprefix(_CLIENT) for call in client_calls),
         passes_evaluate=any(map(_passes_evaluate, client_calls)),
         reads_data_variable=_DATA_VARIABLE in constants,
-        data_arguments=tuple(dict.fromkeys(name for call in calls for name in _find_data_argument(call))),
-        pretrained_models=tuple(dict.fromkeys(filter(None, map(_name_pretrained_model, calls)))),
+        data_arguments=_find_data_arguments(calls),
+        pretrained_models=tuple(name for name in loaded_models if name and name not in saved_folders),
+        has_unnamed_model=any(call.function.endswith(".from_pretrained") and not call.first_text for call in calls),
     )
 
 
@@ -123,11 +132,11 @@ def _find_calls(module: ast.Module) -> Iterator[_Call]:
         first_name, dot, rest = ast.unparse(node.func).partition(".")
         function = full_names.get(first_name, first_name) + dot + rest
 
-        first_argument = node.args[0] if node.args else None
-        if isinstance(first_argument, ast.Name):
-            yield _Call(function, constants.get(first_argument.id, ""), node)
-        else:
-            yield _Call(function, _read_string(first_argument), node)
+        first_text = ""
+        if node.args:
+            variable = ast.unparse(node.args[0]).rpartition(".")[2]  # args.model is the argument --model
+            first_text = _read_string(node.args[0]) or constants.get(variable, "")
+        yield _Call(function, first_text, node)
 
 
 def _map_imported_names(module: ast.Module) -> dict[str, str]:
@@ -138,16 +147,30 @@ def _map_imported_names(module: ast.Module) -> dict[str, str]:
             full_names |= {alias.asname: alias.name for alias in node.names if alias.asname}
         elif isinstance(node, ast.ImportFrom):
             full_names |= {alias.asname or alias.name: f"{node.module}.{alias.name}" for alias in node.names}
+
+    if full_names.get("*") == f"{_CLIENT}*":
+        full_names |= {name: _CLIENT + name for name in _LOOP_FUNCTIONS}
     return full_names
 
 
 def _map_string_constants(module: ast.Module) -> dict[str, str]:
-    """Return the strings that the module assigns to its top-level names."""
+    """Return the strings that the module assigns to its top-level names, or gives to its arguments as defaults."""
     constants: dict[str, str] = {}
+    for node in ast.walk(module):
+        if isinstance(node, ast.Call) and ast.unparse(node.func).endswith(".add_argument"):
+            names = (_read_string(option).lstrip("-").replace("-", "_") for option in node.args)
+            constants |= dict.fromkeys(names, _read_string(_find_keyword(node, "default")))
+
     for statement in module.body:
         if isinstance(statement, ast.Assign):
             constants |= {ast.unparse(target): _read_string(statement.value) for target in statement.targets}
+        elif isinstance(statement, ast.AnnAssign):
+            constants[ast.unparse(statement.target)] = _read_string(statement.value)
     return constants
+
+
+def _find_keyword(call: ast.Call, name: str) -> ast.expr | None:
+    return next((keyword.value for keyword in call.keywords if keyword.arg == name), None)
 
 
 def _read_string(node: ast.expr | None) -> str:
@@ -163,16 +186,24 @@ def _passes_evaluate(call: _Call) -> bool:
     return call.function == f"{_CLIENT}rounds" and (len(call.node.args) > 1 or bool(keywords & {"evaluate", None}))
 
 
-def _find_data_argument(call: _Call) -> list[str]:
-    """Return the name with which a call of argparse declares the data's path, if it does."""
-    if not call.function.endswith(".add_argument"):
-        return []
+def _find_data_arguments(calls: Sequence[_Call]) -> tuple[str, ...]:
+    """Return the names under which argparse or click takes the data's path. A clear name wins over a vague one."""
+    clear_names = []
+    vague_names = []
+    for call in calls:
+        if not call.function.endswith((".add_argument", "click.option")):
+            continue
 
-    # An argument with choices selects one of several known data sets, and takes no path.
-    if any(keyword.arg == "choices" for keyword in call.node.keywords):
-        return []
-    names = map(_read_string, call.node.args)
-    return [name for name in names if _DATA_OPTION.fullmatch(name)][:1]
+        names = [_read_string(option) for option in call.node.args]
+        clear_names += list(filter(_PATH_ARGUMENT.fullmatch, names))[:1]
+
+        # Choices, or a default such as "cifar10", show that the argument selects one of several known data sets.
+        default = _read_string(_find_keyword(call.node, "default"))
+        has_name_as_default = bool(default) and default not in ("data", "dataset") and not {"/", "."} & set(default)
+        if not has_name_as_default and _find_keyword(call.node, "choices") is None:
+            vague_names += list(filter(_VAGUE_ARGUMENT.fullmatch, names))[:1]
+
+    return tuple(dict.fromkeys(clear_names or vague_names))
 
 
 def _name_pretrained_model(call: _Call) -> str:

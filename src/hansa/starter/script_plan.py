@@ -6,6 +6,7 @@ The script is never changed. If it lacks something that the plan needs, the erro
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -61,6 +62,10 @@ _CHECKPOINTS: Final = (
 )
 
 _STAND_IN_SITES: Final = ("north", "south", "west")
+_DOCUMENT: Final = re.compile(r"(readme|licen[cs]e)(\.\w+)?|.*\.(md|rst|pdf|py)", re.IGNORECASE)
+"""Matches the name of a file that may lie beside the sites, but is not one."""
+_SET_NAMES: Final = ("train", "training", "val", "valid", "validation", "dev", "test")
+_LARGE_FILE_BYTES: Final = 20_000_000
 _SAMPLE_RATES: Final = (0.1, 0.05, 0.02, 0.01, 0.005, 0.002, 0.001)
 _MAX_BATCH_SIZE: Final = 256
 """Opacus holds a gradient for each example of a batch, so the batches of a large site must be a smaller share of it."""
@@ -110,7 +115,7 @@ def draft_for_script(script: Path, data: Sequence[str], plan: Path, *, private: 
 
     site_paths = _find_site_paths(data)
     _check_data_stays_out(bundle.files, script.parent, site_paths)
-    name = name_after(script.parent.resolve().name, "script")
+    name = name_after(script.stem, "script")
     return draft_for_files(script, bundle.files, site_paths, plan, name=name, private=private)
 
 
@@ -132,7 +137,8 @@ def draft_for_files(
     pretrained = [model for model in outline.pretrained_models if not (script.parent / model).exists()]
     checkpoints = "".join(f'{inline(model)} = ""\n' for model in pretrained)
 
-    # Epsilon would not cover the sites' metrics, so only a simulation scores a private script.
+    # Epsilon would not cover the sites' metrics, so a private plan asks for none. A simulation calls the script's
+    # evaluation anyway, after the last round.
     evaluates = _can_evaluate(outline)
     code_folder = Path(os.path.relpath(script.parent.resolve(), plan.parent.resolve())).as_posix()
     text = _PLAN.format(
@@ -148,19 +154,40 @@ def draft_for_files(
         sites=_format_sites(site_paths, plan.parent),
     )
 
+    return ScriptDraft(text, _list_remarks(script, outline, site_paths, private))
+
+
+def _list_remarks(script: Path, outline: ScriptOutline, site_paths: Sequence[Path], private: bool) -> list[str]:
+    """Return what the plan has guessed, and what it could not know."""
     remarks = []
-    if not evaluates:
+    if not _can_evaluate(outline):
         remarks.append(
-            f"{script} does not evaluate the model, so a run shows no score. To get one, add:\n{_indent(_EVALUATE_LINES)}\n\nThen write the plan again."
+            f"{script} does not evaluate the model, so a run shows no score. To get one, add these lines and write the"
+            f" plan again:\n{_indent(_EVALUATE_LINES)}\n"
         )
-    if len(site_paths) == 1:
+
+    if site_paths and not outline.reads_data_variable:
         remarks.append(
-            f"--data matches only {site_paths[0]}, so all {len(_STAND_IN_SITES)} simulated sites read it. That tests the script,"
-            " but does not show what the federation gains."
+            f"The script gets each site's path as its argument {outline.data_arguments[0]}; see args in the plan."
         )
     if not site_paths and outline.reads_data_variable:
         remarks.append(f"{script} reads HANSA_DATA, which a simulation sets only for sites with a path; see --data.")
-    return ScriptDraft(text, remarks)
+    if len(site_paths) == 1:
+        remarks.append(
+            f"--data matches only {site_paths[0]}, so all {len(_STAND_IN_SITES)} simulated sites read all of it. To divide"
+            f' it, replace [data] by: source = "site:PATH", partition = "iid" and parties = {len(_STAND_IN_SITES)}.'
+        )
+
+    if private and any(path.is_file() and path.stat().st_size > _LARGE_FILE_BYTES for path in site_paths):
+        remarks.append(
+            "A batch has a tenth of a site's examples. If that is more than a few hundred, lower sample_rate."
+        )
+    if outline.has_unnamed_model:
+        remarks.append(
+            f"{script} loads a pretrained model whose name is not a constant. A node's sandbox has no network, so add the"
+            ' line "NAME" = "" under [checkpoints] if that model comes from the Hugging Face Hub.'
+        )
+    return remarks
 
 
 def _find_site_paths(data: Sequence[str]) -> list[Path]:
@@ -173,26 +200,25 @@ def _find_site_paths(data: Sequence[str]) -> list[Path]:
             raise ConfigError(f"--data: nothing matches {pattern}; name each site's file or folder, as in 'sites/*'")
         paths += map(Path, matches)
 
-    # A file beside the sites' folders, such as a README, is no site.
-    folders = [path for path in paths if path.is_dir()]
-    return list(dict.fromkeys(folders if len(folders) > 1 else paths))
+    sites = [path for path in dict.fromkeys(paths) if not _DOCUMENT.fullmatch(path.name)] or paths
+    if len(sites) > 1 and all(path.stem.lower() in _SET_NAMES for path in sites):
+        raise ConfigError(
+            f"--data matches {sites[0]} and {sites[1]}, which are the sets of one data set and not sites; name the folder"
+            " above them, or one such folder for each site"
+        )
+    return sites
 
 
 def _check_data_stays_out(files: Mapping[str, str], code_folder: Path, site_paths: Sequence[Path]) -> None:
-    """Check that the bundle, which every site can read, holds no file of a site."""
-    for site_path in site_paths:
-        site = site_path.resolve()
-        if (
-            site == code_folder.resolve()
-        ):  # the user keeps code and data in one folder, and the bundle takes only the code
-            continue
-
-        for name in files:
-            if (code_folder.resolve() / name).is_relative_to(site):
-                raise ConfigError(
-                    f"{code_folder / name} belongs to a site's data, but would be sent to all sites with the code;"
-                    f" list {Path(name).parts[0]} in {code_folder / IGNORE_FILE}"
-                )
+    """Check that the bundle, which every site can read, holds no data of a site. Python files are code wherever they are."""
+    root = code_folder.resolve()
+    sites_inside = [path.resolve() for path in site_paths if not root.is_relative_to(path.resolve())]
+    for name in files:
+        if not name.endswith(".py") and any((root / name).is_relative_to(site) for site in sites_inside):
+            raise ConfigError(
+                f"{code_folder / name} belongs to a site's data, but would be sent to all sites with the code; list it or"
+                f" its folder in {code_folder / IGNORE_FILE}"
+            )
 
 
 def _check_federated(script: Path, outline: ScriptOutline) -> None:
@@ -242,8 +268,12 @@ def _pass_data_as_argument(script: Path, outline: ScriptOutline) -> list[str]:
 
 
 def _can_evaluate(outline: ScriptOutline) -> bool:
-    """Return whether the script may answer a request to evaluate. Only a loop over ``rounds`` shows that it cannot."""
-    return outline.passes_evaluate or "rounds" not in outline.client_calls or "is_evaluate" in outline.client_calls
+    """Return whether the script may answer a request to evaluate."""
+    if "rounds" in outline.client_calls:
+        return outline.passes_evaluate or "is_evaluate" in outline.client_calls
+
+    # The source does not show whether a patched trainer has validation data, so the plan asks it.
+    return True
 
 
 def _choose_sample_rate(site_paths: Sequence[Path]) -> float:

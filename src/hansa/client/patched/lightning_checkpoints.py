@@ -36,7 +36,7 @@ def save_as_best_and_last(package: Any, trainer: Any, module: Any, saved: Mappin
     # Several callbacks may share a file, which has the training state if one of them asks for that.
     has_only_weights: dict[str, bool] = {}
     for callback in list_checkpoint_callbacks(trainer):
-        callback.setup(trainer, module, "test")  # it resolves the callback's folder
+        callback.setup(trainer, module, "test")  # this resolves its folder, without the checks of the stage "fit"
         for path in _redirect(callback, saved.get(callback.state_key) or {}):
             needs_only_weights = callback.save_weights_only or not has_fitted
             has_only_weights[path] = has_only_weights.get(path, True) and needs_only_weights
@@ -79,7 +79,7 @@ def _redirect(callback: Any, saved: Mapping[str, Any]) -> list[str]:
 
 
 class _OwnWeights:
-    """Keeps the module's weights in a checkpoint, where a callback such as ``WeightAveraging`` puts the site's average."""
+    """Writes the module's weights into a checkpoint last, because ``WeightAveraging`` replaces them by the site's average."""
 
     def on_save_checkpoint(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
         checkpoint["state_dict"] = trainer.strategy.lightning_module_state_dict()

@@ -53,7 +53,7 @@ class GradientRecorder(GradSampleModule):  # type: ignore[misc]
         self.capture_activations_hook(layer, inputs, output)
         first.register_hook(partial(self._record_gradient, layer))
 
-        # A view loses its hook when it is changed in place, and the output of a linear layer may be one.
+        # `first` may be a view, as a linear layer's output is, and a view loses its hook when it is changed in place.
         copy = first.clone()
         return (copy, *output[1:]) if isinstance(output, tuple) else copy
 

@@ -15,7 +15,7 @@ from hansa.data.readers.randomness import preserve_generators
 from hansa.errors import ConfigError
 
 _INSPECTED_EXAMPLES: Final = 3
-"""The fewest examples among which a single one of another shape is outvoted."""
+"""The shape of the data is that of the majority of this many examples, so that one odd example cannot decide it."""
 _NEEDS_PAIRS: Final = (
     "DP-SGD needs a map-style dataset of (features, target) pairs, such as a folder: source with class subfolders"
 )
@@ -36,7 +36,7 @@ class IndexedPairs:
             raise ConfigError(f"{_NEEDS_PAIRS}, but this data can be read only as a stream or in whole batches")
 
         self._dataset = source.dataset if isinstance(source, DataLoader) else source
-        self._rows = list_rows(source)
+        self._rows = np.unique(list_rows(source))  # an example that a sampler repeats must contribute only one gradient
         self._collate = getattr(source, "collate_fn", None) or default_collate
 
     def __len__(self) -> int:
@@ -57,6 +57,8 @@ class IndexedPairs:
 
     def make_placeholder(self) -> Examples:
         """Return an example of zeros with the shapes and dtypes that most of the first readable ones have.
+
+        The trials of a model need only the shapes, and must not depend on a real example.
 
         Raises:
             ConfigError: there is none.

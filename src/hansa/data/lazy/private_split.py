@@ -38,7 +38,7 @@ def split_by_person(data: LocalParties, secret: bytes) -> LocalParties:
 
     datasets = {}
     for party, name in enumerate(data.names):
-        # The sites of a simulation have no secrets, and may use the same names for their files.
+        # A simulation's secret is empty, and its sites may use the same file names, so the site's name enters the key.
         key = derive_key(seed, secret if is_partitioned else secret + name.encode())
         datasets[name] = _split_party(data.get_dataset(party), test, key, is_partitioned)
 
@@ -51,6 +51,11 @@ def split_by_person(data: LocalParties, secret: bytes) -> LocalParties:
 
 
 def _split_party(data: LocalDataset, test: float, key: bytes, is_partitioned: bool) -> LocalDataset:
+    """Return one party's data with its new split.
+
+    ``data.selection`` holds the rows of the whole source that an earlier, ordinary split gave this party. It is None if the
+    source has its own test set, and nothing then needs to be split.
+    """
     selection = data.selection
     whole = data if selection is None else selection.whole
     if not whole.private_persons:

@@ -18,7 +18,7 @@ from hansa.errors import DataError, nearest
 Arrays = Mapping[str, npt.NDArray[Any]]
 
 _DEFAULT_TARGETS: Final = ("y_train", "y", "train_labels", "labels")
-_SET_NAME: Final = re.compile(r"(?:^[xy]?|[^a-z])(train|test|val)(?:ing|id|idation)?(?=[xy]?$|[^a-z])")
+_SET_NAME: Final = re.compile(r"(?:^[xy]?|[^a-z])(train|test|val|dev|eval)(?:ing|id|idation)?(?=[xy]?$|[^a-z])")
 """Finds the set in a lowercase key such as ``x_test``, ``val_images`` or ``testy``."""
 
 _log = logging.getLogger(__name__)
@@ -91,7 +91,12 @@ def _divide_archive(path: Path, arrays: Arrays, target: str) -> Divisible:
 
 
 def _group_keys(arrays: Arrays, target: str) -> list[list[str]]:
-    """Return the keys of the training set, followed by those of each predefined validation or test set."""
+    """Return the keys of the training set, followed by those of each predefined validation or test set.
+
+    The arrays of a set have the same length, and their names say which set it is. So ``x``, ``y``, ``x_test``, ``y_test``
+    and ``class_names`` give the two sets ``[x, y]`` and ``[x_test, y_test]``, and the last array belongs to neither.
+    """
+    # The labels, or without any the largest array, have the length of the training set.
     training_keys = [key for key in arrays if _find_set(key) == "train" or key == target]
     measured = target or max(training_keys, key=lambda key: arrays[key].size, default="")
     n_training = _count_rows(arrays[measured]) if measured else 0

@@ -79,7 +79,7 @@ def divide_among_programs(address: Address, how: Partitioner, parties: int | Non
     datasets = {}
     for index, name in enumerate(assigned.names):
         dataset = read_site("", **{**options, "path": str(_written[key] / str(index) / path.name)})
-        # The temporary path differs between runs.
+        # A resumed run compares this identity, so it names the source. The share's temporary path differs between runs.
         datasets[name] = replace(dataset, identity=json.dumps([str(path), options], default=str, sort_keys=True))
 
     return LocalParties(datasets, partition=assigned.origin.partition)
@@ -197,6 +197,7 @@ def _assign_held_out(
         training_labels = _convert_labels(training_set.labels, training_set.name)
         labels = _convert_labels(held_out.labels, held_out.name)
 
+    # A held-out example goes to the client of a training example of its class. These are picked at even intervals.
     owners = np.repeat(np.arange(len(training)), [len(rows) for rows in training])
     owned_labels = training_labels[np.concatenate(training)]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import shutil
 from collections.abc import Sequence
 from functools import partial
@@ -18,8 +19,9 @@ from hansa.data.images.listing import find_files, is_image_file, list_set_folder
 from hansa.data.shares.divisible import OWN_DIVISION, Divisible, ExampleSet, Rows
 from hansa.errors import DataError
 
-_PAIRED_FOLDERS: Final = ("annotation", "ground_truth", "gt", "label", "mask")
-"""The names, in the singular, of folders whose files describe those of another folder."""
+_ANNOTATION_FOLDER: Final = re.compile(r"(.*[_-])?(annotation|ground_truth|gt|label|mask|seg|segmentation)s?(tr)?")
+_IMAGE_FOLDER: Final = re.compile(r"(.*[_-])?(data|frame|image|img|input|jpegimage|scan|volume)s?(tr)?")
+"""Match the lowercase names of two folders whose files come in pairs. nnU-Net calls them imagesTr and labelsTr."""
 
 _log = logging.getLogger(__name__)
 
@@ -60,8 +62,9 @@ def open_folder(root: Path) -> Divisible:
 
 
 def _check_layout(folder: Path, classes: Sequence[str], files: Sequence[Path]) -> None:
-    paired = [name for name in classes if name.lower().removesuffix("s") in _PAIRED_FOLDERS or name == "labelsTr"]
-    if paired:
+    # Without a folder of images beside it, "mask" is a class, as it is beside "no_mask".
+    paired = [name for name in classes if _ANNOTATION_FOLDER.fullmatch(name.lower())]
+    if paired and any(_IMAGE_FOLDER.fullmatch(name.lower()) for name in classes):
         raise DataError(
             f"{folder} cannot be partitioned, because the files in '{paired[0]}' would be separated from those that they"
             f" describe; {OWN_DIVISION}"

@@ -6,6 +6,7 @@ import bz2
 import csv
 import gzip
 import json
+import logging
 import lzma
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -24,6 +25,8 @@ from hansa.errors import DataError, nearest
 COMPRESSORS: Final[dict[str, Callable[..., Any]]] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
 _BYTE_ORDER_MARK: Final = "\ufeff"
 
+_log = logging.getLogger(__name__)
+
 
 def open_delimited(path: Path, target: str, header: object) -> Divisible:
     """Read a CSV or TSV file.
@@ -39,7 +42,8 @@ def open_delimited(path: Path, target: str, header: object) -> Divisible:
     lines = _read_lines(path)
     parsed_lines = [lines[0].removeprefix(_BYTE_ORDER_MARK), *lines[1:]]
 
-    # With a header as an argument, no row is taken for a title, which all clients would get.
+    # detect_layout would skip rows that look like a title, and all clients would then get them. It does not look for a
+    # title if it is given the columns' names, so it gets an arbitrary one.
     delimiter, start = detect_layout(parsed_lines, path, "", 0, header=["any"])
     try:
         numbered_rows = list(iter_rows(parsed_lines[start:], delimiter, start))
@@ -78,7 +82,14 @@ def _has_header(path: Path, rows: Sequence[Sequence[str]], target: str, stated: 
     names_numbers = any(
         cell and not _is_number(cell) and _is_number(below) for cell, below in zip(first, rows[1], strict=True)
     )
-    if names_target or names_numbers or is_numbering or not any(are_numbers):
+    if names_target or names_numbers or is_numbering:
+        return True
+    if not any(are_numbers):
+        _log.warning(
+            "%s: every client gets the first row as a header; if it is an example, add options = { header = false } under"
+            " [data]",
+            path,
+        )
         return True
     if all(are_numbers):
         return False

@@ -25,7 +25,7 @@ def read_last_output(log: Path, max_bytes: int) -> list[str]:
     _, _, since_launch = tail.rpartition("launching hansa-")
     lines = since_launch.splitlines()[1:]
 
-    # Hansa's own lines continue with the year.
+    # Hansa's own lines in the log begin with a date, as in "hansa: 2027-01-04".
     return [line for line in lines if line.strip() and not line.startswith("hansa: 2")]
 
 

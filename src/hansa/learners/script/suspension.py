@@ -35,11 +35,13 @@ def make_room(processes: dict[Path, ScriptProcess], site: Site) -> None:
     if limit >= n_clients:
         return
 
+    # Inserting the script again moves it to the end, so the first of the others has been idle longest.
     own = processes.pop(site.folder)
     others = [process for process in processes.values() if process.is_running]
     processes[site.folder] = own
 
     while len(others) >= limit:
-        if not any(process.was_suspended for process in processes.values()):
+        is_first_suspension = not any(process.was_suspended for process in processes.values())
+        if is_first_suspension:
             _log.warning(_NOTICE, limit, n_clients)
         others.pop(0).suspend()
