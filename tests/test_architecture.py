@@ -81,6 +81,7 @@ SOURCE_BOUNDARIES = {
     "deployment/machine/granting.py",
     "simulation/joint_prediction.py",
     "starter/data_table.py",
+    "starter/script_plan.py",
     "starter/guesses.py",
     "starter/vertical/tables.py",
 }
