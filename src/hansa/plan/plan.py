@@ -149,6 +149,9 @@ class Plan(RecordsSettings):
             sets it, and it is not part of the agreed configuration.
         lean_scripts: whether a simulation suspends idle scripts, and lets them draw DP noise from AES as they do on nodes.
             Both can change a seeded run. The edition sets it, and it is not part of the agreed configuration.
+        marks_initial_model: whether the file of a freshly built initial model records that origin. The record changes the
+            file's digest, on which earlier approvals depend. The edition sets it, and it is not part of the agreed
+            configuration.
         learned_codebook: the entries that the run's private setup has learned; None before then. The runtime sets them.
             They are added to ``codebook``, but not to the plan's text or digest.
 
@@ -191,6 +194,7 @@ class Plan(RecordsSettings):
     keeps_former_request: bool = field(default=False, kw_only=True, compare=False, repr=False)
     rehearses_sandbox: bool = field(default=False, kw_only=True, compare=False, repr=False)
     lean_scripts: bool = field(default=False, kw_only=True, compare=False, repr=False)
+    marks_initial_model: bool = field(default=False, kw_only=True, compare=False, repr=False)
     learned_codebook: Mapping[str, Any] | None = field(default=None, kw_only=True, compare=False, repr=False)
     study: Study = field(default=Study(), init=False, repr=False)
 

@@ -1,6 +1,7 @@
 """The model of a script with a privacy budget is scored: by a simulation, and by an evaluation that the owners approve."""
 
 import sys
+from dataclasses import replace
 
 import pytest
 
@@ -88,6 +89,11 @@ def test_fresh_initial_weights_are_no_earlier_run(run, tmp_path):
     save_bundle_model(run.plan, hs.Simulation(), path)
     with path.open("rb") as file:
         fresh = load_lineage(model_file.read_lineage(file), "sha256:0")
+
+    # An approval of an earlier release names the file's digest, so an earlier edition must write the same bytes.
+    save_bundle_model(replace(run.plan, marks_initial_model=False), hs.Simulation(), path)
+    with path.open("rb") as file:
+        assert not model_file.read_lineage(file)
 
     alone = statement(run.plan, len(SIZES))
     assert alone.with_lineage(fresh, ()).guarantee == alone.guarantee

@@ -43,6 +43,7 @@ class PlanDraft:
     require_same_classes: bool = False
     rehearses_sandbox: bool = False
     lean_scripts: bool = False
+    marks_initial_model: bool = False
 
     @staticmethod
     def from_fields(fields: Mapping[str, Any]) -> PlanDraft:

@@ -56,10 +56,9 @@ def _fill_own_fields(edition: Edition, plan: PlanDraft, stated_fields: Collectio
 
     if edition.require_same_classes and is_horizontal and "require_same_classes" not in stated_fields:
         changes["require_same_classes"] = True
-    if edition.rehearses_sandbox and "rehearses_sandbox" not in stated_fields:
-        changes["rehearses_sandbox"] = True
-    if edition.lean_scripts and "lean_scripts" not in stated_fields:
-        changes["lean_scripts"] = True
+    for flag in ("rehearses_sandbox", "lean_scripts", "marks_initial_model"):
+        if getattr(edition, flag) and flag not in stated_fields:
+            changes[flag] = True
     if edition.embed_whole and plan.embeddings and plan.embed_whole is None:
         changes["embed_whole"] = True
 

@@ -59,7 +59,7 @@ class Edition(NamedTuple):
         preparation: the defaults of the plan's ``[preparation]`` table.
         horizontal_preparation: further ones for a plan whose sites train on the rows of tables.
         budgets: the ``[privacy]`` table of a plan that leaves its DP to the protocol, by the protocol's name.
-        require_same_classes, rehearses_sandbox, lean_scripts: the plan's fields of these names.
+        require_same_classes, rehearses_sandbox, lean_scripts, marks_initial_model: the plan's fields of these names.
         embed_whole: the plan's field of that name, if it has ``[embeddings]``.
         pins_checkpoints: whether a pretrained base or tokenizer is pinned without being listed.
         compares_without_dp: whether ``hansa simulate`` repeats a private job without DP.
@@ -72,6 +72,7 @@ class Edition(NamedTuple):
     require_same_classes: bool = False
     rehearses_sandbox: bool = False
     lean_scripts: bool = False
+    marks_initial_model: bool = False
     embed_whole: bool = False
     pins_checkpoints: bool = False
     compares_without_dp: bool = False
