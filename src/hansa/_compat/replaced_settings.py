@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from hansa.config import schema
 from hansa.config.spellings import renames_of
 from hansa.config.stated import has_class_default
+from hansa.errors import ConfigError
 from hansa.plan.editions.filling import names_component
 from hansa.plan.editions.setting_paths import Keys, find_settings, get_setting, states_setting, with_setting
 from hansa.plan.editions.table import EDITIONS, Part
@@ -61,7 +62,11 @@ def _find_replaced(part: Part, component: Any, stored_table: Any) -> dict[Keys, 
         if not has_class_default(get_setting(component, keys[:-1]), keys[-1]):
             continue
 
-        written = schema.write(with_setting(component, keys, value))
+        try:
+            written = schema.write(with_setting(component, keys, value))
+        except ConfigError:  # the value does not fit the other settings, so the stored run cannot have had it
+            continue
+
         written_value = _look_up(written, keys)
         is_change = written_value != _look_up(schema.write(component), keys)
         if is_change and written_value == _look_up(stored_table, keys):
