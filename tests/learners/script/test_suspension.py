@@ -59,7 +59,13 @@ def read_values(folder, mark):
 
 
 @pytest.mark.parametrize("loop", LOOPS)
-def test_sampled_clients_are_suspended_and_continue_from_their_state(loop, tmp_path, capsys):
+def test_sampled_clients_are_suspended_and_continue_from_their_state(loop, tmp_path, monkeypatch):
+    # Where a log record goes depends on the handlers that earlier tests have installed.
+    notices = []
+    monkeypatch.setattr(
+        "hansa.learners.script.suspension._log.warning", lambda text, *values: notices.append(text % values)
+    )
+
     def run_in(folder, defaults):
         folder.mkdir()
         protocol = hs.FedAvg(rounds=5, cohort=2, evaluation=hs.Evaluation(parties_every=3))
@@ -75,7 +81,7 @@ def test_sampled_clients_are_suspended_and_continue_from_their_state(loop, tmp_p
     assert limited.params.flat.tolist() == unlimited.params.flat.tolist()
     assert limited.metrics["party_loss"] == unlimited.metrics["party_loss"]
     assert read_values(tmp_path / "limited", "FINAL") == pytest.approx([limited.params.flat[0]] * 5)
-    assert capsys.readouterr().err.count("scripts stay alive") == 1
+    assert ["only 2 of the 5 scripts stay alive" in notice for notice in notices] == [True]
 
 
 @pytest.mark.parametrize(
