@@ -63,9 +63,9 @@ async def _serve(learner: Learner, aggregation: Aggregation[Any, Any], terms: Te
     """Send the model to the sites, and report the mean of their metrics."""
     from hansa.horizontal.engine.party_metrics import evaluate_parties  # reading a plan does not need it
 
-    given = me.inputs.get("model")
-    if isinstance(given, HasParams):  # the sites check the digest of this very model
-        params = given.params
+    model_input = me.inputs.get("model")
+    if isinstance(model_input, HasParams):  # the sites check the digest of this very model
+        params = model_input.params
     else:
         params = get_initial_model(me, learner, me.rng("init"), me.data.test)
 

@@ -57,8 +57,8 @@ def _split_party(data: LocalDataset, test: float, key: bytes, is_partitioned: bo
     source has its own test set, and nothing then needs to be split.
     """
     selection = data.selection
-    whole = data if selection is None else selection.whole
-    if not whole.private_persons:
+    full_dataset = data if selection is None else selection.whole
+    if not full_dataset.private_persons:
         if selection is not None and len(selection.test):
             raise ConfigError(
                 "under example-level differential privacy, no test set can be held out of this lazy data, because removing"
@@ -67,19 +67,19 @@ def _split_party(data: LocalDataset, test: float, key: bytes, is_partitioned: bo
         return data
 
     # A folder's name need not be valid Unicode, so its bytes are hashed.
-    names = np.array([os.fsencode(person).hex() for person in whole.private_persons])
+    names = np.array([os.fsencode(person).hex() for person in full_dataset.private_persons])
     if selection is None:
-        return replace(data, train=_identify(data.train, names).with_public_size(whole.n_source_persons))
+        return replace(data, train=_identify(data.train, names).with_public_size(full_dataset.n_source_persons))
 
     rows: Rows = np.sort(np.concatenate([selection.train, selection.test]))
     is_test = score_groups(key, names[rows]) < test
-    split = whole.select(rows[~is_test], rows[is_test])
+    split = full_dataset.select(rows[~is_test], rows[is_test])
     train = _identify(split.train, names[rows[~is_test]])
 
     # The size of a party's own folder is public, but not how many of its images are skipped or held out.
     if not is_partitioned:
-        (n_held_out,) = count_test_rows(np.array([whole.n_source_persons]), test).tolist()
-        train = train.with_public_size(whole.n_source_persons - n_held_out)
+        (n_held_out,) = count_test_rows(np.array([full_dataset.n_source_persons]), test).tolist()
+        train = train.with_public_size(full_dataset.n_source_persons - n_held_out)
     return replace(split, train=train)
 
 

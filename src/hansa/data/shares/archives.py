@@ -75,9 +75,11 @@ def _divide_archive(path: Path, arrays: Arrays, target: str) -> Divisible:
         labels = arrays[label_key] if label_key else None
         sets.append(ExampleSet(f"'{keys[0]}' of {path}", len(arrays[keys[0]]), labels))
 
-    whole = sorted(arrays.keys() - {key for keys in keys_by_set for key in keys})
-    if whole:
-        _log.warning("%s: every client gets all of %s, whose length is not that of a set", path, ", ".join(whole))
+    undivided_keys = sorted(arrays.keys() - {key for keys in keys_by_set for key in keys})
+    if undivided_keys:
+        _log.warning(
+            "%s: every client gets all of %s, whose length is not that of a set", path, ", ".join(undivided_keys)
+        )
 
     def write(rows_by_set: Sequence[Rows], share: Path) -> None:
         selected: dict[str, Any] = dict(arrays)
