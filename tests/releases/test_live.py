@@ -13,6 +13,7 @@ from tests.releases.live import CURRENT, LEARNER, NODES, SECURE_SUM, Federation,
 pytestmark = pytest.mark.slow
 
 DPSGD = f'seed = 7\n[protocol]\nname = "dpsgd"\nrounds = 3\ntopology = "ring"\n{LEARNER}'
+EARLY_PEER = "takes part in no run with this node"
 
 
 @pytest.fixture(scope="module")
@@ -60,7 +61,10 @@ def test_current_hub_with_node_and_commands_of_0_2(federation, v2):
     check_runs_and_commands(federation, v2, nodes)
     assert federation.list_versions(v2) == dict.fromkeys(NODES, SOFTWARE) | {"north": "0.2.0"}
     assert "0.2.0" in federation.output(CURRENT, "hub", "members")
-    assert "refused" not in federation.read_log("north")  # the hub's probe is silent
+
+    # The hub's probe is silent. A peer may dial before the run's start has reached this node, and then dials again.
+    refusals = [line for line in federation.read_log("north").splitlines() if "refused" in line]
+    assert [line for line in refusals if EARLY_PEER not in line] == []
 
     refusal = f"north runs Hansa 0.2.0 and the hub {SOFTWARE}; secure aggregation needs protocol 2"
     secure = make_fedavg(cohort=3, aggregation=SECURE_SUM)
