@@ -4,6 +4,8 @@
     N.state/    node    the party's state, which the script may change until it answers
     N.taken     script  the script has received the task
     N.answer    script  its tensors, with a JSON header
+    N.sum-K     script  with shared noise, its sum of clipped gradients in step K of the task
+    N.mean-K    node    the noisy mean of that sum over all sites
     spare       node    the file of an earlier task, which the next one overwrites
     work/       script  its output, which the node keeps
     failure     script  the class and the line of a bundle's exception

@@ -25,6 +25,7 @@ class PrivateSpec:
         examples: the party's public number of examples; 0 if that is the length of the user's dataset.
         key: the secret from which the batches and the noise derive, in hexadecimal.
         allows_aes: False draws the noise from SHAKE-256, also where the faster AES is installed.
+        is_shared: whether the sites share the noise, so that each step's sum goes to the node without any.
     """
 
     noise_multiplier: float
@@ -34,6 +35,7 @@ class PrivateSpec:
     examples: int
     key: str = field(repr=False)
     allows_aes: bool = True
+    is_shared: bool = False
 
 
 @dataclass(frozen=True)
@@ -92,7 +94,10 @@ class RoundSpec:
             requests["logit_offsets"] = True
             arrays[_LOGIT_OFFSETS] = self.logit_offsets
         if self.dp_sgd is not None:
-            requests["dp_sgd"] = asdict(self.dp_sgd)
+            # An earlier release's client fails on a setting that it does not know, but leaves out such a request.
+            settings = asdict(self.dp_sgd)
+            requests["dp_sgd_noise"] = {name: settings.pop(name) for name in ("allows_aes", "is_shared")}
+            requests["dp_sgd"] = settings
 
         # The client of release 0.3.0 knows only the proximal term, and reads it from the top level.
         proximal_mu = requests.pop("proximal_mu", 0.0)
@@ -115,7 +120,7 @@ class RoundSpec:
         if "logit_offsets" in requests:
             requests["logit_offsets"] = read_array(_LOGIT_OFFSETS)
         if "dp_sgd" in requests:
-            requests["dp_sgd"] = PrivateSpec(**requests["dp_sgd"])
+            requests["dp_sgd"] = PrivateSpec(**requests["dp_sgd"], **header["requests"].get("dp_sgd_noise", {}))
 
         return cls(proximal_mu=float(header.get("proximal_mu", 0.0)), **requests)
 

@@ -226,6 +226,23 @@ class Session:
         exchange.write_message(path, header, arrays, recycled=recycled)
         self._answer_bell.ring()
 
+    def share_step(self, step: int, gradients: Any, examples: int) -> tuple[Any, float]:
+        """Hand the node a step's sum of clipped gradients, and wait for the noisy mean over all sites.
+
+        The arguments and the result are those of :data:`hansa.core.learner.work.ShareStep`.
+        """
+        assert self.folder is not None
+        sum_path = self.folder / f"{self._number}.sum-{step}"
+        exchange.write_message(sum_path, {"examples": examples}, {"gradients": gradients})
+        self._answer_bell.ring()
+
+        mean_path = self.folder / f"{self._number}.mean-{step}"
+        while not mean_path.exists():  # if the round fails, the node ends this process
+            self._task_bell.wait(exchange.POLL_INTERVAL)
+
+        with exchange.open_message(mean_path) as file:
+            return file.get_tensor("gradients"), exchange.read_header(file)["examples"]
+
     def remove_hooks(self) -> None:
         """Stop applying the current task's requests."""
         if self.hooks is not None:

@@ -49,6 +49,8 @@ def list_constructions(
     used = list(_list_for_protocol(protocol, inputs))
     if "learner" in protocol.uses and uses_dp_sgd(learner):
         used += (c.DP_SGD, c.ADDITIVE_NOISE, c.ACCOUNTING)
+    if protocol.allowance is not None and protocol.allowance.shares_noise:
+        used += (c.SHARED_NOISE, c.SECAGG)
 
     if "aggregation" in protocol.uses:
         for stage in stages(aggregation):

@@ -165,6 +165,7 @@ class Pretrained:
             batch_size=head.batch_size,
             epochs=head.epochs,
             has_dp_sgd=self.dp_sgd is not None,
+            can_share_noise=head.can_share_noise,
             list_devices=lambda: [self.device, *head.list_devices()],
         )
 

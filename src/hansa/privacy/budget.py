@@ -27,7 +27,7 @@ from hansa.core.pipeline import Adaptive, Pipeline, stages
 from hansa.core.pipeline_typing import compose
 from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.events import Correlated, Event, Mechanism
-from hansa.core.privacy.further_release import NoisedEvaluation
+from hansa.core.privacy.further_release import NoisedEvaluation, NoiseSource
 from hansa.core.protocol import Aggregation, NoiseFacts, Protocol, get_protocol_facts
 from hansa.core.stated_settings import RecordsSettings
 from hansa.core.table.column_survey import PrivateSetup
@@ -47,6 +47,7 @@ from hansa.privacy.event_conversion import samples_without_replacement
 from hansa.privacy.opacus_config import TrainsWithOpacus
 from hansa.privacy.renyi_filter import classify_noise
 from hansa.privacy.setup.budget import calibrate_setup
+from hansa.privacy.shared_noise import MIN_SITES, check_shared_noise
 
 _DIGITS: Final = 4
 """Significant digits of a calibrated multiplier, rounded up so that another machine's rounding stays in budget."""
@@ -100,6 +101,9 @@ class PrivacyBudget(RecordsSettings, Budget):
         setup_share: the share of the budget with which the run learns the ranges, levels and classes that its codebook lacks.
             With ``defaults = "0.8"`` it is 0.15 for trees, linear models and MLPs on tables under example-level DP. Nothing
             is spent if the codebook lists the target and all of the plan's ``features``. Both shares add up to at most 0.5.
+        noise: who adds the noise of DP-SGD. With ``"own"``, each site adds all of it, and trusts nobody. With ``"shared"``, each
+            step is one secure sum over all sites, to which each adds only its share. The model is then nearly as good as a
+            trusted curator's, but epsilon relies on the other sites, except for the colluders that the secure sum tolerates.
 
     Raises:
         ConfigError: a value is out of range.
@@ -111,6 +115,7 @@ class PrivacyBudget(RecordsSettings, Budget):
     population: PartyCount | None = None
     evaluation_share: float | None = field(default=None, kw_only=True, repr=False)
     setup_share: float | None = field(default=None, kw_only=True, repr=False)
+    noise: Literal["own", "shared"] = field(default="own", kw_only=True, repr=False)
 
     @property
     def states_unit(self) -> bool:
@@ -125,6 +130,8 @@ class PrivacyBudget(RecordsSettings, Budget):
             raise ConfigError(f"privacy: delta must lie between 0 and 1, not {self.delta}")
         if self.unit not in ("client", "example"):
             raise ConfigError(f"privacy: unit must be 'client' or 'example', not {self.unit!r}")
+        if self.noise not in ("own", "shared"):
+            raise ConfigError(f"privacy: noise must be 'own' or 'shared', not {self.noise!r}")
         if self.population is not None and self.population < 1:
             raise ConfigError(f"privacy: population must be at least 1, not {self.population}")
         check_share("privacy: evaluation_share", self.evaluation_share or 0.0)
@@ -190,6 +197,14 @@ class PrivacyBudget(RecordsSettings, Budget):
             raise ConfigError(
                 f"privacy: {type(protocol).__name__} does not support a privacy budget; use FedAvg or another round-based protocol"
             )
+
+        if self.noise == "shared":
+            if self.unit != "example":
+                raise ConfigError(
+                    'privacy: noise = "shared" is for DP-SGD; set unit = "example", or remove it. Under client-level DP, the'
+                    " parties of a secure sum share the noise anyway"
+                )
+            check_shared_noise(plan)
 
         own_noise = get_protocol_facts(protocol).noise
         if own_noise is not None and own_noise.with_budget is not None:
@@ -278,12 +293,22 @@ def _plan_client_evaluation(budget: PrivacyBudget, plan: Plan, allowance: Allowa
 def _make_example_allowance(budget: PrivacyBudget, plan: Plan, terms: Terms) -> Allowance:
     """Return the allowance for example-level DP, where each party calibrates its own noise.
 
-    The parties have no per-round event in common, so there is no ``release``. Each party's guarantee holds however few
-    others take part, so the minimum ``population`` is 1.
+    The event of a round depends on the parties' sizes, so there is no ``release``. With its own noise, a party's guarantee
+    holds however few others take part, so the minimum ``population`` is 1.
     """
     rounds = terms.rounds or 1
-    evaluation = plan_evaluation(plan, budget, budget.evaluation_share, "local", rounds)
-    return Allowance(budget.epsilon, budget.delta, release=None, rounds=rounds, population=1, evaluation=evaluation)
+    is_shared = budget.noise == "shared"
+    source: NoiseSource = "distributed" if is_shared else "local"
+    evaluation = plan_evaluation(plan, budget, budget.evaluation_share, source, rounds, shares_noise=is_shared)
+    return Allowance(
+        budget.epsilon,
+        budget.delta,
+        release=None,
+        rounds=rounds,
+        population=MIN_SITES if is_shared else 1,
+        evaluation=evaluation,
+        shares_noise=is_shared,
+    )
 
 
 def _enable_dp_sgd(budget: PrivacyBudget, plan: Plan) -> Learner:

@@ -32,6 +32,7 @@ from hansa.privacy.evaluation_budget import describe_evaluation
 from hansa.privacy.event_conversion import remove_sampling
 from hansa.privacy.opacus_config import TrainsWithOpacus
 from hansa.privacy.setup.budget import describe_setup
+from hansa.privacy.shared_noise import restate_for_shared_noise
 
 _DEFAULT_DELTA: Final = 1e-5
 _REAL_PEERS: Final = (
@@ -374,7 +375,8 @@ def _list_example_claims(plan: Plan, terms: Terms, sizes: Collection[int]) -> li
     if allowance is not None and allowance.release is None:
         note = "" if has_fixed_rate else "each party calibrates its noise to its number of examples"
         epsilon = allowance.epsilon
-        return [structs.replace(claim, epsilon=epsilon, delta=allowance.delta, budget=epsilon, note=note)]
+        claim = structs.replace(claim, epsilon=epsilon, delta=allowance.delta, budget=epsilon, note=note)
+        return [restate_for_shared_noise(claim, plan, sizes) if allowance.shares_noise else claim]
 
     releases = list_example_events(learner, sizes)
     if not releases:

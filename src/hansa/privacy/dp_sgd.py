@@ -30,6 +30,7 @@ from hansa.core.capabilities import Feature
 from hansa.core.examples import Examples
 from hansa.core.introspection import implements
 from hansa.core.learner import Learner, LocalWork
+from hansa.core.learner.work import ShareStep
 from hansa.core.privacy.events import DPSGDEvent
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
@@ -150,6 +151,7 @@ class PrivateSteps:
         batch_size: the expected batch size; a smaller dataset is used in full.
         steps: the number of steps.
         people: the rows of each person; None if each example is one person.
+        share_step: that of the training's ``LocalWork``; None if the party adds all of the noise.
     """
 
     privacy: DPSGDConfig
@@ -157,6 +159,7 @@ class PrivateSteps:
     batch_size: int
     steps: int
     people: PersonRows | None = field(default=None, kw_only=True)
+    share_step: ShareStep | None = field(default=None, kw_only=True)
 
     def for_data(self, data: Examples) -> PrivateSteps:
         """Return the steps that sample the people of ``data``, if it names them."""
@@ -226,8 +229,13 @@ class PrivateSteps:
         from hansa.crypto.primitives.prg import subkey
         from hansa.privacy.secure_sampling import add_gaussian_noise
 
-        stddev = self.release.multiplier * self.privacy.max_grad_norm
-        gradient = add_gaussian_noise(total, stddev, subkey(key, "noise", step), transform=transform)
+        if self.share_step is None:
+            stddev = self.release.multiplier * self.privacy.max_grad_norm
+            gradient = add_gaussian_noise(total, stddev, subkey(key, "noise", step), transform=transform)
+        else:
+            noisy_sum, _ = self.share_step(step, total, self.examples)
+            gradient = noisy_sum[: total.size].astype(total.dtype)
+
         gradient /= min(self.batch_size, self.examples)
         return gradient
 

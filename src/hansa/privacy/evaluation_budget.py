@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, Literal
 
 from hansa.core.privacy.further_release import FurtherRelease, NoisedEvaluation, NoiseSource
 from hansa.core.protocol import get_protocol_facts
@@ -17,9 +17,17 @@ _TARGET_REACH: Final = 3.0
 
 
 def plan_evaluation(
-    plan: Plan, budget: NoiseBudget, share: float | None, source: NoiseSource, last_round: int
+    plan: Plan,
+    budget: NoiseBudget,
+    share: float | None,
+    source: NoiseSource,
+    last_round: int,
+    *,
+    shares_noise: bool = False,
 ) -> NoisedEvaluation | None:
     """Return the evaluation that follows the training's ``last_round``; None if it has no share of the budget.
+
+    ``shares_noise`` says that the distributed noise protects examples, and not whole clients.
 
     Raises:
         ConfigError: the plan's protocol or learner cannot be evaluated under DP.
@@ -34,8 +42,9 @@ def plan_evaluation(
             " trained by sites in synchronous rounds and without attribution or early stopping; set evaluation_share = 0"
         )
 
+    unit: Literal["client", "example"] = "example" if source == "local" or shares_noise else "client"
     multiplier = calibrate_share(budget.epsilon, budget.delta, share)
-    release = FurtherRelease(share=share, multiplier=multiplier, source=source, round=last_round + 1)
+    release = FurtherRelease(share=share, multiplier=multiplier, source=source, round=last_round + 1, unit=unit)
     return NoisedEvaluation(release, _find_target_range(plan))
 
 

@@ -154,7 +154,7 @@ def _describe_contribution(sent: SiteOutput, is_secure: bool, claim: DPClaim | N
     text = f"{sent.reader} can see {whose} {sent.noun} only with noise, so differential privacy limits what they reveal about {unit}"
     if has_distributed_noise(claim):
         text += ", provided that the other sites are real and add their shares of the noise"
-        if claim.sampling:
+        if claim.sampling and claim.unit == "client":
             text += "; sampling the sites gives no protection against this receiver"
     return Leak(text, Harm.LIMITED)
 

@@ -258,6 +258,10 @@ def _describe_example_dp(plan: Plan, terms: Terms, sizes: Collection[int]) -> st
 
     prefix = "Example-level differential privacy by DP-SGD at each party"
     allowance = plan.protocol.allowance
+    if allowance is not None and allowance.shares_noise:
+        prefix = (
+            "Example-level differential privacy by DP-SGD, whose noise the parties share in a secure sum at each step"
+        )
     if allowance is not None and allowance.release is None:  # an example-level budget
         return (
             f"{prefix}: epsilon {allowance.epsilon:g} at most for each party, at delta {allowance.delta:g}, when one"

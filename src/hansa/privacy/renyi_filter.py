@@ -32,7 +32,7 @@ from typing import Final, Literal
 import msgspec
 import numpy as np
 
-from hansa.core.privacy.allowance import Allowance
+from hansa.core.privacy.allowance import NUMBERS_PER_ROUND, Allowance
 from hansa.core.privacy.claim import Adjacency
 from hansa.core.privacy.events import Correlated, DiscreteGaussianEvent, Event, LocalDPEvent, PureDPEvent, SkellamEvent
 from hansa.core.privacy.further_release import NoisedEvaluation, NoiseSource
@@ -85,6 +85,16 @@ class Expense(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
         """The neighbouring relation of the guarantee."""
         return Relation("client" if self.divergences else "example", self.adjacency)
 
+    @property
+    def shares_noise(self) -> bool:
+        """Whether the parties share the noise of DP-SGD."""
+        return self.noise == "distributed" and not self.divergences
+
+    def find_round(self, number: int) -> int:
+        """Return the round for which a message with this number is charged. With shared noise, it covers all its steps."""
+        is_step = self.shares_noise and number >= NUMBERS_PER_ROUND
+        return number // NUMBERS_PER_ROUND if is_step else number
+
 
 def expense(allowance: Allowance) -> Expense:
     """Return the privacy loss of a run that stays within ``allowance``.
@@ -97,6 +107,8 @@ def expense(allowance: Allowance) -> Expense:
     answers = allowance.answers(allowance.rounds)
     if allowance.release is None:  # Under example-level DP there is no per-round event, and so no curve.
         loss = Expense(epsilon=allowance.epsilon, delta=allowance.delta, answers=answers, divergences=(), whole=True)
+        if allowance.shares_noise:
+            loss = msgspec.structs.replace(loss, noise="distributed")
         return add_evaluation(loss, allowance.evaluation)
 
     run_event = allowance.after(allowance.rounds)

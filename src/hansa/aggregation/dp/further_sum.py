@@ -12,7 +12,8 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final, NamedTuple, final
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, final
 
 import numpy as np
 
@@ -29,6 +30,9 @@ from hansa.core.protocol.role import accept_messages
 from hansa.core.tensor import Array
 from hansa.core.terms import Terms, share_of
 from hansa.privacy.event_conversion import equivalent_gaussian_multiplier
+
+if TYPE_CHECKING:
+    from hansa.aggregation.dp.shared_sum import SharedSum
 
 _SAMPLE_SIZE: Final = 500
 """The number of clients that stand for a larger population, unless the plan's cohort is larger still."""
@@ -56,8 +60,11 @@ class FurtherSum:
 
     def extend_roles(self, roles: Mapping[str, Role], task: type[Message]) -> Mapping[str, Role]:
         """Return the roles ``server`` and ``client`` with the messages of the sum, to which ``task`` invites."""
-        pipeline = self._make_pipeline(self.terms)
         client = replace(roles["client"], invitations=(*roles["client"].invitations, task))
+        if self._shared_sum is not None:
+            return self._shared_sum.extend_roles({**roles, "client": accept_messages(client, (task,), "server")})
+
+        pipeline = self._make_pipeline(self.terms)
         if pipeline.signed:
             client = replace(client, verifies_signatures_of=("client",))
 
@@ -69,11 +76,18 @@ class FurtherSum:
 
     async def contribute(self, me: Party, server: str, vector: Array, hints: StageState) -> None:
         """Add a party's exact vector to the sum. ``hints`` has the task's values, to which a secure sum is bound."""
+        key = me.secret("further release", self.release.round)
+        if self.release.unit == "example":
+            require_independent_rows(me.data.mixed_by)
+
+        if self._shared_sum is not None:
+            codes = self._shared_sum.make_share(self.release.multiplier, vector.size).encode(vector, key)
+            await self._shared_sum.contribute(me, server, self.release.round, codes, hints)
+            return
+
         if self.release.source == "local":
             from hansa.privacy.secure_sampling import add_gaussian_noise  # it imports cryptography
 
-            require_independent_rows(me.data.mixed_by)
-            key = me.secret("further release", self.release.round)
             vector = np.rint(add_gaussian_noise(vector, self.release.multiplier, key) / _STEP)
 
         await self._make_sum(me, vector.size, hints).contribute(me, server, vector)
@@ -86,6 +100,12 @@ class FurtherSum:
         Raises:
             QuorumNotReached: too few of them contributed.
         """
+        if self._shared_sum is not None:
+            await broadcast(me, clients, task)
+            codes = await self._shared_sum.collect(me, self.release.round, size, hints)
+            share = self._shared_sum.make_share(self.release.multiplier, size)
+            return NoisyTotal(share.decode(codes), share.compute_std(len(clients)), len(clients))
+
         exact_sum = self._make_sum(me, size, hints)
         candidates = self.terms.named or clients
         generator = me.rng("further release", self.release.round).generator()
@@ -103,6 +123,16 @@ class FurtherSum:
         variance = exact_sum.compute_noise_variance(me, n_parties, cohort=len(invited))
         assert variance is not None
         return NoisyTotal(total, math.sqrt(variance), n_parties)
+
+    @cached_property
+    def _shared_sum(self) -> SharedSum | None:
+        """The sum, if the sites share the noise of example-level DP."""
+        if (self.release.unit, self.release.source) != ("example", "distributed"):
+            return None
+
+        from hansa.aggregation.dp.shared_sum import SharedSum  # it imports cryptography
+
+        return SharedSum(self.aggregation, self.terms)
 
     def _make_sum(self, me: Party, size: int, hints: StageState) -> ExactSum:
         terms = self.terms

@@ -19,9 +19,15 @@ WORD_BITS: Final = 64
 
 
 class Integers(NamedTuple):
-    """A client's input: integers stored in any dtype, shape (size,). Their sums must fit in ``int64``."""
+    """A client's input.
+
+    Args:
+        values: integers stored in any dtype, shape (size,). Their sums must fit in ``int64``.
+        has_noise: whether they include a share of DP noise.
+    """
 
     values: Array
+    has_noise: bool = False
 
 
 def encode_integers(value: Integers) -> EncodedInput:

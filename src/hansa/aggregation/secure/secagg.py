@@ -333,7 +333,7 @@ class SecureSum(SecureSumBase[S]):
     ) -> None:
         """Run a client's side of one round."""
         members = find_session_members(me, self.min_summands(occasion))
-        if members is not None and not isinstance(value, Discretized):
+        if members is not None and not _has_noise(value):
             rounding = me.secret(ROUNDING_LABEL, occasion.round)
             layout = get_summed_layout(occasion)
             encoder = partial(self._encode_input, value, len(members), occasion.scalars, rounding, layout)
@@ -423,7 +423,7 @@ class SecureSum(SecureSumBase[S]):
 
         if not recovers_dropouts:
             graph.check_dealers(me.name, graph.names)
-            _check_survivor_count(me, occasion, len(graph.names), min_size, has_noise=isinstance(value, Discretized))
+            _check_survivor_count(me, occasion, len(graph.names), min_size, has_noise=_has_noise(value))
             await me.send(server, await self._make_masked(me, occasion, graph, secrets, graph.names, value))
             return
 
@@ -446,7 +446,7 @@ class SecureSum(SecureSumBase[S]):
         if not is_emulated:
             graph.check_survivors(me.name, survivors, delivery.dealers)
             lists = repr((sorted(delivery.dealers), sorted(survivors))).encode()
-        _check_survivor_count(me, occasion, len(survivors), min_size, has_noise=isinstance(value, Discretized))
+        _check_survivor_count(me, occasion, len(survivors), min_size, has_noise=_has_noise(value))
         statement = graph.binding + blake2b(lists, digest_size=32).digest()
         await me.send(server, Witnessed(round, await me.sign(_SURVIVORS_LABEL, statement)))
 
@@ -575,6 +575,11 @@ class SecureSum(SecureSumBase[S]):
         if isinstance(value, Integers):
             return encode_integers(value), WORD_BITS
         return self.numbers(value, parties, scalars, rounding, layout), self.code_bits
+
+
+def _has_noise(value: SecureInput | Integers) -> bool:
+    """Return whether an input includes a share of distributed DP noise."""
+    return isinstance(value, Discretized) or (isinstance(value, Integers) and value.has_noise)
 
 
 def _check_survivor_count(me: Party, context: RoundContext, count: int, min_size: int, *, has_noise: bool) -> None:

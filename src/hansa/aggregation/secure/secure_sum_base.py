@@ -229,6 +229,7 @@ class SecureSumBase(RecordsSettings, Stage, Aggregation[S, Mean[S]]):
             super().facts(),
             min_parties=self.min_parties,
             wire_features=self.wire_features,
+            max_colluding_fraction=self.max_colluding_fraction,
             max_weight=self.max_weight,
             weighting=self.weighting,
             make_plaintext_input=self.make_plaintext_input,

@@ -124,6 +124,7 @@ class ExactSum:
             different values to different parties cannot unmask their secure sum.
         precision: the number of bits below ``largest`` that a secure sum keeps.
         integers: whether all values are integers.
+        has_noise: whether those integers include the party's share of DP noise.
         may_omit_recovery: whether SecAgg may omit its dropout recovery if the quorum needs every party. It then takes two
             round trips instead of five. No release before 0.4.0 can do so. A sum with session keys never has that recovery.
     """
@@ -138,6 +139,7 @@ class ExactSum:
     told: StageState
     precision: int = field(default=PRECISION_BITS, kw_only=True)
     integers: bool = field(default=False, kw_only=True)
+    has_noise: bool = field(default=False, kw_only=True)
     may_omit_recovery: bool = field(default=False, kw_only=True)
 
     async def contribute(self, me: Party, to: str, vector: Array) -> None:
@@ -150,7 +152,8 @@ class ExactSum:
             from hansa.aggregation.secure.integer_sum import Integers  # it imports cryptography
 
             check_magnitudes(vector, self.largest)
-            await self._integer_pipeline.contribute(me, to, self._make_context(me), Integers(vector), NOTHING)
+            integers = Integers(vector, self.has_noise)
+            await self._integer_pipeline.contribute(me, to, self._make_context(me), integers, NOTHING)
             return
 
         if self._encoding is not None:

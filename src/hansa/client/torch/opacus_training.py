@@ -162,7 +162,6 @@ class PrivateOptimizer(DPOptimizer):  # type: ignore[misc]
         round.begin_step(self._module)
         self.noise_multiplier = round.spec.noise_multiplier
         self.max_grad_norm = round.spec.max_grad_norm
-        self.expected_batch_size = round.spec.sample_rate * round.examples
 
         result = super().step(closure)
         round.end_step(self._module)
@@ -194,6 +193,14 @@ class PrivateOptimizer(DPOptimizer):  # type: ignore[misc]
 
     def add_noise(self) -> None:
         """Replace each gradient by the noised sum."""
-        noised = self._get_round().add_noise([parameter.summed_grad for parameter in self.params])
-        for parameter, gradient in zip(self.params, noised):
+        round = self._get_round()
+        parameters = self.params
+        if round.spec.is_shared:  # the sites' scripts may have passed them to their optimizers in different orders
+            names = {id(parameter): name for name, parameter in self._module.named_parameters()}
+            parameters = sorted(parameters, key=lambda parameter: names[id(parameter)])
+
+        noised = round.add_noise([parameter.summed_grad for parameter in parameters])
+        for parameter, gradient in zip(parameters, noised):
             parameter.grad = gradient.view_as(parameter)
+
+        self.expected_batch_size = round.spec.sample_rate * round.mean_examples  # Opacus divides by it next

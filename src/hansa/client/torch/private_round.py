@@ -9,6 +9,8 @@ PyTorch's global generator, which scripts seed with a public number, so anyone c
 SHAKE-256 under the party's secret key. Where ``cryptography`` is installed, SHAKE-256 only derives a key for each step's
 noise, which the much faster AES-256-CTR expands.
 
+If the sites share the noise, the node adds it instead, and the sum and n are their means over all sites.
+
 The checks catch mistakes. They run in the user's process, so they are no defence against code that is meant to leak.
 
 Reference: Abadi, Chu, Goodfellow, McMahan, Mironov, Talwar and Zhang, "Deep Learning with Differential Privacy", CCS 2016.
@@ -30,6 +32,7 @@ from torch import nn
 
 from hansa._noise import Reader, add_normal_noise, count_normal_bytes, open_aes_stream
 from hansa.client.round_spec import PrivateSpec, UnsupportedTraining
+from hansa.client.session import get_session
 from hansa.client.tensors import to_array
 from hansa.client.torch.box_muller import fast_box_muller
 
@@ -42,6 +45,7 @@ class PrivateRound:
         spec: the plan's settings and the round's secret key.
         steps: the number of steps taken.
         examples: the public number of training examples; 0 until it is known.
+        mean_examples: the number of examples behind the latest noisy sum. With shared noise, it is the sites' mean.
         batch_size: the true size of the batch that awaits its step; None if there is none.
     """
 
@@ -50,6 +54,7 @@ class PrivateRound:
         self._uses_aes = spec.allows_aes and find_spec("cryptography") is not None
         self.steps = 0
         self.examples = spec.examples
+        self.mean_examples = 0.0
         self.batch_size: int | None = None
 
         # The module's tensors before the first step, and after the latest one.
@@ -73,8 +78,13 @@ class PrivateRound:
         dtype = torch.float32 if is_float32 else torch.float64
         flat = torch.cat([total.detach().cpu().to(dtype).flatten() for total in clipped_sums]).numpy()
 
-        open_stream = self._derive_stream(flat)
-        add_normal_noise(flat, self.spec.noise_multiplier * self.spec.max_grad_norm, open_stream, fast_box_muller)
+        if self.spec.is_shared:
+            noisy_mean, self.mean_examples = get_session().share_step(self.steps, flat, self.examples)
+            flat[:] = noisy_mean[: flat.size]
+        else:
+            self.mean_examples = self.examples
+            open_stream = self._derive_stream(flat)
+            add_normal_noise(flat, self.spec.noise_multiplier * self.spec.max_grad_norm, open_stream, fast_box_muller)
 
         parts = torch.split(torch.from_numpy(flat), [total.numel() for total in clipped_sums])
         return [part.reshape(total.shape).to(total) for part, total in zip(parts, clipped_sums)]

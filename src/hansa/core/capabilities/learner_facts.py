@@ -51,6 +51,8 @@ class LearnerFacts:
         batch_size, epochs, steps, drop_last, max_grad_norm, layer_lr_scales, unfreeze_at_round, keep_optimizer, precision: its
             training settings, with the meanings that they have for :class:`~hansa.learners.Torch`.
         has_dp_sgd: whether its setting ``dp_sgd`` is given.
+        can_share_noise: whether its DP-SGD calls ``LocalWork.share_step``. Other sites then train while that call blocks,
+            which in a simulation is in the same process.
         samples_by_index: whether its DP-SGD reads each batch by index from lazy data, with its persons and public size.
         balances_classes: whether it weights the classes by their frequencies at each party.
         penalties: the values of ``l2`` among which a run is to choose, in ascending order; none if it has just one.
@@ -84,6 +86,7 @@ class LearnerFacts:
     keep_optimizer: bool = False
     precision: str = "float32"
     has_dp_sgd: bool = False
+    can_share_noise: bool = False
     samples_by_index: bool = False
     balances_classes: bool = False
     penalties: tuple[float, ...] = ()

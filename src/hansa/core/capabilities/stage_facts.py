@@ -33,6 +33,7 @@ class StageFacts:
         layer_groups: the groups of layers that it reads from the model's layout.
         sparsifies: whether it sets most coordinates of an update to 0, with a different choice for each client.
         is_biased: whether its compression error has a mean other than 0.
+        max_colluding_fraction: the fraction of the cohort that a secure sum lets collude with the server.
         max_weight: the number by which a secure sum divides each party's weight.
         has_listed_weights: whether it takes each party's weight from its own settings.
         follows_algorithm: whether a secure sum weights the parties as ``mean()`` would.
@@ -63,6 +64,7 @@ class StageFacts:
     sparsifies: bool = False
     is_biased: bool = False
 
+    max_colluding_fraction: float | None = None
     max_weight: float | None = None
     has_listed_weights: bool = False
     follows_algorithm: bool = False

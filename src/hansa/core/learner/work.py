@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import TypeAlias
 
 import msgspec
 import numpy as np
@@ -14,6 +15,13 @@ from hansa.core.renames.structs import RenamedStruct
 from hansa.core.renames.table import LOCAL_WORK
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, nearest
+
+ShareStep: TypeAlias = Callable[[int, Array, int], tuple[Array, float]]
+"""Exchanges one step of DP-SGD with the other sites, and blocks until all of them have taken part.
+
+Its arguments are the step's index, the site's sum of clipped gradients without noise, and the site's public number of
+examples. It returns the means of the last two over all sites, of which the first has the noise.
+"""
 
 
 class LocalWork(msgspec.Struct, metaclass=RenamedStruct, former_names=LOCAL_WORK, frozen=True, gc=False):
@@ -54,6 +62,7 @@ class LocalWork(msgspec.Struct, metaclass=RenamedStruct, former_names=LOCAL_WORK
         batches_per_step: if set, each step samples this many disjoint batches from all examples, in place of continuing an
             epoch, and a ``step_rule`` gets them one after the other. They shrink if the examples are too few. The number of
             steps stays the same. Data that is read lazily keeps its loader's batches.
+        share_step: under DP-SGD with shared noise, takes the place of adding the site's own noise.
     """
 
     round: int = 0
@@ -74,6 +83,7 @@ class LocalWork(msgspec.Struct, metaclass=RenamedStruct, former_names=LOCAL_WORK
     loss_term: LossTerm | None = None
     logit_offsets: Array | None = None
     batches_per_step: int | None = None
+    share_step: ShareStep | None = None
 
     @property
     def plain(self) -> bool:
@@ -81,7 +91,7 @@ class LocalWork(msgspec.Struct, metaclass=RenamedStruct, former_names=LOCAL_WORK
         has_arrays = not (
             self.gradient_correction is None and self.initial_params is None and self.logit_offsets is None
         )
-        return not has_arrays and not self.has_callables
+        return not has_arrays and not self.has_callables and self.share_step is None
 
     @property
     def has_callables(self) -> bool:

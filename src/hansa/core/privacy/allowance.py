@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import final
+from typing import Final, final
 
 from hansa.core.privacy.events import Correlated, Event, PoissonSampled, SampledWithoutReplacement, SelfComposed
 from hansa.core.privacy.further_release import NoisedEvaluation
+
+NUMBERS_PER_ROUND: Final = 2**32
+"""With shared noise, a round has many sums. Their messages are numbered from the round times this constant."""
 
 
 @final
@@ -22,6 +25,8 @@ class Allowance:
         population: the minimum number of data-owning parties for which ``release`` is valid.
         separation: the minimum separation, in rounds, between a party's participations; 1 allows every round.
         evaluation: the evaluation after the last round, if the budget covers one.
+        shares_noise: under example-level DP, whether each step of DP-SGD is a secure sum to which each party adds only a
+            share of the noise.
     """
 
     epsilon: float
@@ -31,6 +36,7 @@ class Allowance:
     population: int
     separation: int = 1
     evaluation: NoisedEvaluation | None = field(default=None, kw_only=True, repr=False)
+    shares_noise: bool = field(default=False, kw_only=True, repr=False)
 
     @property
     def further(self) -> float | None:

@@ -137,6 +137,13 @@ ACCOUNTING: Final = Construction(
     "the dp-accounting library; the closed-form RDP bound of Skellam noise is tested to equal it",
 )
 DP_SGD: Final = Construction("DP-SGD", "standard", "Abadi et al. 2016")
+SHARED_NOISE: Final = Construction(
+    "DP-SGD with shared discrete noise",
+    "own",
+    "Fang et al. 2024 (DeCaPH), with the noise of Kairouz et al. 2021; the accounting under Poisson sampling is Hansa's own",
+    'remove noise = "shared" from [privacy]',
+    specification="specs/shared-noise.md",
+)
 DP_FTRL: Final = Construction("DP-FTRL", "adapted", "Kairouz et al. 2021; BLT weights from a closed formula")
 LOCAL_RANDOMIZER: Final = Construction("Duchi or PrivUnit randomizer", "standard", "Duchi et al.; Bhowmick et al.")
 RANDOMIZED_RESPONSE: Final = Construction("randomized response", "standard", "Warner 1965")

@@ -23,12 +23,14 @@ class FurtherRelease:
         multiplier: the standard deviation of the noise.
         source: who adds it, as in the training. Only example-level DP has local noise.
         round: the number of its messages, which no round of the training has.
+        unit: what the noise protects.
     """
 
     share: float
     multiplier: float
     source: NoiseSource
     round: int
+    unit: Literal["client", "example"]
 
 
 @final

@@ -239,6 +239,7 @@ class ProtocolFacts:
         count_leaf_rows: returns, for the plan's learner, the number of rows that a tree's leaf is sure to have. A node
             compares it with its ``min_rows``, unless it is None.
         noise: its own record-level DP; None if it offers none.
+        explain_no_shared_noise: if its sites can share the noise of DP-SGD, returns what rules that out with the plan's learner.
         can_evaluate_privately: returns whether it can evaluate the model of the plan's learner within a privacy budget.
         noised_evaluation: that evaluation, if the plan's budget has a share for it. A node then keeps its test rows.
         constructions: the cryptographic and DP building blocks that it uses, beyond those of its registry entry, its
@@ -281,6 +282,7 @@ class ProtocolFacts:
     needs_secure_sum: bool = False
     count_leaf_rows: Callable[[Learner], int | None] | None = None
     noise: NoiseFacts | None = None
+    explain_no_shared_noise: Callable[[Learner], str] | None = None
     can_evaluate_privately: Callable[[Learner], bool] | None = None
     noised_evaluation: NoisedEvaluation | None = None
     constructions: tuple[Construction, ...] | None = None

@@ -81,8 +81,8 @@ def compute_balance(policy: Policy, spent: Sequence[tuple[Expense, int]], unbudg
     epsilon = lifetime(spent, policy.max_delta, relation=relation)
     delta = compose_deltas(spent, policy.max_delta, relation)
 
-    # Client-level DP, which has an RDP curve, may rely on others' noise. Release 0.2.0 did not store whose.
-    noise_sources = {loss.noise for loss, _ in list_charges(spent) if loss.divergences}
+    # Shared noise and client-level DP, which has an RDP curve, rely on others' noise. Release 0.2.0 did not store whose.
+    noise_sources = {loss.noise for loss, _ in list_charges(spent) if loss.divergences or loss.shares_noise}
     assumptions = []
     if noise_sources & {"central", "unknown"}:
         assumptions.append("the server adds its noise")

@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache, partial
 from itertools import takewhile
-from typing import Any, Final, final
+from typing import TYPE_CHECKING, Any, Final, final
 
 import numpy as np
 from msgspec.structs import replace as replaced
@@ -92,6 +92,9 @@ from hansa.learners.evaluation.site_metrics import add_site_facts
 from hansa.learners.evaluation.site_totals import measure_totals
 from hansa.learners.metrics import own_metrics, split_count
 
+if TYPE_CHECKING:
+    from hansa.horizontal.engine.shared_steps import SharedSteps
+
 
 class TrainTask(Message, frozen=True):
     """The invitation to a round: the global model and the algorithm's broadcast state.
@@ -147,6 +150,7 @@ def make_client_role(
     evaluator: NoisedEvaluator | None = None,
     pools_scores: bool = False,
     expects_sum: bool = False,
+    shared_steps: SharedSteps | None = None,
 ) -> Role:
     """Return the client role, which trains and evaluates on request.
 
@@ -161,6 +165,7 @@ def make_client_role(
         evaluator: the noised evaluation that the budget covers, if any.
         pools_scores: whether the client offers its score totals, whichever metrics the learner has.
         expects_sum: whether the server adds up the metrics securely, so that the client refuses to send its own.
+        shared_steps: the steps of DP-SGD, if the sites share their noise.
 
     Raises:
         PlanError: the client would release something about its training data that DP-SGD does not cover.
@@ -202,6 +207,7 @@ def make_client_role(
             evaluator,
             pools_scores,
             expects_sum,
+            shared_steps,
         ),
         sent_by("server", kinds=(*invitations, *aggregation.answers)),
         invitations=invitations,
@@ -331,6 +337,7 @@ class _Client(CohortProgram):
     evaluator: NoisedEvaluator | None = None
     pools_scores: bool = False
     expects_sum: bool = False
+    shared_steps: SharedSteps | None = None
 
     def __call__(self, me: Party) -> Coroutine[Any, Any, None]:
         return _run_client(self, me)
@@ -665,7 +672,18 @@ async def _train_and_contribute(client: _Client, me: Party, server: str, task: T
 
         local = hold_out_validation(me, local)
 
-    if client.once:
+    sender = me
+    extras: Sequence[SentExtra] = ()
+    if client.shared_steps is not None:
+
+        async def save(slots: Slots) -> None:
+            await me.save(_make_next_state(client, me, task, previous, slots, previous.memory))
+
+        trained = await client.shared_steps.train(me, server, local, algorithm.work(local), save)
+        if trained is None:
+            return
+        update, slots, sender = trained
+    elif client.once:
         update, slots, extras = await _train_or_zero(client, me, local)
     else:
         update, slots, extras = await train_with_extras(algorithm, learner, me, local)
@@ -701,7 +719,7 @@ async def _train_and_contribute(client: _Client, me: Party, server: str, task: T
         await me.save(_make_next_state(client, me, task, previous, slots, previous.memory))
 
     if pending is None:
-        memory = await aggregation.contribute(me, server, context, value, previous.memory)
+        memory = await aggregation.contribute(sender, server, context, value, previous.memory)
     else:
         memory = await pending.send()
 

@@ -72,7 +72,7 @@ class NoisedEvaluator:
 
     @property
     def _protects_clients(self) -> bool:
-        return self.evaluation.release.source != "local"
+        return self.evaluation.release.unit == "client"
 
     def extend_roles(self, roles: Mapping[str, Role]) -> Mapping[str, Role]:
         """Return the roles with the messages of the evaluation."""

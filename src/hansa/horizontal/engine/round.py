@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from msgspec.structs import replace as replaced
 
@@ -37,6 +37,9 @@ from hansa.horizontal.engine.extra_tensors import size_extras
 from hansa.horizontal.engine.local_tensors import expand_aggregate, expand_vector
 from hansa.horizontal.engine.single_client import MODEL_REQUEST, can_send_model
 from hansa.learners.metrics import own_metrics, split_count, values
+
+if TYPE_CHECKING:
+    from hansa.horizontal.engine.shared_steps import SharedSteps
 
 _NO_PARAMS = Params.of({})
 _MAX_NAMED_DROPOUTS = 8
@@ -121,8 +124,12 @@ async def gather(
     state: RoundState,
     round: int,
     secret: bool,
+    *,
+    shared_steps: SharedSteps | None = None,
 ) -> tuple[Collected[Any], dict[str, str], dict[str, str]] | None:
     """Sample a cohort, send it the model and aggregate its updates.
+
+    With ``shared_steps``, the server takes part in the clients' training before their updates arrive.
 
     Returns:
         The aggregate, notes on dropouts and rejections, and for each invited client the reason why it did not
@@ -164,11 +171,13 @@ async def gather(
     else:
         await broadcast(me, invited, task)
 
+    collector = me if shared_steps is None else await shared_steps.serve(me, round, model)
+
     updates: Seen | None = None if protocol.attribution is None else {}
     context = make_round_context(me, algorithm, learner, task, aggregation=aggregation)
     layout = context.params.layout
     collected: Collected[Any] = await aggregation.collect(
-        me,
+        collector,
         CollectRequest(
             invited=dict.fromkeys(invited, round),
             deadline=me.now() + protocol.deadline,

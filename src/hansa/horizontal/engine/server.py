@@ -11,7 +11,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from msgspec.structs import replace as replaced
 
@@ -86,6 +86,9 @@ from hansa.horizontal.engine.scoring import EVALUATIONS
 from hansa.horizontal.engine.valuation import ValuesClients, add_trainings, add_valuation, choose_coalitions
 from hansa.privacy import spent
 from hansa.privacy.noise_to_signal import describe_excess_noise
+
+if TYPE_CHECKING:
+    from hansa.horizontal.engine.shared_steps import SharedSteps
 
 THREAT_MODEL: Final = ThreatModel(
     "Semi-honest parties. The server sees what the plan's aggregation reveals and the metrics of each evaluated client."
@@ -233,7 +236,12 @@ class Synchronous(ValuesClients):
         terms = self._make_training_terms()
         return add_refit_rounds(terms) if self.refit else add_trainings(terms, self.attribution)
 
+    @property
+    def _shares_noise(self) -> bool:
+        return self.allowance is not None and self.allowance.shares_noise
+
     def facts(self) -> ProtocolFacts:
+        features = {WireFeature.REFIT: self.refit, WireFeature.SHARED_NOISE: self._shares_noise}
         return ProtocolFacts(
             lowest_quorum=self.quorum,
             cohort=self.cohort,
@@ -244,8 +252,21 @@ class Synchronous(ValuesClients):
             noised_evaluation=None if self.allowance is None else self.allowance.evaluation,
             explain_no_refit=partial(explain_no_refit, self),
             refits=self.refit,
-            wire_features=frozenset([WireFeature.REFIT] if self.refit else []),
+            explain_no_shared_noise=self._explain_no_shared_noise,
+            waits_for="all" if self._shares_noise else "quorum",
+            wire_features=frozenset(feature for feature, is_used in features.items() if is_used),
         )
+
+    def _explain_no_shared_noise(self, learner: Learner) -> str:
+        """Return why the sites cannot take each step of one model's training together, with the remedy; empty if they can."""
+        algorithm = add_local_tensors(self.algorithm(learner), learner)
+        if type(self).roles is not Synchronous.roles or not algorithm.trains_plainly or algorithm.may_personalize:
+            return "all sites train one model, but here each has a model or a state of its own; use FedAvg, and no local tensors"
+        if self.refit or self.attribution is not None:
+            return "all sites train the model once; remove refit and attribution"
+        if self.over_selection > 1 or self.sampling.drawing not in ("uniform", "turns"):
+            return "every site takes part in every step; remove sampling and over_selection"
+        return ""
 
     def _can_evaluate_privately(self, learner: Learner) -> bool:
         """Return whether the run trains one global model, and knows in advance which round is its last."""
@@ -464,6 +485,7 @@ class Synchronous(ValuesClients):
 
         agreement = ScalingAgreement(self, learner, aggregation)
         evaluator = NoisedEvaluator.of(self, learner, aggregation)
+        shared_steps = _find_shared_steps(self, learner, aggregation)
         roles: Mapping[str, Role] = {
             "server": Role(
                 server,
@@ -488,11 +510,27 @@ class Synchronous(ValuesClients):
                 ),
                 agreement=agreement,
                 evaluator=evaluator,
+                shared_steps=shared_steps,
             ),
         }
+        if shared_steps is not None:
+            roles = shared_steps.extend_roles(roles)
         if evaluator is not None:
             roles = evaluator.extend_roles(roles)
         return aggregation.roles(agreement.extend_roles(roles), "client", "server")
+
+
+def _find_shared_steps(
+    protocol: Synchronous, learner: Learner, aggregation: Aggregation[Any, Any]
+) -> SharedSteps | None:
+    """Return the steps of DP-SGD, if the plan's budget has the sites share their noise."""
+    if protocol.allowance is None or not protocol.allowance.shares_noise:
+        return None
+
+    from hansa.aggregation.dp.shared_sum import SharedSum  # both import cryptography
+    from hansa.horizontal.engine.shared_steps import SharedSteps
+
+    return SharedSteps(learner, SharedSum(aggregation, protocol.terms()))
 
 
 async def serve(
@@ -523,6 +561,9 @@ async def serve(
     clients, _ = protocol.evaluation.divided(me, roster)  # the held-out clients only evaluate
     if isinstance(me.saved, RoundState) and not noisy:
         protocol = _fit_cohort(protocol, aggregation, len(clients))
+
+    if shared_steps := _find_shared_steps(protocol, learner, aggregation):
+        shared_steps.sums.check_roster(me)
 
     terms = protocol.terms()
     _check_population(protocol, terms, trainers=len(clients), parties=len(roster))
@@ -720,8 +761,11 @@ async def _train_round(
         QuorumNotReached: too few clients contributed, and the plan does not skip such a round.
     """
     round = state.round + 1
+    shared_steps = _find_shared_steps(protocol, learner, aggregation)
     try:
-        gathered = await gather(protocol, algorithm, learner, aggregation, me, clients, state, round, secret)
+        gathered = await gather(
+            protocol, algorithm, learner, aggregation, me, clients, state, round, secret, shared_steps=shared_steps
+        )
     except QuorumNotReached as missed:
         if protocol.missed_quorum == "stop":
             raise

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import TypeAlias
 
 import numpy as np
@@ -63,6 +64,7 @@ def fit(
     for index, (data, work, rng) in enumerate(zip(datas, works, rngs, strict=True)):
         key = training_key(name, starts[index], data, work, rng)
         private_steps = _plan_steps(privacy, data.public_size, config.batch_size, config.epochs).for_data(data)
+        private_steps = replace(private_steps, share_step=work.share_step)
         pool = _pool_valid_examples(name, config.network, data)
         with np.errstate(over="ignore", invalid="ignore"):
             deltas[index] = _train_party(

@@ -121,6 +121,7 @@ class NetworkLearner(RecordsSettings, ABC):
             epochs=self.epochs,
             keep_optimizer=self.keep_optimizer,
             has_dp_sgd=self.dp_sgd is not None,
+            can_share_noise=True,
         )
 
     def _list_features(self) -> frozenset[Feature]:

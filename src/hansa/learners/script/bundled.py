@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import importlib
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, fields, is_dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -44,6 +44,7 @@ from hansa.core.learner import (
     uses_dp_sgd,
 )
 from hansa.core.learner.optional import keeps_statistics
+from hansa.core.learner.work import ShareStep
 from hansa.core.model.roles import has_local_tensors
 from hansa.core.params import Layout, Params
 from hansa.core.privacy.events import DPSGDEvent
@@ -194,6 +195,7 @@ class Bundled:
             bundled_table=self.table,
             list_devices=lambda: [str(self.table.get("device", "cpu"))],
             has_dp_sgd=self.private is not None,
+            can_share_noise=self.table.get("name") == "torch",
             samples_by_index=True,
         )
 
@@ -235,10 +237,9 @@ class Bundled:
         check_work(self, work)
 
         if self.code.bundle is not None:
-            with importing(self.code):
-                return _fit(self.learner, params, data, work, rng)
+            return self._fit_here(params, data, work, rng)
 
-        settings, arrays = _serialize_work(work)
+        settings, arrays = _serialize_work(msgspec.structs.replace(work, share_step=None))
         header = {"round": work.round, "work": settings, "rng": rng.digest.hex()}
         if self.private is not None:
             # The process runs the submitter's code, so the checks that the guarantee needs are made here too.
@@ -246,8 +247,10 @@ class Bundled:
             header["public_size"] = data.public_size
             if data.persons is not None:
                 arrays["persons"] = data.persons
+            if work.share_step is not None:
+                header["shares_noise"] = True
 
-        with self._request("train", header, params, data, arrays) as answer:
+        with self._request("train", header, params, data, arrays, share_step=work.share_step) as answer:
             weight, scalars = read_metrics(answer)
             delta = answer.file.get_tensor("delta")
             if delta.shape != params.flat.shape or delta.dtype.kind != "f":
@@ -258,6 +261,22 @@ class Bundled:
             scalars = {"steps": float(plan_private_steps(self.table, self.private, data.public_size).steps)}
 
         return Update(Tensor(delta), weight, scalars)
+
+    def _fit_here(self, params: Params, data: Examples, work: LocalWork, rng: Key) -> Update:
+        """Train in this process, with the user's own bundle."""
+        share_step = work.share_step
+        with ExitStack() as imports:
+            imports.enter_context(importing(self.code))
+            if share_step is None:
+                return _fit(self.learner, params, data, work, rng)
+
+            def share_outside_bundle(step: int, gradients: Array, examples: int) -> tuple[Array, float]:
+                imports.close()  # the other simulated sites import the bundle while this one waits
+                shared = share_step(step, gradients, examples)
+                imports.enter_context(importing(self.code))
+                return shared
+
+            return _fit(self.learner, params, data, msgspec.structs.replace(work, share_step=share_outside_bundle), rng)
 
     def evaluate(self, params: Params, data: Examples) -> Metrics:
         """Evaluate as the wrapped learner does. A hub, which runs no bundle, returns no metrics.
@@ -309,7 +328,14 @@ class Bundled:
 
     @contextmanager
     def _request(
-        self, kind: str, header: Mapping[str, Any], params: Params, data: Examples, work_arrays: Mapping[str, Array]
+        self,
+        kind: str,
+        header: Mapping[str, Any],
+        params: Params,
+        data: Examples,
+        work_arrays: Mapping[str, Array],
+        *,
+        share_step: ShareStep | None = None,
     ) -> Iterator[Answer]:
         """Send the model and the examples to the party's process, which the first call launches; yield its answer."""
         site = data.site
@@ -343,7 +369,7 @@ class Bundled:
             "layout": serialize_layout(params.layout),
         }
         tensors = {name: np.ascontiguousarray(array) for name, array in arrays.items() if array is not None}
-        with self._processes[site.folder].request(task, tensors, None) as answer:
+        with self._processes[site.folder].request(task, tensors, None, share_step=share_step) as answer:
             yield answer
 
 
@@ -392,6 +418,9 @@ def serve(table: Mapping[str, Any]) -> None:
             data = data.with_public_size(task.header["public_size"])
 
         work = _parse_work(task.header["work"], task.tensors)
+        if task.header.get("shares_noise"):
+            work = msgspec.structs.replace(work, share_step=session.share_step)
+
         rng = Key(bytes.fromhex(task.header["rng"]))
         update = _fit(learner, params, data, work, rng)
         session.answer({"delta": update.delta.array}, update.weight, update.scalars)

@@ -227,7 +227,9 @@ class Script(TrainsWithOpacus):
 
     def facts(self) -> LearnerFacts:
         """Return the facts about this learner that protocols and runtimes need to know."""
-        return LearnerFacts(reads="path", entry_point=self.entry, has_dp_sgd=self.dp_sgd is not None)
+        return LearnerFacts(
+            reads="path", entry_point=self.entry, has_dp_sgd=self.dp_sgd is not None, can_share_noise=True
+        )
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return the model of ``initial``; without it an empty one, which :meth:`adopt` replaces."""
@@ -308,7 +310,8 @@ class Script(TrainsWithOpacus):
 
         make_room(self._processes, site)
         state = site.find_state(before=work.round or None)
-        with process.request(header, {**decode_tensors(params), **request_arrays}, state) as answer:
+        tensors = {**decode_tensors(params), **request_arrays}
+        with process.request(header, tensors, state, share_step=work.share_step) as answer:
             weight, metrics = read_metrics(answer)
             check_tensor_names(
                 answer, params.layout.names, self.roles, optional=(*self.read_only, *params.layout.encoded)

@@ -36,6 +36,7 @@ from hansa.config.checkpoints import make_cache_view
 from hansa.config.programs import Program
 from hansa.config.sandbox import Sandbox
 from hansa.core.learner.script_reports import Ending
+from hansa.core.learner.work import ShareStep
 from hansa.core.platforms import OWN_CONSOLE, WINDOWS, make_private_folder, open_private
 from hansa.core.site import LAUNCH_PREFIX, Site
 from hansa.core.tensor import Array
@@ -46,6 +47,7 @@ from hansa.learners.script import guardian
 from hansa.learners.script.bundle_code import Launch
 from hansa.learners.script.last_output import quote_failure, read_last_output
 from hansa.learners.script.placeholders import substitute
+from hansa.learners.script.step_relay import StepRelay
 from hansa.learners.script.unlisted_models import explain_unlisted, read_requested, warn_once
 
 _SPARE: Final = "spare"
@@ -167,18 +169,26 @@ class ScriptProcess:
         return self._exchange
 
     @contextlib.contextmanager
-    def request(self, header: Mapping[str, Any], tensors: Mapping[str, Array], state: Path | None) -> Iterator[Answer]:
+    def request(
+        self,
+        header: Mapping[str, Any],
+        tensors: Mapping[str, Array],
+        state: Path | None,
+        *,
+        share_step: ShareStep | None = None,
+    ) -> Iterator[Answer]:
         """Send a task and yield its answer. If that or the block fails, the script is stopped.
 
         Args:
             header, tensors: the task. If some tensors are not the model's, ``header["names"]`` lists those that are.
             state: the committed state, of which the script gets a copy.
+            share_step: takes the sums that the script hands over before it answers, if the sites share their noise.
 
         Raises:
             ProgramFailed: the script exited or timed out, or the block raised :class:`Fault`.
         """
         try:
-            self._run_task(header, tensors, state)
+            self._run_task(header, tensors, state, share_step)
             with self._open_answer(self._find_max_bytes(header["kind"], tensors)) as answer:
                 yield answer
             self._warn_of_unlisted_models()
@@ -319,7 +329,9 @@ class ScriptProcess:
             except _MALFORMED as error:
                 raise Fault("sent an invalid answer", f"{type(error).__name__}: {error}") from None
 
-    def _run_task(self, header: Mapping[str, Any], tensors: Mapping[str, Array], state: Path | None) -> None:
+    def _run_task(
+        self, header: Mapping[str, Any], tensors: Mapping[str, Array], state: Path | None, share_step: ShareStep | None
+    ) -> None:
         """Post the task until it is answered. Without a retry, one killed process could cost a small cohort its quorum."""
         retries = self._program.retries
         while True:
@@ -328,8 +340,14 @@ class ScriptProcess:
                 self._launch()
 
             self._post(header, tensors, state)
-            status = self._wait(was_running)
+            relay = None
+            if share_step is not None:
+                relay = StepRelay(self._folder, self._number, share_step, self._find_max_bytes("train", tensors))
+
+            status = self._wait(was_running, relay=relay)
             if status is None:
+                if relay is not None:
+                    relay.clean_up()
                 return
 
             # A script may end between two tasks, which does not count as a failure of this one.
@@ -504,8 +522,11 @@ class ScriptProcess:
         except OSError:  # there is none yet, or the script has put something else in its place
             self._folder.publish(self._get_name("task"), *parts)
 
-    def _wait(self, was_running: bool, suffix: str = "answer") -> int | None:
-        """Wait for this file of the latest task and return None; or return the exit status if the script ends first."""
+    def _wait(self, was_running: bool, suffix: str = "answer", *, relay: StepRelay | None = None) -> int | None:
+        """Wait for this file of the latest task and return None; or return the exit status if the script ends first.
+
+        With a ``relay``, the script's steps are served meanwhile, and the timeout applies to each of them.
+        """
         assert self._guardian is not None
         timeout = self._program.timeout or self._site.run.deadline
 
@@ -518,6 +539,11 @@ class ScriptProcess:
                 return None
             if status is not None:
                 return status
+
+            if relay is not None and relay.has_sum():
+                self._relay_step(relay)
+                has_started = True
+                since = time.monotonic()
 
             if not has_started and self._folder.has(self._get_name("taken")):
                 has_started = True
@@ -534,6 +560,19 @@ class ScriptProcess:
                 raise Fault("timed out", f"no answer within {limit:g} s; see [{table}] {setting}")
 
             self._answer_bell.wait(exchange.POLL_INTERVAL)
+
+    def _relay_step(self, relay: StepRelay) -> None:
+        try:
+            gradients, examples = relay.read_sum()
+        except (OSError, *_MALFORMED) as error:
+            raise Fault("sent an invalid sum of gradients", f"{type(error).__name__}: {error}") from None
+
+        try:
+            relay.share(gradients, examples)
+        except OSError as error:
+            raise Fault("cannot be sent the result of its step", str(error)) from None
+
+        self._task_bell.ring()
 
     def _clean_up(self, kind: str) -> None:
         """Clean up after an answered task of this kind."""

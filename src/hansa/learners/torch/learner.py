@@ -365,6 +365,7 @@ class Torch(RecordsSettings):
             keep_optimizer=self.keep_optimizer,
             precision=self.precision,
             has_dp_sgd=self.dp_sgd is not None,
+            can_share_noise=True,
             samples_by_index=True,
         )
 

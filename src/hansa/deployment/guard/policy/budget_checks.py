@@ -26,7 +26,7 @@ def bounds_persons(plan: PlanSummary, statement: Statement | None) -> bool:
     by_protocol = plan.safeguards is not None and plan.safeguards.noise_bounds_persons
 
     row_claims = [claim for claim in statement.dp if claim.unit != "client"] if statement else []
-    return all(by_learner if find_noise_source(claim) == "learner" else by_protocol for claim in row_claims)
+    return all(by_learner if find_noise_source(claim) in ("learner", "shares") else by_protocol for claim in row_claims)
 
 
 def require_bounded_persons(policy: Policy, plan: PlanSummary, statement: Statement | None, data: str) -> None:

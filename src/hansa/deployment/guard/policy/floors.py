@@ -15,7 +15,7 @@ from typing import Protocol
 
 from hansa.config import registry
 from hansa.config.maturity import describe_unpublished, exempt_okamoto_uchiyama
-from hansa.core.privacy.construction import KEY_LEVELS, PAILLIER_SUM, KeyLevel
+from hansa.core.privacy.construction import KEY_LEVELS, PAILLIER_SUM, SHARED_NOISE, KeyLevel
 from hansa.deployment.identity.coordinator_names import POLICY_PREFIX
 from hansa.deployment.identity.names import party_name
 from hansa.deployment.wire.plan_summary import PlanSummary, Safeguards
@@ -37,6 +37,8 @@ class Floors(Protocol):
     def published_constructions_only(self) -> bool: ...
     @property
     def allow_okamoto_uchiyama(self) -> bool: ...
+    @property
+    def allow_shared_noise(self) -> bool: ...
     @property
     def peers(self) -> Mapping[str, str]: ...
 
@@ -85,8 +87,12 @@ def find_violations(floors: Floors, plan: PlanSummary, data: str, parties: int) 
     for reason in _find_label_violations(label_limit, safeguards):
         yield "max_label_epsilon", reason
 
+    if plan.expense is not None and plan.expense.shares_noise and not floors.allow_shared_noise:
+        remedy = 'remove noise = "shared" from [privacy], or ask the node\'s owner to allow it'
+        yield "allow_shared_noise", f"= false does not allow an epsilon that relies on the other sites' noise; {remedy}"
+
     if floors.published_constructions_only:
-        constructions = safeguards.constructions
+        constructions = tuple(used for used in safeguards.constructions if used.name != SHARED_NOISE.name)
         if floors.allow_okamoto_uchiyama:
             constructions = exempt_okamoto_uchiyama(constructions)
         unpublished = describe_unpublished(constructions, parties)
@@ -206,7 +212,10 @@ def find_lazy_violation(floors: Floors, plan: PlanSummary, smallest_batch: int |
 
 def find_trust_in_hub(floors: Floors, plan: PlanSummary, hub_serves: bool) -> str:
     """Describe how the epsilon of a budgeted plan depends on the hub's honesty; empty if it does not."""
-    # Under example-level DP, which has no RDP curve here, and under local DP, the party adds all of the noise itself.
+    if plan.expense is not None and plan.expense.shares_noise and not floors.peers:
+        return 'the noise of nodes that the hub could invent; set noise = "own", or ask the node\'s owner to list its peers'
+
+    # Under other example-level DP, which has no RDP curve here, and under local DP, the party adds all of the noise itself.
     if plan.expense is None or not plan.expense.divergences or plan.expense.noise == "local":
         return ""
 

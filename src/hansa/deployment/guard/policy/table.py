@@ -287,8 +287,8 @@ class Policy:
             Add/remove converts to replace-one, which about doubles epsilon. A run that cannot be converted is refused.
         trust_hub: whether ``max_epsilon`` credits noise that the hub could remove or omit.
 
-            The node itself adds the noise of example-level DP, local DP and ``record_level_dp``, which therefore always
-            counts. If this is false, ``skellam`` and ``discrete_gaussian`` need ``peers``. ``gaussian`` and ``dp_ftrl``
+            The node's own noise, as in example-level DP, local DP and ``record_level_dp``, always counts. If this is false,
+            ``noise = "shared"``, ``skellam`` and ``discrete_gaussian`` need ``peers``. ``gaussian`` and ``dp_ftrl``
             need a server among the ``peers``, and an epsilon that does not rely on secret client sampling. Distributed noise
             inside a Paillier sum needs such a server too, because that sum trusts it to follow the protocol.
         peers: if not empty, the only other nodes allowed in a secure sum or as direct peers, each name with its key
@@ -340,6 +340,8 @@ class Policy:
             whatever their maturity. It has no effect under automatic approval, and is true from edition 0.6 on.
         allow_split_learning: whether that holds for ``split_learning``, whose gradients can reveal the labels better than
             its model predicts them. It is false from edition 0.7 on.
+        allow_shared_noise: whether a plan may have ``noise = "shared"``, under which this site adds only a share of the noise of
+            DP-SGD. That holds despite ``published_constructions_only``. It is true from edition 0.8 on.
         share_reasons: whether a scorecard's predictions may name this node's own features as reason codes.
 
             It does not hide the node's share of each score, from which a guest can often infer its bins.
@@ -420,6 +422,7 @@ class Policy:
     allow_vertical_models: bool = setting(False, is_higher)
     allow_split_learning: bool = setting(True, is_higher)
     allow_okamoto_uchiyama: bool = setting(False, is_higher)
+    allow_shared_noise: bool = setting(False, is_higher)
     share_reasons: bool = setting(False, is_higher)
     published_constructions_only: bool = setting(
         False, is_lower, risk="plans may use constructions that no cryptographer has reviewed"

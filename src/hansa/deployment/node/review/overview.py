@@ -23,6 +23,7 @@ from hansa.deployment.node.review.definitions import describe_optional_columns
 from hansa.deployment.node.review.guarantee import explain_epsilons
 from hansa.deployment.node.review.model import Item, Section, as_sentence, escape, name_machines
 from hansa.deployment.node.review.sections import SITE_COLUMN, review_run
+from hansa.privacy.claims import has_distributed_noise
 from hansa.privacy.query_text import format_study
 from hansa.privacy.statement_record import HUB_OPERATOR, Statement
 
@@ -236,6 +237,7 @@ def _describe_protection(statement: Statement, facts: RunFacts, sections: Mappin
         guarantee = sections["guarantee"]
         yield Item("Guarantee", guarantee.lead, tone=guarantee.tone)
         yield from explain_epsilons(statement, facts)
+        yield from _describe_shared_noise(statement)
 
     if statement.remedy and facts.data is not None:
         text = (
@@ -254,6 +256,14 @@ def _describe_protection(statement: Statement, facts: RunFacts, sections: Mappin
     if facts.weaker_settings:
         settings = ", ".join(f"{setting.name} = {setting.value}" for setting in facts.weaker_settings)
         yield Item("Weaker settings", as_sentence(f"unlike a new node, this one has {settings}"))
+
+
+def _describe_shared_noise(statement: Statement) -> Iterator[Item]:
+    """Yield whom the guarantee trusts, if the sites share the noise of DP-SGD."""
+    for claim in statement.dp:
+        if claim.unit == "example" and has_distributed_noise(claim):
+            trust, *_ = claim.assumptions
+            yield Item("Shared noise", f"This site adds only a share of the noise, so ε assumes that {trust}.")
 
 
 def _describe_encryption(statement: Statement) -> Iterator[Item]:

@@ -147,10 +147,12 @@ class ExpenseTable:
         ((expense, max_answers, answers, last_attempt, last_round),) = self._db.read(
             "SELECT expense, most, answers, attempt, round FROM expenses WHERE run = ?", run
         )
+        loss = self._decode(expense)
+        round = loss.find_round(round)
         if (attempt, round) == (last_attempt, last_round):
             return True
 
-        final_round = self._decode(expense).final_round
+        final_round = loss.final_round
         is_final = 0 < final_round == round
         limit = max_answers - 1 if final_round and not is_final else max_answers
         if answers >= limit:

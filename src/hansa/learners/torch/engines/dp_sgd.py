@@ -68,7 +68,9 @@ def fit_private(
         reader = open_reader(cached, config.loss, data)
         check_model(cached, origin, reader.example)
         method = select_method(config.loss, cached, origin, reader.example, use_loop)
-        private_steps = PrivateSteps(privacy, data.public_size, config.batch_size, schedule.steps).for_data(data)
+        private_steps = PrivateSteps(
+            privacy, data.public_size, config.batch_size, schedule.steps, share_step=work.share_step
+        ).for_data(data)
         delta[:] = array_of(_train(config, cached, private_steps, origin, reader, work, schedule, key, method) - origin)
 
     rows = Dense(deltas)
@@ -108,8 +110,9 @@ def _train(
     sizes = [part.numel() for part in cached.trained]
     max_grad_norm = private_steps.privacy.max_grad_norm
     errors: list[str] = []
-    with forked(cached.device, user_code=True) as seed:
-        for index, rate in enumerate(rates(config.optimizer, work, schedule)):
+    for index, rate in enumerate(rates(config.optimizer, work, schedule)):
+        # With shared noise, other simulated parties use the module and the generators between two steps.
+        with forked(cached.device, user_code=True) as seed:
             # Invalid examples are dropped after sampling, so that they do not affect which others are drawn.
             sampled = private_steps.batch(key, index, rows=len(reader))
             groups = reader.read(sampled, seed, partial(private_steps.augmentation_seed, key, index))
@@ -121,15 +124,15 @@ def _train(
                 clipped_sum += group_sum
                 errors += group_errors
 
-            noisy_mean = private_steps.mean(array_of(clipped_sum), key, index, transform=fast_box_muller)
-            noisy_gradient = tensor_of(noisy_mean).to(cached.device)
+        noisy_mean = private_steps.mean(array_of(clipped_sum), key, index, transform=fast_box_muller)
+        noisy_gradient = tensor_of(noisy_mean).to(cached.device)
 
-            # The optimizer steps the module's parameters. Restoring them first discards whatever the examples wrote
-            # there, and the result is copied out of the module's reach again.
-            objective.restore()
-            parts = zip(torch.split(noisy_gradient, sizes), cached.trained, strict=True)
-            step(tuple(part.view(parameter.shape) for part, parameter in parts), rate)
-            objective.weights.copy_(cached.flat)
+        # The optimizer steps the module's parameters. Restoring them first discards whatever the examples wrote
+        # there, and the result is copied out of the module's reach again.
+        objective.restore()
+        parts = zip(torch.split(noisy_gradient, sizes), cached.trained, strict=True)
+        step(tuple(part.view(parameter.shape) for part, parameter in parts), rate)
+        objective.weights.copy_(cached.flat)
 
     # The errors depend on the data, so they go only to the party's own log.
     if errors:
