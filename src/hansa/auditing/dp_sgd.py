@@ -14,8 +14,10 @@ from typing import Any, Final
 
 import numpy as np
 
+from hansa.aggregation.dp.noise_share import NoiseShare
 from hansa.core.examples import Examples
 from hansa.core.learner import BatchLearner, Learner, LocalWork, SupportsGradients, example_release, uses_dp_sgd
+from hansa.core.learner.work import ShareStep
 from hansa.core.params import Params
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
@@ -58,6 +60,7 @@ def audit_examples(
     delta: float = 0.1,
     confidence: float = 0.99,
     seed: int = 0,
+    honest_sites: int | None = None,
 ) -> AuditResult:
     """Estimate a lower bound on the epsilon of a learner's DP-SGD, and compare it with the accountant's claim.
 
@@ -73,6 +76,7 @@ def audit_examples(
         delta: the delta at which the claim and the bound are compared.
         confidence: the confidence level of the lower bound.
         seed: the seed of the trials; the same seed gives the same finding.
+        honest_sites: with shared noise, the number of sites whose shares the adversary does not know.
 
     Raises:
         AuditError: the lower bound exceeds the claimed epsilon.
@@ -96,8 +100,13 @@ def audit_examples(
     # The attack measures how far an update moves along the canary's negative gradient.
     direction = non_private.gradient(start, Examples(with_canary.x[-1:], with_canary.y[-1:]))
     direction /= -np.linalg.norm(direction)
-    scores_in = _run_trials(audited, start, with_canary, direction, key.child("with"), draws)
-    scores_out = _run_trials(audited, start, without_canary, direction, key.child("without"), draws)
+
+    share = None
+    if honest_sites is not None:
+        share = NoiseShare(_NOISE_MULTIPLIER, start.layout.trained, honest_sites, privacy.max_grad_norm)
+
+    scores_in = _run_trials(audited, start, with_canary, direction, key.child("with"), draws, share)
+    scores_out = _run_trials(audited, start, without_canary, direction, key.child("without"), draws, share)
 
     claim = account(release, delta)
     finding = check_claim(two_sample_bound(scores_in, scores_out, delta, confidence), claim, confidence, _LIMITATIONS)
@@ -128,12 +137,33 @@ def _build_adjacent_datasets(
     )
 
 
-def _run_trials(learner: BatchLearner, start: Params, data: Examples, direction: Array, key: Key, draws: int) -> Floats:
+def _run_trials(
+    learner: BatchLearner,
+    start: Params,
+    data: Examples,
+    direction: Array,
+    key: Key,
+    draws: int,
+    share: NoiseShare | None,
+) -> Floats:
     """Return the projection of each trial's update onto ``direction``, shape (draws,)."""
     scores: list[float] = []
     for first in range(0, draws, _TRIALS_PER_BATCH):
         keys = [key.child("draw", draw) for draw in range(first, min(first + _TRIALS_PER_BATCH, draws))]
-        updates = learner.fit_many(start, [data] * len(keys), [LocalWork()] * len(keys), keys)
+        works = [LocalWork(share_step=None if share is None else _make_honest_sum(share, trial)) for trial in keys]
+        updates = learner.fit_many(start, [data] * len(keys), works, keys)
         scores += [float(update.delta.array @ direction) for update in updates]
 
     return np.array(scores)
+
+
+def _make_honest_sum(share: NoiseShare, key: Key) -> ShareStep:
+    """Return the sum of a step as the adversary sees it, who has subtracted all gradients but the audited site's."""
+
+    def share_step(step: int, gradients: Array, examples: int) -> tuple[Array, float]:
+        vectors = np.zeros((share.honest, share.size))
+        vectors[0, : gradients.size] = gradients
+        codes = [share.encode(vector, key.child("share", step, site).digest) for site, vector in enumerate(vectors)]
+        return share.decode(np.sum(codes, axis=0)), examples
+
+    return share_step

@@ -1,11 +1,11 @@
 """One site's share of the noise on a sum over examples, in integers that a secure sum adds exactly.
 
-One example changes the site's vector x of dimension d by an L2 norm of at most 1. For the noise multiplier z, and with at
+One example changes the site's vector x of dimension d by an L2 norm of at most 1, in units of the clip norm. For the noise multiplier z, and with at
 least h honest sites in the sum, the site sends
 
     floor(s x + u) + N_Z(0, sigma^2 / h),    where sigma^2 - 7 sigma = (z L)^2
 
-Here s is the number of levels per unit, u is uniform on [0, 1)^d, N_Z is the discrete Gaussian, and L bounds what one example
+Here s is the number of levels per clip norm, u is uniform on [0, 1)^d, N_Z is the discrete Gaussian, and L bounds what one example
 changes after the rounding. The total is then as private as a Gaussian mechanism with the multiplier z, also if the examples
 are Poisson-sampled. ``specs/shared-noise.md`` has the argument.
 
@@ -33,7 +33,7 @@ MAX_CODE: Final = 2.0**42
 _ROUNDING_TAIL: Final = 12.0
 """The tail parameter of the bound L, which fails with a probability below 10^-31."""
 _LEVELS_PER_SQRT_DIM: Final = 8.0
-"""With this many levels per unit, divided by sqrt(d), the rounding adds about 0.2% to the sensitivity."""
+"""With this many levels per clip norm, divided by sqrt(d), the rounding adds about 0.2% to the sensitivity."""
 _MIN_NOISE_LEVELS: Final = 2.0**14
 _MAX_NOISE_LEVELS: Final = 2.0**17
 """The range of z s, which is about the noise's standard deviation in levels. The sampler's table grows with it."""
@@ -52,15 +52,17 @@ class NoiseShare:
         multiplier: the noise multiplier z of the Gaussian mechanism whose guarantee the sum has.
         size: the dimension d.
         honest: the number h of sites whose shares must suffice.
+        clip_norm: the most by which one example changes a site's vector.
     """
 
     multiplier: float
     size: int
     honest: int
+    clip_norm: float = 1.0
 
     @property
     def levels(self) -> float:
-        """The number s of quantization levels per unit."""
+        """The number s of quantization levels per clip norm."""
         wanted = self.multiplier * _LEVELS_PER_SQRT_DIM * math.sqrt(self.size)
         return min(max(wanted, _MIN_NOISE_LEVELS), _MAX_NOISE_LEVELS) / self.multiplier
 
@@ -85,7 +87,7 @@ class NoiseShare:
         """
         # An error would depend on the data. Clipping each element moves no two vectors further apart.
         limit = MAX_CODE / 2
-        scaled = np.nan_to_num(vector.astype(np.float64) * self.levels).clip(-limit, limit)
+        scaled = np.nan_to_num(vector.astype(np.float64) / self._unit).clip(-limit, limit)
 
         uniforms = np.frombuffer(keystream(subkey(key, "rounding"), 4 * self.size), "<u4") * 2.0**-32
         codes = np.floor(scaled + uniforms).astype(np.int64)
@@ -95,9 +97,13 @@ class NoiseShare:
 
     def decode(self, total: Array) -> Array:
         """Return the noisy sum of the sites' vectors, given the sum of their integers."""
-        decoded: Array = total / self.levels
+        decoded: Array = total * self._unit
         return decoded
 
     def compute_std(self, sites: int) -> float:
         """Return the standard deviation of the noise on an element of the decoded sum over this many sites."""
-        return math.sqrt(sites * self.variance) / self.levels
+        return math.sqrt(sites * self.variance) * self._unit
+
+    @property
+    def _unit(self) -> float:
+        return self.clip_norm / self.levels

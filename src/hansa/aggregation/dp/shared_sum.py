@@ -45,9 +45,9 @@ class SharedSum:
         """The timeout of one sum."""
         return self.terms.timeout or math.inf
 
-    def make_share(self, multiplier: float, size: int) -> NoiseShare:
+    def make_share(self, multiplier: float, size: int, clip_norm: float = 1.0) -> NoiseShare:
         """Return the noise of a sum of ``size`` elements."""
-        return NoiseShare(multiplier, size, count_honest_sites(self.sites, self.aggregation))
+        return NoiseShare(multiplier, size, count_honest_sites(self.sites, self.aggregation), clip_norm)
 
     def extend_roles(self, roles: Mapping[str, Role]) -> Mapping[str, Role]:
         """Return the roles ``server`` and ``client`` with the messages of the sums."""

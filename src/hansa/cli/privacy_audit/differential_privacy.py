@@ -44,11 +44,19 @@ def audit_dp_mechanism(
     plan = load_audited_plan(file, _DP_AUDIT)
     if uses_dp_sgd(plan.learner):
         from hansa.auditing.dp_sgd import audit_examples
+        from hansa.privacy.shared_noise import count_honest_sites
         from hansa.simulation.plan_data import load_data
 
+        data = load_data(plan)
+        honest_sites = None
+        scope = "one party's local training"
+        if plan.protocol.allowance is not None and plan.protocol.allowance.shares_noise:
+            honest_sites = count_honest_sites(len(data), plan.aggregation)
+            scope += f", with the noise shares of {honest_sites} of {len(data)} sites"
+
         with exit_if_refuted():
-            finding = audit_examples(plan.learner, load_data(plan).example, draws=draws)
-            _report_finding("one party's local training", finding, json)
+            finding = audit_examples(plan.learner, data.example, draws=draws, honest_sites=honest_sites)
+            _report_finding(scope, finding, json)
         return
 
     with exit_if_refuted():

@@ -117,7 +117,7 @@ class SharedSteps:
             schedule = StepSchedule(round, examples, event.multiplier * _MULTIPLIER_MARGIN)
             await broadcast(me, clients, schedule)
 
-            share = self.sums.make_share(schedule.multiplier, params.layout.trained)
+            share = self.sums.make_share(schedule.multiplier, params.layout.trained, self._clip_norm)
             for step in range(event.steps):
                 view = view_step(me, round, step)
                 total = await self.sums.collect(view, round, share.size + 1, _make_hints(schedule))
@@ -158,7 +158,7 @@ class SharedSteps:
             state = {**local.client_state, _SIZES: np.array([own_size, schedule.examples], np.int64)}
             await save(state)  # before the first release, so that a restart cannot forget the round
 
-            share = self.sums.make_share(schedule.multiplier, local.params.layout.trained)
+            share = self.sums.make_share(schedule.multiplier, local.params.layout.trained, self._clip_norm)
             shared: tuple[StepSum, ...] = ()
             for step in range(steps):
                 key = view.secret("noise share", round)
@@ -255,7 +255,6 @@ class SharedSteps:
         # The model may have tensors that the training leaves alone.
         vector = np.zeros(share.size)
         vector[: own.gradients.size] = own.gradients
-        vector /= self._clip_norm
         return np.append(share.encode(vector, key), int(own.examples))
 
     def _finish(self, training: SteppedTraining, shared: tuple[StepSum, ...]) -> Update:
@@ -267,7 +266,7 @@ class SharedSteps:
     def _decode(self, round: int, share: NoiseShare, total: Array, params: Params) -> StepResult:
         """Return a step's result, given the sum of what :meth:`_encode_step` returns."""
         sites = self.sums.sites
-        gradients = share.decode(total[:-1]) * (self._clip_norm / sites)
+        gradients = share.decode(total[:-1]) / sites
         dtype = np.float64 if params.flat.dtype == np.float64 else np.float32
         return StepResult(round, Tensor(gradients.astype(dtype)), float(total[-1]) / sites)
 
