@@ -123,6 +123,7 @@ class Intercepted(Protocol):
             reads_source=self.reads_source,
             reads_float64=self.reads_float64,
             handles_gaps=self.handles_gaps,
+            explain_no_shared_noise=wrapped.explain_no_shared_noise,
             can_evaluate_privately=wrapped.can_evaluate_privately,
             noised_evaluation=wrapped.noised_evaluation,
         )
