@@ -3,6 +3,7 @@
 import subprocess
 import sys
 import tomllib
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -11,10 +12,12 @@ import pytest
 from sklearn.metrics import r2_score, roc_auc_score
 
 import hansa as hs
+from hansa.cli.local.starter_method import draft_linear_method
 from hansa.core.editions import LATEST_EDITION
 from hansa.plan import parse
-from hansa.plan.without_dp import read_without_dp
+from hansa.plan.without_dp import read_alternatives, read_without_dp
 from hansa.simulation.baselines import without_dp
+from hansa.simulation.plan_data import load_data
 from hansa.starter.draft import draft_from_tables
 
 pytestmark = pytest.mark.slow
@@ -81,6 +84,71 @@ def test_the_other_job_is_the_starter_without_privacy():
     starter, _ = read_both(write_job(private=False)[0])
 
     assert plain_plan.digest == starter.digest
+
+
+def draft_starter(target="y", **options):
+    return draft_from_tables("site*.csv", target, Path(), **options).to_toml()
+
+
+def read_choices(text, **preparation):
+    plan, _ = parse(text, {}, folder=Path())
+    document = tomllib.loads(text)
+    document["preparation"] |= preparation
+    return plan, read_alternatives(plan, document, Path(), lambda: draft_linear_method(plan, load_data(plan)))
+
+
+@pytest.mark.parametrize("classifies", [True, False])
+def test_the_private_starter_is_compared_with_the_default_starter(classifies):
+    write_job(classifies=classifies)
+    _, alternatives = read_choices(draft_starter(private=True), bends=True)
+    default, _ = parse(draft_starter(), {}, folder=Path())
+
+    plain = alternatives.plain
+    assert (plain.protocol, plain.learner, plain.aggregation) == (
+        default.protocol,
+        default.learner,
+        default.aggregation,
+    )
+    assert "bends" not in plain.preparation
+    assert (alternatives.starter_model, alternatives.noise) == ("trees", "own")
+
+
+def test_a_starter_with_several_targets_is_compared_with_the_default_linear_model():
+    write_job()
+    for path in Path().glob("site*.csv"):
+        table = pd.read_csv(path)
+        table.assign(y=(table.y == "yes").astype(int), z=(table.x > 1).astype(int)).to_csv(path, index=False)
+
+    plan, alternatives = read_choices(draft_starter(["y", "z"], private=True))
+    default, _ = parse(draft_starter(["y", "z"]), {}, folder=Path())
+    cost = hs.simulate(plan, without_dp=alternatives, emulate_secure_sums=True).privacy_cost
+
+    assert (alternatives.plain.protocol, alternatives.plain.learner) == (default.protocol, default.learner)
+    assert cost.plain.metrics["roc_auc"] > 0.9
+    assert "without --private" in cost.describe()[0]
+
+
+@pytest.mark.parametrize(("old", "new"), [('"softmax"', '"mlp"'), ("starter = true", "")])
+def test_a_plan_of_the_user_is_compared_with_itself(old, new):
+    write_job()
+    plan, alternatives = read_choices(draft_starter(private=True).replace(old, new))
+
+    assert type(alternatives.plain.learner) is type(plan.learner)
+    assert not alternatives.starter_model
+
+
+def test_the_other_private_plan_is_scored_on_the_same_rows_within_the_limit_on_work(monkeypatch):
+    write_job()
+    plan, alternatives = read_choices(draft_starter(private=True))
+    alternatives = replace(alternatives, other_noise=plan)  # the same seed then gives the same model
+
+    cost = hs.simulate(plan, without_dp=alternatives, emulate_secure_sums=True).privacy_cost
+    assert cost.other_noise == cost.private
+
+    monkeypatch.setattr(without_dp, "_MAX_WORK", 1.5e8)  # 30 rounds at three sites fit in once
+    cost = hs.simulate(plan, without_dp=alternatives, emulate_secure_sums=True).privacy_cost
+    assert cost.plain is not None and cost.other_noise is None
+    assert "simulation.baselines=true" in " ".join(cost.describe())
 
 
 def test_an_earlier_edition_trains_nothing_more():

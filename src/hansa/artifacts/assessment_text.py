@@ -35,6 +35,9 @@ def state_headline(assessment: Assessment) -> str:
     >>> state_headline(Assessment(source="file", is_held_out=False, rows=90, headline="r2", metrics={"r2": 0.5}))
     'R² 0.5000 on 90 rows of the file'
     """
+    if assessment.is_too_noisy:
+        return f"The evaluation on {describe_rows(assessment)} is {_state_noisy_interval(assessment)}"
+
     figures = [format_headline(assessment)] if assessment.headline in assessment.metrics else []
     for stem, value in _select_other_figures(assessment).items():
         figures.append(f"{get_label(stem)} {format_metric(stem, value)}")
@@ -42,6 +45,12 @@ def state_headline(assessment: Assessment) -> str:
     if not figures:
         return f"No {get_label(assessment.headline) or 'score'} for {describe_rows(assessment)}"
     return f"{', '.join(figures)} on {describe_rows(assessment)}"
+
+
+def _state_noisy_interval(assessment: Assessment) -> str:
+    assert assessment.interval is not None
+    label = f"{'mean ' if assessment.by_label else ''}{get_label(assessment.headline)}"
+    return f"too noisy to use: the {label} may be anything from {format_interval(assessment.interval)} (95% CI)"
 
 
 def format_headline(assessment: Assessment) -> str:
@@ -185,6 +194,9 @@ def _state_labels(assessment: Assessment, targets: Sequence[object]) -> list[str
     unscored: dict[str, list[str]] = {}
     for name, label in zip(names, labels, strict=True):
         caveats = [printable(caveat, 400) for caveat in label.caveats]
+        if label.is_too_noisy:
+            lines.append(f"Target {name!r}: {_state_noisy_interval(label)}")
+            continue
         if label.headline not in label.metrics:
             unscored.setdefault("; ".join(caveats), []).append(repr(name))
             continue

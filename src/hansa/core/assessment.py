@@ -22,6 +22,8 @@ FROM_SCORES: Final = {
     "calibration_error": "calibration_error",
 }
 """The metrics that follow from the parties' summed histograms of scores, each with its name in an assessment."""
+_MAX_NOISED_WIDTHS: Final = {"roc_auc": 0.2, "r2": 0.4}
+"""The widest usable interval of a noised headline: two fifths of the range from a constant to a perfect model."""
 
 
 @runtime_checkable
@@ -163,6 +165,15 @@ class Assessment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         curves_fit = all(len(curve.fpr) == len(curve.tpr) and 0 <= curve.label < n_classes for curve in self.curves)
         if not (matrix_fits and curves_fit):
             raise ValueError("the classes, the confusion matrix and the curves do not fit together")
+
+    @property
+    def is_too_noisy(self) -> bool:
+        """Whether the figures have DP noise, and the headline's interval is so wide that its value would mislead."""
+        if not self.is_noised or self.interval is None:
+            return False
+
+        low, high = self.interval
+        return high - low > _MAX_NOISED_WIDTHS.get(self.headline, _MAX_NOISED_WIDTHS["roc_auc"])
 
     @property
     def beats_constant(self) -> bool | None:

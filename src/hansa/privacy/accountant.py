@@ -162,9 +162,10 @@ def account(
 
 
 def account_replacement(event: Event, delta: float = 1e-5, *, further: float | None = None) -> Guarantee:
-    """Return the guarantee of a client-level ``event`` under replace-one adjacency, where the sensitivity doubles.
+    """Return the guarantee of ``event`` under replace-one adjacency, where the sensitivity doubles.
 
-    It protects the records of a party that is known to take part. Under Poisson sampling the dominating pair is
+    It protects the records of a party that is known to take part, or under DP-SGD the values of a person who is known to
+    be in the data. Under Poisson sampling the dominating pair is
     (1 - q) N(0, z^2) + q N(1, z^2) against (1 - q) N(0, z^2) + q N(-1, z^2) (Lebeda, Regehr, Kamath and Steinke,
     "Avoiding Pitfalls for Privacy Accounting of Subsampled Mechanisms under Composition", SaTML 2025).
 
@@ -192,6 +193,7 @@ def account_replacement(event: Event, delta: float = 1e-5, *, further: float | N
 
     release = event.event if isinstance(event, SelfComposed) else event
     is_sampled_gaussian = isinstance(release, PoissonSampled) and isinstance(release.event, GaussianEvent)
+    is_sampled_gaussian |= isinstance(release, DPSGDEvent)
     if is_sampled_gaussian and guarantee.epsilon < _MAX_PLD_EPSILON:
         # This accountant uses the dominating pair above, so the multiplier is not scaled.
         dp_event = _add_further(to_dp_event(event, dp, scale=1.0), further, scale=1.0)
@@ -202,7 +204,7 @@ def account_replacement(event: Event, delta: float = 1e-5, *, further: float | N
     if delta < _MIN_PLD_DELTA:
         epsilon = min(epsilon, _compute_rdp_epsilon(unamplified, delta))
 
-    return Guarantee(epsilon, delta, "replace")
+    return Guarantee(epsilon, delta, "replace", guarantee.unit)
 
 
 def reduce_to_gaussian(event: Event) -> GaussianReleases | None:

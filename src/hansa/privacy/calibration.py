@@ -9,10 +9,11 @@ import math
 from collections.abc import Callable
 from typing import Final
 
-from hansa.core.privacy.events import Event
+from hansa.core.privacy.events import DPSGDEvent, Event
 from hansa.core.terms import Terms
 from hansa.errors import ConfigError
 from hansa.privacy.accountant import account
+from hansa.privacy.replacement import meet_replacement_bound
 
 _LOG_TOLERANCE: Final = 0.01
 """How far log(epsilon) may fall below its target."""
@@ -36,7 +37,7 @@ def noise_multiplier(
 
     *Guarantees*: with the returned multiplier, the run's epsilon as computed by :func:`~hansa.privacy.account` is at
     most ``epsilon``, and within 1 % of it. Just below 25 it can be further off, because the accountant changes to a looser
-    bound there, and skips some values.
+    bound there, and skips some values. DP-SGD also keeps the epsilon that a statement gives for a replaced record.
 
     >>> from hansa import FedAvg
     >>> from hansa.privacy import GaussianEvent
@@ -60,10 +61,21 @@ def noise_multiplier(
     if not 0 < epsilon < math.inf:
         raise ConfigError(f"noise_multiplier: epsilon must be a positive number, not {epsilon}")
 
+    def make_run(multiplier: float) -> Event:
+        return terms.event(release(multiplier), population)
+
+    multiplier = _search(make_run, epsilon, delta, further)
+    if isinstance(release(multiplier), DPSGDEvent):
+        return meet_replacement_bound(multiplier, make_run, epsilon, delta, further)
+    return multiplier
+
+
+def _search(make_run: Callable[[float], Event], epsilon: float, delta: float, further: float | None) -> float:
+    """Return the smallest multiplier for which the event of the whole run meets (epsilon, delta)."""
+
     def excess(multiplier: float) -> float:
         """Return log(achieved epsilon / target epsilon)."""
-        event = terms.event(release(multiplier), population)
-        return math.log(account(event, delta, further=further).epsilon / epsilon)
+        return math.log(account(make_run(multiplier), delta, further=further).epsilon / epsilon)
 
     too_small = 0.0
     sufficient = math.inf

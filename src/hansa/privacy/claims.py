@@ -31,6 +31,7 @@ from hansa.privacy.dp_sgd import DPSGDConfig
 from hansa.privacy.evaluation_budget import describe_evaluation
 from hansa.privacy.event_conversion import remove_sampling
 from hansa.privacy.opacus_config import TrainsWithOpacus
+from hansa.privacy.replacement_claims import add_replacement
 from hansa.privacy.setup.budget import describe_setup
 
 _DEFAULT_DELTA: Final = 1e-5
@@ -108,7 +109,7 @@ def list_claims(plan: Plan, population: int | None = None, sizes: Collection[int
     if terms.has_devices:
         claims = tuple(_restate_for_devices(claim, terms) for claim in claims)
     if not plan.dp_unit:
-        return claims
+        return tuple(add_replacement(claim, plan, terms, sizes) for claim in claims)
 
     if get_protocol_facts(plan.protocol).noised_evaluation is not None:
         claims = tuple(_add_evaluation(claim, plan) for claim in claims)
@@ -118,6 +119,7 @@ def list_claims(plan: Plan, population: int | None = None, sizes: Collection[int
         notes = ["; ".join(filter(None, (claim.note, describe_setup(setup)))) for claim in claims]
         claims = tuple(structs.replace(claim, note=note) for claim, note in zip(claims, notes, strict=True))
 
+    claims = tuple(add_replacement(claim, plan, terms, sizes) for claim in claims)
     metric_exclusions = _list_metric_exclusions(plan)
     exclusions = (*metric_exclusions, _INFERRED_NAMES if setup is None else _COLUMN_TYPES)
     return tuple(

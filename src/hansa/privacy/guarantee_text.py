@@ -114,6 +114,11 @@ def qualify_claims(claims: Sequence[DPClaim]) -> Iterator[str]:
                 f"One record of a known member has epsilon {claim.replace_epsilon:.3g} at delta {claim.delta:g}, when"
                 " one party has its data replaced"
             )
+        if claim.example_replace_epsilon is not None:
+            yield (
+                "When one record is replaced, as for a person who is known to be in the data, epsilon is at most"
+                f" {claim.example_replace_epsilon:.3g} at the same delta"
+            )
         for assumption in claim.assumptions:
             yield f"This assumes that {assumption}"
 

@@ -33,7 +33,7 @@ def list_assessments(run: SavedRun) -> list[Assessment]:
 
 def select_assessments(assessments: Iterable[Assessment], metrics: Mapping[str, float]) -> list[Assessment]:
     """Return one assessment for each set of rows, the most important first. ``metrics`` are the run's last ones."""
-    by_source = {assessment.source: assessment for assessment in assessments}
+    by_source = {assessment.source: _withhold_noisy_figures(assessment) for assessment in assessments}
 
     # A simulation's central test set is usually the union of the sites' held-out rows.
     pooled = by_source.get("parties") or by_source.get("unseen")
@@ -44,6 +44,21 @@ def select_assessments(assessments: Iterable[Assessment], metrics: Mapping[str, 
             del by_source["central"]
 
     return [by_source[source] for source in SPLITS if source in by_source]
+
+
+def _withhold_noisy_figures(assessment: Assessment) -> Assessment:
+    """Return only the interval of an evaluation that is too noisy, so that no summary, chart or table shows its figures.
+
+    The run's record keeps them. They are withheld here, because the hub that computed them may be of an earlier release.
+    """
+    if not assessment.is_too_noisy:
+        return assessment
+
+    assert assessment.interval is not None
+    caveats = assessment.caveats
+    if assessment.interval[1] < assessment.constant.get(assessment.headline, -math.inf):
+        caveats = ["even so, the model is worse than a constant", *caveats]
+    return replace(assessment, metrics={}, constant={}, class_shares=[], curves=[], thresholds=[], caveats=caveats)
 
 
 def find_repeated_metric(assessments: Sequence[Assessment], metrics: Mapping[str, float]) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import msgspec
 
@@ -18,21 +18,32 @@ _MIN_USEFUL_FRACTION: Final = 0.5
 _NOT_COVERED: Final = (
     "These exact figures are the rehearsal's own: epsilon does not cover them, and nodes do not send them"
 )
+_NOISE_LABELS: Final = {"": "with DP", "own": "with each site's own noise", "shared": "with shared noise"}
+_PLAIN_LABELS: Final = {
+    "": "for this plan without DP",
+    "trees": "without --private (boosted trees)",
+    "linear": "without --private",
+}
+_CHOOSE_SHARED: Final = (
+    'To choose shared noise, set noise = "shared" under [privacy]; it also trusts the other sites to add their shares'
+)
 
 
 class PrivacyCost(msgspec.Struct, frozen=True, kw_only=True):
-    """The exact results of a private model and of the same job without DP, on the same held-out rows.
+    """The exact results of a private model and of its alternatives, on the same held-out rows.
 
     A script is not repeated without DP, so it has only ``scores``.
 
     Args:
-        private, plain: the results with and without DP; None if there is an ``obstacle``.
+        private, plain: the results with and without DP; None if nothing was compared.
         interval: the 95% confidence interval of the private headline minus the plain one, for these two models.
         has_codebook: whether the plan's author has given a codebook.
         shares_encoding: whether the job without DP had to use the private run's features, to get the same rows.
-        obstacle: why nothing was compared, as a clause.
+        obstacle: why nothing was compared or, if there are results, why ``other_noise`` is missing, as a clause.
         scores: the metrics of a script's private model, averaged over the sites by their test examples.
         scored_sites, scored_examples: how many sites and test examples those metrics cover.
+        starter_model, noise: those of :class:`~hansa.plan.without_dp.Alternatives`; empty in a record of 0.7.0 or earlier.
+        other_noise: the results with shared noise if the plan has each site's own, or the reverse.
     """
 
     private: Assessment | None = None
@@ -44,6 +55,9 @@ class PrivacyCost(msgspec.Struct, frozen=True, kw_only=True):
     scores: dict[str, float] = {}
     scored_sites: int = 0
     scored_examples: int = 0
+    starter_model: Literal["", "trees", "linear"] = ""
+    noise: Literal["", "own", "shared"] = ""
+    other_noise: Assessment | None = None
 
     @staticmethod
     def from_site_scores(sites: Iterable[tuple[Mapping[str, float], int]]) -> PrivacyCost | None:
@@ -83,21 +97,41 @@ class PrivacyCost(msgspec.Struct, frozen=True, kw_only=True):
         if headline not in private.metrics or headline not in plain.metrics:
             return ["The sites are too small to score the private model on their held-out rows", self._list_remedies()]
 
-        with_dp = private.metrics[headline]
-        without_dp = plain.metrics[headline]
-        figures = f"{get_label(headline)} {with_dp:.4f} with DP and {without_dp:.4f} without"
-        difference = f"The difference is {with_dp - without_dp:+.4f}"
+        gain = private.metrics[headline] - plain.metrics[headline]
+        difference = f"This plan differs from the first figure by {gain:+.4f}"
         if self.interval is not None:
             difference += f" (95% CI {format_interval(self.interval)})"
         difference += ", for this draw of the noise"
         if self.shares_encoding:
             difference += "; both models use the private run's encoding of the columns"
 
-        lines = [f"Cost of privacy: {figures}, on the same {describe_rows(private)}", difference]
-        verdict = _judge(private, plain)
+        lines = [self._state_figures(private, plain), difference]
+        verdict = _judge(private, plain, is_plain_richer=self.starter_model == "trees")
         if verdict:
             lines += [verdict, self._list_remedies()]
+
+        if self.obstacle:
+            lines.append(f"There is no score {_NOISE_LABELS[self._other_kind]}: {self.obstacle}")
+        if self.noise == "own" and (self.other_noise is not None or self.obstacle):
+            lines.append(_CHOOSE_SHARED)
         return [*lines, _NOT_COVERED]
+
+    @property
+    def _other_kind(self) -> str:
+        return "own" if self.noise == "shared" else "shared"
+
+    def _state_figures(self, private: Assessment, plain: Assessment) -> str:
+        """Return the sentence with the scores without DP, with each site's own noise and with shared noise, in that order."""
+        headline = private.headline
+        figures = [f"{private.metrics[headline]:.4f} {_NOISE_LABELS[self.noise]}"]
+        if self.other_noise is not None and headline in self.other_noise.metrics:
+            figures[0] += " (this plan)"
+            other_figure = f"{self.other_noise.metrics[headline]:.4f} {_NOISE_LABELS[self._other_kind]}"
+            figures.insert(0 if self.noise == "shared" else 1, other_figure)
+
+        figures.insert(0, f"{plain.metrics[headline]:.4f} {_PLAIN_LABELS[self.starter_model]}")
+        listed = f"{', '.join(figures[:-1])} and {figures[-1]}"
+        return f"Cost of privacy: {get_label(headline)} {listed}, on the same {describe_rows(private)}"
 
     def _describe_scores(self) -> str:
         figures = ", ".join(f"{name} {value:.4f}" for name, value in self.scores.items())
@@ -111,11 +145,14 @@ class PrivacyCost(msgspec.Struct, frozen=True, kw_only=True):
         return f"What helps: more people at each site, a larger epsilon, fewer columns, or {codebook}"
 
 
-def _judge(private: Assessment, plain: Assessment) -> str:
-    """Return why the private model is not useful; empty if it is."""
+def _judge(private: Assessment, plain: Assessment, *, is_plain_richer: bool) -> str:
+    """Return why the private model is not useful; empty if it is. Beside a richer model, the noise may not be the cause."""
     too_small = "The sites are too small for a useful private model"
     if not private.beats_constant and not plain.beats_constant:
         return f"{too_small}, or the columns predict too little: neither model clearly beats a constant"
+
+    if is_plain_richer:
+        too_small = "The sites are too small, or a linear model is too simple, for a useful private model"
     if not private.beats_constant:
         return f"{too_small}: it does not clearly beat a constant prediction"
 

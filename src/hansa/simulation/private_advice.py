@@ -21,10 +21,10 @@ def list_private_advice(
         return []
 
     lines = []
-    if any(assessment.is_noised and not assessment.metrics for assessment in assessments):
+    if any(each.is_too_noisy or (each.is_noised and not each.metrics) for each in assessments):
         lines.append(
-            "advice: the budget cannot pay for an evaluation at these sites; set evaluation_share = 0 under [privacy], so"
-            " that the training gets that share"
+            "advice: the budget cannot pay for a usable evaluation at these sites; set evaluation_share = 0 under"
+            " [privacy], so that the training gets that share"
         )
 
     is_regression = plan.preparation.get("task") == "regression" or (bool(plan.target) and not data.classes)

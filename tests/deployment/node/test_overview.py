@@ -59,6 +59,7 @@ def test_first_screen_says_that_proposed_splits_leave_unmasked(tmp_path, propose
 def test_first_screen_explains_epsilon(tmp_path):
     overview, _ = review(parse(tmp_path, FEDAVG + '[privacy]\nepsilon = 3.0\nunit = "example"\n'))
     assert "What ε means" in [item.label for section in overview for item in section.items]
+    assert "known to be in the data, ε is at most 6.72" in " ".join(map(flatten, overview))
 
 
 def read_risk(declared, **roles):

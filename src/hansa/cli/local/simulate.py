@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -21,6 +22,7 @@ from hansa.artifacts.records import Tracker
 from hansa.cli.garbage_collection import pause_collection
 from hansa.cli.home import hint
 from hansa.cli.local.predict_vertical import holds_all_parts
+from hansa.cli.local.starter_method import draft_linear_method
 from hansa.cli.needs import simulation_needs
 from hansa.cli.output import VERBOSITY, Json, Quiet, Verbose, emit, show, show_step, write
 from hansa.cli.plan_file import CodeFolder, Overrides, override_code, read_plan
@@ -43,7 +45,7 @@ from hansa.monitoring.run_folder import holds_run, numbered
 from hansa.plan import Plan
 from hansa.plan.plan import pin_checkpoints
 from hansa.plan.queries import only_queries
-from hansa.plan.without_dp import read_without_dp
+from hansa.plan.without_dp import read_alternatives
 from hansa.presentation.answer_view import make_view, to_plain_data
 from hansa.reporting.quality import suggest_prediction
 from hansa.simulation.checks import check
@@ -151,7 +153,7 @@ def simulate(
         replace=replace_run,
         trackers=trackers,
         progress=False,
-        without_dp=read_without_dp(plan, document, file.parent),
+        without_dp=read_alternatives(plan, document, file.parent, partial(draft_linear_method, plan, data)),
     )
 
     resume_command = _build_resume_command(file, folder, seed, overrides)

@@ -72,6 +72,9 @@ class DPClaim(msgspec.Struct, frozen=True, omit_defaults=True):
         is_per_round: whether ``epsilon`` covers one round, because the run has no round limit.
         has_public_noise: whether the noise follows from a seed, as in a simulation. The claim then describes what the
             plan would guarantee on nodes, and does not hold for this run.
+        example_replace_epsilon: for an example-level add/remove claim, a bound on the epsilon at ``delta`` when one record
+            is replaced by another. It is a field of its own, because policies and earlier releases take
+            ``replace_epsilon`` for a client-level figure.
     """
 
     unit: Unit
@@ -93,6 +96,7 @@ class DPClaim(msgspec.Struct, frozen=True, omit_defaults=True):
     noise_source: NoiseSource | None = None
     is_per_round: bool = False
     has_public_noise: bool = False
+    example_replace_epsilon: float | None = None
 
     @property
     def headline(self) -> str:
@@ -136,6 +140,9 @@ class DPClaim(msgspec.Struct, frozen=True, omit_defaults=True):
         if self.replace_epsilon is not None:
             guarantee = f"(ε = {self.replace_epsilon:.3g}, δ = {self.delta:g})"
             rows.append(("one record", f"{guarantee} for any record of a known member: client, replace-one adjacency"))
+        if self.example_replace_epsilon is not None:
+            guarantee = f"(ε = {self.example_replace_epsilon:.3g}, δ = {self.delta:g})"
+            rows.append(("replaced", f"{guarantee} for the values of a person who is known to be in the data"))
 
         rows += [("assumes", assumption) for assumption in self.assumptions]
         rows += [("excludes", exclusion) for exclusion in self.exclusions]

@@ -20,7 +20,13 @@ from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.bundles.admission import explain_unconfined
 from hansa.deployment.guard.offer_checks import select_policy
 from hansa.deployment.guard.standing.owner_messages import ApproveStanding
-from hansa.deployment.guard.standing.settings import describe_kind, is_default_added_since, list_settings, resolve_names
+from hansa.deployment.guard.standing.settings import (
+    describe_kind,
+    format_claims,
+    is_default_added_since,
+    list_settings,
+    resolve_names,
+)
 from hansa.deployment.identity.coordinator_names import to_policy_name
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.store import NodeRunTable
@@ -218,7 +224,7 @@ class StandingApprovals:
         hosts = (f"{party}@{to_policy_name(host, offer.submitter)}" for party, host in offer.hosts.items())
         return terms | {
             "the initial model": repr(sorted(inputs.items())),
-            "the DP guarantee": repr(plan.statement.dp),
+            "the DP guarantee": format_claims(plan.statement.dp),
             "the sandbox": self._settings().bundles.describe_confinement(),
             _MACHINES: " ".join(sorted(hosts)),
             _PARTIES: str(len(offer.hosts) + sum(offer.others.values())),

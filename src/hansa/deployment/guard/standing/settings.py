@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from hansa.config.respell import to_standard
 from hansa.config.toml import tables_of
+from hansa.core.privacy.claim import DPClaim
 from hansa.errors import ConfigError
 from hansa.privacy.statement import Statement
 
@@ -35,6 +36,14 @@ _PROTECTIVE: Final = re.compile(r"noise|sigma|(?<!adam_)epsilon|privacy|sec_?agg
 def list_settings(statement: Statement) -> dict[str, Any]:
     """Return a plan's settings, including its defaults. Only those of the protocol and the learner are listed singly."""
     return _list_singly(statement.settings)
+
+
+def format_claims(claims: tuple[DPClaim, ...]) -> str:
+    """Return DP claims as an approval stores them.
+
+    The epsilon for a replaced record is left out. It follows from the other terms, and earlier releases' approvals lack it.
+    """
+    return re.sub(r", example_replace_epsilon=[^,)]*", "", repr(claims))
 
 
 def is_default_added_since(name: str, approved: str | None, current: str | None, plan: str) -> bool:

@@ -217,6 +217,11 @@ def _explain_epsilon(claim: DPClaim, epsilon: float, contributor: str) -> str:
 
     if claim.replace_epsilon is not None:
         text += f" For one record of a {contributor} that is known to take part, ε is {claim.replace_epsilon:.3g}."
+    if claim.example_replace_epsilon is not None:
+        text += (
+            " For replacing the record of a person who is known to be in the data, ε is at most"
+            f" {claim.example_replace_epsilon:.3g}."
+        )
     return text
 
 

@@ -1,0 +1,25 @@
+"""The linear model that ``hansa init`` would write without ``--private``, whose settings follow from the sites' data."""
+
+from __future__ import annotations
+
+import tomllib
+from typing import Any
+
+from hansa.data import FederatedData
+from hansa.plan import Plan
+
+
+def draft_linear_method(plan: Plan, data: FederatedData) -> dict[str, Any]:
+    """Return the tables of that model's protocol, learner and aggregation, for a plan with embeddings or several targets."""
+    from hansa.starter.head import format_head  # only a private starter's rehearsal needs the starter
+
+    shards = map(data.shard, range(len(data)))
+    method = format_head(
+        [len(shard.train) + len(shard.test) for shard in shards],
+        classes=len(data.classes) or None,
+        embeddings=len(plan.embeddings),
+        columns=max(len(plan.features) - len(plan.embeddings), 0),
+        private=False,
+        targets=len(plan.targets) or 1,
+    )
+    return tomllib.loads(method)
