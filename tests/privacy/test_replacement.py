@@ -39,9 +39,7 @@ def list_further_releases(plan, evaluation):
 
 @pytest.mark.parametrize(("epsilon", "rounds"), [(0.5, 30), (3.0, 1), (3.0, 30), (8.0, 5)])
 def test_a_budget_has_one_bound_for_sites_of_any_size(epsilon, rounds):
-    method = (
-        f'protocol = {{ name = "fedavg", rounds = {rounds} }}\nlearner = {{ name = "softmax", batch_size = 100 }}\n'
-    )
+    method = f'protocol = {{ name = "fedavg", rounds = {rounds}, cohort = 3 }}\nlearner = {{ name = "softmax", batch_size = 100 }}\n'
     plan, _ = parse(f'{TABLE}{method}privacy = {{ epsilon = {epsilon}, unit = "example" }}', {})
     (claim,) = list_claims(plan)
 
@@ -97,7 +95,7 @@ def test_private_trees_have_the_bound_of_all_their_releases():
 
 @pytest.mark.parametrize("epsilon", [0.2, 1.0, 8.0])
 def test_a_query_states_the_bound_and_a_node_still_admits_it(epsilon):
-    query = 'query = { name = "mean", columns = ["x"], low = [0], high = [1] }'
+    query = 'query = { name = "quantiles", columns = ["x"], q = [0.5], low = [0], high = [1] }'
     plan, _ = parse(f'[protocol]\nname = "analysis"\n{query}\nrecord_level_dp = {{ epsilon = {epsilon} }}', {})
     declared = statement(plan)
     (claim,) = declared.dp

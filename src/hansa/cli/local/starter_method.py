@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import tomllib
+from collections.abc import Mapping
 from typing import Any
 
 from hansa.data import FederatedData
 from hansa.plan import Plan
 
 
-def draft_linear_method(plan: Plan, data: FederatedData) -> dict[str, Any]:
+def draft_linear_method(plan: Plan, data: FederatedData | Mapping[str, FederatedData]) -> dict[str, Any]:
     """Return the tables of that model's protocol, learner and aggregation, for a plan with embeddings or several targets."""
     from hansa.starter.head import format_head  # only a private starter's rehearsal needs the starter
+
+    if isinstance(data, Mapping):  # the data by role, of which a starter's plan has one
+        (data,) = data.values()
 
     shards = map(data.shard, range(len(data)))
     method = format_head(

@@ -6,7 +6,7 @@ import pytest
 
 import hansa as hs
 from hansa.artifacts.assessment_text import describe_assessment
-from hansa.artifacts.saved_run import SavedRun
+from hansa.artifacts.saved_run import read_run
 from hansa.core.assessment import Assessment
 from hansa.export.model_card import model_card
 from hansa.privacy.budget import PrivacyBudget
@@ -93,8 +93,9 @@ def test_no_page_of_a_run_shows_a_figure_that_is_too_noisy(tmp_path):
     plan = hs.Plan(hs.FedAvg(rounds=3, cohort=3), hs.learners.Softmax(batch_size=200), privacy=budget)
 
     run = hs.simulate(plan, data, folder=tmp_path / "run", progress=False)
-    saved = SavedRun(tmp_path / "run")
-    figure = f"{run.assessments[0].metrics['roc_auc']:.4f}"
+    saved = read_run(tmp_path / "run")
+    (noised,) = [each for each in run.assessments if each.is_noised]
+    figure = f"{noised.metrics['roc_auc']:.4f}"
     card = model_card(saved)
 
     for text in (run.summary(), " ".join(summarize_saved(saved)), card, (tmp_path / "run/report.html").read_text()):
