@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from hansa.aggregation.dp import noise_share
 from hansa.auditing.dp_sgd import audit_examples
 from hansa.core.examples import Examples
 from hansa.errors import AuditError, ConfigError
@@ -63,3 +64,14 @@ def test_correct_dp_sgd_passes(learner: Any, y: Any) -> None:
 def test_learner_without_dp_is_rejected() -> None:
     with pytest.raises(ConfigError, match="Softmax adds no noise"):
         audit_examples(Softmax(), DATA)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("honest_sites", [2, 8])
+def test_shared_noise_passes_unless_the_sites_add_a_tenth_of_it(honest_sites: int, monkeypatch: Patch) -> None:
+    assert audit_examples(PRIVATE_LEARNER, DATA, draws=300, honest_sites=honest_sites).verdict == "passed"
+
+    sample = noise_share.discrete_gaussian
+    monkeypatch.setattr(noise_share, "discrete_gaussian", lambda key, size, variance: sample(key, size, variance / 100))
+    with pytest.raises(AuditError, match="privacy claim refuted"):
+        audit_examples(PRIVATE_LEARNER, DATA, draws=300, honest_sites=honest_sites)

@@ -264,7 +264,10 @@ class Session:
             if pool is not None:
                 pool.close()
 
-        return self._end(scheduler, status, cause, error)
+        try:
+            return self._end(scheduler, status, cause, error)
+        finally:
+            scheduler.close_programs()
 
     def _build_batching(
         self, learner: Learner, pool: WorkerPool | None, roles: Mapping[str, Role], is_network_ideal: bool

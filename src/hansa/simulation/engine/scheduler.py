@@ -492,6 +492,12 @@ class Scheduler:
         self.parties[name] = party
         return party
 
+    def close_programs(self) -> None:
+        """End the programs that still wait when the run is over, so that they release what they hold, such as a thread."""
+        for party in self.parties.values():
+            if party.coroutine is not None:
+                party.coroutine.close()
+
     def _start(self, party: SimulatedParty) -> None:
         """Start a party's program, and run it until it first waits."""
         party.coroutine = party.role.program(party)
