@@ -54,6 +54,7 @@ from bench.protection import (
     proofs,
     robust,
     secure_aggregation,
+    shared_noise,
 )
 from bench.quality import boosting as boosting_quality
 from bench.quality import (
@@ -156,6 +157,7 @@ SUITES: Final[dict[str, Callable[[Size], Iterable[Figure]]]] = {
     "deployment/query": queries.measure,
     "deployment/small_round": deployment.measure_small_round,
     "deployment/postgresql": deployment.measure_postgresql,
+    "deployment/shared_noise": shared_noise.measure_step,
     "deployment/failover": failover.measure,
     "deployment/tunnel": tunnel.measure,
     "deployment/large_round": deployment.measure_large_round,
@@ -186,6 +188,7 @@ SUITES: Final[dict[str, Callable[[Size], Iterable[Figure]]]] = {
     "quality/mnist": mnist.measure,
     "quality/personal": personalization_quality.measure,
     "quality/digits": digits.measure,
+    "quality/shared_noise": shared_noise.measure_accuracy,
     "quality/drift": label_skew.measure,
     "quality/search": search.measure,
     "quality/attacked": byzantine.measure,

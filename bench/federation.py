@@ -60,6 +60,7 @@ ROOT: Final = Path(__file__).resolve().parent.parent
 TIMEOUT: Final = 300.0
 """Timeout of each setup step, in seconds."""
 DATA: Final = "few"
+_CNN: Final = "bench.protection.shared_noise:make_cnn"
 _ALLOW_ALL: Final = Policy(
     protocols=("*",),
     learners=("*",),
@@ -69,7 +70,8 @@ _ALLOW_ALL: Final = Policy(
     min_parties=1,
     approval="automatic",
     min_key_level="toy",
-    allowed_imports=("bench.learners.image_program:*",),
+    allowed_imports=("bench.learners.image_program:*", _CNN),
+    allow_shared_noise=True,
 )
 
 
@@ -332,7 +334,7 @@ def hub_settings(port: int, store: str = "", other: int = 0) -> HubSettings:
         store=Store(*store.split()),
         limits=limits,
         # The hub runs the servers of plans whose learner is this package's own.
-        policy=HubPolicy(allowed_imports=("bench.noop_learner:*", "bench.learners.image_program:*")),
+        policy=HubPolicy(allowed_imports=("bench.noop_learner:*", "bench.learners.image_program:*", _CNN)),
     )
 
 

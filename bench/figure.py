@@ -264,6 +264,7 @@ LABELS: Final = {
         for part in ("disk", "cryptography", "copies", "network", "Python", "other")
     },
     "deployment/postgresql": "Round with PostgreSQL, 1 kB model",
+    "deployment/shared_noise": "DP-SGD step with shared noise",
     "deployment/hub_memory": "Hub resident memory",
     "deployment/hub_memory/anonymous": "Hub anonymous memory",
     "deployment/hub_memory/nodes": "Hub resident memory, ten nodes against two",

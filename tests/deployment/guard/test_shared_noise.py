@@ -82,7 +82,7 @@ def test_noise_at_the_hub_meets_epsilon_without_any_one_share(tmp_path, shares, 
         of_step = shares[3 * step : 3 * step + 3]
         for own, own_variance in of_step:
             remaining_variance = sum(variance for _, variance in of_step) - own_variance
-            assert np.var((total - own)[: 2 * features]) == pytest.approx(
+            assert np.var(total[: 2 * features] - own[: 2 * features]) == pytest.approx(
                 remaining_variance, rel=0.02
             )  # 6 standard errors
             multipliers.append(remaining_variance**0.5 / share.sensitivity)
