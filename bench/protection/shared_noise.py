@@ -54,8 +54,8 @@ for task in client.rounds(model, keep=[optimizer]):
 """
 
 
-def make_cnn():  # noqa: ANN201 - its source becomes a module of the bundle
-    """Return the network."""
+def make_cnn() -> object:
+    """Return the network. The source of this function becomes a module of the bundle, so it uses no other name."""
     from torch import nn
 
     first = [nn.Conv2d(1, 16, 8, 2, 2), nn.Tanh(), nn.MaxPool2d(2, 1)]
@@ -80,7 +80,7 @@ def _write_sites(folder: Path, sites: int) -> dict[str, Path]:
 def _score(tensors: Mapping[str, Any]) -> float:
     import torch
 
-    model = make_cnn()
+    model: Any = make_cnn()
     model.load_state_dict({name: torch.tensor(np.asarray(tensor)) for name, tensor in tensors.items()})
     x, y = _load_digits("test", 3000)
     return float(np.mean(model(torch.tensor(x)).argmax(dim=1).numpy() == y))
@@ -91,7 +91,7 @@ def _train_as_curator(sites: int, epochs: int, multiplier: float, seed: int) -> 
     from opacus import PrivacyEngine
 
     torch.manual_seed(seed)
-    network = make_cnn()
+    network: Any = make_cnn()
     dataset = torch.utils.data.TensorDataset(*map(torch.tensor, _load_digits("train", sites * _ROWS)))
     model, optimizer, loader = PrivacyEngine().make_private(
         module=network,

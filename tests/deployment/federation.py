@@ -77,7 +77,7 @@ DATA = "iris"
 """The dataset name that nodes bind."""
 ANYTHING = Policy(
     protocols=("*",), learners=("*",), submitters=("*",), data=("*",), servers=("*",), min_parties=1,
-    approval="automatic", min_key_level="toy", expressions="any",
+    approval="automatic", min_key_level="toy", expressions="any", allow_shared_noise=True,
 )  # fmt: skip
 PLAN = """
 name = "trial"

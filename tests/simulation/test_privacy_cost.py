@@ -151,6 +151,19 @@ def test_the_other_private_plan_is_scored_on_the_same_rows_within_the_limit_on_w
     assert "simulation.baselines=true" in " ".join(cost.describe())
 
 
+def test_the_third_score_is_that_of_the_plan_with_shared_noise():
+    write_job()
+    plan, alternatives = read_choices(draft_starter(private=True))
+    cost = hs.simulate(plan, without_dp=alternatives, emulate_secure_sums=True).privacy_cost
+
+    shared, from_shared = read_choices(
+        draft_starter(private=True).replace("[privacy]\n", '[privacy]\nnoise = "shared"\n')
+    )
+    reverse = hs.simulate(shared, without_dp=from_shared, emulate_secure_sums=True).privacy_cost
+    assert cost.other_noise == reverse.private != cost.private == reverse.other_noise
+    assert "with shared noise (this plan)" in reverse.describe()[0]
+
+
 def test_an_earlier_edition_trains_nothing_more():
     assert read_both(write_job()[0].replace(f'"{LATEST_EDITION}"', '"0.5"'))[1] is None
 

@@ -35,7 +35,8 @@ def test_request_needs_its_feature(field):
 
 
 def test_every_other_field_needs_no_feature():
-    assert len(LocalWork.__struct_fields__) == len(REQUESTS) + 2, (
+    # No learner can ignore share_step, because a round with shared noise fails without its steps.
+    assert len(LocalWork.__struct_fields__) == len(REQUESTS) + len({"round", "statistics", "share_step"}), (
         "a new field needs a feature, or a learner may ignore it"
     )
     assert list_features(LocalWork(round=3, statistics=True)) == []

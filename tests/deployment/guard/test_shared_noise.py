@@ -1,7 +1,6 @@
 """Shared noise on nodes: the noise that the hub receives, the ledger across restarts, and the owner's consent."""
 
 import asyncio
-from dataclasses import replace
 
 import dp_accounting as dp
 import numpy as np
@@ -14,12 +13,11 @@ from hansa.deployment.guard.policy import Policy, RunRequest, list_obstacles
 from hansa.deployment.guard.policy.defaults import EDITIONS
 from hansa.deployment.wire.plan_summary import summary_of
 from hansa.horizontal.engine.shared_steps import SharedSteps
-from tests.deployment.federation import ANYTHING, DATA, drive, federation
+from tests.deployment.federation import DATA, drive, federation
 from tests.horizontal.engine.shared_noise import CLIP_NORM, make_data, make_plan
 
 pytestmark = pytest.mark.essential
 
-SHARING = replace(ANYTHING, allow_shared_noise=True)
 SIZES = (12, 20, 28)
 ROUNDS = 2
 STEPS = 2
@@ -70,7 +68,7 @@ def test_noise_at_the_hub_meets_epsilon_without_any_one_share(tmp_path, shares, 
     data = hs.data.from_parties({f"node-{number}": blank for number in range(3)}, test=0.0)
 
     async def scenario():
-        async with federation(tmp_path, data, policy=SHARING) as fed:
+        async with federation(tmp_path, data) as fed:
             await fed.run(make_plan(rounds=ROUNDS).to_toml())
 
     drive(scenario())
@@ -101,7 +99,7 @@ async def run_with_stop(tmp_path, monkeypatch, stop_at, restart):
         waiting.append(number)
         return collect(sums, me, number, size, hints)
 
-    async with federation(tmp_path, make_data(SIZES), policy=SHARING) as fed:
+    async with federation(tmp_path, make_data(SIZES)) as fed:
         with monkeypatch.context() as patch:
             patch.setattr(SharedSum, "collect", note)
             run = await fed.submit(make_plan(rounds=ROUNDS).to_toml())

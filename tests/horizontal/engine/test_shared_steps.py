@@ -224,6 +224,18 @@ def test_server_that_announces_different_schedules_gets_no_sum():
     assert (run.status, released) == ("failed", [])
 
 
+def test_learner_that_ignores_the_steps_sends_nothing(monkeypatch):
+    fit = hs.learners.Softmax.fit
+
+    def fit_alone(learner, params, data, work, rng):
+        return fit(learner, params, data, msgspec.structs.replace(work, share_step=None), rng)
+
+    monkeypatch.setattr(hs.learners.Softmax, "fit", fit_alone)
+    run, released = run_tampered(lambda sender, receiver, message: message)
+    assert (run.status, released) == ("failed", [])
+    assert "the training ended after 0 steps" in str(run.failures[0].error)
+
+
 def test_schedule_cannot_change_between_rounds():
     run, released = run_tampered(change_schedule(lambda _: {"examples": 21}, lambda _, message: message.round == 2))
     assert run.status == "failed"

@@ -14,7 +14,6 @@ from hansa.deployment.worker.inline import InlineWorkers
 from tests.config.project_files import write
 from tests.deployment.bundles.projects import ENABLED, finish, review, submit
 from tests.deployment.federation import DATA, drive, federation
-from tests.deployment.guard.test_shared_noise import SHARING
 from tests.horizontal.engine.shared_noise import CLIP_NORM, MOMENTUM, RATE, make_data, make_rows, train_as_curator
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="scripts need POSIX")]
@@ -109,7 +108,7 @@ def test_on_nodes_where_a_script_also_dies_in_mid_round(tmp_path, kind):
     data = make_data(SIZES)
 
     async def scenario():
-        async with federation(tmp_path / "homes", data, policy=SHARING, start=()) as fed:
+        async with federation(tmp_path / "homes", data, start=()) as fed:
             await fed.stop_hub()
             await fed.start_hub(replace(fed.hub_settings, data={}))
             for name in fed.names:
