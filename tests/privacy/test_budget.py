@@ -172,6 +172,18 @@ def test_client_enforces_participation_limit(sampling: Any, round: int, sends: s
     assert [type(message).__name__ for _, message in me.sent] == [sends]
 
 
+@pytest.mark.parametrize("unit", ["client", "example"])
+def test_client_refuses_round_0_which_its_state_could_not_record(unit: Any) -> None:
+    run_plan = plan(PrivacyBudget(3.5, unit=unit), NOISED if unit == "client" else hs.mean(), rounds=7)
+    client = run_plan.protocol.roles(run_plan.learner, run_plan.aggregation)["client"]
+    model = run_plan.learner.init(Key.root(0), TEN_CLIENTS.example)
+    me = FakeParty("client-0", received=[("server", TrainTask(0, model))], data=TEN_CLIENTS.shard(0))
+
+    with pytest.raises(MessageRefused, match="from 1"):
+        me.run(client.program)
+    assert [type(message).__name__ for _, message in me.sent] == ["Withdraw"]
+
+
 @pytest.mark.parametrize("budget", [PrivacyBudget(3.5), None])
 def test_server_does_not_repeat_interrupted_round(budget: PrivacyBudget | None) -> None:
     """With or without a budget, the accounting assumes one release per round."""

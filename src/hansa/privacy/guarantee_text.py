@@ -133,7 +133,10 @@ def describe_visibility(plan: Plan, stages: Sequence[Any], claims: Sequence[DPCl
         return ""
 
     if _sees_only_noisy_updates(plan, claims):
-        return _SEES_NOISY_UPDATES
+        shares_noise = plan.protocol.allowance is not None and plan.protocol.allowance.shares_noise
+        return (
+            f"{_SEES_UPDATES}, which follows from the noisy sums of the steps" if shares_noise else _SEES_NOISY_UPDATES
+        )
 
     view = _describe_aggregator_view(plan, stages)
     says_trusted = not (plan.aggregation.is_secure or plan.protocol.exposes)

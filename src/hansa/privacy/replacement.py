@@ -21,7 +21,7 @@ _MAX_EPSILON: Final = 20.0
 _MIN_DELTA: Final = 1e-12
 """Beyond these the accountant has no tight result for a replacement, and no figure is stated."""
 _MARGIN: Final = 1.001
-"""Covers the discretization of a numerical accountant, and the factor 1 / (1 - delta) of a private setup's thresholds."""
+"""Covers the discretization of a numerical accountant, and that a private setup's thresholds add about delta to epsilon."""
 _NOISE_STEP: Final = 1.01
 
 
@@ -30,8 +30,8 @@ def bound_replacement(epsilon: float, delta: float) -> float | None:
 
     It is that of one Gaussian mechanism which spends the whole budget, at twice the sensitivity. It is a bound for two reasons:
 
-    - Releases without sampling compose to exactly one Gaussian mechanism, with at most that budget's mu. Two steps between
-      datasets double mu (Dong, Roth and Su, "Gaussian Differential Privacy", JRSS B 2022, theorem 2.14).
+    - Releases without sampling compose to exactly one Gaussian mechanism, whose ratio mu of sensitivity to noise is at
+      most that of the budget. Removing one record and adding another doubles mu (Dong, Roth and Su, "Gaussian Differential Privacy", JRSS B 2022, theorem 2.14).
     - DP-SGD samples at a rate that only the site knows. Sampling lowered the figure in every case that was tested, but no
       theorem says so. Each site therefore accounts for a replacement at its own rate and steps when it calibrates its noise,
       and would add noise until it meets this bound; see :func:`meet_replacement_bound`.

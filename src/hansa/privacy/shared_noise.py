@@ -66,13 +66,15 @@ def check_shared_noise(plan: Plan) -> None:
             f"Hansa must be able to pause the training at each step, which {type(plan.learner).__name__} does not allow; use the"
             " learner linear, softmax, mlp, pretrained, torch or script"
         )
+    elif population is not None and population < MIN_SITES:
+        obstacle = "several sites add up their gradients, but the plan has only one; add sites"
     elif population and cohort and not isinstance(cohort, PartyShare) and cohort < population:
         obstacle = f'every site takes part in every step, but cohort is {cohort} of {population}; set cohort = "all"'
     else:
         obstacle = explain(plan.learner)
 
     if obstacle:
-        raise ConfigError(f'privacy: with noise = "shared", {obstacle}')
+        raise ConfigError(f'privacy: with noise = "shared", {obstacle}, or remove the setting noise')
 
 
 def restate_for_shared_noise(claim: DPClaim, plan: Plan, sizes: Collection[int]) -> DPClaim:
@@ -86,8 +88,10 @@ def restate_for_shared_noise(claim: DPClaim, plan: Plan, sizes: Collection[int])
             "the other sites are real and add their shares of the noise, except for the colluders that the secure sum"
             f" tolerates, which are at least one. {_NAMED_PEERS}"
         )
+    elif (honest := count_honest_sites(sites, plan.aggregation)) == 1:
+        note = "each of these few sites adds all of the noise, so sharing it gains nothing"
+        return structs.replace(claim, note=note)
     else:
-        honest = count_honest_sites(sites, plan.aggregation)
         trust = (
             f"at least {honest} of the {sites} sites are real, add their shares of the noise and keep them secret; the hub may"
             f" collude with the other {sites - honest}. {_NAMED_PEERS}{_describe_own_share(claim, plan, honest, sizes)}"
@@ -109,7 +113,8 @@ def _describe_own_share(claim: DPClaim, plan: Plan, honest: int, sizes: Collecti
     evaluation = get_protocol_facts(plan.protocol).noised_evaluation
     evaluation_share = 0.0 if evaluation is None else evaluation.release.share
 
-    # A share of the budget is a share of 1 / multiplier^2. The setup has each site's own noise, so only its share stays the same.
+    # A release's part of the budget is proportional to 1 / multiplier^2, so with 1 / honest of the variance it grows by the factor
+    # honest. The setup's part stays the same, because each site adds all of that noise.
     whole_multiplier = calibrate_share(claim.epsilon, claim.delta, 1.0)
     further_share = setup_share + honest * evaluation_share
     further = whole_multiplier / math.sqrt(further_share) if further_share else None

@@ -1,6 +1,7 @@
 """Shared noise on nodes: the noise that the hub receives, the ledger across restarts, and the owner's consent."""
 
 import asyncio
+import contextlib
 
 import dp_accounting as dp
 import numpy as np
@@ -9,9 +10,14 @@ import pytest
 import hansa as hs
 from hansa.aggregation.dp import noise_share
 from hansa.aggregation.dp.shared_sum import SharedSum
+from hansa.core.party import broadcast
+from hansa.core.tensor import Tensor
 from hansa.deployment.guard.policy import Policy, RunRequest, list_obstacles
 from hansa.deployment.guard.policy.defaults import EDITIONS
 from hansa.deployment.wire.plan_summary import summary_of
+from hansa.errors import QuorumNotReached
+from hansa.horizontal import TrainTask
+from hansa.horizontal.engine import server, shared_steps
 from hansa.horizontal.engine.shared_steps import SharedSteps
 from tests.deployment.federation import DATA, drive, federation
 from tests.horizontal.engine.shared_noise import CLIP_NORM, make_data, make_plan
@@ -131,6 +137,42 @@ def test_restart_at_each_sum_leaves_the_same_ledger(tmp_path, monkeypatch, recei
 
     # A step that is repeated has the noise of its first time.
     assert len({total.tobytes() for total, _ in received}) == ROUNDS * STEPS
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ending", ["abandoned", "invalid result", "silence"])
+@pytest.mark.parametrize(("round", "expected"), [(0, 0), (1, 1)])
+def test_hub_cannot_get_a_step_twice_however_it_ends_the_round(tmp_path, monkeypatch, round, expected, ending):
+    params = hs.simulate(make_plan(), make_data(SIZES), progress=False).params
+    totals = []
+
+    async def repeat_first_step(protocol, algorithm, learner, aggregation, me, clients, **_):
+        steps = server._find_shared_steps(protocol, learner, aggregation)
+        schedule = shared_steps.StepSchedule(round, 20, steps._calibrate(20).multiplier)
+        view = shared_steps.view_step(me, round, 0)
+        for _ in range(3):
+            await broadcast(me, clients, TrainTask(round, params, seconds=3.0, quorum=3))
+            with contextlib.suppress(QuorumNotReached):
+                await steps.sums.collect(me, round, size=1, hints={})
+                await broadcast(me, clients, schedule)
+                totals.append(
+                    await steps.sums.collect(view, round, params.size + 1, shared_steps._make_hints(schedule))
+                )
+
+                if ending == "abandoned":
+                    await broadcast(view, clients, shared_steps.StepsAbandoned(round))
+                elif ending == "invalid result":
+                    await broadcast(view, clients, shared_steps.StepResult(round, Tensor(np.zeros(1)), 20.0))
+                await me.sleep(7.0 if ending == "silence" else 0.2)
+        return params
+
+    async def scenario():
+        async with federation(tmp_path, make_data(SIZES)) as fed:
+            await fed.end(await fed.submit(make_plan(rounds=ROUNDS, deadline=3.0).to_toml()))
+
+    monkeypatch.setattr(server, "serve", repeat_first_step)
+    drive(scenario())
+    assert len(totals) == expected
 
 
 def list_refusals(edition, **settings):

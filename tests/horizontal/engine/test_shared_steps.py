@@ -12,6 +12,7 @@ import hansa as hs
 from hansa.aggregation.dp import noise_share
 from hansa.aggregation.secure.messages import KeyRoster, Masked
 from hansa.errors import ConfigError, MessageRefused
+from hansa.horizontal import TrainTask
 from hansa.horizontal.engine.shared_steps import StepSchedule
 from hansa.plan import parse
 from hansa.privacy import PrivacyBudget
@@ -155,7 +156,7 @@ def test_only_shared_noise_appears_in_a_plans_text():
     ("change", "cause"),
     [
         ({"privacy": PrivacyBudget(3.0, unit="client", noise="shared")}, 'set unit = "example"'),
-        ({"protocol": hs.horizontal.Ditto(rounds=2, cohort=3)}, "a model or a state of its own"),
+        ({"protocol": hs.horizontal.Ditto(rounds=2, cohort=3)}, "a state of its own"),
         ({"protocol": hs.horizontal.FedBuff(rounds=2), "aggregation": hs.mean()}, "synchronous rounds"),
         ({"protocol": hs.FedAvg(rounds=2, cohort=3, sampling=hs.horizontal.Poisson())}, "remove sampling"),
     ],
@@ -170,9 +171,9 @@ def test_cohort_must_be_all_sites():
         simulate(make_plan(3), make_data((10,) * 4)).raise_if_failed()
 
 
-def run_tampered(rewrite, sites=3):
+def run_tampered(rewrite, sites=3, **settings):
     """Return a run whose server's messages are rewritten, and the masked sums of steps that the sites have sent."""
-    plan = make_plan(sites, deadline=10.0)
+    plan = make_plan(sites, deadline=10.0, **settings)
     timeline = Timeline()
     protocol = timeline.watch(tampered(plan.protocol, rewrite))
     run = simulate(replace(plan, protocol=protocol), make_data((20,) * sites), emulate_secure_sums=False)
@@ -236,8 +237,16 @@ def test_learner_that_ignores_the_steps_sends_nothing(monkeypatch):
     assert "the training ended after 0 steps" in str(run.failures[0].error)
 
 
-def test_schedule_cannot_change_between_rounds():
-    run, released = run_tampered(change_schedule(lambda _: {"examples": 21}, lambda _, message: message.round == 2))
+@pytest.mark.parametrize("aggregation", [None, hs.aggregation.top_k(0.5) | hs.mean()], ids=["stateless", "rolled back"])
+def test_schedule_cannot_change_between_rounds(aggregation):
+    other_size = change_schedule(lambda _: {"examples": 21}, lambda _, message: message.round == 2)
+
+    def rewrite(sender, receiver, message):
+        if isinstance(message, TrainTask):
+            return msgspec.structs.replace(message, counted=0)
+        return other_size(sender, receiver, message)
+
+    run, released = run_tampered(rewrite, aggregation=aggregation)
     assert run.status == "failed"
     assert {message.round // 2**32 for message in released} == {1}
 

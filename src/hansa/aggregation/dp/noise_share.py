@@ -6,7 +6,7 @@ least h honest sites in the sum, the site sends
     floor(s x + u) + N_Z(0, sigma^2 / h),    where sigma^2 - 7 sigma = (z L)^2
 
 Here s is the number of levels per clip norm, u is uniform on [0, 1)^d, N_Z is the discrete Gaussian, and L bounds what one example
-changes after the rounding. The total is then as private as a Gaussian mechanism with the multiplier z, also if the examples
+changes after the rounding. Discrete noise of variance sigma^2 is as good as continuous noise of sigma^2 - 7 sigma. The total is then as private as a Gaussian mechanism with the multiplier z, also if the examples
 are Poisson-sampled. ``specs/shared-noise.md`` has the argument.
 
 Source: Kairouz, Liu and Steinke, "The Distributed Discrete Gaussian Mechanism for Federated Learning with Secure
@@ -33,7 +33,7 @@ MAX_CODE: Final = 2.0**42
 _ROUNDING_TAIL: Final = 12.0
 """The tail parameter of the bound L, which fails with a probability below 10^-31."""
 _LEVELS_PER_SQRT_DIM: Final = 8.0
-"""With this many levels per clip norm, divided by sqrt(d), the rounding adds about 0.2% to the sensitivity."""
+"""With sqrt(d) times this many levels per clip norm, the rounding adds about 0.2% to the sensitivity."""
 _MIN_NOISE_LEVELS: Final = 2.0**14
 _MAX_NOISE_LEVELS: Final = 2.0**17
 """The range of z s, which is about the noise's standard deviation in levels. The sampler's table grows with it."""
@@ -85,7 +85,7 @@ class NoiseShare:
             vector: the site's exact sum, shape (size,).
             key: 32 secret bytes, used for this vector only.
         """
-        # An error would depend on the data. Clipping each element moves no two vectors further apart.
+        # Raising an error for a huge value would reveal it. Clipping each element instead does not increase the sensitivity.
         limit = MAX_CODE / 2
         scaled = np.nan_to_num(vector.astype(np.float64) / self._unit).clip(-limit, limit)
 

@@ -106,4 +106,6 @@ class SharedSum:
     def _pipeline(self) -> Pipeline:
         # Of two sites, each adds all of the noise, so neither needs the sum to hide it from the other.
         secure_sum: SecureSum[Any] = SecureSum(complete_graph=True, two_parties=self.sites == 2)
+
+        # ExactSum expects a clipping stage, and skips it for integers.
         return Pipeline((Clip(1.0), secure_sum), Terms(1, self.terms.timeout, self.sites, quorum=1.0))

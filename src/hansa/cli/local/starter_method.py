@@ -11,7 +11,10 @@ from hansa.plan import Plan
 
 
 def draft_linear_method(plan: Plan, data: FederatedData | Mapping[str, FederatedData]) -> dict[str, Any]:
-    """Return the tables of that model's protocol, learner and aggregation, for a plan with embeddings or several targets."""
+    """Return the tables of that model's protocol, learner and aggregation.
+
+    Without ``--private``, the starter trains a linear model only for embeddings or several targets, and otherwise trees.
+    """
     from hansa.starter.head import format_head  # only a private starter's rehearsal needs the starter
 
     if isinstance(data, Mapping):  # the data by role, of which a starter's plan has one

@@ -77,6 +77,9 @@ def check_budget(saved: PartyState, round: int, allowance: Allowance) -> None:
     Raises:
         MessageRefused: the request repeats a round, violates the minimum separation, or exceeds the budget's rounds.
     """
+    # A saved round of 0 means that the client has answered none, so it could answer round 0 any number of times.
+    if round < 1:
+        raise MessageRefused(f"the server asks for round {round}, but the privacy budget counts the rounds from 1")
     if saved.round and round < saved.round + allowance.separation:
         raise MessageRefused(
             f"the server asks for round {round} after round {saved.round}, which the privacy budget does not count"

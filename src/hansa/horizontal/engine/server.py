@@ -261,7 +261,7 @@ class Synchronous(ValuesClients):
         """Return why the sites cannot take each step of one model's training together, with the remedy; empty if they can."""
         algorithm = add_local_tensors(self.algorithm(learner), learner)
         if type(self).roles is not Synchronous.roles or not algorithm.trains_plainly or algorithm.may_personalize:
-            return "all sites train one model, but here each has a model or a state of its own; use FedAvg, and no local tensors"
+            return "all sites take the same steps on one model, but here each has steps, tensors or a state of its own; use FedAvg without local tensors"
         if self.refit or self.attribution is not None:
             return "all sites train the model once; remove refit and attribution"
         if self.over_selection > 1 or self.sampling.drawing not in ("uniform", "turns"):

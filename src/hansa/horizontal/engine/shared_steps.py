@@ -40,6 +40,7 @@ from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.errors import MessageRefused, RunError
 from hansa.horizontal.engine.algorithm import ClientRound, Slots
+from hansa.horizontal.engine.party_state import PartyState
 from hansa.horizontal.engine.stepped_training import SteppedTraining, StepSum
 from hansa.privacy.dp_sgd import DPSGDConfig
 from hansa.privacy.opacus_config import TrainsWithOpacus
@@ -82,9 +83,10 @@ class StepsAbandoned(Message, frozen=True):
 
 
 def view_step(me: Party, round: int, step: int) -> Party:
-    """Return the party in the sum of one step, counted from 0. The round's updates take the index after its last step.
+    """Return a view of ``me`` through which to carry out the sum of one step, counted from 0.
 
-    Each such view has secrets of its own, and its messages have higher numbers than those of the sums before it.
+    Each view derives other secrets, and gives its messages higher numbers than those of the sums before it, so that no two
+    sums can be confused. The sum of the round's updates takes the index after the last step.
     """
     return NestedParty(me, offset=round * NUMBERS_PER_ROUND + step)
 
@@ -143,7 +145,7 @@ class SharedSteps:
             MessageRefused: the server asks for steps that the privacy budget does not cover.
         """
         round = local.round
-        earlier_sizes = local.client_state.get(_SIZES)
+        earlier_sizes = _find_earlier_sizes(me)
         own_size = self._count_examples(me) if earlier_sizes is None else int(earlier_sizes[0])
         await self.sums.contribute(me, server, round, np.array([own_size], np.int64), hints={})
 
@@ -174,7 +176,7 @@ class SharedSteps:
 
             update = await me.compute(self._finish, training, shared)
         except Exception as error:
-            # The server now waits for this sum's number, and would overlook a withdrawal from the round itself.
+            # The caller withdraws too, but under the round's number, and the server now reads only that of the current step.
             await view.send(server, Withdraw(round, type(error).__name__))
             raise
         finally:
@@ -269,6 +271,12 @@ class SharedSteps:
         gradients = share.decode(total[:-1]) / sites
         dtype = np.float64 if params.flat.dtype == np.float64 else np.float32
         return StepResult(round, Tensor(gradients.astype(dtype)), float(total[-1]) / sites)
+
+
+def _find_earlier_sizes(me: Party) -> Array | None:
+    """Return the entry ``_SIZES`` as it was saved. The round's own state may lack it, because a server can roll that back."""
+    sizes = me.saved.slots.get(_SIZES) if isinstance(me.saved, PartyState) else None
+    return None if sizes is None else sizes.array
 
 
 def _make_hints(schedule: StepSchedule) -> StageState:

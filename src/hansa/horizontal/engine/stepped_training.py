@@ -4,8 +4,9 @@ A learner trains in one call to ``fit``, but with shared noise each of its steps
 send. So ``fit`` runs in a thread, which waits in ``LocalWork.share_step`` while the program carries out the step's sum. The
 two take turns, and never run at once.
 
-A replay may skip or repeat whatever a program computes. The thread is therefore only a cache: :meth:`SteppedTraining.advance`
-takes the results of all earlier steps, and first repeats those that the thread has missed. A script that is launched again in
+After a crash, a program is replayed from its journal, and gets the recorded sums without calling this class. Its new thread is
+then some steps behind. So :meth:`SteppedTraining.advance` takes the results of all earlier steps, with which the thread first
+repeats those that it has missed. A script that is launched again in
 the middle of a round catches up in the same way. A repeated step releases nothing.
 """
 

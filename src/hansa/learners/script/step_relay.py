@@ -18,7 +18,7 @@ class StepRelay:
 
     Args:
         folder, task: the exchange folder, and the task's number in it.
-        share_step: that of the training's ``LocalWork``.
+        share_step: takes a step's sum, and returns the noisy mean over all sites.
         max_bytes: the limit on the size of a sum's file.
     """
 
