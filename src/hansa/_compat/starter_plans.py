@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from hansa.core.introspection import get_field_values
 from hansa.errors import ConfigError
 from hansa.plan.parsing import STARTER
+from hansa.plan.preparation import BENDS
 
 if TYPE_CHECKING:
     from hansa.plan import Plan
@@ -73,6 +74,7 @@ def _adapt_private_starter(tables: dict[str, Any], overrides: Sequence[Override]
 
     tables["protocol"]["name"] = "boosting"
     tables["learner"] = {"name": "boosted_trees"}
+    tables.get("preparation", {}).pop(BENDS, None)
     warnings.warn(
         f"{tree_path} is a setting of boosted trees, so the run trains those in place of the plan's linear model; write"
         " such a plan with: hansa init --private --model trees",

@@ -20,6 +20,8 @@ SCALED_MODEL: Final = FileFormat("hansa.model", 3)
 """A model with a scaling, which a reader of version 2 would ignore."""
 WHOLE_MODEL: Final = FileFormat("hansa.model", 4)
 """A model of a plan with ``embed_whole``, for which a reader of version 3 would crop the images and cut the texts."""
+BENT_MODEL: Final = FileFormat("hansa.model", 5)
+"""A model with bends, which a reader of version 4 would take for further features."""
 PART: Final = FileFormat("hansa.part", 1)
 STATES: Final = FileFormat("hansa.states", 2)
 """Version 1 has no digest."""

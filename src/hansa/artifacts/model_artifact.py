@@ -27,6 +27,7 @@ from hansa.config import registry, schema
 from hansa.config.extras import Need, require
 from hansa.core.encoded_tensors import decode_tensors
 from hansa.core.learner import Learner, SupportsNativeModel, has_local_statistics
+from hansa.core.model.bends import append_bends, name_bends
 from hansa.core.model.scaling import Scaling, remove_scaling
 from hansa.core.params import Params
 from hansa.core.protocol import get_protocol_facts
@@ -103,6 +104,12 @@ class ModelArtifact(NotAnEstimator):
             )
         return inference_rows.get_party_recipe(self.signature.recipe, self.party)
 
+    @property
+    def input_names(self) -> list[str]:
+        """The names of the inputs of :meth:`model`: ``signature.features``, followed by the model's bends."""
+        features = self.signature.features
+        return [*features, *name_bends(features, self.params.layout.bends)] if features else []
+
     def model(self) -> Any:
         """Return the native model (PyTorch module, scikit-learn estimator), or else its arrays by name.
 
@@ -114,11 +121,12 @@ class ModelArtifact(NotAnEstimator):
         return decode_tensors(remove_scaling(learner, self.params))
 
     def transform(self, table: Any, *, scale: bool = True, strict: bool = False) -> Array:
-        """Return a table's features, in the order of ``signature.features``, without rows that ``missing=drop`` skips.
+        """Return a table's features, in the order of :attr:`input_names`, without rows that ``missing=drop`` skips.
 
         Args:
             table: a file or a data frame with the training columns.
             scale: if False, return the table's own numbers with encoded categories, as an exported model takes them.
+                They have no bends.
             strict: as for :meth:`predict`.
         """
         recipe = self._require_recipe()
@@ -134,7 +142,7 @@ class ModelArtifact(NotAnEstimator):
         _, features, _ = inference_rows.read(
             _to_source(table), recipe, float64=needs_float64, strict=strict, may_skip=may_skip
         )
-        return features
+        return append_bends(features, self.params.layout.bends) if scale else features
 
     @cached_property
     def predictor(self) -> Predictor:

@@ -207,6 +207,8 @@ def update_metadata(path: Path, entries: Mapping[str, str]) -> None:
 def _serialize_format(layout: Layout) -> dict[str, str]:
     """Return the metadata entries that every model file has: its format's markers, and the layout."""
     version = formats.SCALED_MODEL if layout.scaling else formats.MODEL
+    if layout.bends:
+        version = formats.BENT_MODEL
     return {"format": "pt", TENSORS_KEY: version.marker, LAYOUT_KEY: json.dumps(serialize_layout(layout))}
 
 
@@ -216,7 +218,8 @@ def _mark_whole(metadata: Mapping[str, str]) -> Mapping[str, str]:
     The signature decides this, and it may be added after the file was written.
     """
     signature = metadata.get(_SIGNATURE, "")
-    may_be_whole = TENSORS_KEY in metadata and '"whole":true' in signature  # most files then need no parsing
+    has_older_marker = metadata.get(TENSORS_KEY) not in (None, formats.BENT_MODEL.marker)
+    may_be_whole = has_older_marker and '"whole":true' in signature  # most files then need no parsing
     if may_be_whole and is_embedded_whole(json.loads(signature)["recipe"]):
         return {**metadata, TENSORS_KEY: formats.WHOLE_MODEL.marker}
     return metadata
@@ -237,6 +240,7 @@ def build_params(layout_json: Mapping[str, Any], tensors: Sequence[Array]) -> Pa
         frozen=bytes.fromhex(layout_json["frozen"]),
         groups={group: tuple(names) for group, names in dict(layout_json.get("groups", {})).items()},
         scaling=bytes.fromhex(layout_json.get("scaling", "")),
+        bends=tuple(layout_json.get("bends", ())),
     )
     flat = np.concatenate([np.ravel(tensor) for tensor in tensors]) if tensors else np.zeros(0, np.float32)
     return Params(flat, layout).replaced(flat)  # `replaced` casts the values to the layout's dtype.
@@ -323,7 +327,7 @@ def load_initial_model(path: Path, display_name: str = "") -> InitialModel:
     try:
         with safe_open(path, framework="np") as file:
             metadata = file.metadata() or {}
-            formats.WHOLE_MODEL.check(metadata.get(TENSORS_KEY), source)
+            formats.BENT_MODEL.check(metadata.get(TENSORS_KEY), source)
             has_recorded_layout = LAYOUT_KEY in metadata
             if not has_recorded_layout:
                 tensors = _map_tensors(path, file)
@@ -406,7 +410,7 @@ def _read_unverified(path: Path) -> Params:
             metadata = file.metadata()
             if not metadata:  # Version 1 has no layout, so it is recovered from the run's folder.
                 return assemble(load_file(path), path.parent)
-            formats.WHOLE_MODEL.check(metadata.get(TENSORS_KEY), path)
+            formats.BENT_MODEL.check(metadata.get(TENSORS_KEY), path)
             layout_json = json.loads(metadata[LAYOUT_KEY])
             tensors = _map_tensors(path, file)
         params = build_params(layout_json, [tensors[name] for name in layout_json["names"]])

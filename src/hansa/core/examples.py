@@ -476,6 +476,7 @@ class Shard(msgspec.Struct, frozen=True, gc=False):
         row_problems: what did not fit, if the rows were encoded for a finished model; otherwise None.
         people_left_out: the number of people whom that check has left out; 0 if it has replaced their values instead.
         for_other_model: the same rows as a second finished model reads them, if the plan compares two; otherwise None.
+        bends: the indices of the features that get a bend in the run's initial model; see :mod:`hansa.core.model.bends`.
     """
 
     train: Examples
@@ -497,6 +498,7 @@ class Shard(msgspec.Struct, frozen=True, gc=False):
     row_problems: RowProblems | None = None
     people_left_out: int = 0
     for_other_model: Shard | None = None
+    bends: tuple[int, ...] = ()
 
 
 def attach_site(shard: Shard, site: Site) -> Shard:

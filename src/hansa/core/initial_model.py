@@ -61,6 +61,8 @@ def serialize_layout(layout: Layout) -> dict[str, Any]:
         data["groups"] = dict(layout.groups)
     if layout.scaling:
         data["scaling"] = layout.scaling.hex()
+    if layout.bends:
+        data["bends"] = layout.bends
     return data
 
 

@@ -463,7 +463,14 @@ def _decode_custom(expected: type, value: Any) -> Any:
         raise MalformedMessage("parameters whose layer groups name unknown tensors")
 
     layout = Layout(
-        wire.names, wire.shapes, wire.dtype, wire.buffers, wire.frozen, groups=wire.groups, scaling=wire.scaling
+        wire.names,
+        wire.shapes,
+        wire.dtype,
+        wire.buffers,
+        wire.frozen,
+        groups=wire.groups,
+        scaling=wire.scaling,
+        bends=wire.bends,
     )
     if wire.flat.shape != (layout.size,) or wire.flat.dtype != dtype_of(wire.dtype):
         raise MalformedMessage("parameters whose values do not fit their layout")
@@ -481,6 +488,7 @@ class _WireParams(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True
     frozen: bytes = b""
     groups: dict[str, tuple[str, ...]] = {}
     scaling: bytes = b""
+    bends: tuple[int, ...] = ()
 
 
 def _to_wire_params(params: Params) -> _WireParams:
@@ -496,6 +504,7 @@ def _to_wire_params(params: Params) -> _WireParams:
         frozen=layout.frozen,
         groups=dict(layout.groups),
         scaling=layout.scaling,
+        bends=layout.bends,
     )
 
 

@@ -54,6 +54,7 @@ class Layout:
             see :mod:`hansa.core.model.layers`. A dtype's name lists the encoded tensors of that dtype. Groups take no part
             in comparisons.
         scaling: the model's serialized :class:`~hansa.core.model.scaling.Scaling`; empty if it takes features as they are.
+        bends: the indices of the features whose bends follow them as inputs; see :mod:`hansa.core.model.bends`.
     """
 
     names: tuple[str, ...]
@@ -63,6 +64,7 @@ class Layout:
     frozen: bytes = b""
     groups: Mapping[str, tuple[str, ...]] = field(default_factory=dict, compare=False, repr=False, kw_only=True)
     scaling: bytes = field(default=b"", repr=False, kw_only=True)
+    bends: tuple[int, ...] = field(default=(), repr=False, kw_only=True)
     offsets: tuple[int, ...] = field(init=False, compare=False)
     trained: int = field(init=False, compare=False)
     encoded: Mapping[str, str] = field(init=False, compare=False, repr=False)
@@ -70,6 +72,8 @@ class Layout:
     def __post_init__(self) -> None:
         if self.scaling and len(self.scaling) % 32 != 16:
             raise ValueError("a scaling has two float64 values for the target, and four for each feature")
+        if not all(type(index) is int and index >= 0 for index in self.bends):
+            raise ValueError("bends are the indices of features")
 
         offsets = [0]
         for shape in self.shapes:

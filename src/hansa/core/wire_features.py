@@ -129,6 +129,8 @@ class WireFeature(Enum):
     ROLE_FEATURES = 6, "a vertical plan whose sources list their features"
 
     PRIVATE_BUNDLES = 7, "DP-SGD for a model in a code bundle"
+    BENDS = 7, "a plan or a model with bends"
+    """``bends`` in ``[preparation]``, as the private starter writes it, or a model that was trained with it"""
 
     # Optional in a run: used if all of its machines have it. A docstring says what happens otherwise.
     PLAN_IN_ENVELOPES = 2, "the plan's digest in encrypted envelopes"

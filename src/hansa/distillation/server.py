@@ -31,6 +31,7 @@ from hansa.core.introspection import implements
 from hansa.core.learner import Learner, get_full_model, uses_dp_sgd
 from hansa.core.learner.optional import SupportsScaling
 from hansa.core.message import Message
+from hansa.core.model.bends import add_bends
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast
 from hansa.core.patterns.phase import at_least, gather
@@ -308,6 +309,7 @@ class _Server:
             params = agreement.init_model(me, me.rng("init"), me.data.test)
         else:  # needed only for the number of classes and the scaling; the clients load their own models
             params = self.learner.init(me.rng("init"), agreement.fill(me.data.test))
+            params = add_bends(self.learner, params, me.data.bends)
 
         params, _ = await agreement.scale(me, me.roster["client"], params)
 

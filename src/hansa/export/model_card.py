@@ -60,7 +60,7 @@ def model_card(run: SavedRun, license: str = "") -> str:
         f"# {_escape_markdown(run.name)}",
         f"A model of {params.size:,} parameters, trained by federated learning{_describe_party_count(run)}.",
         _section("Intended use", [_NOT_STATED]),
-        _section("Inputs and outputs", _render_signature(run)),
+        _section("Inputs and outputs", _render_signature(run, params)),
         _section("Results", _render_results(run)),
         _section("Data", [*_render_data(run), "Description of the data and the population: not stated."]),
         _section("Privacy", _render_privacy(run)),
@@ -111,15 +111,15 @@ def _hides_participation(run: SavedRun) -> bool:
     return statement is not None and statement.hides_participation
 
 
-def _render_signature(run: SavedRun) -> list[str]:
+def _render_signature(run: SavedRun, params: Params) -> list[str]:
     """Return the list of the model's inputs and outputs."""
     try:
         signature = run.signature
     except ConfigError:  # a run of 0.1.0 whose data has changed
         return []
-    return [
-        f"- {label}: {_escape_markdown(value, _MAX_PROSE)}" for label, value in describe_signature(signature).items()
-    ]
+
+    rows = describe_signature(signature, params.layout.bends)
+    return [f"- {label}: {_escape_markdown(value, _MAX_PROSE)}" for label, value in rows.items()]
 
 
 def _render_results(run: SavedRun) -> list[str]:

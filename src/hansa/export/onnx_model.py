@@ -17,6 +17,7 @@ from typing import Any, Final
 import numpy as np
 
 from hansa.core.learner import Learner, SupportsNativeModel, SupportsPredict
+from hansa.core.model import bends
 from hansa.core.model.scaling import Scaling, remove_scaling
 from hansa.core.params import Params
 from hansa.core.renames.interfaces import with_standard_names
@@ -325,10 +326,24 @@ def _convert_dense(learner: Linear | Softmax | MLP, params: Params) -> Any:
             operator = {"relu": "Relu", "tanh": "Tanh"}[network.activation]
             nodes.append(helper.make_node(operator, [sum_name], [value]))
 
-    features = helper.make_tensor_value_info("features", elem_type, ["rows", network.widths[0]])
+    features = helper.make_tensor_value_info("features", elem_type, ["rows", network.n_features])
     output = helper.make_tensor_value_info("output", elem_type, ["rows", network.widths[-1]])
     graph = helper.make_graph(nodes, "hansa", [features], [output], tensors)
-    return helper.make_model(graph, opset_imports=[helper.make_opsetid("", OPSET)], ir_version=IR_VERSION)
+    model = helper.make_model(graph, opset_imports=[helper.make_opsetid("", OPSET)], ir_version=IR_VERSION)
+    if network.bends:
+        _prepend_bends(model, network.bends)
+    return model
+
+
+def _prepend_bends(model: Any, indices: Sequence[int]) -> None:
+    """Let the graph compute the bends that follow the features among its inputs."""
+    dtype = _get_input_dtype(model)
+    part = GraphPart("bends")
+    features = Value(part, "features")
+
+    distances = part.apply("Abs", part.apply("Gather", features, np.array(indices, np.int64), axis=1))
+    bent = (distances - np.array(bends.CENTRE, dtype)) * np.array(bends.SCALE, dtype)
+    part.prepend_to(model, features, part.apply("Concat", features, bent, axis=1))
 
 
 def _convert_sklearn(estimator: Any, shape: tuple[int, ...]) -> Any:

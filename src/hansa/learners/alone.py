@@ -14,6 +14,7 @@ import numpy as np
 from hansa.core.capabilities import get_capabilities
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import Learner
+from hansa.core.model.bends import add_bends
 from hansa.core.model.scaling import fill_gaps
 from hansa.core.params import Params
 from hansa.core.protocol import Protocol
@@ -115,7 +116,8 @@ def init_like(learner: Learner, params: Params, train: Examples, key: Key) -> Pa
         last_class = max(1, outputs - 1)
         example = Examples(example.x, np.full(1, last_class, example.y.dtype))
 
-    fresh = learner.init(key, fill_gaps(example)).with_scaling(params.layout.scaling)
+    fresh = learner.init(key, fill_gaps(example))
+    fresh = add_bends(learner, fresh, params.layout.bends).with_scaling(params.layout.scaling)
     return fresh if fresh.layout == params.layout else None
 
 

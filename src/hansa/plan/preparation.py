@@ -27,8 +27,10 @@ OUTCOME_OPTIONS: Final = ("task", "threshold", "positive_class", "event", "event
 """The options that describe the target."""
 OPTIONS: Final = tuple(dict.fromkeys((*ENCODING_OPTIONS, *OUTCOME_OPTIONS, "split_by", "weight")))
 """The options of a table source that a plan decides, besides its ``target``."""
-_SETTINGS: Final = (*OPTIONS, "split_key", "dates")
-"""The settings of ``[preparation]``. No source has the options ``split_key`` and ``dates``."""
+BENDS: Final = "bends"
+"""The one setting that the model applies, and not the reader of a table; see :mod:`hansa.plan.bends`."""
+_SETTINGS: Final = (*OPTIONS, "split_key", "dates", BENDS)
+"""The settings of ``[preparation]``. No source has the options ``split_key``, ``dates`` and ``bends``."""
 _CHOICES: Final = {
     "missing": (AUTO, "error", "drop", "mean", "keep"),
     "standardize": (AUTO, "none", "global", "party"),
@@ -69,6 +71,10 @@ def check_preparation(protocol: Protocol, preparation: Mapping[str, Any]) -> lis
             errors.append(
                 "[preparation] dates makes sites agree on a column's type, which a vertical plan does not need"
             )
+        elif key == BENDS and is_vertical(protocol):
+            errors.append("[preparation] bends is for horizontal plans; remove it")
+        elif key == BENDS and not isinstance(value, bool):
+            errors.append(f"[preparation] bends must be true or false, not {value!r}")
         elif key in _CHOICES and value not in _CHOICES[key]:
             errors.append(f"[preparation] {key} must be one of {', '.join(_CHOICES[key])}, not {value!r}")
         elif not all(isinstance(item, str | int | float) for item in items):
@@ -130,6 +136,7 @@ def get_stated_options(plan: PlanParts) -> dict[str, Any]:
 
     dropped = [*list_names(stated.get("drop", ())), *list_names(plan.preparation.get("drop", ()))]
     stated |= {key: value for key, value in plan.preparation.items() if value != AUTO or key not in stated}
+    stated.pop(BENDS, None)
 
     # A source's own target is never a feature, so it must not become one at a node whose binding names none.
     is_among_targets = fold(former_target) in map(fold, plan.study.targets)

@@ -14,7 +14,7 @@ from hansa.data.raw import Address
 from hansa.errors import ConfigError, join_names
 from hansa.horizontal.model_evaluation import ModelEvaluation, Rows
 from hansa.plan import Plan
-from hansa.plan.preparation import AUTO, get_split_settings, get_stated_options, list_names
+from hansa.plan.preparation import AUTO, BENDS, get_split_settings, get_stated_options, list_names
 from hansa.remote.evaluation_plan import FinishedModel, make_plan
 
 
@@ -63,15 +63,19 @@ def make_comparison_plan(
         *list_names(plan.preparation.get("encode", ())),
         *list_names(other_plan.preparation.get("encode", ())),
     ]
+    preparation = dict(plan.preparation)
+    if categorical:
+        preparation["encode"] = list(dict.fromkeys(categorical))
+    if BENDS in other_plan.preparation:
+        preparation[BENDS] = True
+
     return replace(
         plan,
         protocol=protocol,
         purpose=f"Compare the finished models of {model.name[:80]} and {other.name[:80]} on the same rows.",
         features=tuple(dict.fromkeys((*plan.features, *other_plan.features))),
         variables={**other_plan.variables, **plan.variables},
-        preparation={**plan.preparation, "encode": list(dict.fromkeys(categorical))}
-        if categorical
-        else plan.preparation,
+        preparation=preparation,
     )
 
 

@@ -29,7 +29,7 @@ from hansa.data.signature.affine import list_columns
 from hansa.errors import ConfigError
 from hansa.horizontal.model_evaluation import ModelEvaluation, Rows
 from hansa.plan import Plan
-from hansa.plan.preparation import get_stated_options, has_split_key, is_vertical, may_read_table
+from hansa.plan.preparation import BENDS, get_stated_options, has_split_key, is_vertical, may_read_table
 from hansa.privacy.data_versions import list_data_versions
 from hansa.privacy.dp_sgd import ForwardsDPSGD
 from hansa.privacy.lineage import load_lineage
@@ -250,6 +250,11 @@ def _choose_preparation(model: FinishedModel, study: Study) -> dict[str, Any]:
     preparation = {} if training is None else dict(training.preparation)
     drops_rows = training is not None and get_stated_options(training).get("missing") == "drop"
     preparation |= {"missing": "drop" if drops_rows else "keep", "standardize": "none"}
+
+    # The model applies its bends itself. The setting only keeps machines that lack them out of the run.
+    preparation.pop(BENDS, None)
+    if model.artifact.params.layout.bends:
+        preparation[BENDS] = True
 
     # In a small table, a column with many levels would otherwise be rejected as an identifier.
     columns = list_columns(model.artifact.signature.recipe)

@@ -29,6 +29,7 @@ from hansa.deployment.wire.catalogue import ColumnType, DatasetEntry, NodeEntry
 from hansa.deployment.wire.events import join_names
 from hansa.errors import HansaError, nearest
 from hansa.plan import Plan
+from hansa.plan.bends import list_bend_warnings
 from hansa.plan.preparation import get_split_settings
 from hansa.plan.queries import has_queries, only_queries
 from hansa.remote.study_columns import apply_request, list_missing_columns
@@ -105,6 +106,7 @@ def check_plan(plan: Plan | None, request: Submit, nodes: Sequence[NodeEntry], *
     findings = _group_faults(faults, _can_start_despite(faults, owners, min_parties=request.least))
     if plan is not None:
         findings.warnings.extend(_warn_of_source_options(plan))
+        findings.warnings.extend(list_bend_warnings(plan))
     return findings
 
 

@@ -1,11 +1,12 @@
 """The report's feature importance by source column, computed from the model alone.
 
 For trees it is a column's share of the total split gain. For a linear model it is the standard deviation of the column's
-term in the score, which for a standardized number is the magnitude of its coefficient.
+term in the score, which for a standardized number is the magnitude of its coefficient. A number's bend is part of its term.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -14,6 +15,7 @@ from markupsafe import Markup
 
 from hansa.artifacts.prediction import read_schema
 from hansa.artifacts.saved_run import SavedRun
+from hansa.core.model import bends
 from hansa.core.model.scaling import Scaling
 from hansa.core.params import Params
 from hansa.data.signature.affine import Affine, add_scaling, list_columns
@@ -25,6 +27,8 @@ from hansa.reporting import facts
 _MAX_COLUMNS: Final = 15
 _TREES: Final = ("boosted_trees", "xgboost", "lightgbm")
 _LINEAR: Final = ("softmax", "linear")
+_BEND_STD: Final = bends.SCALE * math.sqrt(1 - 2 / math.pi)
+"""The standard deviation of a normal variable's bend, which is uncorrelated with the variable."""
 _GAIN: Final = "Each column's share of the trees' total split gain, which favours columns with many distinct values."
 _EFFECT: Final = (
     "Each column's share of the standardized coefficients. The model does not know how frequent a column's categories are,"
@@ -80,6 +84,9 @@ def measure_effects(params: Params, recipe: Mapping[str, Any]) -> dict[str, floa
     recipe = {**recipe, **first_party}
     deviations = Affine.of(recipe).deviation
 
+    first_bend = params["weight"].shape[1] - len(params.layout.bends)
+    bend_inputs = {feature: first_bend + offset for offset, feature in enumerate(params.layout.bends)}
+
     effects = {}
     for column in list_columns(recipe):
         features = slice(column.start, column.start + column.width)
@@ -89,6 +96,8 @@ def measure_effects(params: Params, recipe: Mapping[str, Any]) -> dict[str, floa
             weights = np.pad(weights / deviations[features], ((0, 0), (n_dropped, 0))).std(axis=1)
         elif "mean" not in recipe and not column.code.keys() & {"mean", "deviation"}:
             return {}
+        elif column.start in bend_inputs:
+            weights = np.append(weights, _BEND_STD * params["weight"][:, bend_inputs[column.start]])
         effects[column.name] = float(np.linalg.norm(weights))
 
     return effects

@@ -14,6 +14,7 @@ from hansa.artifacts.prediction import read_schema
 from hansa.artifacts.saved_run import SavedRun
 from hansa.core.examples import has_index_names
 from hansa.core.initial_model import SCHEME
+from hansa.core.model.bends import name_bends
 from hansa.core.plurals import format_count
 from hansa.core.study.embeddings import collapse_features, is_embedded_whole
 from hansa.data.signature.signature import Signature
@@ -46,7 +47,7 @@ def read_signature(run: SavedRun) -> Signature | None:
         return None
 
 
-def describe_signature(signature: Signature) -> dict[str, str]:
+def describe_signature(signature: Signature, bends: Sequence[int] = ()) -> dict[str, str]:
     """Return a model's inputs, outputs and preprocessing as labelled plain text."""
     # Features that are merely numbered are described by their shape instead.
     columns: Sequence[object] = []
@@ -60,6 +61,8 @@ def describe_signature(signature: Signature) -> dict[str, str]:
     }
     definitions = signature.recipe.get("variables", {}).get("definitions", ())
     rows["Variables"] = "; ".join(f"{name} = {text}" for name, text in definitions)
+    if signature.features:
+        rows["Bends"] = join_names(name_bends(signature.features, bends), _MAX_NAMES)
     extent = "" if is_embedded_whole(signature.recipe) else ", which may crop an image or cut a long text"
     rows["Embeddings"] = "; ".join(
         f"{name}: {entry['width']} features from {entry['backbone']}{extent}" for name, entry in embeddings.items()

@@ -23,6 +23,7 @@ from hansa.data.federated import Packed
 from hansa.data.forms import add_table
 from hansa.data.lazy.parties import LocalDataset, restore_former_parties
 from hansa.data.readers.arrow import is_frame
+from hansa.data.site.bends import choose_bends
 from hansa.data.training_check import check_table, describe_check, needs_check
 from hansa.errors import DataError, PlanError
 from hansa.plan import Plan
@@ -107,6 +108,8 @@ class Federation:
                         shard, self.plan.codebook, keeps_rows=self.plan.keeps_former_request
                     )
                 shard = self._checked[role, index]
+        if self.central.bends:
+            shard = replace(shard, bends=self.central.bends)
         return shard if self.public is None else replace(shard, public=self.public)
 
     def describe_checks(self) -> list[str]:
@@ -161,7 +164,8 @@ def build_federation(
         (population,) = data.values()
         test = population.central_test
         train = make_empty_like(test) if server_examples is None else server_examples
-        central = Shard(train, test, population.features, has_unchecked_peers=checker is None)
+        bends = choose_bends(plan, population.recipe)
+        central = Shard(train, test, population.features, has_unchecked_peers=checker is None, bends=bends)
 
     agreement = sha256(f"{plan.digest}/simulation".encode()).digest()
     return Federation(roles, rosters, data, central, by_party, agreement, public, query_data, checker, plan)

@@ -63,7 +63,7 @@ from hansa.errors import ConfigError, DataError, nearest
 from hansa.plan import DataSpec, Plan
 from hansa.plan.data_spec import parse_role_sources
 from hansa.plan.plan import pin_checkpoints
-from hansa.plan.preparation import AUTO, get_stated_options, is_vertical, list_names
+from hansa.plan.preparation import AUTO, BENDS, get_stated_options, is_vertical, list_names
 from hansa.plan.queries import trains_and_queries
 from hansa.simulation.settings import Simulation
 
@@ -383,6 +383,7 @@ def apply_study(plan: Plan, data: FederatedData) -> FederatedData:
 
     unchanged = {"standardize": "none", "missing": "error", "split_key": NO_SPLIT_KEY}  # these suit any data
     stated = [option for option, value in plan.preparation.items() if value not in (AUTO, unchanged.get(option))]
+    stated = [option for option in stated if option != BENDS]  # no reader applies it
     if stated and not data.origin.study.options:
         raise DataError(f"[preparation] {stated[0]} needs a table source, such as csv: or a data frame; remove it")
 

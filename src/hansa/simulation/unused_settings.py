@@ -22,9 +22,11 @@ from hansa.core.study import explain_unapplied, find_study_problems, list_unappl
 from hansa.data import Columns, FederatedData
 from hansa.data.federated import Packed
 from hansa.data.forms import check_options, check_support
+from hansa.data.site.bends import choose_bends
 from hansa.data.site.preparation import review_vertical_data
 from hansa.errors import ConfigError, DataError
 from hansa.plan import DataSpec, Plan
+from hansa.plan.bends import has_bends, list_bend_warnings
 from hansa.plan.preparation import prepares_examples
 from hansa.plan.queries import list_query_criteria, only_queries
 from hansa.simulation.loader_settings import list_loader_warnings
@@ -68,6 +70,11 @@ def check_settings(plan: Plan, role_data: Mapping[str, FederatedData], settings:
     texts += list_size_warnings(plan, size)
     for data in role_data.values():
         texts += _list_scale_warnings(plan, data)
+        if has_bends(plan) and not choose_bends(plan, data.recipe):
+            texts.append(
+                "[preparation] bends has no effect, because no feature is a standardized number with over two values"
+            )
+    texts += list_bend_warnings(plan)
     if not (plan.preparation or settings.node):  # otherwise the run ends with the verdict of a node
         texts += get_protocol_facts(plan.protocol).analysis.list_refusal_warnings()
     texts += _check_role_settings(plan)

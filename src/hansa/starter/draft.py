@@ -29,7 +29,7 @@ from hansa.data.signature.site_values import SiteValues
 from hansa.errors import DataError, join_names, nearest
 from hansa.plan.parsing import STARTER_MARK
 from hansa.plan.plan import Plan, parse
-from hansa.plan.preparation import OUTCOME_OPTIONS
+from hansa.plan.preparation import BENDS, OUTCOME_OPTIONS
 from hansa.starter.choices import CONSTANT
 from hansa.starter.classes import list_common_classes
 from hansa.starter.data_table import STAND_IN_SITES, Located, locate_tables
@@ -81,6 +81,7 @@ epsilon = 3.0             # the budget of the whole run
 unit = "example"          # protects a person, not a whole site
 # The run learns ranges and categories with a part of the budget. Public ones under [codebook] save that part.
 """
+_BENDS_LINE: Final = f"\n{BENDS} = true              # each number's distance from its mean is a further input\n"
 _MAX_CLASSES: Final = 12
 _MAX_LINE_CHARS: Final = 120
 
@@ -185,7 +186,8 @@ class Draft:
             blocks.append(to_toml({"embeddings": self.inputs.embeddings}).replace("[embeddings]", header, 1))
             blocks.append(to_toml({"checkpoints": self.checkpoints}))
 
-        blocks += [self._format_method(), to_toml({"preparation": self.preparation})]
+        preparation = to_toml({"preparation": self.preparation}).replace(f"\n{BENDS} = true\n", _BENDS_LINE, 1)
+        blocks += [self._format_method(), preparation]
         variables = {**(self.findings.variables if self.findings else {}), **self.inputs.variables}
         if variables:
             blocks.append(to_toml({"variables": variables}))
@@ -286,7 +288,8 @@ def starter_plan(
             A folder with one subfolder of images for each class counts as a table.
         target: the column to predict; folders of images need none. Several columns of 0 and 1, or one whose cells
             list findings, give one output for each finding.
-        private: whether to protect each person by differential privacy, with an epsilon of 3. The model is then linear.
+        private: whether to protect each person by differential privacy, with an epsilon of 3. The model is then linear,
+            with a bend at the mean of each number.
         codebook: the columns' public categories and ranges. A private plan spends a part of its budget on those that
             are not given.
         text: the columns of free text to predict from. By default, such text is used only if there is no other feature.
@@ -511,6 +514,9 @@ def _draft(
         guesses=guesses,
         findings=findings,
     )
+    if private and draft.is_linear and inputs.has_measurements:
+        preparation[BENDS] = True
+        draft = replace(draft, preparation=preparation)
     codes_outcome_alike = _warn_of_differences(draft)
 
     # Classes that the user's codebook lists are in the order that the user wants.

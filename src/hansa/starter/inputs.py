@@ -82,6 +82,15 @@ class Inputs:
         return [*(column.name for column in self.kept), *self.variables]
 
     @property
+    def has_measurements(self) -> bool:
+        """Whether a feature is a number that has more than two values, or may have for all that is known."""
+        for column in self.kept:
+            is_number = self.choices[column.name].action == "keep" and column.kinds <= {"integer", "real", "date"}
+            if is_number and len(column.counts) not in (1, 2):
+                return True
+        return bool(self.variables)
+
+    @property
     def embeddings(self) -> dict[str, str]:
         """The backbone of each column of images or texts."""
         return {name: choice.backbone for name, choice in self.choices.items() if choice.backbone}

@@ -16,6 +16,7 @@ import numpy as np
 
 from hansa.attacks.observed_updates import Knowledge, ObservedUpdate
 from hansa.core.learner import Learner
+from hansa.core.model import bends
 from hansa.core.params import Params
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
@@ -190,7 +191,9 @@ def _port_numpy_model(learner: Linear | Softmax | MLP, params: Params) -> Differ
     activation = torch.relu if network.activation == "relu" else torch.tanh
 
     def output(x: torch.Tensor) -> torch.Tensor:
-        x = F.linear(x.flatten(1), *first_layer)
+        x = x.flatten(1)
+        bent = bends.SCALE * (x[:, list(network.bends)].abs() - bends.CENTRE)
+        x = F.linear(torch.cat([x, bent], dim=1), *first_layer)
         for weight, bias in later_layers:
             x = F.linear(activation(x), weight, bias)
         return x

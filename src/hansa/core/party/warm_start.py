@@ -26,6 +26,7 @@ from hansa.core.initial_model import (
 )
 from hansa.core.learner import Learner, TreeLearner
 from hansa.core.message import Message, wire_size
+from hansa.core.model.bends import SupportsBends, add_bends
 from hansa.core.params import Layout, Params
 from hansa.core.party.interface import Party, get_peers
 from hansa.core.rng import Key
@@ -56,7 +57,8 @@ def get_initial_model(me: Party, learner: Learner, rng: Key, example: Examples) 
     """Return the initial model: from the run or file named by ``[inputs] model``, or else freshly initialized.
 
     With ``[inputs] layers``, a fresh model copies every tensor of the named model that matches in name and shape.
-    A model whose layout omits its frozen base is taken as it is, without calling the learner.
+    A model whose layout omits its frozen base is taken as it is, without calling the learner. A model keeps the bends that
+    it has, and otherwise gets those of the plan.
 
     Args:
         me: the party, whose final state in the earlier run holds the model.
@@ -76,6 +78,10 @@ def get_initial_model(me: Party, learner: Learner, rng: Key, example: Examples) 
             model = require_finite(earlier.params)
     else:
         model = apply_inputs(me.name, me.inputs, learner, learner.init(rng, example))
+
+    model = add_bends(learner, model, me.data.bends)
+    if model.layout.bends and not get_peers(me).support(WireFeature.BENDS):
+        raise ConfigError("[inputs] names a model with bends, which needs Hansa 0.8.0 on every machine of the run")
 
     # An earlier release would take the codes of these tensors for their values.
     if not get_peers(me).support(WireFeature.ENCODED_BUFFERS):
@@ -119,12 +125,26 @@ def apply_inputs(party: str, inputs: Mapping[str, Message], learner: Learner, fr
     if earlier is not None and "layers" in inputs:
         raise ConfigError("[inputs] model names a whole model, so remove layers")
     if isinstance(earlier, HasParams):
+        fresh = _adopt_bends(learner, fresh, earlier.params.layout)
         fresh = fresh.with_scaling(earlier.params.layout.scaling)
     if earlier is not None:
         return _load_whole_model(party, earlier, learner, fresh)
     if "layers" in inputs:
         return _copy_layers(party, inputs["layers"], learner, fresh)
     return fresh
+
+
+def _adopt_bends(learner: Learner, fresh: Params, earlier: Layout) -> Params:
+    """Return ``fresh`` with the bends of an earlier model, if that reads as many features."""
+    if not isinstance(learner, SupportsBends) or _count_features(earlier) != _count_features(fresh.layout):
+        return fresh
+    return add_bends(learner, fresh, earlier.bends)
+
+
+def _count_features(layout: Layout) -> int:
+    """Return the number of features that a dense network reads; 0 for another layout."""
+    first_shape = layout.shapes[0] if layout.shapes else ()
+    return first_shape[1] - len(layout.bends) if len(first_shape) == 2 else 0
 
 
 def _adopt_given_model(learner: SupportsGivenLayout, earlier: Message | None) -> Params:
@@ -193,6 +213,7 @@ def _omit_missing_buffers(fresh: Params, earlier: Layout) -> Params:
 def _copy_layers(party: str, earlier: Message, learner: Learner, fresh: Params) -> Params:
     """Return ``fresh`` with each tensor of ``[inputs] layers`` that matches one of its own in name and shape."""
     source = earlier.params if isinstance(earlier, HasParams) else Params.of({})
+    fresh = _adopt_bends(learner, fresh, source.layout)
 
     # Layers fit only the frozen parts that they were trained with.
     target = adopt_frozen(learner, fresh, source.layout.frozen)

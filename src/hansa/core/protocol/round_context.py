@@ -80,6 +80,7 @@ class RoundContext(_PlannedRound, frozen=True, dict=True):
             list(self.scalars),
             len(self.told),
             *sorted(layout.groups.items()),
+            *layout.bends,
         ]
         hasher.update(_length_prefix(repr(header).encode() + layout.scaling))
         hasher.update(self.params.flat.ravel().view("u1").data)

@@ -12,7 +12,7 @@ from hansa.core.pipeline import stages
 from hansa.core.protocol.lookup import get_protocol_facts
 from hansa.core.wire_features import WireFeature, find_min_protocol
 from hansa.plan import Plan
-from hansa.plan.preparation import AUTO, get_group_column, get_stated_options, has_split_key, is_vertical
+from hansa.plan.preparation import AUTO, BENDS, get_group_column, get_stated_options, has_split_key, is_vertical
 from hansa.plan.queries import list_query_criteria
 from hansa.plan.role_options import list_source_options
 from hansa.plan.stated_source import find_stated_source
@@ -57,6 +57,7 @@ def _list_used_features(plan: Plan) -> Iterator[WireFeature]:
         WireFeature.ROLE_FEATURES: "features" in _list_role_options(plan),
         WireFeature.POSITIVE_CLASS: "positive_class" in {*get_stated_options(plan), *_list_role_options(plan)},
         WireFeature.DECLARED_DATES: "dates" in plan.preparation,
+        WireFeature.BENDS: BENDS in plan.preparation,
         WireFeature.NOISED_EVALUATION: get_protocol_facts(protocol).noised_evaluation is not None,
         WireFeature.PRIVATE_SETUP: plan.private_setup is not None,
         WireFeature.COALITIONS: protocol.coalitions is not None,

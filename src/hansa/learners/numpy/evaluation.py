@@ -13,6 +13,7 @@ import numpy as np
 
 from hansa.core.examples import Examples
 from hansa.core.learner import Metrics
+from hansa.core.model import bends
 from hansa.core.params import Params
 from hansa.core.tensor import Array, sigmoid
 from hansa.errors import ConfigError, DataError
@@ -172,7 +173,10 @@ def backpropagate(name: str, network: Network, params: Params, x: Array, grad_ou
         network, layers, network.layers(grad[None]), activations, grad_output[None].astype(grad.dtype, copy=False)
     )
 
-    return grad, (first_layer_grad @ layers[0].weight)[0].reshape(x.shape)
+    grad_x, grad_bends = np.hsplit((first_layer_grad @ layers[0].weight)[0], [network.n_features])
+    bent = list(network.bends)
+    grad_x[:, bent] += bends.SCALE * np.sign(layer_inputs[0][:, bent]) * grad_bends
+    return grad, grad_x.reshape(x.shape)
 
 
 def backpropagate_features(name: str, network: Network, params: Params, x: Array, grad_features: Array) -> Array:

@@ -13,6 +13,7 @@ from typing import Final
 import numpy as np
 
 from hansa.core.examples import UNKNOWN_LABEL, Examples
+from hansa.core.model.bends import append_bends
 from hansa.core.tensor import Array
 from hansa.errors import DataError
 from hansa.learners.numpy.batches import Pool
@@ -32,9 +33,10 @@ def pool(name: str, network: Network, datas: Sequence[Examples]) -> Pool:
     Raises:
         DataError: the number of features or outputs is wrong, or a label is not a valid class index.
     """
-    # Simulated parties usually hold different rows of the same two arrays, which then need no copy.
+    # Simulated parties usually hold different rows of the same two arrays, which then need no copy. Bends
+    # do need one, and it should hold only these parties' rows.
     x, y = datas[0].base
-    if all(data.base[0] is x and data.base[1] is y for data in datas):
+    if not network.bends and all(data.base[0] is x and data.base[1] is y for data in datas):
         rows = [np.arange(len(y)) if data.rows is None else np.asarray(data.rows, np.int64) for data in datas]
         labels = targets(name, network, y, np.concatenate(rows))
         return Pool(features(name, network, x), labels, rows, _loss_weights(network, datas, labels, rows))
@@ -172,14 +174,14 @@ def check_finite(name: str, data: Pool) -> None:
 
 
 def features(name: str, network: Network, x: Array) -> Array:
-    """Return features as (n, features)."""
+    """Return the network's inputs, shape (n, inputs): the features, followed by their bends."""
     flat = x if x.ndim == 2 else x.reshape(len(x), -1)
     if flat.dtype.kind not in _NUMERIC_KINDS:
         raise DataError(f"{name} needs numeric features, got {flat.dtype}; encode them first")
-    if len(flat) and flat.shape[1] != network.widths[0]:
+    if len(flat) and flat.shape[1] != network.n_features:
         raise DataError(
-            f"{name} expects {network.widths[0]} features but the examples have {flat.shape[1]};"
+            f"{name} expects {network.n_features} features but the examples have {flat.shape[1]};"
             f" use the same columns at every party"
         )
 
-    return flat
+    return append_bends(flat, network.bends) if flat.shape[1] == network.n_features else flat

@@ -262,6 +262,14 @@ class NetworkLearner(RecordsSettings, ABC):
         bias[:] = mean + std * bias
         return rescaled
 
+    def add_bends(self, model: Params, bends: tuple[int, ...]) -> Params:
+        """Return the model with further inputs for the bends of some features. Their weights are zero."""
+        first_weight, *others = model.tensors().values()
+        widened = np.pad(first_weight, ((0, 0), (0, len(bends))))
+
+        layout = replace(model.layout, shapes=(widened.shape, *model.layout.shapes[1:]), bends=bends)
+        return Params(np.concatenate([tensor.ravel() for tensor in (widened, *others)]), layout)
+
     def network(self, params: Params) -> Network:
         """Return the network of these parameters.
 
@@ -271,6 +279,10 @@ class NetworkLearner(RecordsSettings, ABC):
         shapes = params.layout.shapes[0::2]
         if shapes and all(len(shape) == 2 for shape in shapes):
             network = self.shaped(shapes[0][1], shapes[-1][0])
+            bends = params.layout.bends
+            if bends and max(bends) < network.widths[0] - len(bends):
+                network = replace(network, bends=bends)
+
             weights = network.class_weights
             classes = network.widths[-1]
             if len(shapes) == len(network.widths) - 1:

@@ -39,6 +39,7 @@ class Network:
         class_weights: loss weights by class; None for 1.
         penalties: if not empty, a single layer holds one model for each of these, which replace ``l2``. The models have
             equal shares of the outputs, in this order, and each has its own loss; see :mod:`.penalties`.
+        bends: as :attr:`~hansa.core.params.Layout.bends`. The input width includes them.
     """
 
     widths: tuple[int, ...]
@@ -47,6 +48,12 @@ class Network:
     l2: float = 0.0
     class_weights: ClassWeights = None
     penalties: tuple[float, ...] = ()
+    bends: tuple[int, ...] = ()
+
+    @property
+    def n_features(self) -> int:
+        """The number of features of an example, which has no bends."""
+        return self.widths[0] - len(self.bends)
 
     def layout(self, dtype: str) -> Layout:
         """Return the parameters' layout; a single layer has the tensor names of PyTorch's ``Linear``."""
@@ -59,7 +66,7 @@ class Network:
             names += [f"{prefix}weight", f"{prefix}bias"]
             shapes += [(fan_out, fan_in), (fan_out,)]
 
-        return Layout(tuple(names), tuple(shapes), dtype)
+        return Layout(tuple(names), tuple(shapes), dtype, bends=self.bends)
 
     def layers(self, flat: Array) -> list[Layer]:
         """Return views into ``flat``, shape (parties, size)."""

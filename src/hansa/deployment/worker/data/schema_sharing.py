@@ -10,6 +10,7 @@ import msgspec
 from hansa.core.table.column_survey import to_codebook
 from hansa.core.table.run_schema import RunSchema
 from hansa.data import FederatedData
+from hansa.data.signature.from_schema import build_signature
 from hansa.data.signature.rare_levels import RareLevels
 from hansa.data.signature.site_schema import align_to_schema, has_schema
 from hansa.deployment.worker.data.binding import RUN_SCHEMA
@@ -35,6 +36,12 @@ def complete_plan(plan: Plan, entries: Mapping[str, Any]) -> Plan:
     if schema is None or schema.codebook is msgspec.UNSET:
         raise ConfigError("the hub has started the run without the result of its private setup; submit it again")
     return with_learned_codebook(plan, to_codebook(schema.codebook))
+
+
+def read_run_recipe(entries: Mapping[str, Any]) -> Mapping[str, Any] | None:
+    """Return how the sites encode their tables, for a party that has none; None if the run has no schema."""
+    schema = msgspec.convert(entries.get(RUN_SCHEMA), RunSchema | None)
+    return None if schema is None else build_signature(schema).recipe
 
 
 def align_to_run(data: FederatedData, entries: Mapping[str, Any], rare: RareLevels, *, under_dp: bool) -> FederatedData:
