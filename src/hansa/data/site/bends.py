@@ -18,9 +18,9 @@ from hansa.plan import Plan
 from hansa.plan.bends import has_bends
 from hansa.plan.preparation import get_stated_options
 
-_MIN_TWO_VALUED_SHARE: Final = 0.75
-"""The share of the largest possible variance from which a column counts as two-valued. A uniform one has a third. The margin
-below 1 allows for a learned range, which is a little too wide."""
+_MIN_TWO_VALUED_SHARE: Final = 0.55
+"""The share of the largest possible variance from which a column counts as two-valued. A uniform one has a third. It is well
+below 1 because a learned range is too wide: a column of 1 and 2 reaches only about 0.6."""
 
 
 def choose_bends(plan: Plan, recipe: Mapping[str, Any] | None) -> tuple[int, ...]:
