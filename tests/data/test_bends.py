@@ -180,7 +180,7 @@ def test_the_choice_of_a_penalty_and_the_baselines_use_the_bends(sites):
     assert score(train(make_plan(sites, hs.learners.Softmax(l2=(1e-4, 1e-2)), bends=True)).artifact()) > 0.8
 
     run = train(make_plan(sites, bends=True), baselines=True)
-    assert run.baselines["central"]["loss"] == pytest.approx(run.metrics["loss"], abs=0.05)
+    assert run.baselines["central"]["loss"] == pytest.approx(run.metrics["test_loss"], abs=0.05)
 
 
 def test_the_gradient_of_the_features_passes_through_the_bends():
@@ -196,7 +196,8 @@ def test_the_gradient_of_the_features_passes_through_the_bends():
 
 
 def test_bends_without_effect_are_reported(sites):
-    trees = replace(make_plan(sites, bends=True), protocol=hs.FederatedGBDT(rounds=2), learner=hs.learners.BoostedTrees())
+    boosting = hs.FederatedGBDT(rounds=2, reveal_histograms=True)
+    trees = replace(make_plan(sites, bends=True), protocol=boosting, learner=hs.learners.BoostedTrees())
     for plan in (trees, make_plan(sites, rounds=1, bends=True, standardize="none")):
         with warnings.catch_warnings(record=True, action="always") as caught:
             run = train(plan)

@@ -253,7 +253,7 @@ class Running:
         hosts = {party: seat.host for party, seat in seats.items()}
         binding = self.settings.data.get(request_of(record).data)
         data = {} if binding is None else binding.plain(plan.codebook) | self._make_data_checks(record, seats)
-        if plan.summary.has_private_setup:  # the server needs its result even without a test set
+        if plan.summary.server_needs_schema:
             data |= make_schema_entries(self._run_events.data_versions.get_schema(record.run))
 
         if archives := self._checkpoints.list_archives(record):
