@@ -25,8 +25,8 @@ from hansa.core.tensor import Array
 # Stored models depend on these two constants.
 CENTRE: Final = 0.8
 """About the mean of |z| for a normal distribution. Uncentred bends would all move with the intercept, and slow the descent."""
-SCALE: Final = 0.5
-"""Under DP-SGD, the noise in a weight harms a prediction in proportion to its input. Many bends are of no use, so they are small."""
+SCALE: Final = 0.7
+"""A compromise for DP-SGD. A smaller bend is learned more slowly, and a larger one that is of no use passes on more noise."""
 
 
 @runtime_checkable
@@ -49,7 +49,7 @@ def append_bends(x: Array, bends: Sequence[int]) -> Array:
     """Return standardized rows, followed by the bends of the features with these indices.
 
     >>> append_bends(np.array([[1.0, -2.8], [0.0, 0.8]]), [1]).round(2).tolist()
-    [[1.0, -2.8, 1.0], [0.0, 0.8, 0.0]]
+    [[1.0, -2.8, 1.4], [0.0, 0.8, 0.0]]
     """
     if not bends:
         return x
