@@ -117,6 +117,17 @@ def test_the_starter_asks_for_bends_only_where_they_can_help():
     assert "bends" not in hs.starter_plan(table.drop(columns=["age", "sodium"]), "outcome", private=True).preparation
 
 
+def test_bends_raise_the_default_rate_of_a_private_classifier(tmp_path, sites):
+    text = f'defaults = "0.8"\ntarget = "outcome"\nprotocol.name = "fedavg"\nlearner.name = "softmax"\ndata.source = "csv:{sites}"\n'
+    rates = []
+    for value in ("true", "false"):
+        (tmp_path / "plan.toml").write_text(
+            f'{text}privacy = {{ epsilon = 3, unit = "example" }}\npreparation.bends = {value}\n'
+        )
+        rates.append(hs.Plan.load(tmp_path / "plan.toml").learner.optimizer.learning_rate)
+    assert rates == [1.0, 0.5]
+
+
 def test_a_regression_equals_least_squares_on_a_linear_spline(tmp_path):
     table = draw(900)[["sodium", "age"]]
     table["outcome"] = 50 + 2 * abs(table.sodium - 140) + table.age / 10

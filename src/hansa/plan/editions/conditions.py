@@ -16,7 +16,7 @@ from hansa.core.pipeline import Codec, stages
 from hansa.core.privacy.events import is_mechanism
 from hansa.core.terms import PartyShare
 from hansa.plan.editions.draft import PlanDraft
-from hansa.plan.preparation import may_read_table, read_source_options
+from hansa.plan.preparation import BENDS, may_read_table, read_source_options
 from hansa.plan.private_setup import explain_no_setup, lacks_entries
 from hansa.plan.role_options import list_source_options
 
@@ -55,6 +55,11 @@ def classifies(plan: PlanDraft) -> bool:
 def regresses(plan: PlanDraft) -> bool:
     """Return whether the plan says that it predicts a number."""
     return plan.preparation.get("task") == "regression"
+
+
+def asks_for_bends(plan: PlanDraft) -> bool:
+    """Return whether the plan gives its numbers bends."""
+    return bool(plan.preparation.get(BENDS))
 
 
 def holds_out_latest_rows(plan: PlanDraft) -> bool:
