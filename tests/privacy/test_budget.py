@@ -174,7 +174,9 @@ def test_client_enforces_participation_limit(sampling: Any, round: int, sends: s
 
 @pytest.mark.parametrize("unit", ["client", "example"])
 def test_client_refuses_round_0_which_its_state_could_not_record(unit: Any) -> None:
-    run_plan = plan(PrivacyBudget(3.5, unit=unit), NOISED if unit == "client" else hs.mean(), rounds=7)
+    protocol = hs.FedAvg(rounds=7, cohort=10, quorum=1.0)
+    aggregation = NOISED if unit == "client" else hs.mean()
+    run_plan = hs.Plan(protocol, hs.learners.Linear(), aggregation, privacy=PrivacyBudget(3.5, unit=unit))
     client = run_plan.protocol.roles(run_plan.learner, run_plan.aggregation)["client"]
     model = run_plan.learner.init(Key.root(0), TEN_CLIENTS.example)
     me = FakeParty("client-0", received=[("server", TrainTask(0, model))], data=TEN_CLIENTS.shard(0))

@@ -19,6 +19,7 @@ from hansa.errors import ConfigError
 from hansa.plan.editions.table import EDITIONS
 from hansa.plan.parsing import STARTER
 from hansa.plan.plan import Plan, parse
+from hansa.plan.preparation import BENDS
 
 _DP_SETTINGS: Final = {
     "protocol": ("record_level_dp", "ranges", "tight_noise", "guided_splits"),
@@ -70,7 +71,7 @@ def read_alternatives(
 
         # Only the private starter gives each number a second input.
         preparation = document.get("preparation", {})
-        plain_document["preparation"] = {key: value for key, value in preparation.items() if key != "bends"}
+        plain_document["preparation"] = {key: value for key, value in preparation.items() if key != BENDS}
 
     plain = read_without_dp(plan, plain_document, folder)
     if plain is None:

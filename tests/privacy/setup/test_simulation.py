@@ -50,9 +50,9 @@ def test_the_stated_epsilon_covers_the_noise_that_the_whole_run_adds(tmp_path, m
     deltas = []
     add_noise = secure_sampling.add_gaussian_noise
 
-    def record_noise(values, std, key):
+    def record_noise(values, std, key, **settings):
         stds.append(std)
-        return add_noise(values, std, key)
+        return add_noise(values, std, key, **settings)
 
     def record_threshold(*arguments, **settings):
         deltas.append(settings["delta"])

@@ -230,7 +230,7 @@ class ActiveRuns:
         """Return what the supervisor needs to execute this node's programs in a run."""
         parties = set(chain.from_iterable(start.roles.values()))
         data = self.serialize_binding(offer, described.codebook) | self._make_data_checks(offer, start, described)
-        if described.summary.has_private_setup and isinstance(start, StartWithSchema):  # a server needs its result too
+        if described.summary.server_needs_schema and isinstance(start, StartWithSchema):
             data |= make_schema_entries(start.schema)
         if driver_runs.coordinates(offer, described, self._name):
             data |= admission.make_entries(self._settings().bundles, offer, self._settings().programs)
