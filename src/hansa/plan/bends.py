@@ -13,7 +13,11 @@ def has_bends(plan: PlanParts) -> bool:
 
 
 def list_bend_warnings(plan: PlanParts) -> list[str]:
-    """Warn if a plan asks for bends in vain. That is no error, because programs replace the parts of a starter plan."""
+    """Warn if a plan asks for bends that have no effect.
+
+    That is no error, because ``hansa init --private`` writes ``bends``, and users then change the plan's learner or protocol.
+    """
+    # The plan of an evaluation only describes the bends that its model already has.
     scores_finished_model = get_protocol_facts(plan.protocol).scored_model is not None
     if not plan.preparation.get(BENDS) or scores_finished_model:
         return []
@@ -24,7 +28,9 @@ def list_bend_warnings(plan: PlanParts) -> list[str]:
 
 def _explain_unsupported(plan: PlanParts) -> str:
     if not isinstance(plan.learner, SupportsBends):
-        return "only the learners linear, softmax and mlp take them"
-    if not plan.protocol.agrees_on_scaling or plan.protocol.compares_sites:
+        return "only the learners linear, softmax and mlp support bends"
+    if plan.protocol.compares_sites:
+        return "a comparison of sites takes each site's model as it is"
+    if not plan.protocol.agrees_on_scaling:
         return f"the sites of this {type(plan.protocol).__name__} plan do not agree on a model's inputs"
     return ""

@@ -1,4 +1,4 @@
-"""Bends: further inputs with which a linear model can follow a risk that rises on both sides of a normal range.
+"""Bends: further inputs with which a linear model can follow a U-shaped effect, such as that of a sodium level.
 
 The bend of a standardized feature z is its distance from the mean, centred and scaled:
 
@@ -7,9 +7,9 @@ The bend of a standardized feature z is its distance from the mean, centred and 
 With z and its bend, a linear model has one slope below the mean and another above it. This is a linear spline with a single
 knot. Each row is treated by itself, so bends spend no privacy budget.
 
-Sites may agree on the mean only once their tables are encoded. So the bends belong to the model, as its
-:mod:`~hansa.core.model.scaling` does: :attr:`~hansa.core.params.Layout.bends` lists their features, and the learner appends
-them to each scaled row. All other code pairs the model with examples that have no bends.
+A site may not know the federation's mean yet when it encodes its table, so it cannot compute the bends then. They therefore
+belong to the model, as its :mod:`~hansa.core.model.scaling` does: :attr:`~hansa.core.params.Layout.bends` lists their features,
+and the learner appends them to each scaled row. All other code passes rows without the bends' columns.
 """
 
 from __future__ import annotations
@@ -24,9 +24,10 @@ from hansa.core.tensor import Array
 
 # Stored models depend on these two constants.
 CENTRE: Final = 0.8
-"""About the mean of |z| for a normal distribution. Uncentred bends would all move with the intercept, and slow the descent."""
+"""About the mean of |z| for a normal distribution. Uncentred bends would be correlated with the intercept, which slows SGD."""
 SCALE: Final = 0.7
-"""A compromise for DP-SGD. A smaller bend is learned more slowly, and a larger one that is of no use passes on more noise."""
+"""A compromise for DP-SGD, found by trials on tables. The weight of a smaller bend is learned more slowly. A larger bend
+multiplies the noise in its weight, which harms the predictions if the feature's effect is linear."""
 
 
 @runtime_checkable
@@ -39,7 +40,10 @@ class SupportsBends(Protocol):
 
 
 def add_bends(learner: object, model: Params, bends: tuple[int, ...]) -> Params:
-    """Return a model with these bends, unless it has some already or the learner supports none."""
+    """Return a model with these bends, if the learner supports them.
+
+    A model that has bends keeps its own, because its weights were trained for them.
+    """
     if not bends or model.layout.bends or not isinstance(learner, SupportsBends):
         return model
     return learner.add_bends(model, bends)
