@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, TypeAlias, final
@@ -20,9 +20,28 @@ LIST_SUBMISSION_NOTES: Final[Service[Callable[[Plan], list[str]]]] = Service("ha
 """Returns sentences on the devices, the time and the app's policy that a fleet's run needs."""
 
 
-_DescribeNorms: TypeAlias = Callable[[Plan, Iterable[Message], int, float], str]
-DESCRIBE_NORMS: Final[Service[_DescribeNorms]] = Service("hansa.fleet.protocols.advice")
-"""Compares a simulation's updates with its noise, given the parties' states, the model's size and a round's reports."""
+@final
+@dataclass(frozen=True, kw_only=True)
+class FleetOutcome:
+    """What a fleet's simulation shows about its settings.
+
+    Args:
+        states: the parties' final states. That of a device has the norm of its last update.
+        size: the number of trained parameters.
+        rounds: the metrics of each round, in order.
+        is_no_better: whether the final model is no better than a constant prediction.
+    """
+
+    states: Iterable[Message]
+    size: int
+    rounds: Sequence[Mapping[str, float]]
+    is_no_better: bool
+
+
+LIST_ADVICE: Final[Service[Callable[[Plan, FleetOutcome], list[tuple[str, str]]]]] = Service(
+    "hansa.fleet.protocols.advice"
+)
+"""Returns the summary's lines on a fleet's updates, its server's step and its bound on the loss, each with a label."""
 
 
 @final
@@ -45,6 +64,21 @@ TRY_EXPORT: Final[Service[Callable[[Plan], TrialExport]]] = Service("hansa.remot
 """Exports a plan's model without writing it, and raises ``ConfigError`` if devices cannot train it."""
 
 
-_WriteExport: TypeAlias = Callable[[Plan, str, Path, Callable[[str], None]], tuple[dict[str, Any], dict[str, str]]]
+@final
+@dataclass(frozen=True, kw_only=True)
+class WrittenExport:
+    """What changes in a fleet's plan once its model is exported.
+
+    Args:
+        learner, inputs: the tables that replace the plan's own.
+        protocol_settings: the values of those settings in ``[protocol]`` that depend on the model.
+    """
+
+    learner: dict[str, Any]
+    inputs: dict[str, str]
+    protocol_settings: dict[str, float]
+
+
+_WriteExport: TypeAlias = Callable[[Plan, str, Path, Callable[[str], None]], WrittenExport]
 WRITE_EXPORT: Final[Service[_WriteExport]] = Service("hansa.remote.fleet_export")
-"""Takes a plan, its label, a folder and ``notify``. Writes the export, and returns the hub's ``[learner]`` and ``[inputs]``."""
+"""Takes a plan, its label, a folder and ``notify``, and writes the export into that folder."""

@@ -32,12 +32,13 @@ from hansa.device.policy import Policy
 from hansa.errors import ConfigError
 from hansa.fleet.device_graphs import export_graphs
 from hansa.fleet.protocols.exported import Exported
+from hansa.fleet.protocols.loss_bound import choose_max_loss
 from hansa.fleet.protocols.messages import DEVICE
 from hansa.fleet.protocols.offers import describe_model, make_release
 from hansa.fleet.protocols.settings import FleetTerms
 from hansa.fleet.protocols.training import Fleet
 from hansa.plan import Plan
-from hansa.plan.fleet_services import TRY_EXPORT, WRITE_EXPORT, TrialExport
+from hansa.plan.fleet_services import TRY_EXPORT, WRITE_EXPORT, TrialExport, WrittenExport
 from hansa.simulation.inputs import align_to_earlier
 from hansa.simulation.plan_data import load_data, prepare_data
 
@@ -170,10 +171,8 @@ def _load_sample(plan: Plan, label: str) -> FederatedData:
     return align_to_earlier(plan, {DEVICE: data}, plan.files, runs=Path(), resumed=None)[DEVICE]
 
 
-def write_export(
-    plan: Plan, label: str, scratch: Path, notify: Callable[[str], None]
-) -> tuple[dict[str, Any], dict[str, str]]:
-    """Write the files of a fleet's export into ``scratch``, and return the hub's ``[learner]`` and ``[inputs]`` tables.
+def write_export(plan: Plan, label: str, scratch: Path, notify: Callable[[str], None]) -> WrittenExport:
+    """Write the files of a fleet's export into ``scratch``, and return what changes in the plan that the hub gets.
 
     Raises:
         ConfigError: as for :func:`export_model`, or the plan names a model whose file is unknown.
@@ -216,7 +215,21 @@ def write_export(
     # Any file named "model" is an ancestor of the run, and one without a lineage would void the model's DP guarantee.
     model_input = UNTRAINED if earlier is None else "model"
     other_inputs = {name: reference for name, reference in plan.inputs.items() if name not in _MODEL_INPUTS}
-    return schema.write(stand_in), {**other_inputs, model_input: f"file:{model_path}", GRAPHS: f"file:{graphs_path}"}
+    return WrittenExport(
+        learner=schema.write(stand_in),
+        inputs={**other_inputs, model_input: f"file:{model_path}", GRAPHS: f"file:{graphs_path}"},
+        protocol_settings=_resolve_max_loss(plan, export),
+    )
+
+
+def _resolve_max_loss(plan: Plan, export: FleetExport) -> dict[str, float]:
+    """Return the number for ``max_loss = "auto"``, which the hub cannot find because it does not run the model."""
+    assert isinstance(plan.protocol, Fleet)
+    if plan.protocol.max_loss != "auto":
+        return {}
+
+    is_classifier = export.graphs.interface.is_classifier
+    return {"max_loss": choose_max_loss(plan.learner, export.params, export.example, is_classifier)}
 
 
 def export_release(plan: Plan, label: str, notify: Callable[[str], None]) -> ModelOffer:

@@ -390,8 +390,10 @@ def pack(source: PlanSource, scratch: Path | None, build_model: bool, notify: No
     bundle_upload: dict[str, Path] = {}
     if plan and scratch and _is_exported(plan):
         write_export = WRITE_EXPORT.load()
-        learner, inputs = write_export(plan, source.label, scratch, notify)
-        table = {**source.table, "learner": learner}
+        export = write_export(plan, source.label, scratch, notify)
+        inputs = export.inputs
+        protocol = {**source.table["protocol"], **export.protocol_settings}
+        table = {**source.table, "protocol": protocol, "learner": export.learner}
         source = replace(source, table=table, text=plans.to_toml(table))
     elif plan and scratch:
         initial_model = None

@@ -124,12 +124,46 @@ def test_rounds_are_bounded_and_a_released_round_stays(tmp_path, monkeypatch):
             if round == 2:
                 releases.release("run", by="the operator", round=1)
 
-        assert len(database.read("SELECT 1 FROM fleet_blobs")) == 4
+        assert len(database.read("SELECT 1 FROM fleet_blobs")) == 5  # the initial model, the release and three rounds
         with pytest.raises(ConfigError, match="rounds 7 to 9"):
             releases.release("run", by="the operator", round=6)
 
         releases.forget("run")
         assert [(model.round, model.is_current) for model in releases.list_models().models] == [(1, True)]
         assert len(database.read("SELECT 1 FROM fleet_blobs")) == 1
+
+    run_with_releases(tmp_path / "hub.db", scenario)
+
+
+@pytest.mark.parametrize("needs_comparison", [False, True])
+@pytest.mark.parametrize(
+    ("accuracies", "is_held"),
+    [
+        ([0.98, 0.7, 0.48], True),
+        ([None, 0.98, 0.48], True),
+        ([0.98, 0.48, None], True),
+        ([0.98, 0.5, 0.97], False),
+        ([0.1, 0.5, 0.4], False),
+    ],
+)
+def test_first_release_is_compared_with_the_initial_model(tmp_path, monkeypatch, accuracies, is_held, needs_comparison):
+    monkeypatch.setattr("hansa.deployment.hub.fleet_releases.KEPT_ROUND_BYTES", 1)  # as for a large model
+
+    def scenario(releases, _):
+        warning = train(releases, "first", accuracies, needs_comparison=needs_comparison)
+        assert bool(releases.list_served("phones").models) != is_held
+        if is_held:
+            assert "initial model had device_accuracy 0.98" in warning.reason
+        else:
+            assert warning is None
+
+    run_with_releases(tmp_path / "hub.db", scenario)
+
+
+def test_first_release_without_a_comparison_is_served_with_a_warning(tmp_path):
+    def scenario(releases, _):
+        warning = train(releases, "first", [0.5])
+        assert not warning.is_held and "only the initial model" in warning.reason
+        assert releases.list_served("phones").models
 
     run_with_releases(tmp_path / "hub.db", scenario)

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from hansa.deployment.hub.release_check import check_devices, compare_scores
+from hansa.deployment.hub.release_check import check_devices, compare_scores, compare_with_initial
 from hansa.device.report import assemble_vector
 from hansa.device.statistics import Mean
 from hansa.device.task import Blob, LocalTraining, Model, Work
@@ -62,3 +62,16 @@ def test_score_of_an_initial_model_says_nothing_of_the_trained_one():
     assert compare_scores(initial, trained, served_round=5).is_doubt
     assert compare_scores(trained, initial, served_round=1).is_doubt
     assert compare_scores(trained, initial, served_round=0) is None
+
+
+@pytest.mark.parametrize(
+    ("initial_loss", "new_loss", "devices", "is_held"),
+    [(1.0, None, 150.0, True), (1.0, None, 10.0, False), (None, None, 150.0, False), (None, 2.0, 150.0, False)],
+)
+def test_an_unknown_loss_holds_a_first_model_only_if_it_has_diverged(initial_loss, new_loss, devices, is_held):
+    initial = DeviceScore(0, "loss", initial_loss, 0.1, 150, 150.0, 5.0)
+    new = DeviceScore(3, "loss", new_loss, 0.1, round(devices), devices, 5.0)
+
+    objection = compare_with_initial(new, initial)
+    assert (objection is not None and objection.holds_back(needs_comparison=True)) == is_held
+    assert (objection is None) == (new_loss is not None)

@@ -6,10 +6,10 @@ and each node arrive at the same one, and it spends no privacy budget.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import Any, Final
 
-import math
 from hansa.core.study.embeddings import find_embedded_column
 from hansa.core.table.column_survey import UNUSED_STD
 from hansa.core.table.spelling import fold
@@ -51,7 +51,9 @@ def choose_bends(plan: Plan, recipe: Mapping[str, Any] | None) -> tuple[int, ...
         # A source can have a codebook of its own, which the plan's completes and overrides.
         entry = {**column.code, **codebook.get(fold(column.name), {})}
         is_centred = standardizes_all or "mean" in entry
-        is_ignored = entry.get("deviation") == UNUSED_STD  # this marks a column that the private setup could not describe
+        is_ignored = (
+            entry.get("deviation") == UNUSED_STD
+        )  # this marks a column that the private setup could not describe
         if is_centred and not is_ignored and not _has_two_values(entry):
             bends.append(column.start)
     return tuple(bends)

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from hansa.core.party.intake import DeviceScore, FinalModel, ModelOffer, RoundModel
 from hansa.core.services import Service
 from hansa.deployment.audit_log.writer import AuditLog
-from hansa.deployment.hub.release_check import Objection, check_devices, compare_scores
+from hansa.deployment.hub.release_check import Objection, check_devices, compare_scores, compare_with_initial
 from hansa.deployment.machine.signatures import Signatures
 from hansa.deployment.store import Database, Record
 from hansa.deployment.store.tables.fleet_models import FleetModelTable, StoredModel
@@ -31,7 +31,8 @@ from hansa.errors import ConfigError
 KEPT_RELEASES: Final = 10
 """The number of released runs whose models are kept for a rollback, for each population and interface."""
 KEPT_ROUND_BYTES: Final = 256_000_000
-"""The room for the parameters and documents of one run's models. The oldest go first, and the last two always stay."""
+"""The room for the parameters and documents of one run's models. The oldest go first. The last two always stay, and
+so does the initial model, with which a first release is compared."""
 _ID_LENGTH: Final = 16
 
 
@@ -101,7 +102,7 @@ class FleetReleases:
         """Release a run's final model or hold it back, and return any warning for its submitter."""
         model = self._keep(record.run, record.name, offer)
         objection = self._find_objection(model)
-        if objection is not None and (offer.needs_comparison or not objection.is_doubt):
+        if objection is not None and objection.holds_back(offer.needs_comparison):
             self._models.update(model._replace(held=objection.reason))
             return ModelQuestioned(record.run, objection.reason, is_held=True)
 
@@ -250,19 +251,21 @@ class FleetReleases:
 
         _, parameter_bytes = summary.blobs[0]
         max_earlier = max(1, KEPT_ROUND_BYTES // (parameter_bytes + len(offer.model)) - 1)
-        self._models.delete([old for old in earlier[:-max_earlier] if not old.sequence])
+        self._models.delete([old for old in earlier[:-max_earlier] if old.round > 0 and not old.sequence])
         return model
 
     def _record_score(self, run: str, score: DeviceScore) -> None:
-        """Give a score to the model that the devices have received, and to each release with the same parameters.
+        """Give a score to the model that the devices have received, and to each other one with the same parameters.
 
-        The first round of a warm start thereby measures the served model on the devices' present data.
+        The first round of a warm start thereby measures the served model on the devices' present data. If that round is
+        skipped, the next one measures the initial model.
         """
-        measured = next((model for model in self._models.list_rounds(run) if model.round == score.round), None)
+        rounds = self._models.list_rounds(run)
+        measured = next((model for model in rounds if model.round == score.round), None)
         if measured is None or score.value is None or check_devices(score) is not None:
             return
 
-        for model in [measured, *self._models.list_releases()]:
+        for model in [rounds[0], measured, *self._models.list_releases()]:
             if model.population == measured.population and model.blobs[0] == measured.blobs[0]:
                 self._models.update(model._replace(score=replace(score, round=model.round)))
 
@@ -281,7 +284,7 @@ class FleetReleases:
 
         served = self._find_served(model)
         if served is None:
-            return None
+            return compare_with_initial(model.score, initial.score if initial.round == 0 else None)
         return compare_scores(model.score, served.score, served.round)
 
     def _find_served(self, model: StoredModel) -> StoredModel | None:

@@ -1,4 +1,4 @@
-"""Advice on a fleet's settings: whether devices would take part, and whether their updates outweigh the noise."""
+"""Advice on a fleet's settings: whether devices would take part, and what limits the model that a simulation has trained."""
 
 from __future__ import annotations
 
@@ -8,18 +8,27 @@ from statistics import median
 from typing import Final
 
 from hansa.aggregation.dp.dp_ftrl import DPFTRL
+from hansa.core.editions import LATEST_EDITION
 from hansa.core.message import Message
 from hansa.device.policy import Policy
 from hansa.fleet.protocols.duration import describe_devices, describe_time_limit
+from hansa.fleet.protocols.loss_bound import REGRESSION_BOUND
 from hansa.fleet.protocols.settings import FleetProtocol, FleetTerms
 from hansa.fleet.protocols.simulated_devices import Participation
 from hansa.fleet.protocols.sum_check import estimate_noise_growth
 from hansa.fleet.protocols.training import Fleet
+from hansa.learners.server_optimizers import ServerSGD
 from hansa.plan import Plan
-from hansa.plan.fleet_services import DESCRIBE_NORMS, LIST_SUBMISSION_NOTES
+from hansa.plan.fleet_services import LIST_ADVICE, LIST_SUBMISSION_NOTES, FleetOutcome
 
 _CLIP_TOLERANCE: Final = 2.0
 """The factor by which the median update may differ from the clip norm before a change is advised."""
+_RISEN_LOSS: Final = 1.2
+"""A final test loss that exceeds the lowest one by this factor shows that the steps overshoot."""
+_NOISY_LOSS: Final = 0.25
+"""The devices' loss can hardly rank two models if its standard error exceeds this share of it."""
+_LOSS_HEADROOM: Final = 2.0
+"""Devices differ, so their bound should be at least this multiple of the mean loss."""
 
 
 def list_submission_notes(plan: Plan) -> list[str]:
@@ -38,6 +47,63 @@ def list_submission_notes(plan: Plan) -> list[str]:
             f" unless the app allows that, {change}"
         )
     return notes
+
+
+def list_advice(plan: Plan, outcome: FleetOutcome) -> list[tuple[str, str]]:
+    """Return the label and the text of each line that a simulation's summary has on a fleet's settings."""
+    protocol = plan.protocol
+    if not isinstance(protocol, Fleet):
+        return []
+
+    texts = {
+        "norms": describe_norms(plan, outcome.states, outcome.size, outcome.rounds[-1]["contributors"]),
+        "server step": _judge_server_step(plan, protocol, outcome),
+        "loss bound": _judge_max_loss(protocol, outcome),
+    }
+    return [(label, text) for label, text in texts.items() if text]
+
+
+def _judge_server_step(plan: Plan, protocol: Fleet, outcome: FleetOutcome) -> str:
+    """Return advice if the server's steps seem too long or too short; otherwise nothing."""
+    if not protocol.train:
+        return ""
+
+    verdict = "the model is no better than a constant; " if outcome.is_no_better else ""
+    losses = [metrics["test_loss"] for metrics in outcome.rounds if "test_loss" in metrics]
+    if losses and not losses[-1] <= _RISEN_LOSS * min(losses):
+        return (
+            f"{verdict}the test loss rose from {min(losses):.3g} to {losses[-1]:.3g}, so lower the learning_rate of"
+            " server_optimizer or of the learner"
+        )
+
+    is_warm_start = bool(plan.inputs.keys() & {"model", "layers"})
+    if protocol.server_optimizer == ServerSGD() and not is_warm_start:
+        remedy = f'leave server_optimizer to defaults = "{LATEST_EDITION}"'
+        return f"{verdict}the plain mean of the updates hardly moves a model in few rounds; for longer steps, {remedy}"
+
+    if outcome.is_no_better:
+        return f"{verdict}raise the learning_rate of server_optimizer, or train for more rounds"
+    return ""
+
+
+def _judge_max_loss(protocol: Fleet, outcome: FleetOutcome) -> str:
+    """Return advice if ``max_loss`` spoils a regression's loss, which is all that the hub has to judge its release."""
+    metrics = outcome.rounds[-1]
+    if "device_loss" not in metrics or "device_accuracy" in metrics:
+        return ""
+
+    bound = REGRESSION_BOUND if protocol.max_loss == "auto" else protocol.max_loss
+    loss = metrics.get("test_loss", metrics["device_loss"])
+    if loss > bound / _LOSS_HEADROOM:
+        return f"devices clamp their loss to {bound:g}, which understates it; scale the target to about 1, or raise max_loss"
+
+    error = metrics.get("device_loss_standard_error", 0.0)
+    if error > _NOISY_LOSS * loss:
+        return (
+            f"device_loss is too noisy to compare releases well; lower max_loss from {bound:g} towards the initial model's"
+            " loss, or raise metrics_share or cohort"
+        )
+    return ""
 
 
 def describe_norms(plan: Plan, states: Iterable[Message], size: int, n_reports: float) -> str:
@@ -89,4 +155,4 @@ def _estimate_noise_norm(protocol: Fleet, terms: FleetTerms, size: int, n_report
 LIST_SUBMISSION_NOTES.provide(list_submission_notes)
 
 
-DESCRIBE_NORMS.provide(describe_norms)
+LIST_ADVICE.provide(list_advice)

@@ -17,7 +17,7 @@ import dataclasses
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, Literal, final
+from typing import Any, Final, Literal, NamedTuple, final
 
 import numpy as np
 from msgspec.structs import replace
@@ -43,6 +43,7 @@ from hansa.errors import ConfigError, QuorumNotReached, RunError
 from hansa.fleet.protocols.estimates import estimate_statistics
 from hansa.fleet.protocols.exported import Exported, ServerModel, inspect_model, prepare_model
 from hansa.fleet.protocols.local_training import check_learner
+from hansa.fleet.protocols.loss_bound import choose_max_loss
 from hansa.fleet.protocols.messages import DEVICE
 from hansa.fleet.protocols.offers import describe_model, estimate_score, offer_model, release_model, request_release
 from hansa.fleet.protocols.overdue import list_declines
@@ -84,6 +85,13 @@ _LAST_RELEASE: Final = "last release"
 """The last round that had enough reports."""
 
 
+class _Measurement(NamedTuple):
+    """What devices measure of a model: its loss up to ``max_loss``, and a classifier's accuracy."""
+
+    is_classifier: bool
+    max_loss: float
+
+
 @final
 @dataclass(frozen=True, kw_only=True)
 class Fleet(FleetProtocol):
@@ -103,10 +111,11 @@ class Fleet(FleetProtocol):
 
     *Releases*: the hub holds the final model back if most devices could not run it, or if no round has changed it. It also
     does so if the model's accuracy, or a regression's loss, is worse than the served model's by more than two standard
-    errors. That margin is at most 0.1 of accuracy, or half of the served loss. A released file has no such figure, so start
+    errors. That margin is at most 0.1 of accuracy, or half of the served loss. If no model is served yet, the run's initial
+    model takes its place, and a comparison that the metrics do not allow only gives a warning. A released file has no such figure, so start
     the next run from the served model, which its first round then measures.
 
-    The hub keeps up to 256 MB of each run's models, and the last ten released runs of each population and interface. The
+    The hub keeps each run's initial model and up to 256 MB of its others, and the last ten released runs of each population and interface. The
     run's ε covers all its rounds, so releasing a round's model spends no budget. A released file has only the privacy of
     its own training.
 
@@ -124,12 +133,14 @@ class Fleet(FleetProtocol):
         min_separation: a device takes part at most once in this many rounds. A larger value needs less noise, and at least
             ``cohort * over_selection * min_separation`` devices. With ``defaults = "0.8"`` and DP it is ``rounds``, so
             that each device reports once.
-        server_optimizer: applies the mean update; by default that of FedAvg.
+        server_optimizer: applies the mean update; by default that of FedAvg. With ``defaults = "0.8"``, a run that does not
+            start from ``[inputs]`` gets FedAdagrad with momentum, which takes longer steps.
         train: with False, the devices only evaluate the initial model, such as that of ``[inputs] model``.
         metrics_share: the share of each report's squared norm that holds the loss and the accuracy of the model that the
             device has received. The noise on the update grows by 1 / sqrt(1 - ``metrics_share``). With 0, devices measure
             nothing.
-        max_loss: a device's loss is clamped to at most this. The noise on the reported loss grows with it.
+        max_loss: a device's loss is clamped to at most this. The noise on the reported loss grows with it. ``"auto"``, which
+            ``defaults = "0.8"`` selects, is 2 ln K for K classes but at least 2, and 3 for a regression.
         missed_quorum: with ``"stop"``, a round with too few reports at its deadline stops the run. With ``"skip"`` it stays
             open, and is skipped only if a gateway loses its reports, or in a simulation. It still counts against ``rounds``.
         evaluate_every: the interval, in rounds, at which the server evaluates the model on its own test set; 0 for never.
@@ -148,7 +159,7 @@ class Fleet(FleetProtocol):
     server_optimizer: ServerSGD | ServerAdam | ServerYogi | ServerAdagrad = field(default_factory=ServerSGD)
     train: bool = True
     metrics_share: float = 0.1
-    max_loss: float = 10.0
+    max_loss: float | Literal["auto"] = 10.0
     missed_quorum: Literal["skip", "stop"] = "skip"
     evaluate_every: int = 1
     release: Literal["on_completion", "if_not_worse", "every_round", "manual"] = "on_completion"
@@ -159,7 +170,8 @@ class Fleet(FleetProtocol):
         validation.count("Fleet.rounds", self.rounds)
         validation.count("Fleet.min_separation", self.min_separation)
         validation.in_unit("Fleet.metrics_share", self.metrics_share, one=False)
-        validation.positive("Fleet.max_loss", self.max_loss)
+        if self.max_loss != "auto":
+            validation.positive("Fleet.max_loss", self.max_loss)
         validation.not_negative("Fleet.evaluate_every", self.evaluate_every)
         validation.choice("Fleet.missed_quorum", self.missed_quorum, ("skip", "stop"))
         validation.choice("Fleet.release", self.release, ("on_completion", "if_not_worse", "every_round", "manual"))
@@ -200,7 +212,11 @@ class Fleet(FleetProtocol):
     def allows_work(self, work: Work, clip_norm: float) -> bool:
         if work.model is None:
             return False
-        return work in [_describe_work(self, clip_norm, work.model, is_classifier) for is_classifier in (False, True)]
+
+        # Only a simulation still has "auto" here. Whatever the bound is, a report has the same norm, and so the same privacy.
+        max_loss = _read_max_loss(work) if self.max_loss == "auto" else self.max_loss
+        kinds = [_Measurement(is_classifier, max_loss) for is_classifier in (False, True)]
+        return work in [_describe_work(self, clip_norm, work.model, measurement) for measurement in kinds]
 
     def requirements(self) -> Requirements:
         return Requirements(
@@ -224,6 +240,9 @@ class Fleet(FleetProtocol):
         check_learner(learner)
         terms = FleetTerms.of(self, aggregation)
         has_hub = isinstance(learner, Exported)
+        if has_hub and self.max_loss == "auto":
+            raise ConfigError('Fleet: only the export of a model can resolve max_loss = "auto"; give a number')
+
         server = Role(
             partial(_serve, self, terms, learner),
             receives={ReleaseDecision: (OWNER,)} if has_hub else {},
@@ -245,6 +264,10 @@ async def _serve(protocol: Fleet, terms: FleetTerms, plan_learner: Learner, me: 
 
     state = me.saved if isinstance(me.saved, RoundState) else _init_state(protocol, learner, me)
     is_classifier = inspect_model(me, model, state.params)
+    max_loss = protocol.max_loss
+    if max_loss == "auto":
+        max_loss = choose_max_loss(learner, state.params, me.data.test, is_classifier)
+    measurement = _Measurement(is_classifier, max_loss)
 
     if me.saved is None:
         terms.check_size(state.params.layout.trained if protocol.train else 1)
@@ -259,7 +282,7 @@ async def _serve(protocol: Fleet, terms: FleetTerms, plan_learner: Learner, me: 
         if protocol.release == "every_round":
             await release_model(me, served)
 
-        work = _describe_work(protocol, terms.clip.clip_norm, served.model, is_classifier)
+        work = _describe_work(protocol, terms.clip.clip_norm, served.model, measurement)
         previous_round = state.counted.get(_LAST_HELPER_ROUND, 0)
         last_release = state.counted.get(_LAST_RELEASE, 0)
         outcome = await run_round(terms, me, round, previous_round, work, served, last_release, state.memory)
@@ -323,10 +346,10 @@ def _describe_model(protocol: Fleet, model: ServerModel, state: RoundState) -> S
     return describe_model(protocol.population, model.learner, model.graphs, state.params, state.round)
 
 
-def _describe_work(protocol: Fleet, clip_norm: float, model: Model, is_classifier: bool) -> Work:
+def _describe_work(protocol: Fleet, clip_norm: float, model: Model, measurement: _Measurement) -> Work:
     """Return what the devices compute with the model."""
-    metrics = [statistics.Mean("loss", 0.0, protocol.max_loss, source="model")]
-    if is_classifier:
+    metrics = [statistics.Mean("loss", 0.0, measurement.max_loss, source="model")]
+    if measurement.is_classifier:
         metrics.append(statistics.Mean("accuracy", 0.0, 1.0, source="model"))
 
     if not protocol.train:
@@ -334,6 +357,12 @@ def _describe_work(protocol: Fleet, clip_norm: float, model: Model, is_classifie
     if protocol.metrics_share == 0:
         metrics = []
     return Work(model, clip_norm, tuple(metrics), protocol.metrics_share)
+
+
+def _read_max_loss(work: Work) -> float:
+    """Return the bound on the loss that a task states; 0 if it measures none."""
+    bounds = [statistic.high for statistic in work.statistics if isinstance(statistic, statistics.Mean)]
+    return bounds[0] if bounds else 0.0
 
 
 def _advance(

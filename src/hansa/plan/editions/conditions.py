@@ -22,6 +22,8 @@ from hansa.plan.role_options import list_source_options
 
 _MANY_PARTIES: Final = 100
 _MIN_EVALUATING_CLIENTS: Final = 500
+_VERY_FEW_ROUNDS: Final = 5
+_CROSS_ENTROPIES: Final = ("cross_entropy", "logistic", "nll", "bce_with_logits")
 _WITH_ANY_OPTIMIZER: Final = (
     *("fedavg", "fedprox", "fedavgm", "fedadagrad", "fedadam", "fedyogi", "fedexp", "fedsam", "fedlc", "moon", "fedex"),
     *("ditto", "perfedavg", "fedper", "fedrep", "lg_fedavg", "fedbabu", "ifca", "afl", "term"),
@@ -237,6 +239,32 @@ def _count_stated_parties(plan: PlanDraft) -> int:
     """Return the larger of the cohort and the number of parties in ``[data]``; 0 if the plan states neither."""
     population = None if plan.data is None else plan.data.population
     return max(plan.protocol.terms().cohort or 0, population or 0)
+
+
+# Fleets
+
+
+def trains_new_model_on_devices(plan: PlanDraft) -> bool:
+    """Return whether a fleet trains a model that does not start from a file or an earlier run."""
+    is_warm_start = bool(plan.inputs.keys() & {"model", "layers"})
+    return plan.protocol_name == "fleet" and plan.get_protocol_setting("train") and not is_warm_start
+
+
+def has_very_few_rounds(plan: PlanDraft) -> bool:
+    """Return whether a fleet has at most five rounds."""
+    return bool(plan.get_protocol_setting("rounds") <= _VERY_FEW_ROUNDS)
+
+
+def minimizes_cross_entropy(plan: PlanDraft) -> bool:
+    """Return whether the learner is sure to have the cross-entropy as its loss."""
+    facts = get_learner_facts(plan.learner)
+    if facts.expects_classes:
+        return True
+
+    # A table's target may turn out to be a number, and the learner then gets the squared error.
+    if reads_table(plan) and not classifies(plan):
+        return False
+    return facts.loss in _CROSS_ENTROPIES
 
 
 # Horizontal boosting

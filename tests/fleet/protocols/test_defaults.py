@@ -1,0 +1,106 @@
+"""A fleet learns at the defaults of the edition 0.8, and a simulation names the setting that holds it back."""
+
+import math
+
+import numpy as np
+import pytest
+from sklearn.linear_model import LinearRegression, LogisticRegression
+
+import hansa as hs
+from hansa.horizontal import Fleet
+from hansa.learners.server_optimizers import ServerAdagrad, ServerSGD
+from hansa.plan import parse
+
+
+def draw_rows(task, count, rng, scale=1.0):
+    x = rng.normal(size=(count, 8)).astype("float32")
+    if task == "regression":
+        return x, (scale * (0.3 * x.sum(axis=1) + rng.normal(0, 0.5, count))).astype("float32")
+
+    # Rare indicators need large weights, which few clipped updates do not reach.
+    levels = rng.integers(30, size=count)
+    labels = np.where(rng.random(count) < 0.6, levels % 10, rng.integers(10, size=count) // 4)
+    return np.eye(30, dtype="float32")[levels], labels
+
+
+def simulate(task, rounds=4, defaults="0.8", scale=1.0, **settings):
+    rng = np.random.default_rng(0)
+    devices = {
+        f"device-{number}": (*draw_rows(task, 20, rng, scale), *draw_rows(task, 5, rng, scale))
+        for number in range(150 * rounds)
+    }
+    learner = hs.learners.Linear() if task == "regression" else hs.learners.Softmax()
+    plan = hs.Plan(Fleet(population="app", rounds=rounds, cohort=150, **settings), learner, defaults=defaults)
+
+    run = hs.simulate(plan, hs.data.from_parties(devices), progress=False, workers=1).raise_if_failed()
+    return run, [np.concatenate(parts) for parts in zip(*devices.values(), strict=True)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rounds", [4, 10])
+def test_a_classifier_comes_near_the_pooled_model(rounds):
+    run, (x, y, test_x, test_y) = simulate("classification", rounds)
+    assert run.metrics["test_accuracy"] > LogisticRegression().fit(x, y).score(test_x, test_y) - 0.05
+    assert "server_optimizer" not in run.summary()
+
+    earlier, _ = simulate("classification", rounds, defaults="0.7")
+    assert earlier.metrics["test_loss"] > run.metrics["test_loss"] + 0.2
+    assert 'server_optimizer to defaults = "0.8"' in earlier.summary()
+    ratio = run.metrics["device_loss_standard_error"] / earlier.metrics["device_loss_standard_error"]
+    assert ratio == pytest.approx(2 * math.log(10) / 10, rel=0.2)
+
+
+@pytest.mark.slow
+def test_a_regression_comes_near_the_pooled_model_and_its_loss_can_be_read():
+    run, (x, y, test_x, test_y) = simulate("regression", rounds=5)
+    pooled_loss = np.mean((LinearRegression().fit(x, y).predict(test_x) - test_y) ** 2)
+    assert run.metrics["test_loss"] < pooled_loss + 0.1
+    assert run.metrics["device_loss_standard_error"] < 0.08
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("settings", "advice"),
+    [
+        ({"server_optimizer": ServerSGD(300.0)}, "so lower the learning_rate of server_optimizer"),
+        (
+            {"server_optimizer": ServerSGD(1e-4)},
+            "no better than a constant; raise the learning_rate of server_optimizer",
+        ),
+        ({"max_loss": 50.0}, "lower max_loss from 50"),
+        ({"scale": 10.0}, "scale the target to about 1, or raise max_loss"),
+    ],
+)
+def test_the_summary_names_the_setting_at_fault(settings, advice):
+    run, _ = simulate("regression", **settings)
+    assert advice in run.summary()
+
+
+def make_plan(learner='name = "softmax"', protocol="", tables=""):
+    text = f"""
+        defaults = "0.8"
+        protocol = {{ name = "fleet", population = "app", rounds = 8, cohort = 200{protocol} }}
+        learner = {{ {learner} }}
+        {tables}
+    """
+    return parse(text, {})[0]
+
+
+@pytest.mark.parametrize(
+    ("parts", "is_adaptive", "learning_rate"),
+    [
+        ({}, True, 0.3),
+        ({"learner": 'name = "mlp"'}, True, 0.3),
+        ({"learner": 'name = "linear"'}, True, 0.01),
+        ({"learner": 'name = "mlp"', "tables": 'target = "price"'}, True, 0.01),
+        ({"learner": 'name = "softmax", optimizer = { name = "sgd", learning_rate = 0.1 }'}, True, 0.1),
+        ({"protocol": ', server_optimizer = { name = "serversgd" }'}, False, 0.3),
+        ({"protocol": ", train = false"}, False, 0.1),
+        ({"tables": 'inputs = { model = "run:0123456789abcdef" }'}, False, 0.1),
+    ],
+)
+def test_only_a_new_model_with_open_settings_takes_longer_steps(parts, is_adaptive, learning_rate):
+    plan = make_plan(**parts)
+    assert isinstance(plan.protocol.server_optimizer, ServerAdagrad) == is_adaptive
+    assert plan.learner.optimizer.learning_rate == learning_rate
+    assert parse(plan.to_toml(), {})[0].digest == plan.digest
