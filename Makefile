@@ -85,9 +85,10 @@ docs: $(VENV)/.hansa-dev ## build the documentation into site/; a warning is an 
 sdk: $(SDK) ## lint, type-check and test the TypeScript SDK; needs Node.js 20
 	@npm run --silent --prefix sdk check
 
-phone: $(SDK) ## bundle the Expo example for Android and iOS, and compile it with Hermes; installs React Native
+phone: $(SDK) ## bundle the Expo example for Android and iOS, and run the golden vectors under Hermes; installs React Native
 	@npm ci --silent --ignore-scripts --no-audit --prefix examples/phone_app
 	@npm run --silent --prefix examples/phone_app check
+	@npm run --silent --prefix sdk hermes
 
 packaging: $(VENV)/packaging/.linters ## lint the Dockerfile, the compose file and the systemd units
 	@packaging/check $(VENV)/packaging/bin

@@ -32,6 +32,7 @@ hooks:
   - docs/tools/notebooks.py
   - docs/tools/redirects.py
   - docs/tools/learner_table.py
+  - docs/tools/sdk_package.py
 
 plugins:
   - search

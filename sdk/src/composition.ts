@@ -54,7 +54,7 @@ export function compose(runs: readonly Privacy[]): { epsilon: number; delta: num
     }
   }
 
-  const composed = stated.length > 1 ? findEpsilon(gaussian.mu, gaussian.delta) : (stated.at(0) ?? 0);
+  const composed = stated.length > 1 ? findEpsilon(gaussian.mu, gaussian.delta) : Math.max(0, ...stated);
   return { epsilon: others.epsilon + composed, delta: others.delta + gaussian.delta };
 }
 

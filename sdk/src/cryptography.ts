@@ -1,18 +1,20 @@
 /** The cryptographic primitives that the SDK needs from its platform. */
 
 import type { Bytes } from "./bytes.js";
+import type { Pacer } from "./pacing.js";
 
+/** A platform that computes a primitive on the JavaScript thread must pause with the given pacer. */
 export interface Cryptography {
   /** Return secret random bytes from the operating system. */
   randomBytes(length: number): Bytes;
   sha256(message: Bytes): Promise<Bytes>;
-  hmacSha256(key: Bytes, message: Bytes): Promise<Bytes>;
+  hmacSha256(key: Bytes, message: Bytes, pacer: Pacer): Promise<Bytes>;
 
   /**
    * Return `length` bytes of the keystream of AES-128 or AES-256 in counter mode, in a buffer of their own.
    * `counter` is the first block, whose last 64 bits count up as a big-endian number.
    */
-  aesCtr(key: Bytes, counter: Bytes, length: number): Promise<Bytes>;
+  aesCtr(key: Bytes, counter: Bytes, length: number, pacer: Pacer): Promise<Bytes>;
 
   verifyEd25519(publicKey: Bytes, signature: Bytes, message: Bytes): Promise<boolean>;
 
@@ -29,6 +31,17 @@ export let cryptography: Cryptography;
 /** Set the primitives. A device does so when it is constructed, and a test of a single module must do it itself. */
 export function useCryptography(primitives: Cryptography): void {
   cryptography = primitives;
+}
+
+/** Return the counter block of AES-CTR that comes `blocks` after the given one. */
+export function advanceCounter(counter: Bytes, blocks: number): Bytes {
+  const advanced = counter.slice();
+  for (let index = 15, carry = blocks; index >= 8; index--) {
+    const sum = advanced[index] + carry;
+    advanced[index] = sum % 256;
+    carry = Math.floor(sum / 256);
+  }
+  return advanced;
 }
 
 export function randomBytes(length: number): Bytes {

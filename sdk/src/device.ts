@@ -12,6 +12,7 @@ import { readInterface } from "./interface.js";
 import { collectData, computeVector } from "./local-work.js";
 import { Model } from "./model.js";
 import { checkCallbacks, type CommonOptions, readGatewayUrl, readRetry, readTrust } from "./options.js";
+import { type NextTask, Pacer, waitForMessage } from "./pacing.js";
 import { checkTask, completePolicy, type Policy } from "./policy.js";
 import { type Envelope, getUpdateSize } from "./protocol/documents.js";
 import { assembleVector, makeReport } from "./protocol/report.js";
@@ -62,6 +63,7 @@ export class BaseDevice {
     private readonly storage: Storage,
     workerHost: WorkerHost,
     cryptography: Cryptography,
+    private readonly nextTask: NextTask = waitForMessage,
   ) {
     useCryptography(cryptography);
     checkCallbacks(app);
@@ -220,14 +222,15 @@ export class BaseDevice {
     }
     this.app.onEvent?.({ type: "task", ...round, privacy: { ...privacy } });
 
+    const pacer = new Pacer(this.nextTask, signal);
     let vector;
     if (work.model === null) {
-      vector = assembleVector(work, null, data.measurements, {});
+      vector = await assembleVector(work, null, data.measurements, {}, pacer);
     } else {
       const files = await this.downloads.fetchForTask({ run: verified.run, document: work.model }, signal);
-      vector = await computeVector(work, data, new ModelRunner(files, this.engine, signal), round, this.app);
+      vector = await computeVector(work, data, new ModelRunner(files, this.engine, signal), round, this.app, pacer);
     }
-    const report = await makeReport(verified, vector);
+    const report = await makeReport(verified, vector, pacer);
 
     // A participation cannot be refunded, so it is not spent on a round that has ended during the training.
     if (await this.gateway.hasRoundClosed(verified.digest, signal)) {

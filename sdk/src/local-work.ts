@@ -5,6 +5,7 @@ import { HansaError, UnfitValues } from "./errors.js";
 import type { RoundReference } from "./events.js";
 import { type PackedExamples, packExamples } from "./examples.js";
 import type { CommonOptions } from "./options.js";
+import type { Pacer } from "./pacing.js";
 import type { Work } from "./protocol/documents.js";
 import { assembleVector } from "./protocol/report.js";
 import { isModelMetric, type Measurements } from "./protocol/statistics.js";
@@ -76,6 +77,7 @@ export async function computeVector(
   runner: ModelRunner,
   round: RoundReference,
   app: CommonOptions,
+  pacer: Pacer,
 ): Promise<Float64Array> {
   const received = toFloats(runner.files.parameters);
 
@@ -109,16 +111,21 @@ export async function computeVector(
     const seconds = (performance.now() - start) / 1000;
 
     if (trained !== null) {
-      update = trained.map((value, index) => value - received[index]);
+      await pacer.forRanges(trained.length, (start, stop) => {
+        for (let index = start; index < stop; index++) {
+          trained[index] -= received[index];
+        }
+      });
+      update = trained;
       app.onEvent?.({
         type: "trained",
         ...round,
         examples: data.training.count,
         seconds,
-        updateNorm: computeNorm(update),
+        updateNorm: await computeNorm(update, pacer),
       });
     }
   }
 
-  return assembleVector(work, update, data.measurements, { ...metrics });
+  return assembleVector(work, update, data.measurements, { ...metrics }, pacer);
 }

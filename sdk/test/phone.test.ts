@@ -107,3 +107,28 @@ test("the self-test passes, unless the runtime miscomputes", async (context) => 
     await assert.rejects(phone.sdk.selfTest(), { code: "computation_failed" });
   }
 });
+
+test("a cancellation gets through while a phone without timers makes its report, and spends nothing", async (context) => {
+  const { gateway, phone, makeDevice } = await setUpPhone(context);
+  gateway.offerTask();
+
+  let now = 0;
+  context.mock.method(performance, "now", () => (now += 1000));
+  phone.change({ areTimersSuspended: true });
+
+  // Like the system's signal, this one needs a task of its own.
+  const expiry = new NativeAbortController();
+  const device = makeDevice({
+    onEvent(event) {
+      if (event.type === "trained" && !expiry.signal.aborted) {
+        setImmediate(expiry.abort.bind(expiry));
+      }
+    },
+  });
+
+  assert.equal(summarize(await device.runOnce({ signal: expiry.signal as AbortSignal })), "waiting cancelled");
+  assert.equal(phone.draws, 1, "the work went on after the shuffle's key, to the report's secrets");
+  assert.equal((await device.getPrivacySpent()).epsilon, 0);
+  assert.equal(summarize(await device.runOnce()), "reported accepted");
+  assert.equal(gateway.seen("reports").length, 1);
+});

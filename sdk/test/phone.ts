@@ -34,7 +34,15 @@ const GLOBALS = {
 
 export class Phone {
   readonly sdk: typeof Sdk;
-  readonly state = { battery: "CHARGING", isMetered: false, gradientError: 0, openSessions: 0 };
+  readonly state = {
+    battery: "CHARGING",
+    isMetered: false,
+    gradientError: 0,
+    openSessions: 0,
+    areTimersSuspended: false,
+  };
+  /** The number of secrets that the SDK has drawn. */
+  draws = 0;
   readonly listeners = new Set<() => void>();
 
   constructor(private readonly folder: string) {
@@ -50,7 +58,9 @@ export class Phone {
     });
 
     const module = { exports: {} };
-    const context = createContext({ ...GLOBALS, module, require: (name: string) => libraries[name] });
+    const setTimeout = (action: () => void, delay: number) =>
+      this.state.areTimersSuspended ? undefined : GLOBALS.setTimeout(action, delay);
+    const context = createContext({ ...GLOBALS, setTimeout, module, require: (name: string) => libraries[name] });
     runInContext(ABSENT_FROM_HERMES, context);
     runInContext(`(() => { ${outputFiles[0].text} })()`, context);
     this.sdk = module.exports as typeof Sdk;
@@ -77,7 +87,11 @@ export class Phone {
         CryptoDigestAlgorithm: { SHA256: "sha256" },
         digest: (name: string, data: Uint8Array) =>
           Promise.resolve(new Uint8Array(createHash(name).update(data).digest()).buffer),
-        getRandomValues: randomFillSync,
+        digestStringAsync: () => new Promise((resolve) => setImmediate(resolve)),
+        getRandomValues: (view: Uint8Array) => {
+          this.draws += 1;
+          return randomFillSync(view);
+        },
       },
       "expo-battery": {
         BatteryState: { CHARGING: "CHARGING", FULL: "FULL" },

@@ -1,5 +1,7 @@
 """The web app's tutorial, followed in an empty folder up to the prediction in Chromium."""
 
+import re
+
 import pytest
 
 pytest.importorskip("aiohttp", reason="needs the extra 'site'")
@@ -29,6 +31,10 @@ def test_tutorial_leads_to_a_prediction_in_the_page(tmp_path):
 
         page = browser.new_page()
         page.goto(reader.machines.localize("http://localhost:8000"))
+        page.route("**/v1/**", lambda request: request.abort())
+        press(page, "Ask the model", "#answer", re.compile(r"the model could not be fetched: .+"))
+        page.unroute("**/v1/**")
+
         press(page, "Ask the model", "#answer", "there is no model yet")
         for colour, name in {"#d02030": "red", "#2040c0": "blue"}.items():
             page.fill("#colour", colour)

@@ -6,7 +6,8 @@
  */
 
 import { type Bytes, concatenate } from "../bytes.js";
-import { cryptography } from "../cryptography.js";
+import { advanceCounter, cryptography } from "../cryptography.js";
+import type { Pacer } from "../pacing.js";
 import { add, listPowers, MODULUS, multiply, reduce, subtract, Transform } from "./field32.js";
 
 const SEED_BYTES = 32;
@@ -54,6 +55,7 @@ export async function shard(
   vector: Int32Array,
   nonce: Bytes,
   random: Bytes,
+  pacer: Pacer,
 ): Promise<Shares> {
   const [shareSeed, proofSeed, helperCheckBlind, helperBlind, leaderCheckBlind, leaderBlind, proveSeed] = Array.from(
     { length: RANDOM_BYTES / SEED_BYTES },
@@ -65,59 +67,77 @@ export async function shard(
   const checkBits = countBits(checkBound);
   const checksStart = vector.length + 2 * normBits;
   const measurement = new Uint32Array(checksStart + CHECKS * (checkBits + 1));
-  const helperShare = await expand(shareSeed, USAGE.measurementShare, [HELPER], measurement.length);
+  const helperShare = await expand(shareSeed, USAGE.measurementShare, [HELPER], measurement.length, pacer);
 
   /** Return both aggregators' parts of some joint randomness, which commit to the measurement's first elements. */
   async function commit(length: number, usage: number, blinds: [Bytes, Bytes]): Promise<Bytes> {
-    const shares = [subtractAll(measurement.subarray(0, length), helperShare), helperShare.subarray(0, length)];
-    const parts = [LEADER, HELPER].map((party) =>
-      deriveSeed(blinds[party], usage, concatenate([Uint8Array.of(party), nonce, encode(shares[party])])),
-    );
-    return concatenate(await Promise.all(parts));
+    const leaderShare = await subtractAll(measurement.subarray(0, length), helperShare, pacer);
+    const shares = [leaderShare, helperShare.subarray(0, length)];
+
+    const parts = [];
+    for (const party of [LEADER, HELPER]) {
+      const binder = concatenate([Uint8Array.of(party), nonce, encode(shares[party])]);
+      parts.push(await deriveSeed(blinds[party], usage, binder, pacer));
+    }
+    return concatenate(parts);
   }
 
   let squaredNorm = 0;
-  for (let index = 0; index < vector.length; index++) {
-    measurement[index] = vector[index] < 0 ? vector[index] + MODULUS : vector[index];
-    squaredNorm = add(squaredNorm, multiply(measurement[index], measurement[index]));
-  }
+  await pacer.forRanges(vector.length, (start, stop) => {
+    for (let index = start; index < stop; index++) {
+      measurement[index] = vector[index] < 0 ? vector[index] + MODULUS : vector[index];
+      squaredNorm = add(squaredNorm, multiply(measurement[index], measurement[index]));
+    }
+  });
   measurement.set(toBits(squaredNorm, normBits), vector.length);
   measurement.set(toBits(subtract(normBound ** 2, squaredNorm), normBits), vector.length + normBits);
   const checkParts = await commit(checksStart, USAGE.wraparoundPart, [leaderCheckBlind, helperCheckBlind]);
 
   // Each check's result is followed by a bit that says that it is in range. The error is zero if that is true.
-  const results = (await project(vector, checkParts)).map((projection) => reduce(projection + checkBound - 1));
+  const results = (await project(vector, checkParts, pacer)).map((projection) => reduce(projection + checkBound - 1));
   const errors = Uint32Array.from(results, (result) => result - (result % (2 * checkBound)));
   results.forEach((result, check) => {
     measurement.set([...toBits(result, checkBits), 1], checksStart + check * (checkBits + 1));
   });
   const proofParts = await commit(measurement.length, USAGE.jointPart, [leaderBlind, helperBlind]);
 
-  const jointSeed = await deriveSeed(new Uint8Array(SEED_BYTES), USAGE.jointSeed, proofParts);
-  const challenges = await expand(jointSeed, USAGE.jointRandomness, [PROOFS], 3 * PROOFS);
+  const jointSeed = await deriveSeed(new Uint8Array(SEED_BYTES), USAGE.jointSeed, proofParts, pacer);
+  const challenges = await expand(jointSeed, USAGE.jointRandomness, [PROOFS], 3 * PROOFS, pacer);
   const arity = 2 * chunkLength;
   const blinds = await expand(
     proveSeed,
     USAGE.proveRandomness,
     [NORM_PROOFS, PROOFS],
     normChunkLength + PROOFS * arity,
+    pacer,
   );
 
   const bits = measurement.subarray(vector.length);
   const bitsMinusOne = bits.map((bit) => subtract(bit, 1));
-  const proofs = [prove(measurement.subarray(0, vector.length), blinds.subarray(0, normChunkLength), "squares")];
+  const proofs = [
+    await prove(measurement.subarray(0, vector.length), blinds.subarray(0, normChunkLength), "squares", pacer),
+  ];
   for (let proof = 0; proof < PROOFS; proof++) {
     const inputs = join([
       pairUp(bits, bitsMinusOne, challenges[3 * proof], arity),
       pairUp(errors, new Uint32Array(CHECKS).fill(1), challenges[3 * proof + 1], arity),
     ]);
     const start = normChunkLength + proof * arity;
-    proofs.push(prove(inputs, blinds.subarray(start, start + arity), "products"));
+    proofs.push(await prove(inputs, blinds.subarray(start, start + arity), "products", pacer));
   }
 
   const allProofs = join(proofs);
-  const helperProofs = await expand(proofSeed, USAGE.proofShare, [NORM_PROOFS, PROOFS, HELPER], allProofs.length);
-  const elements = [subtractAll(measurement, helperShare), subtractAll(allProofs, helperProofs)];
+  const helperProofs = await expand(
+    proofSeed,
+    USAGE.proofShare,
+    [NORM_PROOFS, PROOFS, HELPER],
+    allProofs.length,
+    pacer,
+  );
+  const elements = [
+    await subtractAll(measurement, helperShare, pacer),
+    await subtractAll(allProofs, helperProofs, pacer),
+  ];
   return {
     leaderShare: concatenate([...elements.map(encode), leaderCheckBlind, leaderBlind]),
     publicShare: concatenate([checkParts, proofParts]),
@@ -128,7 +148,12 @@ export async function shard(
  * Return the fully linear proof of a gadget that sums the squares of its wires, or the products of pairs of them. It has one
  * blind for each wire, and `inputs` holds the wires' values of one call after the other.
  */
-function prove(inputs: Uint32Array, blinds: Uint32Array, gadget: "squares" | "products"): Uint32Array {
+async function prove(
+  inputs: Uint32Array,
+  blinds: Uint32Array,
+  gadget: "squares" | "products",
+  pacer: Pacer,
+): Promise<Uint32Array> {
   const arity = blinds.length;
   const points = 2 ** countBits(Math.ceil(inputs.length / arity));
   const ofWires = new Transform(points);
@@ -145,6 +170,7 @@ function prove(inputs: Uint32Array, blinds: Uint32Array, gadget: "squares" | "pr
 
   const outputs = new Uint32Array(2 * points);
   for (let wire = 0; wire < arity; wire += gadget === "squares" ? 1 : 2) {
+    await pacer.pause();
     const left = evaluateWire(wire);
     const right = gadget === "squares" ? left : evaluateWire(wire + 1);
     for (let point = 0; point < outputs.length; point++) {
@@ -165,15 +191,20 @@ function pairUp(left: Uint32Array, right: Uint32Array, challenge: number, arity:
 }
 
 /** Return the inner products of a vector with the random vectors of the wraparound checks. */
-async function project(vector: Int32Array, parts: Bytes): Promise<number[]> {
-  const seed = await deriveSeed(new Uint8Array(SEED_BYTES), USAGE.wraparoundSeed, parts);
-  const read = await openStream(seed, USAGE.wraparoundRandomness, []);
+async function project(vector: Int32Array, parts: Bytes, pacer: Pacer): Promise<number[]> {
+  const seed = await deriveSeed(new Uint8Array(SEED_BYTES), USAGE.wraparoundSeed, parts, pacer);
+  const read = await openStream(seed, USAGE.wraparoundRandomness, [], pacer);
   const padded = new Int32Array(4 * Math.ceil(vector.length / 4));
   padded.set(vector);
 
   const projections = [];
   for (let check = 0; check < CHECKS; check++) {
-    projections.push(multiplyBySigns(padded, await read(padded.length / 4)));
+    const randomBytes = await read(padded.length / 4);
+    let projection = 0;
+    await pacer.forRanges(randomBytes.length, (start, stop) => {
+      projection += multiplyBySigns(padded.subarray(4 * start, 4 * stop), randomBytes.subarray(start, stop));
+    });
+    projections.push(projection);
   }
   return projections;
 }
@@ -196,49 +227,58 @@ async function openStream(
   seed: Bytes,
   usage: number,
   binder: Bytes | number[],
+  pacer: Pacer,
 ): Promise<(length: number) => Promise<Bytes>> {
   const message = concatenate([Uint8Array.of(...DOMAIN, 0, usage), new Uint8Array(binder)]);
-  const digest = await cryptography.hmacSha256(seed, message);
+  const digest = await cryptography.hmacSha256(seed, message, pacer);
   let position = 0;
 
   return async (length) => {
-    const counter = digest.slice(16);
-    for (let index = 15, carry = Math.floor(position / 16); index >= 8; index--) {
-      const sum = counter[index] + carry;
-      counter[index] = sum % 256;
-      carry = Math.floor(sum / 256);
-    }
-
+    const counter = advanceCounter(digest.slice(16), Math.floor(position / 16));
     const skipped = position % 16;
     position += length;
-    return (await cryptography.aesCtr(digest.slice(0, 16), counter, skipped + length)).slice(skipped);
+    return (await cryptography.aesCtr(digest.slice(0, 16), counter, skipped + length, pacer)).slice(skipped);
   };
 }
 
-async function deriveSeed(seed: Bytes, usage: number, binder: Bytes): Promise<Bytes> {
-  const read = await openStream(seed, usage, binder);
+async function deriveSeed(seed: Bytes, usage: number, binder: Bytes, pacer: Pacer): Promise<Bytes> {
+  const read = await openStream(seed, usage, binder, pacer);
   return read(SEED_BYTES);
 }
 
 /** Return pseudorandom field elements, by rejection sampling. */
-async function expand(seed: Bytes, usage: number, binder: number[], length: number): Promise<Uint32Array> {
-  const read = await openStream(seed, usage, binder);
+async function expand(
+  seed: Bytes,
+  usage: number,
+  binder: number[],
+  length: number,
+  pacer: Pacer,
+): Promise<Uint32Array> {
+  const read = await openStream(seed, usage, binder, pacer);
   const elements = new Uint32Array(length);
 
   let count = 0;
   while (count < length) {
     const words = new Uint32Array((await read(4 * (length - count))).buffer);
-    for (let index = 0; index < words.length; index++) {
-      if (words[index] < MODULUS) {
-        elements[count++] = words[index];
+    await pacer.forRanges(words.length, (start, stop) => {
+      for (let index = start; index < stop; index++) {
+        if (words[index] < MODULUS) {
+          elements[count++] = words[index];
+        }
       }
-    }
+    });
   }
   return elements;
 }
 
-function subtractAll(left: Uint32Array, right: Uint32Array): Uint32Array {
-  return left.map((element, index) => subtract(element, right[index]));
+async function subtractAll(left: Uint32Array, right: Uint32Array, pacer: Pacer): Promise<Uint32Array> {
+  const differences = new Uint32Array(left.length);
+  await pacer.forRanges(left.length, (start, stop) => {
+    for (let index = start; index < stop; index++) {
+      differences[index] = subtract(left[index], right[index]);
+    }
+  });
+  return differences;
 }
 
 function countBits(value: number): number {

@@ -14,6 +14,7 @@
 
 import { type Bytes, concatenate, fromText } from "../bytes.js";
 import { cryptography, randomBytes } from "../cryptography.js";
+import type { Pacer } from "../pacing.js";
 import { computeNorm, isFiniteVector, scaleInPlace, type Vector } from "../vectors.js";
 import { getUpdateSize, type Task, type Work } from "./documents.js";
 import { HELPER_SHARE_BYTES, RANDOM_BYTES, shard, type Shares } from "./pine.js";
@@ -41,12 +42,13 @@ export interface ReportSecrets {
  * Return a device's vector v. An update that is missing or not finite counts as zero, because a missing report would tell the
  * server that the device's data made the training fail.
  */
-export function assembleVector(
+export async function assembleVector(
   work: Work,
   update: Vector | null,
   measurements: Measurements,
   modelMetrics: Measurements,
-): Float64Array {
+  pacer: Pacer,
+): Promise<Float64Array> {
   const statistics = work.statistics.flatMap((statistic) => {
     const source = isModelMetric(statistic) ? modelMetrics : measurements;
     return encodeStatistic(statistic, listValues(source, statistic.name));
@@ -55,16 +57,16 @@ export function assembleVector(
   const updateSize = getUpdateSize(work);
   const vector = new Float64Array(updateSize + statistics.length);
 
-  if (work.clip_norm !== null && update !== null && isFiniteVector(update)) {
+  if (work.clip_norm !== null && update !== null && (await isFiniteVector(update, pacer))) {
     const updatePart = vector.subarray(0, updateSize);
     updatePart.set(update);
-    clipInPlace(updatePart, work.clip_norm);
-    scaleInPlace(updatePart, Math.sqrt(1 - work.statistics_share) / work.clip_norm);
+    await clipInPlace(updatePart, work.clip_norm, pacer);
+    await scaleInPlace(updatePart, Math.sqrt(1 - work.statistics_share) / work.clip_norm, pacer);
   }
 
   const statisticsPart = vector.subarray(updateSize);
   statisticsPart.set(statistics);
-  scaleInPlace(statisticsPart, Math.sqrt(work.statistics_share / Math.max(work.statistics.length, 1)));
+  await scaleInPlace(statisticsPart, Math.sqrt(work.statistics_share / Math.max(work.statistics.length, 1)), pacer);
   return vector;
 }
 
@@ -73,23 +75,30 @@ export async function encodeVector(
   vector: Float64Array,
   summands: number,
   roundingSeed: Bytes,
+  pacer: Pacer,
   hasProof = false,
 ): Promise<Int32Array<ArrayBuffer>> {
   const scale = getScale(summands);
   const margin = getRoundingMargin(scale, vector.length, hasProof);
 
-  const bounded = isFiniteVector(vector) ? vector.slice() : new Float64Array(vector.length);
-  clipInPlace(bounded, 1);
+  const bounded = (await isFiniteVector(vector, pacer)) ? vector.slice() : new Float64Array(vector.length);
+  await clipInPlace(bounded, 1, pacer);
 
-  const words = await expandSeed(roundingSeed, vector.length);
+  const words = await expandSeed(roundingSeed, vector.length, pacer);
   const codes = new Int32Array(vector.length);
-  for (let index = 0; index < codes.length; index++) {
-    codes[index] = Math.floor(bounded[index] * margin * scale + words[index] * 2 ** -32);
-  }
+  await pacer.forRanges(codes.length, (start, stop) => {
+    for (let index = start; index < stop; index++) {
+      codes[index] = Math.floor(bounded[index] * margin * scale + words[index] * 2 ** -32);
+    }
+  });
 
   // The sensitivity must hold for every draw, also for the rare one that the margin of a proof does not cover.
-  if (hasProof && computeNorm(Float64Array.from(codes)) > scale) {
-    return Int32Array.from(bounded, (value) => Math.trunc(value * margin * scale));
+  if (hasProof && (await computeNorm(codes, pacer)) > scale) {
+    await pacer.forRanges(codes.length, (start, stop) => {
+      for (let index = start; index < stop; index++) {
+        codes[index] = Math.trunc(bounded[index] * margin * scale);
+      }
+    });
   }
   return codes;
 }
@@ -108,33 +117,38 @@ function getRoundingMargin(scale: number, size: number, hasProof: boolean): numb
 export async function makeReport(
   { task, digest }: VerifiedTask,
   vector: Float64Array,
+  pacer: Pacer,
   secrets = drawSecrets(),
 ): Promise<Report> {
-  const codes = await encodeVector(vector, task.summands, secrets.roundingSeed, task.proof !== null);
-  const { leaderShare, publicShare } = await splitIntoShares(task, codes, secrets);
+  const codes = await encodeVector(vector, task.summands, secrets.roundingSeed, pacer, task.proof !== null);
+  const { leaderShare, publicShare } = await splitIntoShares(task, codes, secrets, pacer);
 
   // The seal covers the public share, because a gateway that could change it could test guesses of the vector.
   const info = concatenate([fromText(INFO_PREFIX), digest, secrets.id, publicShare]);
+  await pacer.pause();
   const sealed = await cryptography.seal(task.report_key, info, secrets.maskSeed);
   return { id: secrets.id, body: concatenate([sealed, leaderShare, publicShare]) };
 }
 
 /** Return the gateway's share of the integers. The helper's share derives from the mask's seed. */
-async function splitIntoShares(task: Task, codes: Int32Array, secrets: ReportSecrets): Promise<Shares> {
+async function splitIntoShares(task: Task, codes: Int32Array, secrets: ReportSecrets, pacer: Pacer): Promise<Shares> {
   if (task.proof !== null) {
-    const helperShare = await expandSeed(secrets.maskSeed, HELPER_SHARE_BYTES / 4);
+    const helperShare = await expandSeed(secrets.maskSeed, HELPER_SHARE_BYTES / 4, pacer);
     const parameters = {
       normBound: getScale(task.summands),
       chunkLength: task.proof.chunk_length,
       normChunkLength: task.proof.norm_chunk_length,
     };
-    return shard(parameters, codes, secrets.id, concatenate([new Uint8Array(helperShare.buffer), secrets.proofRandom]));
+    const random = concatenate([new Uint8Array(helperShare.buffer), secrets.proofRandom]);
+    return shard(parameters, codes, secrets.id, random, pacer);
   }
 
-  const masked = await expandSeed(secrets.maskSeed, codes.length);
-  for (let index = 0; index < masked.length; index++) {
-    masked[index] += codes[index]; // a Uint32Array wraps modulo 2^32
-  }
+  const masked = await expandSeed(secrets.maskSeed, codes.length, pacer);
+  await pacer.forRanges(masked.length, (start, stop) => {
+    for (let index = start; index < stop; index++) {
+      masked[index] += codes[index]; // a Uint32Array wraps modulo 2^32
+    }
+  });
   return { leaderShare: new Uint8Array(masked.buffer), publicShare: new Uint8Array(0) };
 }
 
@@ -143,8 +157,8 @@ function getScale(summands: number): number {
 }
 
 /** Return the first `size` words of the AES-256-CTR keystream of a seed. */
-export async function expandSeed(seed: Bytes, size: number): Promise<Uint32Array<ArrayBuffer>> {
-  const keystream = await cryptography.aesCtr(seed, new Uint8Array(16), 4 * size);
+export async function expandSeed(seed: Bytes, size: number, pacer: Pacer): Promise<Uint32Array<ArrayBuffer>> {
+  const keystream = await cryptography.aesCtr(seed, new Uint8Array(16), 4 * size, pacer);
   return new Uint32Array(keystream.buffer);
 }
 
@@ -153,9 +167,9 @@ function drawSecrets(): ReportSecrets {
   return { id: randomBytes(16), maskSeed: randomBytes(32), roundingSeed: randomBytes(32), proofRandom };
 }
 
-function clipInPlace(vector: Float64Array, bound: number): void {
-  const norm = computeNorm(vector);
+async function clipInPlace(vector: Float64Array, bound: number, pacer: Pacer): Promise<void> {
+  const norm = await computeNorm(vector, pacer);
   if (norm > bound) {
-    scaleInPlace(vector, bound / norm);
+    await scaleInPlace(vector, bound / norm, pacer);
   }
 }

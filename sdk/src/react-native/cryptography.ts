@@ -8,7 +8,7 @@ import { sha256 } from "@noble/hashes/sha2.js";
 import { CryptoDigestAlgorithm, digest, getRandomValues } from "expo-crypto";
 
 import { type Bytes, concatenate, fromText } from "../bytes.js";
-import type { Cryptography } from "../cryptography.js";
+import { advanceCounter, type Cryptography } from "../cryptography.js";
 
 // The identifiers of DHKEM(X25519, HKDF-SHA256), and of its suite with HKDF-SHA256 and AES-128-GCM.
 const KEM = "KEM\x00\x20";
@@ -25,12 +25,21 @@ export const nativeCryptography: Cryptography = {
     return new Uint8Array(await digest(CryptoDigestAlgorithm.SHA256, message));
   },
 
-  hmacSha256(key, message) {
-    return Promise.resolve(hmac(sha256, key, message));
+  async hmacSha256(key, message, pacer) {
+    const state = hmac.create(sha256, key);
+    await pacer.forRanges(message.length, (start, stop) => {
+      state.update(message.subarray(start, stop));
+    });
+    return state.digest();
   },
 
-  aesCtr(key, counter, length) {
-    return Promise.resolve(ctr(key, counter).encrypt(new Uint8Array(length)));
+  async aesCtr(key, counter, length, pacer) {
+    const keystream = new Uint8Array(length);
+    await pacer.forRanges(length, (start, stop) => {
+      const cipher = ctr(key, advanceCounter(counter, start / 16));
+      keystream.set(cipher.encrypt(new Uint8Array(stop - start)), start);
+    });
+    return keystream;
   },
 
   verifyEd25519(publicKey, signature, message) {

@@ -6,6 +6,7 @@ import type { CommonOptions } from "../options.js";
 import { isChargingAndUnmetered, watchConditions } from "./conditions.js";
 import { nativeCryptography } from "./cryptography.js";
 import { SqliteStorage } from "./database.js";
+import { waitForNativeCall } from "./event-loop.js";
 import { nativeRuntime } from "./runtime.js";
 
 export * from "../api.js";
@@ -32,7 +33,7 @@ export class Device extends BaseDevice {
     // Android suspends an app's timers in the background, so a failed request is left to the next run.
     const retry = { attempts: 1, ...options.retry };
 
-    super({ ...options, condition, retry }, database, nativeRuntime, nativeCryptography);
+    super({ ...options, condition, retry }, database, nativeRuntime, nativeCryptography, waitForNativeCall);
     this.condition = condition;
   }
 

@@ -16,6 +16,7 @@ declare module "expo-crypto" {
     SHA256 = "SHA-256",
   }
   export function digest(algorithm: CryptoDigestAlgorithm, data: BufferSource): Promise<ArrayBuffer>;
+  export function digestStringAsync(algorithm: CryptoDigestAlgorithm, data: string): Promise<string>;
   export function getRandomValues<View extends Uint8Array>(view: View): View;
 }
 

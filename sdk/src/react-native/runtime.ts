@@ -8,6 +8,7 @@ import type { WorkerHost } from "../training/engine.js";
 import type { RunGraph } from "../training/computations.js";
 import { JobRunner, runSession } from "../training/job-runner.js";
 import type { JobMessage } from "../training/jobs.js";
+import { waitForNativeCall } from "./event-loop.js";
 
 export const nativeRuntime: WorkerHost = {
   runtimeUrl: "",
@@ -23,7 +24,7 @@ export const nativeRuntime: WorkerHost = {
         sessions.push(session);
         return run;
       },
-      Infinity, // each batch already yields, and a timer might not fire while the app is in the background
+      waitForNativeCall,
     );
 
     return {

@@ -1,6 +1,7 @@
 /** Training, evaluation and prediction, one batch at a time. This code runs in the worker. */
 
 import { allocate, countElements, type TensorData } from "../examples.js";
+import type { Pacer } from "../pacing.js";
 import type { ExampleTensor } from "../protocol/documents.js";
 import { isFiniteVector } from "../vectors.js";
 import type { Computation, Jobs, Metrics } from "./jobs.js";
@@ -32,8 +33,8 @@ export async function encode(
 }
 
 /** Train the job's parameters in place, and return them. */
-export async function train(run: RunGraph, job: Jobs["train"]["input"]): Promise<Float32Array> {
-  const optimizer = new Optimizer(job.parameters, job.training);
+export async function train(run: RunGraph, job: Jobs["train"]["input"], pacer: Pacer): Promise<Float32Array> {
+  const optimizer = new Optimizer(job.parameters, job.training, pacer);
   const noiseSize = job.interface.noise_size;
 
   for (const { indices, learningRate } of iterateMinibatches(
@@ -44,14 +45,14 @@ export async function train(run: RunGraph, job: Jobs["train"]["input"]): Promise
   )) {
     const feeds = makeFeeds(job, indices);
     if (noiseSize > 0) {
-      feeds.noise = { data: drawNoise(noiseSize), shape: [noiseSize] };
+      feeds.noise = { data: await drawNoise(noiseSize, pacer), shape: [noiseSize] };
     }
 
     const { gradient } = await run(feeds);
-    optimizer.step(gradient, learningRate);
+    await optimizer.step(gradient, learningRate);
   }
 
-  if (!isFiniteVector(job.parameters)) {
+  if (!(await isFiniteVector(job.parameters, pacer))) {
     throw new Error(
       "the trained parameters are not finite; check that the examples have no NaN and are scaled like the plan's " +
         "data, or lower the learning rate",
@@ -129,10 +130,12 @@ function gather(source: TensorData, tensor: ExampleTensor, indices: readonly num
 }
 
 /** Return uniform numbers in [0, 1) for dropout. They have 24 bits, so that none rounds up to 1 in float32. */
-function drawNoise(size: number): Float32Array {
+async function drawNoise(size: number, pacer: Pacer): Promise<Float32Array> {
   const noise = new Float32Array(size);
-  for (let index = 0; index < size; index++) {
-    noise[index] = Math.floor(Math.random() * 2 ** 24) / 2 ** 24;
-  }
+  await pacer.forRanges(size, (start, stop) => {
+    for (let index = start; index < stop; index++) {
+      noise[index] = Math.floor(Math.random() * 2 ** 24) / 2 ** 24;
+    }
+  });
   return noise;
 }

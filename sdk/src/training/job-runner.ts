@@ -3,35 +3,35 @@
 import type * as Ort from "onnxruntime-common";
 
 import { describeError } from "../errors.js";
+import { type NextTask, Pacer, waitForMessage } from "../pacing.js";
 import { encode, evaluate, type Feeds, predict, type RunGraph, train } from "./computations.js";
 import type { Job, JobMessage, Jobs, Reply } from "./jobs.js";
-
-/** How long a job computes before the worker reads its messages, so that a prediction need not wait for a training. */
-const SLICE_MILLISECONDS = 50;
 
 /** Make a session of the platform's ONNX Runtime. */
 export type OpenGraph = (input: Jobs["load"]["input"]) => Promise<RunGraph>;
 
 export class JobRunner {
   private readonly graphs = new Map<string, RunGraph>();
-  private readonly active = new Set<number>();
+  private readonly active = new Map<number, AbortController>();
 
   constructor(
     private readonly reply: (reply: Reply) => void,
     private readonly openGraph: OpenGraph,
-    private readonly sliceMilliseconds = SLICE_MILLISECONDS,
+    private readonly nextTask: NextTask = waitForMessage,
   ) {}
 
   async handle(message: JobMessage): Promise<void> {
     const { id } = message;
     if (message.kind === "cancel") {
-      this.active.delete(id);
+      this.active.get(id)?.abort();
       return;
     }
 
-    this.active.add(id);
+    const cancellation = new AbortController();
+    const pacer = new Pacer(this.nextTask, cancellation.signal);
+    this.active.set(id, cancellation);
     try {
-      this.reply({ id, result: await this.perform(id, message) });
+      this.reply({ id, result: await this.perform(message, pacer) });
     } catch (error) {
       this.reply({ id, failure: describeError(error) });
     } finally {
@@ -39,18 +39,18 @@ export class JobRunner {
     }
   }
 
-  private perform(id: number, job: Job): Promise<unknown> {
+  private perform(job: Job, pacer: Pacer): Promise<unknown> {
     switch (job.kind) {
       case "load":
         return this.load(job.input);
       case "encode":
-        return encode(this.getGraph(id, job.input.graph), job.input);
+        return encode(this.getGraph(job.input.graph, pacer), job.input);
       case "train":
-        return train(this.getGraph(id, job.input.graph), job.input);
+        return train(this.getGraph(job.input.graph, pacer), job.input, pacer);
       case "evaluate":
-        return evaluate(this.getGraph(id, job.input.graph), job.input);
+        return evaluate(this.getGraph(job.input.graph, pacer), job.input);
       case "predict":
-        return predict(this.getGraph(id, job.input.graph), job.input);
+        return predict(this.getGraph(job.input.graph, pacer), job.input);
     }
   }
 
@@ -59,22 +59,15 @@ export class JobRunner {
     return null;
   }
 
-  /** Return the graph for one job. It pauses between batches now and then, and stops once the job is cancelled. */
-  private getGraph(id: number, graph: string): RunGraph {
+  /** Return the graph for one job. It pauses between batches, so that a prediction need not wait for a training. */
+  private getGraph(graph: string, pacer: Pacer): RunGraph {
     const run = this.graphs.get(graph);
     if (run === undefined) {
       throw new Error(`the graph ${graph} is not loaded`);
     }
 
-    let sliceStart = performance.now();
     return async (feeds) => {
-      if (performance.now() - sliceStart > this.sliceMilliseconds) {
-        await new Promise((resolve) => setTimeout(resolve));
-        sliceStart = performance.now();
-      }
-      if (!this.active.has(id)) {
-        throw new Error("the job was cancelled");
-      }
+      await pacer.pause();
       return run(feeds);
     };
   }

@@ -1,5 +1,6 @@
 /** SGD, Adam and AdamW on a flat parameter vector, with the formulas of PyTorch. */
 
+import type { Pacer } from "../pacing.js";
 import type { LocalTraining } from "../protocol/documents.js";
 import { computeNorm, scaleInPlace } from "../vectors.js";
 
@@ -16,6 +17,7 @@ export class Optimizer {
   constructor(
     private readonly parameters: Float32Array,
     private readonly training: LocalTraining,
+    private readonly pacer: Pacer,
   ) {
     this.firstMoment = new Float32Array(parameters.length);
     this.secondMoment = new Float32Array(training.optimizer === "sgd" ? 0 : parameters.length);
@@ -27,19 +29,21 @@ export class Optimizer {
   }
 
   /** Take one step. The gradient is overwritten. */
-  step(gradient: Float32Array, learningRate: number): void {
+  async step(gradient: Float32Array, learningRate: number): Promise<void> {
     this.steps += 1;
-    this.clip(gradient);
+    await this.clip(gradient);
 
-    if (this.training.optimizer === "sgd") {
-      this.stepSgd(gradient, learningRate);
-    } else {
-      this.stepAdam(gradient, learningRate);
-    }
+    await this.pacer.forRanges(this.parameters.length, (start, stop) => {
+      if (this.training.optimizer === "sgd") {
+        this.stepSgd(gradient, learningRate, start, stop);
+      } else {
+        this.stepAdam(gradient, learningRate, start, stop);
+      }
+    });
   }
 
   /** Zero the gradient of the frozen parameters, and clip the rest. */
-  private clip(gradient: Float32Array): void {
+  private async clip(gradient: Float32Array): Promise<void> {
     for (const { start, stop, scale } of this.training.rate_scales) {
       if (scale === 0) {
         gradient.fill(0, start, stop);
@@ -47,17 +51,17 @@ export class Optimizer {
     }
 
     if (this.training.max_grad_norm !== null) {
-      const factor = this.training.max_grad_norm / (computeNorm(gradient) + CLIP_EPSILON);
-      scaleInPlace(gradient, Math.min(factor, 1));
+      const factor = this.training.max_grad_norm / ((await computeNorm(gradient, this.pacer)) + CLIP_EPSILON);
+      await scaleInPlace(gradient, Math.min(factor, 1), this.pacer);
     }
   }
 
   /** With g the gradient plus the weight decay: b = momentum b + g, and the direction is b, or g + momentum b for Nesterov. */
-  private stepSgd(gradient: Float32Array, learningRate: number): void {
+  private stepSgd(gradient: Float32Array, learningRate: number, start: number, stop: number): void {
     const { parameters, rateScales, firstMoment: velocity } = this;
     const { momentum, nesterov, weight_decay: weightDecay } = this.training;
 
-    for (let index = 0; index < parameters.length; index++) {
+    for (let index = start; index < stop; index++) {
       const slope = gradient[index] + weightDecay * parameters[index];
       velocity[index] = momentum * velocity[index] + slope;
 
@@ -70,7 +74,7 @@ export class Optimizer {
    * The direction is m / (sqrt(v) + eps), for the bias-corrected moving averages m and v of the gradient and of its square
    * (Kingma and Ba, ICLR 2015). AdamW shrinks the parameters apart from the gradient (Loshchilov and Hutter, ICLR 2019).
    */
-  private stepAdam(gradient: Float32Array, learningRate: number): void {
+  private stepAdam(gradient: Float32Array, learningRate: number, start: number, stop: number): void {
     const { parameters, rateScales, firstMoment, secondMoment } = this;
     const { beta_1: beta1, beta_2: beta2, eps, weight_decay: weightDecay } = this.training;
 
@@ -80,7 +84,7 @@ export class Optimizer {
     const firstCorrection = 1 / (1 - beta1 ** this.steps);
     const secondCorrection = 1 / (1 - beta2 ** this.steps);
 
-    for (let index = 0; index < parameters.length; index++) {
+    for (let index = start; index < stop; index++) {
       if (rateScales[index] === 0) {
         continue;
       }
