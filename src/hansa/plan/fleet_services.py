@@ -29,13 +29,11 @@ class FleetOutcome:
         states: the parties' final states. That of a device has the norm of its last update.
         size: the number of trained parameters.
         rounds: the metrics of each round, in order.
-        is_no_better: whether the final model is no better than a constant prediction.
     """
 
     states: Iterable[Message]
     size: int
     rounds: Sequence[Mapping[str, float]]
-    is_no_better: bool
 
 
 LIST_ADVICE: Final[Service[Callable[[Plan, FleetOutcome], list[tuple[str, str]]]]] = Service(

@@ -172,12 +172,6 @@ def summarize_quality(
     return lines
 
 
-def is_no_better(record: RoundRecord, assessments: Sequence[Assessment]) -> bool:
-    """Return whether the summary warns that a model does not beat a constant prediction."""
-    warning = compare_with_constant(assessments[0]) if assessments else _judge_unassessed(record)
-    return bool(warning)
-
-
 def state_penalty(record: RoundRecord) -> list[str]:
     """Return the line on the penalty that a run has chosen among the learner's; nothing if the learner has just one."""
     if "chosen_l2" not in record.metrics:

@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from hansa.core.party.intake import DeviceScore
 from hansa.deployment.hub.release_check import check_devices, compare_scores, compare_with_initial
 from hansa.device.report import assemble_vector
 from hansa.device.statistics import Mean

@@ -17,19 +17,22 @@ def draw_rows(task, count, rng, scale=1.0):
     if task == "regression":
         return x, (scale * (0.3 * x.sum(axis=1) + rng.normal(0, 0.5, count))).astype("float32")
 
+    if task == "classification":
+        return x, (x[:, :4] + rng.gumbel(size=(count, 4)) / 2).argmax(axis=1)
+
     # Rare indicators need large weights, which few clipped updates do not reach.
     levels = rng.integers(30, size=count)
     labels = np.where(rng.random(count) < 0.6, levels % 10, rng.integers(10, size=count) // 4)
     return np.eye(30, dtype="float32")[levels], labels
 
 
-def simulate(task, rounds=4, defaults="0.8", scale=1.0, **settings):
+def simulate(task, rounds=4, defaults="0.8", scale=1.0, learner=None, **settings):
     rng = np.random.default_rng(0)
     devices = {
         f"device-{number}": (*draw_rows(task, 20, rng, scale), *draw_rows(task, 5, rng, scale))
         for number in range(150 * rounds)
     }
-    learner = hs.learners.Linear() if task == "regression" else hs.learners.Softmax()
+    learner = learner or (hs.learners.Linear() if task == "regression" else hs.learners.Softmax())
     plan = hs.Plan(Fleet(population="app", rounds=rounds, cohort=150, **settings), learner, defaults=defaults)
 
     run = hs.simulate(plan, hs.data.from_parties(devices), progress=False, workers=1).raise_if_failed()
@@ -41,13 +44,25 @@ def simulate(task, rounds=4, defaults="0.8", scale=1.0, **settings):
 def test_a_classifier_comes_near_the_pooled_model(rounds):
     run, (x, y, test_x, test_y) = simulate("classification", rounds)
     assert run.metrics["test_accuracy"] > LogisticRegression().fit(x, y).score(test_x, test_y) - 0.05
-    assert "server_optimizer" not in run.summary()
+    assert "no better than a constant" not in run.summary()
 
     earlier, _ = simulate("classification", rounds, defaults="0.7")
     assert earlier.metrics["test_loss"] > run.metrics["test_loss"] + 0.2
     assert 'server_optimizer to defaults = "0.8"' in earlier.summary()
     ratio = run.metrics["device_loss_standard_error"] / earlier.metrics["device_loss_standard_error"]
-    assert ratio == pytest.approx(2 * math.log(10) / 10, rel=0.2)
+    assert ratio == pytest.approx(2 * math.log(4) / 10, rel=0.2)
+
+
+@pytest.mark.slow
+def test_rare_indicators_get_advice_that_reaches_the_pooled_model():
+    run, (x, y, test_x, test_y) = simulate("indicators", rounds=10)
+    assert "raise the learner's epochs or learning_rate" in run.summary()
+    assert "still falling, so raise the learning_rate of server_optimizer" in run.summary()
+    assert run.metrics["constant_accuracy"] == np.bincount(test_y).max() / len(test_y)
+
+    learner = hs.learners.Softmax(optimizer=hs.SGD(1.0))
+    advised, _ = simulate("indicators", rounds=10, learner=learner, server_optimizer=ServerAdagrad(1.0, 0.8, 0.007))
+    assert advised.metrics["test_accuracy"] > LogisticRegression().fit(x, y).score(test_x, test_y) - 0.05
 
 
 @pytest.mark.slow
@@ -65,7 +80,7 @@ def test_a_regression_comes_near_the_pooled_model_and_its_loss_can_be_read():
         ({"server_optimizer": ServerSGD(300.0)}, "so lower the learning_rate of server_optimizer"),
         (
             {"server_optimizer": ServerSGD(1e-4)},
-            "no better than a constant; raise the learning_rate of server_optimizer",
+            "no better than a constant; the test loss is still falling, so raise",
         ),
         ({"max_loss": 50.0}, "lower max_loss from 50"),
         ({"scale": 10.0}, "scale the target to about 1, or raise max_loss"),
@@ -91,8 +106,8 @@ def make_plan(learner='name = "softmax"', protocol="", tables=""):
     [
         ({}, True, 0.3),
         ({"learner": 'name = "mlp"'}, True, 0.3),
-        ({"learner": 'name = "linear"'}, True, 0.01),
-        ({"learner": 'name = "mlp"', "tables": 'target = "price"'}, True, 0.01),
+        ({"learner": 'name = "linear"'}, True, 0.03),
+        ({"learner": 'name = "mlp"', "tables": 'data = { source = "csv:homes.csv?target=price" }'}, True, 0.01),
         ({"learner": 'name = "softmax", optimizer = { name = "sgd", learning_rate = 0.1 }'}, True, 0.1),
         ({"protocol": ', server_optimizer = { name = "serversgd" }'}, False, 0.3),
         ({"protocol": ", train = false"}, False, 0.1),

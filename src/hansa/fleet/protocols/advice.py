@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from statistics import median
 from typing import Final
 
@@ -25,6 +25,11 @@ _CLIP_TOLERANCE: Final = 2.0
 """The factor by which the median update may differ from the clip norm before a change is advised."""
 _RISEN_LOSS: Final = 1.2
 """A final test loss that exceeds the lowest one by this factor shows that the steps overshoot."""
+_SETTLED_FALL: Final = 0.33
+"""A training has settled once the test loss falls by less than this share of its mean fall between two evaluations."""
+_MIN_AVOIDED_ERROR: Final = 0.02
+"""A regression beats a constant only if it avoids this share of the constant's squared error."""
+_RAISE_STEP: Final = "raise the learning_rate of server_optimizer, or train for more rounds"
 _NOISY_LOSS: Final = 0.25
 """The devices' loss can hardly rank two models if its standard error exceeds this share of it."""
 _LOSS_HEADROOM: Final = 2.0
@@ -64,26 +69,54 @@ def list_advice(plan: Plan, outcome: FleetOutcome) -> list[tuple[str, str]]:
 
 
 def _judge_server_step(plan: Plan, protocol: Fleet, outcome: FleetOutcome) -> str:
-    """Return advice if the server's steps seem too long or too short; otherwise nothing."""
+    """Return whether the model fails to beat a constant, and how to change the server's step; nothing if all is well."""
     if not protocol.train:
         return ""
 
-    verdict = "the model is no better than a constant; " if outcome.is_no_better else ""
+    advice = _advise_on_step(plan, protocol, outcome)
+    if not _is_no_better(outcome.rounds[-1]):
+        return advice
+    return f"the model is no better than a constant; {advice or _RAISE_STEP}"
+
+
+def _is_no_better(metrics: Mapping[str, float]) -> bool:
+    """Return whether a final model is known to have no fewer errors than the best constant, up to a small margin."""
+    if "constant_mse" in metrics:
+        error = metrics.get("test_mse", metrics.get("test_loss", 0.0))
+        return error >= (1 - _MIN_AVOIDED_ERROR) * metrics["constant_mse"]
+
+    if "constant_accuracy" in metrics and "test_accuracy" in metrics:
+        return metrics["test_accuracy"] <= metrics["constant_accuracy"]
+    return False
+
+
+def _advise_on_step(plan: Plan, protocol: Fleet, outcome: FleetOutcome) -> str:
+    """Return advice on the length of the server's step, by the course of the test loss; nothing if that has settled."""
     losses = [metrics["test_loss"] for metrics in outcome.rounds if "test_loss" in metrics]
-    if losses and not losses[-1] <= _RISEN_LOSS * min(losses):
+    has_overshot = bool(losses) and (math.isnan(losses[-1]) or losses[-1] > _RISEN_LOSS * min(losses))
+    if has_overshot:
         return (
-            f"{verdict}the test loss rose from {min(losses):.3g} to {losses[-1]:.3g}, so lower the learning_rate of"
+            f"the test loss rose from {min(losses):.3g} to {losses[-1]:.3g}, so lower the learning_rate of"
             " server_optimizer or of the learner"
         )
 
+    # The first loss is that of the initial model, so two values cannot show whether the training has settled.
+    has_curve = len(losses) > 2
+    if has_curve:
+        mean_fall = (losses[0] - losses[-1]) / (len(losses) - 1)
+        last_fall = losses[-2] - losses[-1]
+        if last_fall <= _SETTLED_FALL * max(mean_fall, 0.0):
+            return ""
+
     is_warm_start = bool(plan.inputs.keys() & {"model", "layers"})
     if protocol.server_optimizer == ServerSGD() and not is_warm_start:
-        remedy = f'leave server_optimizer to defaults = "{LATEST_EDITION}"'
-        return f"{verdict}the plain mean of the updates hardly moves a model in few rounds; for longer steps, {remedy}"
+        return (
+            "the plain mean of the updates hardly moves a model in few rounds; for longer steps, leave server_optimizer"
+            f' to defaults = "{LATEST_EDITION}"'
+        )
 
-    if outcome.is_no_better:
-        return f"{verdict}raise the learning_rate of server_optimizer, or train for more rounds"
-    return ""
+    finding = "the test loss is still falling, so" if has_curve else "if the loss is still falling in the last rounds,"
+    return f"{finding} {_RAISE_STEP}"
 
 
 def _judge_max_loss(protocol: Fleet, outcome: FleetOutcome) -> str:

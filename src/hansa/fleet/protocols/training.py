@@ -23,7 +23,8 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.config import validation
-from hansa.core.capabilities import ClientWeights, Requirements, list_run_notes
+from hansa.core.capabilities import ClientWeights, Requirements, get_learner_facts, list_run_notes
+from hansa.core.examples import Examples
 from hansa.core.frozen_tensors import FrozenTensors
 from hansa.core.learner import Learner, get_full_model
 from hansa.core.params import Params
@@ -494,8 +495,23 @@ async def _finish_round(
     await offer_model(me, _describe_model(protocol, model, state), score)
 
     is_last = state.round == protocol.most_rounds
+    if is_last and protocol.evaluate_every:
+        metrics = {**metrics, **_score_constant(model.learner, me.data.test)}
     best = await report(protocol, model.learner, me, state.round, state.params, state.best, metrics, notes, is_last)
 
     state = replace(state, best=best)
     await me.save(state)
     return state
+
+
+def _score_constant(learner: Learner, test: Examples) -> dict[str, float]:
+    """Return the score of the best constant prediction on a simulation's test set; nothing for other kinds of target."""
+    if not len(test):
+        return {}
+
+    if get_learner_facts(learner).loss == "mse":
+        return {"constant_mse": float(test.y.var(axis=0).mean())}
+    if test.y.dtype.kind in "iu" and test.y.size == len(test):
+        _, counts = np.unique(test.y, return_counts=True)
+        return {"constant_accuracy": float(counts.max() / len(test))}
+    return {}
