@@ -48,7 +48,7 @@ def test_a_classifier_comes_near_the_pooled_model(rounds):
 
     earlier, _ = simulate("classification", rounds, defaults="0.7")
     assert earlier.metrics["test_loss"] > run.metrics["test_loss"] + 0.2
-    assert 'server_optimizer to defaults = "0.8"' in earlier.summary()
+    assert 'adaptive server_optimizer, as defaults = "0.8"' in earlier.summary()
     ratio = run.metrics["device_loss_standard_error"] / earlier.metrics["device_loss_standard_error"]
     assert ratio == pytest.approx(2 * math.log(4) / 10, rel=0.2)
 
@@ -110,6 +110,8 @@ def make_plan(learner='name = "softmax"', protocol="", tables=""):
         ({"learner": 'name = "mlp"', "tables": 'data = { source = "csv:homes.csv?target=price" }'}, True, 0.01),
         ({"learner": 'name = "softmax", optimizer = { name = "sgd", learning_rate = 0.1 }'}, True, 0.1),
         ({"protocol": ', server_optimizer = { name = "serversgd" }'}, False, 0.3),
+        ({"protocol": ", min_separation = 1"}, False, 0.3),
+        ({"protocol": ", differential_privacy = false"}, True, 0.3),
         ({"protocol": ", train = false"}, False, 0.1),
         ({"tables": 'inputs = { model = "run:0123456789abcdef" }'}, False, 0.1),
     ],

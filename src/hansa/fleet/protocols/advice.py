@@ -73,10 +73,18 @@ def _judge_server_step(plan: Plan, protocol: Fleet, outcome: FleetOutcome) -> st
     if not protocol.train:
         return ""
 
-    advice = _advise_on_step(plan, protocol, outcome)
+    # If the noise exceeds any update, a longer step only amplifies it, and the line on the norms has the remedy.
+    terms = FleetTerms.of(protocol, plan.aggregation)
+    n_reports = outcome.rounds[-1]["contributors"]
+    has_noise = terms.noise is not None
+    is_drowned = has_noise and _estimate_noise_norm(protocol, terms, outcome.size, n_reports) > terms.clip.clip_norm
+
+    advice = _advise_on_step(plan, protocol, outcome, is_drowned)
     if not _is_no_better(outcome.rounds[-1]):
         return advice
-    return f"the model is no better than a constant; {advice or _RAISE_STEP}"
+
+    remedy = advice or ("reduce the noise before you change server_optimizer" if is_drowned else _RAISE_STEP)
+    return f"the model is no better than a constant; {remedy}"
 
 
 def _is_no_better(metrics: Mapping[str, float]) -> bool:
@@ -90,7 +98,7 @@ def _is_no_better(metrics: Mapping[str, float]) -> bool:
     return False
 
 
-def _advise_on_step(plan: Plan, protocol: Fleet, outcome: FleetOutcome) -> str:
+def _advise_on_step(plan: Plan, protocol: Fleet, outcome: FleetOutcome, is_drowned: bool) -> str:
     """Return advice on the length of the server's step, by the course of the test loss; nothing if that has settled."""
     losses = [metrics["test_loss"] for metrics in outcome.rounds if "test_loss" in metrics]
     has_overshot = bool(losses) and (math.isnan(losses[-1]) or losses[-1] > _RISEN_LOSS * min(losses))
@@ -99,6 +107,9 @@ def _advise_on_step(plan: Plan, protocol: Fleet, outcome: FleetOutcome) -> str:
             f"the test loss rose from {min(losses):.3g} to {losses[-1]:.3g}, so lower the learning_rate of"
             " server_optimizer or of the learner"
         )
+
+    if is_drowned:
+        return ""
 
     # The first loss is that of the initial model, so two values cannot show whether the training has settled.
     has_curve = len(losses) > 2
@@ -111,8 +122,8 @@ def _advise_on_step(plan: Plan, protocol: Fleet, outcome: FleetOutcome) -> str:
     is_warm_start = bool(plan.inputs.keys() & {"model", "layers"})
     if protocol.server_optimizer == ServerSGD() and not is_warm_start:
         return (
-            "the plain mean of the updates hardly moves a model in few rounds; for longer steps, leave server_optimizer"
-            f' to defaults = "{LATEST_EDITION}"'
+            "the plain mean of the updates hardly moves a model in few rounds; use an adaptive server_optimizer, as"
+            f' defaults = "{LATEST_EDITION}" does if each device reports once'
         )
 
     finding = "the test loss is still falling, so" if has_curve else "if the loss is still falling in the last rounds,"

@@ -135,7 +135,8 @@ class Fleet(FleetProtocol):
             ``cohort * over_selection * min_separation`` devices. With ``defaults = "0.8"`` and DP it is ``rounds``, so
             that each device reports once.
         server_optimizer: applies the mean update; by default that of FedAvg. With ``defaults = "0.8"``, a run that does not
-            start from ``[inputs]`` gets FedAdagrad with momentum, which takes longer steps.
+            start from ``[inputs]`` gets FedAdagrad with momentum, which takes longer steps, unless the DP noise must cover
+            more than five reports of a device.
         train: with False, the devices only evaluate the initial model, such as that of ``[inputs] model``.
         metrics_share: the share of each report's squared norm that holds the loss and the accuracy of the model that the
             device has received. The noise on the update grows by 1 / sqrt(1 - ``metrics_share``). With 0, devices measure

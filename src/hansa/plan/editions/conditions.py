@@ -23,6 +23,7 @@ from hansa.plan.role_options import list_source_options
 _MANY_PARTIES: Final = 100
 _MIN_EVALUATING_CLIENTS: Final = 500
 _VERY_FEW_ROUNDS: Final = 5
+_FEW_REPORTS: Final = 5
 _CROSS_ENTROPIES: Final = ("cross_entropy", "logistic", "nll", "bce_with_logits")
 _WITH_ANY_OPTIMIZER: Final = (
     *("fedavg", "fedprox", "fedavgm", "fedadagrad", "fedadam", "fedyogi", "fedexp", "fedsam", "fedlc", "moon", "fedex"),
@@ -248,6 +249,12 @@ def trains_new_model_on_devices(plan: PlanDraft) -> bool:
     """Return whether a fleet trains a model that does not start from a file or an earlier run."""
     is_warm_start = bool(plan.inputs.keys() & {"model", "layers"})
     return plan.protocol_name == "fleet" and plan.get_protocol_setting("train") and not is_warm_start
+
+
+def hides_few_reports(plan: PlanDraft) -> bool:
+    """Return whether a fleet has no noise, or noise that covers at most five reports of each device."""
+    reports = plan.get_protocol_setting("rounds") / plan.get_protocol_setting("min_separation")
+    return not protects_devices(plan) or reports <= _FEW_REPORTS
 
 
 def has_very_few_rounds(plan: PlanDraft) -> bool:
