@@ -477,6 +477,7 @@ class Shard(msgspec.Struct, frozen=True, gc=False):
         people_left_out: the number of people whom that check has left out; 0 if it has replaced their values instead.
         for_other_model: the same rows as a second finished model reads them, if the plan compares two; otherwise None.
         bends: the indices of the features that get a bend in the run's initial model; see :mod:`hansa.core.model.bends`.
+        indicator_groups: for the server of proposed trees, the first feature and the width of each one-hot encoded column.
     """
 
     train: Examples
@@ -499,6 +500,7 @@ class Shard(msgspec.Struct, frozen=True, gc=False):
     people_left_out: int = 0
     for_other_model: Shard | None = None
     bends: tuple[int, ...] = ()
+    indicator_groups: tuple[tuple[int, int], ...] = ()
 
 
 def attach_site(shard: Shard, site: Site) -> Shard:

@@ -213,6 +213,8 @@ class WireFeature(Enum):
     that lacks a level. A node of 0.7.0 does not compare a labelled column with its codes."""
     AGREED_CODES = 7, "reading a labelled column as codes where another site has only those"
     """If one site has value labels and another only the codes, a query of that column fails or shows both as levels."""
+    ADDITIVE_BENDS = 7, "bends in the additive start of proposed trees"
+    """``hansa submit`` turns off the protocol's ``additive_bends``, which changes the plan's digest."""
     CHANNELS_LAST = 7, "training with channels_last"
     """``hansa submit`` turns off the learner's ``channels_last``, which changes the plan's digest."""
 

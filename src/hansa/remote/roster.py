@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from dataclasses import replace
 from operator import attrgetter
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from hansa import plan as plans
 from hansa.config import schema
@@ -37,11 +37,39 @@ from hansa.plan.preparation import AUTO
 from hansa.remote.plan_source import Notify, PlanSource
 
 _CLIENT_ROLE: Final = "client"
-_OPTIONAL_FLAGS: Final = {
-    "boosted_trees": ("adaptive_bins", WireFeature.ADAPTIVE_BINS, "for wider bins, lower max_bins"),
-    "torch": ("channels_last", WireFeature.CHANNELS_LAST, "this affects only the speed and rounding of convolutions"),
-}
-"""By learner, the flag without which a run can do, its feature, and the end of the notice to the user."""
+
+
+class _OptionalFlag(NamedTuple):
+    """A setting without which a run can do, so that it need not exclude the machines of earlier releases.
+
+    Args:
+        part, component, setting: the part of the plan, the name of the component in it, and that component's flag.
+        feature: what every machine needs for it.
+        remark: the end of the notice to the user.
+    """
+
+    part: str
+    component: str
+    setting: str
+    feature: WireFeature
+    remark: str
+
+
+_OPTIONAL_FLAGS: Final = (
+    _OptionalFlag(
+        "learner", "boosted_trees", "adaptive_bins", WireFeature.ADAPTIVE_BINS, "for wider bins, lower max_bins"
+    ),
+    _OptionalFlag(
+        "learner",
+        "torch",
+        "channels_last",
+        WireFeature.CHANNELS_LAST,
+        "this affects only the speed and rounding of convolutions",
+    ),
+    _OptionalFlag(
+        "protocol", "boosting", "additive_bends", WireFeature.ADDITIVE_BENDS, "the model may flatten a U-shaped effect"
+    ),
+)
 
 
 def fix_roster(credentials: Credentials, source: PlanSource, notify: Notify) -> PlanSource:
@@ -57,7 +85,8 @@ def fix_roster(credentials: Credentials, source: PlanSource, notify: Notify) -> 
     if list_shares(_read_protocol(source)) or list_shares(source.deployment):
         source = resolve_for_nodes(source, client.list_nodes(credentials), notify)
     source = _fit_evaluation(credentials, source, notify)
-    source = _fit_learner(credentials, source, notify)
+    for flag in _OPTIONAL_FLAGS:
+        source = _fit_flag(credentials, source, flag, notify)
     source = _fit_split(credentials, source, notify)
     return replace(_fit_stages(credentials, source), is_fitted=True)
 
@@ -92,27 +121,24 @@ def _fit_evaluation(credentials: Credentials, source: PlanSource, notify: Notify
     return replace(source, table=table, text=plans.to_toml(table), plan=plan)
 
 
-def _fit_learner(credentials: Credentials, source: PlanSource, notify: Notify) -> PlanSource:
-    """Turn off the learner's optional flag unless every machine of the run is known to support it."""
-    settings = source.table.get("learner")
+def _fit_flag(credentials: Credentials, source: PlanSource, flag: _OptionalFlag, notify: Notify) -> PlanSource:
+    """Turn off an optional flag unless every machine of the run is known to support it."""
+    settings = source.table.get(flag.part)
     if source.plan is None or not isinstance(settings, Mapping):
         return source
 
-    learner: Any = source.plan.learner
-    name = schema.display_name(type(learner))
-    if name not in _OPTIONAL_FLAGS:
-        return source
-
-    flag, feature, remark = _OPTIONAL_FLAGS[name]
-    if not settings.get(flag) or _all_support(credentials, source.deployment, feature):
+    component = getattr(source.plan, flag.part)
+    is_set = schema.display_name(type(component)) == flag.component and settings.get(flag.setting)
+    if not is_set or _all_support(credentials, source.deployment, flag.feature):
         return source
 
     table = deepcopy(dict(source.table))
-    del table["learner"][flag]
+    del table[flag.part][flag.setting]
 
-    plan = replace(source.plan, learner=replace(learner, **{flag: False}))
-    notify(f"{flag} is off, because not every machine of the run is known to have {feature.release}; {remark}")
-    return replace(source, table=table, text=plans.to_toml(table), plan=plan)
+    changes: dict[str, Any] = {flag.part: replace(component, **{flag.setting: False})}
+    release = flag.feature.release
+    notify(f"{flag.setting} is off, because not every machine of the run is known to have {release}; {flag.remark}")
+    return replace(source, table=table, text=plans.to_toml(table), plan=replace(source.plan, **changes))
 
 
 def _fit_split(credentials: Credentials, source: PlanSource, notify: Notify) -> PlanSource:

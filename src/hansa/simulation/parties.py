@@ -24,6 +24,7 @@ from hansa.data.forms import add_table
 from hansa.data.lazy.parties import LocalDataset, restore_former_parties
 from hansa.data.readers.arrow import is_frame
 from hansa.data.site.bends import choose_bends
+from hansa.data.site.indicators import list_indicator_groups
 from hansa.data.training_check import check_table, describe_check, needs_check
 from hansa.errors import DataError, PlanError
 from hansa.plan import Plan
@@ -164,8 +165,14 @@ def build_federation(
         (population,) = data.values()
         test = population.central_test
         train = make_empty_like(test) if server_examples is None else server_examples
-        bends = choose_bends(plan, population.recipe)
-        central = Shard(train, test, population.features, has_unchecked_peers=checker is None, bends=bends)
+        central = Shard(
+            train,
+            test,
+            population.features,
+            has_unchecked_peers=checker is None,
+            bends=choose_bends(plan, population.recipe),
+            indicator_groups=list_indicator_groups(population.recipe),
+        )
 
     agreement = sha256(f"{plan.digest}/simulation".encode()).digest()
     return Federation(roles, rosters, data, central, by_party, agreement, public, query_data, checker, plan)

@@ -78,7 +78,7 @@ from hansa.horizontal.gbdt.proposals.rounds import PATIENCE, ProposalRounds
 from hansa.horizontal.gbdt.public_ranges import REMEDY, PublicRanges
 from hansa.horizontal.gbdt.random_trees import MAX_SPARE_ROUNDS, RandomTrees
 from hansa.horizontal.gbdt.setup import TIME_BINS, BinSearch
-from hansa.horizontal.gbdt.summation import CHANCES_KEY, EVIDENCE_KEY, GroveState, Summation
+from hansa.horizontal.gbdt.summation import CHANCES_KEY, EVIDENCE_KEY, INDICATOR_GROUPS_KEY, GroveState, Summation
 from hansa.horizontal.gbdt.tasks import BinTask, LeafTask, MedianTask, RangeTask, RiskTask
 from hansa.learners.boosting.boosted_trees import BoostedTrees
 from hansa.learners.boosting.covers import estimate_cover
@@ -278,6 +278,8 @@ class FederatedGBDT(ValuesClients):
             rows no longer falls, and removes the trees that have clearly raised it. Otherwise, the server gets the exact
             histograms of all nodes, and the trees equal those of the pooled rows. With proposed trees, ``learning_rate`` is
             at most 2 divided by the trees of a round, and ``min_samples_leaf`` at least 10; the run says if that applies.
+        additive_bends: with ``propose_trees``, whether the additive model can follow a U-shaped effect as readily as a
+            straight one, as with ``defaults = "0.8"``. That needs no further total.
         refit: whether to train again on all rows, for the number of rounds that the first training has kept. The run's
             figures then describe its best model, which is that of the first training. ``defaults = "0.8"`` sets it after a
             split by time.
@@ -303,6 +305,7 @@ class FederatedGBDT(ValuesClients):
     tight_noise: bool = field(default=False, kw_only=True, repr=False)
     guided_splits: bool = field(default=False, kw_only=True, repr=False)
     propose_trees: bool = field(default=False, kw_only=True, repr=False)
+    additive_bends: bool = field(default=False, kw_only=True, repr=False)
     refit: bool = field(default=False, kw_only=True, repr=False)
     public_ranges: PublicRanges | None = field(default=None, compare=False, repr=False, metadata={ASIDE: True})
     noised_evaluation: NoisedEvaluation | None = field(default=None, compare=False, repr=False, metadata={ASIDE: True})
@@ -456,6 +459,7 @@ class FederatedGBDT(ValuesClients):
         is_needed = {
             WireFeature.TIGHT_NOISE: self.tight_noise or self.guided_splits,
             WireFeature.PROPOSED_TREES: self.propose_trees,
+            WireFeature.ADDITIVE_BENDS: self.additive_bends,
             WireFeature.REFIT: self.refit,
         }
         return frozenset(feature for feature in is_needed if is_needed[feature])
@@ -518,6 +522,7 @@ class FederatedGBDT(ValuesClients):
             tight_noise=False,
             guided_splits=False,
             propose_trees=False,
+            additive_bends=False,
             refit=False,
             ranges=(),
             evaluation=Evaluation(parties=0, keep_best=False),
@@ -720,7 +725,12 @@ class _Server:
         run_round = self._run_round
         if self.protocol.propose_trees:
             rounds = ProposalRounds(
-                self.learner, self.summation, state, rounds=self.protocol.rounds, may_stop=self.protocol.stops_by_itself
+                self.learner,
+                self.summation,
+                state,
+                rounds=self.protocol.rounds,
+                may_stop=self.protocol.stops_by_itself,
+                has_bends=self.protocol.additive_bends,
             )
             run_round = partial(self._run_proposal_round, rounds)
 
@@ -790,6 +800,8 @@ class _Server:
         has_exact_histograms = self.noise is None and not self.protocol.apart
         if has_exact_histograms and single_answers.is_worth_offering(self.aggregation, len(parties)):
             memory[single_answers.KEY] = Tensor(np.ones(1))
+        if self.protocol.propose_trees and me.data.indicator_groups:
+            memory[INDICATOR_GROUPS_KEY] = Tensor(np.array(me.data.indicator_groups, np.float64))
 
         return GroveState(
             round=0, params=params, best=best, sums=0, parties=parties, memory=memory, agreement=me.agreement

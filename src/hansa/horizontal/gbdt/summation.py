@@ -39,7 +39,18 @@ CHANCES_KEY: Final = "setup/chances"
 """The entry of the checkpoint's ``memory`` that holds each feature's chance of a random split."""
 EVIDENCE_KEY: Final = "setup/evidence"
 """With guided splits, what the trees so far have shown of each feature."""
-_OWN_KEYS: Final = (*SETUP_KEYS, CHECKS_KEY, MASK_KEY, CHANCES_KEY, EVIDENCE_KEY, single_answers.KEY)
+INDICATOR_GROUPS_KEY: Final = "setup/indicator groups"
+"""The checkpoint's entry with the first feature and the width of each one-hot encoded column. A run that began before 0.8.0
+has none, and so resumes with its own bands."""
+_OWN_KEYS: Final = (
+    INDICATOR_GROUPS_KEY,
+    *SETUP_KEYS,
+    CHECKS_KEY,
+    MASK_KEY,
+    CHANCES_KEY,
+    EVIDENCE_KEY,
+    single_answers.KEY,
+)
 """The entries of the checkpoint's ``memory`` that do not belong to the aggregation's stages."""
 
 

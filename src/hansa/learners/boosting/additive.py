@@ -7,6 +7,7 @@ The score of a row is b + f_1(x_1) + ... + f_d(x_d), where each f_j is a line pl
 The columns of the basis B_j are a straight line, a step between each two neighbouring bands, and a flag for missing values.
 A step is short, so the penalty prefers a line, and bends it only as far as the data demand. This is a P-spline of degree 0
 (Eilers and Marx, "Flexible smoothing with B-splines and penalties", Statistical Science 11(2), 1996), with the line added.
+Many short steps are needed for a U-shaped effect, so the basis may also have a *bend*: the line's absolute value.
 The gradient of a slope is taken as if each row had its band's mean value. That costs a little precision, but no further total.
 
 Newton's method would need the people in each pair of bands of two columns, who can be very few. The fit therefore uses
@@ -33,6 +34,8 @@ _PENALTY: Final = 10.0
 """In units of a row's mean weight. A column's slope then has a prior standard deviation of 0.3 per standard deviation."""
 _ROUGHNESS: Final = 0.5
 """The prior variance of the sum of a column's steps, as a multiple of that of its slope."""
+_BEND_SCALE: Final = 0.5
+"""The prior standard deviation of a column's bend, as a multiple of that of its slope."""
 _INTERCEPT_PENALTY: Final = 1e-6
 _MAX_CHANGE: Final = 3.0
 """How far one step may move the scores, as a multiple of the loss's bound on a leaf's value."""
@@ -72,20 +75,29 @@ class AdditiveModel:
         bin_people: the pooled people in each bin, shape (columns, bins).
         mean_weight: the mean sample weight.
         max_step: the loss's bound on a leaf's value. Newton steps on an exponential would otherwise overflow.
+        has_bends: whether each column with a line also has a bend.
 
     Attributes:
         fine_bands: the bands of one bin each in which a fitted function is constant.
     """
 
     def __init__(
-        self, bands: Bands, edges: Sequence[Array], bin_people: Array, mean_weight: float, max_step: float
+        self,
+        bands: Bands,
+        edges: Sequence[Array],
+        bin_people: Array,
+        mean_weight: float,
+        max_step: float,
+        *,
+        has_bends: bool = False,
     ) -> None:
         self._max_change = _MAX_CHANGE * max_step
         n_columns, width = bands.exists.shape
-        self._bases = np.zeros((n_columns + 1, width, width + 1))
-        line_offsets = np.zeros(bin_people.shape)
+        n_curves = 2 if has_bends else 1
+        self._bases = np.zeros((n_columns + 1, width, width + n_curves))
+        curve_offsets = np.zeros((n_curves, *bin_people.shape))
         for column, (of_bin, column_edges, people) in enumerate(zip(bands.of_bin, edges, bin_people, strict=True)):
-            basis, line_offsets[column, :-1] = _make_basis(of_bin, column_edges, people)
+            basis, curve_offsets[:, column, :-1] = _make_basis(of_bin, column_edges, people, has_bends)
             self._bases[column, : len(basis), : basis.shape[1]] = basis
 
         self._has_several_bands = bands.counts > 1
@@ -97,9 +109,10 @@ class AdditiveModel:
         self._containing_bands[columns, self.fine_bands.of_bin[columns, filled_bins]] = bands.of_bin[
             columns, filled_bins
         ]
-        self._fine_offsets = self.fine_bands.split_by_column(
-            self.fine_bands.add_up(bin_people * line_offsets) / fine_people
-        )
+        self._fine_offsets = [
+            self.fine_bands.split_by_column(self.fine_bands.add_up(bin_people * offsets) / fine_people)
+            for offsets in curve_offsets
+        ]
 
         band_people = bands.split_by_column(np.maximum(bands.add_up(bin_people), 1.0))
         self._fine_shares = (
@@ -109,7 +122,7 @@ class AdditiveModel:
         # The intercept acts on all bands of one column, and any column's bands hold all rows.
         self._bases[-1, :, 0] = bands.exists[0]
 
-        self._penalties = np.full((n_columns + 1, width + 1), _PENALTY * mean_weight)
+        self._penalties = np.full((n_columns + 1, width + n_curves), _PENALTY * mean_weight)
         self._penalties[-1, 0] = _INTERCEPT_PENALTY * mean_weight
 
     def start(self, outputs: int) -> FitState:
@@ -122,8 +135,10 @@ class AdditiveModel:
         by_band = by_block[:, :-1]
         by_band[:, 0] += by_block[:, -1]
 
-        slopes = point[:, :-1, :1]
-        scores: Array = self._spread_to_fine_bands(by_band) + slopes * self._fine_offsets
+        # The line and the bend come first in a basis, and go on changing within a band.
+        scores = self._spread_to_fine_bands(by_band)
+        for curve, offsets in enumerate(self._fine_offsets):
+            scores += point[:, :-1, curve, None] * offsets
         return scores
 
     def make_trees(self, point: Array, hessians: Array) -> list[Tree]:
@@ -240,10 +255,11 @@ def _apply_inverse_hessian(
     return result
 
 
-def _make_basis(of_bin: Array, edges: Array, bin_people: Array) -> tuple[Array, Array]:
-    """Return one column's basis, and how far its line at each bin of values lies from that at the bin's band.
+def _make_basis(of_bin: Array, edges: Array, bin_people: Array, has_bend: bool) -> tuple[Array, Array]:
+    """Return one column's basis, and how far each curve at each bin of values lies from that at the bin's band.
 
-    The basis has a row for each band. Each of its functions has the mean 0 over the people, and the line comes first.
+    The curves are the line and any bend. The basis has a row for each band. Each of its functions has the mean 0 over the
+    people, and the curves come first.
     """
     band_people = np.bincount(of_bin, bin_people)
     n_bands = len(band_people)
@@ -254,24 +270,28 @@ def _make_basis(of_bin: Array, edges: Array, bin_people: Array) -> tuple[Array, 
     steps = 1.0 * (is_value & (bands >= np.arange(1, n_value_bands)))
 
     # A flag has a single step, which needs no line beside it.
-    line_offsets = np.zeros(len(of_bin) - 1)
+    curve_offsets = np.zeros((1 + has_bend, len(of_bin) - 1))
     if n_value_bands <= 2:
         value_functions = math.sqrt(2) * steps
     else:
         value_bands = of_bin[:-1]
         value_people = bin_people[:-1]
-        bin_line = _standardize_centres(edges, value_people)
-        band_line = np.bincount(value_bands, value_people * bin_line) / np.bincount(value_bands, value_people)
-        line_offsets = bin_line - band_line[value_bands]
+        bin_curves = [_standardize_centres(edges, value_people)]
+        if has_bend:
+            bin_curves.append(_BEND_SCALE * _standardize(np.abs(bin_curves[0]), value_people))
 
-        line = np.pad(band_line, (0, n_bands - n_value_bands))[:, None]
-        value_functions = np.hstack([line, math.sqrt(_ROUGHNESS / (n_value_bands - 1)) * steps])
+        functions = []
+        for bin_curve, offsets in zip(bin_curves, curve_offsets, strict=True):
+            band_curve = np.bincount(value_bands, value_people * bin_curve) / np.bincount(value_bands, value_people)
+            offsets[:] = bin_curve - band_curve[value_bands]
+            functions.append(np.pad(band_curve, (0, n_bands - n_value_bands))[:, None])
+        value_functions = np.hstack([*functions, math.sqrt(_ROUGHNESS / (n_value_bands - 1)) * steps])
 
     # Missing values begin with the mean effect of the values, from which their own flag moves them.
     value_means = np.average(value_functions[:n_value_bands], axis=0, weights=band_people[:n_value_bands])
     missing_flag = 1.0 * ~is_value
     centred_flag = missing_flag - band_people @ missing_flag / band_people.sum()
-    return np.hstack([(value_functions - value_means) * is_value, centred_flag]), line_offsets
+    return np.hstack([(value_functions - value_means) * is_value, centred_flag]), curve_offsets
 
 
 def _standardize_centres(edges: Array, bin_people: Array) -> Array:
@@ -280,7 +300,11 @@ def _standardize_centres(edges: Array, bin_people: Array) -> Array:
     scaled_edges = edges / np.abs(edges).max()
     bounds = np.pad(scaled_edges, (1, len(bin_people) - len(edges)), mode="edge")
     centres = (bounds[:-1] + bounds[1:]) / 2
+    return _standardize(centres, bin_people)
 
-    deviations = centres - np.average(centres, weights=bin_people)
-    standardized: Array = deviations / math.sqrt(np.average(deviations**2, weights=bin_people))
+
+def _standardize(values: Array, bin_people: Array) -> Array:
+    """Return a value of each bin in standard deviations from its mean over the people."""
+    deviations = values - np.average(values, weights=bin_people)
+    standardized: Array = deviations / (math.sqrt(np.average(deviations**2, weights=bin_people)) or 1.0)
     return standardized

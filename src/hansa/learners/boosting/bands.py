@@ -5,6 +5,7 @@ A band's total outcome tells the more about each of its people the fewer they ar
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Final, final
@@ -36,10 +37,21 @@ class Bands:
     of_bin: Array
 
     @staticmethod
-    def choose(bin_people: Array, min_people: int) -> Bands:
-        """Return bands of at least ``min_people``, given the pooled people in each bin, shape (columns, bins)."""
+    def choose(bin_people: Array, min_people: int, *, indicator_groups: Iterable[Sequence[int]] = ()) -> Bands:
+        """Return bands of at least ``min_people``.
+
+        Args:
+            bin_people: the pooled people in each bin, shape (columns, bins).
+            min_people: the fewest people in a band, and in any difference of the bands of one categorical column.
+            indicator_groups: the first column and the number of columns of each one-hot encoded categorical column.
+        """
         n_bands = int(np.clip(bin_people[0].sum() // _PEOPLE_PER_BAND, _MIN_BANDS, _MAX_BANDS))
-        return Bands(np.array([_group_bins(people, n_bands, min_people) for people in bin_people], np.uint8))
+        of_bin = np.array([_group_bins(people, n_bands, min_people) for people in bin_people], np.uint8)
+
+        for first, width in indicator_groups:
+            group = slice(first, first + width)
+            _hide_small_remainder(of_bin[group], bin_people[group], min_people)
+        return Bands(of_bin)
 
     def refine(self, bin_people: Array) -> Bands:
         """Return a band for each bin of values that anyone has. The missing values stay apart, or with the median."""
@@ -138,6 +150,30 @@ def _group_bins(bin_people: Array, n_bands: int, min_people: int) -> Array:
         return np.append(bands, bands[-1] + 1)
 
     return np.append(bands, bands[_find_median_bin(value_people)])
+
+
+def _hide_small_remainder(of_bin: Array, bin_people: Array, min_people: int) -> None:
+    """Give the commonest level of a categorical column a single band, in place, if too few people have no level's band.
+
+    All people's total, less the bands of the levels, is the total of those with a rare level or none. Without bands of its own,
+    the commonest level is part of that remainder. A remainder that seems empty gets the same treatment, because the counts
+    have only one row of each person, and a site may have moved its few people in them.
+
+    Args:
+        of_bin, bin_people: the band and the people of each bin, for the column's indicators alone.
+        min_people: the smallest remainder that may be known.
+    """
+    # An indicator's 0 is in its first band, so the band of its largest values holds the level, unless that is the same one.
+    level_bands = of_bin[:, -2:-1]
+    level_people = (bin_people * (of_bin == level_bands) * (level_bands > 0)).sum(axis=1)
+
+    # Many missing values have a band of their own, which is the same in each indicator and can be subtracted too.
+    has_missing_band = of_bin[:, -1] > of_bin[:, -2]
+    missing_people = (bin_people[:, -1] * has_missing_band).max()
+
+    remainder = bin_people[0].sum() - level_people.sum() - missing_people
+    if remainder < min_people:
+        of_bin[level_people.argmax()] = 0
 
 
 def _find_median_bin(value_people: Array) -> int:

@@ -61,11 +61,18 @@ def prune_weak_splits(tree: Tree, dispersion: float, share: float = 1.0) -> Tree
         left = children[node]
         net_gains[node] = max(gains[node] - cost + net_gains[left] + net_gains[left + 1], 0.0)
 
+    return keep_splits(tree, np.array(net_gains) > 0)
+
+
+def keep_splits(tree: Tree, is_kept: Array) -> Tree:
+    """Return a tree's splits without values, gains or covers. A node that is not kept becomes a leaf."""
+    children = tree.child.tolist()
+
     # The list of the nodes that are kept grows while it is read.
     kept = [0]
     new_children = []
     for number, node in enumerate(kept):
-        if net_gains[node] > 0:
+        if is_kept[node]:
             new_children.append(len(kept))
             kept += [children[node], children[node] + 1]
         else:

@@ -38,18 +38,10 @@ def complete_plan(plan: Plan, entries: Mapping[str, Any]) -> Plan:
     return with_learned_codebook(plan, to_codebook(schema.codebook))
 
 
-def read_run_recipe(entries: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return how the sites encode their tables, for a server that must choose the bends.
-
-    Raises:
-        ConfigError: the server has got no schema.
-    """
+def read_run_recipe(entries: Mapping[str, Any]) -> Mapping[str, Any] | None:
+    """Return how the sites encode their tables; None if the run has no schema, or this server has not been told it."""
     schema = msgspec.convert(entries.get(RUN_SCHEMA), RunSchema | None)
-    if schema is None:
-        raise ConfigError(
-            "[preparation] bends needs the sites' columns, which this server has not been told; remove it"
-        )
-    return build_signature(schema).recipe
+    return None if schema is None else build_signature(schema).recipe
 
 
 def align_to_run(data: FederatedData, entries: Mapping[str, Any], rare: RareLevels, *, under_dp: bool) -> FederatedData:

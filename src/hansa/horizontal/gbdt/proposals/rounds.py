@@ -21,7 +21,7 @@ from hansa.horizontal.gbdt.proposal_state import ProposalState, Validation
 from hansa.horizontal.gbdt.proposals import MIN_PEOPLE
 from hansa.horizontal.gbdt.proposals.limits import CORRECTIONS_PER_ROUND, count_proposed_trees, limit_learning_rate
 from hansa.horizontal.gbdt.proposals.messages import AdditiveScores, ProposalTask, ProposedSplits, Totals
-from hansa.horizontal.gbdt.summation import GroveState, Summation
+from hansa.horizontal.gbdt.summation import INDICATOR_GROUPS_KEY, GroveState, Summation
 from hansa.learners.boosting.additive import MAX_STEPS, AdditiveModel
 from hansa.learners.boosting.bands import Bands, StepTrees
 from hansa.learners.boosting.boosted_trees import BoostedTrees
@@ -30,6 +30,7 @@ from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.learners.boosting.grower import Tree
 from hansa.learners.boosting.leaf_shrinkage import compute_confirmed_shares, fit_leaves
 from hansa.learners.boosting.losses import LOG_LIKELIHOODS
+from hansa.learners.boosting.pruning import keep_splits
 from hansa.learners.training.stopping import StoppingRule
 
 PATIENCE: Final = 6
@@ -62,10 +63,18 @@ class ProposalRounds:
         state: the server's state after the setup, or any later one.
         rounds: the maximum number of rounds.
         may_stop: whether the sites' held-out rows may decide when to stop.
+        has_bends: whether the additive model has a bend in each numeric column.
     """
 
     def __init__(
-        self, learner: BoostedTrees, summation: Summation, state: GroveState, *, rounds: int, may_stop: bool
+        self,
+        learner: BoostedTrees,
+        summation: Summation,
+        state: GroveState,
+        *,
+        rounds: int,
+        may_stop: bool,
+        has_bends: bool = False,
     ) -> None:
         setup = state.setup
         assert setup is not None
@@ -80,13 +89,20 @@ class ProposalRounds:
 
         self._empty_model = replace(learner.trees(state.params), trees=())
         self._outputs = len(self._empty_model.start)
-        self._bands = Bands.choose(bin_people, self.min_people)
+        stored_groups = state.memory.get(INDICATOR_GROUPS_KEY)
+        indicator_groups = [] if stored_groups is None else stored_groups.array.astype(int).tolist()
+        self._bands = Bands.choose(bin_people, self.min_people, indicator_groups=indicator_groups)
         self._has_missing_values = bin_people[:, -1] > 0
 
         self._pooled_people = int(bin_people[0].sum())
         mean_weight = setup.weight / self._pooled_people
         self._additive = AdditiveModel(
-            self._bands, self._empty_model.bins.edges, bin_people, mean_weight, learner.limits.max_step
+            self._bands,
+            self._empty_model.bins.edges,
+            bin_people,
+            mean_weight,
+            learner.limits.max_step,
+            has_bends=has_bends,
         )
         self._correction_trees = StepTrees(self._bands, bin_people)
 
@@ -99,7 +115,7 @@ class ProposalRounds:
         # Only its proposer is known to have enough people in each leaf of a tree.
         proposals = [trees for site, trees in progress.proposed.items() if site in state.parties]
         proposed = [
-            self._bands.route_missing_values(tree, self._has_missing_values)
+            self._bands.route_missing_values(self._drop_withheld_splits(tree), self._has_missing_values)
             for trees in proposals
             for tree in self._decode(trees).trees
         ]
@@ -129,6 +145,12 @@ class ProposalRounds:
             params, progress = self._fit_additive_model(progress, totals, task.number)
             result = RoundResult(params, loss)
         return result, structs.replace(state, proposals=progress)
+
+    def _drop_withheld_splits(self, tree: Tree) -> Tree:
+        """Return a proposal without splits of the columns that have a single band. Only a site before 0.8.0 makes those."""
+        is_split = tree.column >= 0
+        is_allowed = is_split & (self._bands.counts[tree.column] > 1)
+        return tree if np.array_equal(is_allowed, is_split) else keep_splits(tree, is_allowed)
 
     def _make_task(
         self, state: GroveState, progress: ProposalState, model: Trees, proposed: Sequence[Tree]

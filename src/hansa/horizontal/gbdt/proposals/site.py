@@ -243,6 +243,11 @@ class _Site:
         if has_missing.any():
             codes = np.where(is_missing, bands.missing_bins[:, None].astype(codes.dtype), codes)
 
+        # A split of a column with a single band would give the server the total that the bands withhold.
+        is_unsplit = (bands.counts == 1) & (codes.min(axis=1) < codes.max(axis=1))
+        if is_unsplit.any():
+            codes = np.where(is_unsplit[:, None], 0, codes).astype(codes.dtype)
+
         dispersion = estimate_dispersion(LOSSES[model.loss].differentiate(scores, y, weights), persons)
         learner = replace(
             self.learner,
