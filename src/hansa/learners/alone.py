@@ -58,6 +58,7 @@ def train_alone(
     origin: Origin | None = None,
     max_epochs: int | None = None,
     starts_additive: bool = False,
+    additive_bends: bool = False,
 ) -> LocalModel:
     """Return one party's local model, to compare with a plan of ``rounds`` rounds.
 
@@ -69,13 +70,15 @@ def train_alone(
         rounds, protocol: as in :class:`SoloTrainer`.
         origin: how the test rows were split off, which the validation split imitates.
         max_epochs: a limit for a client that must answer within the run's deadline. It still trains for one round.
-        starts_additive: whether trees begin with an additive model, as those of the run did.
+        starts_additive, additive_bends: whether trees begin with an additive model, and it has bends, as in the run.
     """
     split = split_validation(train, key.child("validation"), origin)
     if isinstance(learner, GrowsTrees):
         if split is not None:
-            rounds = _choose_boosting_rounds(learner, initial, split, key, rounds, starts_additive)
-        trees = grow_alone(learner, initial, train, key, rounds, starts_additive)
+            rounds = _choose_boosting_rounds(
+                learner, initial, split, key, rounds, starts_additive, additive_bends=additive_bends
+            )
+        trees = grow_alone(learner, initial, train, key, rounds, starts_additive, additive_bends=additive_bends)
         return LocalModel(trees, rounds, is_validated=split is not None)
 
     limit = MAX_ROUNDS_FACTOR * rounds
@@ -122,20 +125,33 @@ def init_like(learner: Learner, params: Params, train: Examples, key: Key) -> Pa
 
 
 def grow_alone(
-    learner: GrowsTrees, like: Params, train: Examples, key: Key, rounds: int, starts_additive: bool = False
+    learner: GrowsTrees,
+    like: Params,
+    train: Examples,
+    key: Key,
+    rounds: int,
+    starts_additive: bool = False,
+    *,
+    additive_bends: bool = False,
 ) -> Params:
     """Return a party's own trees after exactly ``rounds`` rounds."""
-    ensembles = boost_locally(learner, like, train, key, starts_additive=starts_additive)
+    ensembles = boost_locally(learner, like, train, key, starts_additive=starts_additive, additive_bends=additive_bends)
     return encode_trees(next(islice(ensembles, rounds, None)))
 
 
 def _choose_boosting_rounds(
-    learner: GrowsTrees, like: Params, split: tuple[Examples, Examples], key: Key, limit: int, starts_additive: bool
+    learner: GrowsTrees,
+    like: Params,
+    split: tuple[Examples, Examples],
+    key: Key,
+    limit: int,
+    starts_additive: bool,
+    additive_bends: bool,
 ) -> int:
     """Return the best number of rounds up to ``limit``, for a pair of training and validation rows."""
     train, validation = split
     candidates = list_candidate_rounds(limit, limit)
-    ensembles = boost_locally(learner, like, train, key, starts_additive=starts_additive)
+    ensembles = boost_locally(learner, like, train, key, starts_additive=starts_additive, additive_bends=additive_bends)
 
     curve = {}
     for round, trees in enumerate(islice(ensembles, limit + 1)):

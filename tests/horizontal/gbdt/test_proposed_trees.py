@@ -6,6 +6,8 @@ import pytest
 from sklearn.ensemble import HistGradientBoostingClassifier, HistGradientBoostingRegressor
 from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import d2_tweedie_score, r2_score, roc_auc_score
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import SplineTransformer
 
 import hansa as hs
 from hansa.core.examples import Examples
@@ -346,3 +348,21 @@ def test_other_ways_to_grow_trees_exclude_proposals(settings, learner):
     x, y = draw_smooth_outcome()
     with pytest.raises(ConfigError, match="propose_trees"):
         train(make_plan(learner, **settings), x, y)
+
+
+def test_u_shaped_effects_are_learned_as_by_pooled_splines_and_also_by_one_site_alone():
+    rng = np.random.default_rng(0)
+    x = rng.normal(size=(ROWS + NEW_ROWS, 8))
+    y = 1 * (0.8 * np.abs(x).sum(axis=1) - 6 + rng.logistic(size=len(x)) > 0)
+    splines = make_pipeline(SplineTransformer(n_knots=4, knots="quantile"), LogisticRegression(C=3, max_iter=500))
+    expected = roc_auc_score(y[ROWS:], splines.fit(x[:ROWS], y[:ROWS]).decision_function(x[ROWS:]))
+
+    def score(run, params):
+        return roc_auc_score(y[ROWS:], run.plan.learner.predict(params, x[ROWS:]))
+
+    bent, straight = (train(make_plan(additive_bends=has_bends), x, y) for has_bends in (True, False))
+    assert score(straight, straight.params) < expected - 0.02 < score(bent, bent.params)
+
+    rows = Examples(x[:ROWS], y[:ROWS])
+    local = train_alone(bent.plan.learner, bent.params, rows, Key.root(0), 8, starts_additive=True, additive_bends=True)
+    assert score(bent, local.params) > expected - 0.02

@@ -228,6 +228,7 @@ class ProtocolFacts:
         explain_no_refit: if it has the setting ``refit``, returns what rules that out with a learner and an aggregation.
         refits: whether its result has also trained on the held-out rows, so that only its best model can be scored on them.
         starts_additive: whether its trees begin with an additive model, so that those of a fair baseline must too.
+        additive_bends: whether that model has bends.
         party_learners: by party, the learners that replace the plan's.
         model_inputs: what its model takes in place of examples, as a noun phrase; empty if it takes examples.
         evaluation: how it evaluates; None if it has no settings for that.
@@ -270,6 +271,7 @@ class ProtocolFacts:
     explain_no_refit: Callable[[Learner, Any], str] | None = None
     refits: bool = False
     starts_additive: bool = False
+    additive_bends: bool = False
     party_learners: Mapping[str, Learner] = field(default_factory=dict)
     model_inputs: str = ""
     evaluation: EvaluationFacts | None = None

@@ -82,7 +82,7 @@ def _compare(request: CompareAlone) -> OwnComparison:
         return _decline("the learner cannot build a model of the run's shape from this site's rows")
 
     rounds = plan.protocol.final_training.terms().rounds or 1
-    starts_additive = get_protocol_facts(plan.protocol).starts_additive
+    facts = get_protocol_facts(plan.protocol)
     local = train_alone(
         learner,
         initial,
@@ -91,7 +91,8 @@ def _compare(request: CompareAlone) -> OwnComparison:
         rounds,
         protocol=plan.protocol,
         origin=origin,
-        starts_additive=starts_additive,
+        starts_additive=facts.starts_additive,
+        additive_bends=facts.additive_bends,
     )
     scores = score_pair(learner, federated, local.params, shard.test)
     if scores is None:

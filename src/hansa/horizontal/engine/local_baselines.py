@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Final, Literal, final, get_args
 
 import numpy as np
@@ -43,6 +44,8 @@ _WARM_START: Final = "hansa warm start"
 """The entry of an evaluation task's ``shared`` that holds the run's initial model."""
 _ADDITIVE_START: Final = "hansa additive start"
 """An empty entry of the same, which says that the run's trees have begun with an additive model."""
+_ADDITIVE_BENDS: Final = "hansa additive bends"
+"""Another empty entry, which says that this model has bends."""
 _PRIOR_STRENGTHS: Final = (1.0, 10.0, 100.0)
 """Candidate strengths of the uniform prior that smooths a client's label counts, in pseudo-examples."""
 
@@ -190,9 +193,13 @@ def share_warm_start(comparison: PersonalizationBaselines | None, learner: Learn
     return {_WARM_START: get_initial_model(me, learner, me.rng("init"), fill_gaps(me.data.test)).tensor}
 
 
-def share_additive_start(comparison: PersonalizationBaselines | None) -> dict[str, Tensor]:
+def share_additive_start(comparison: PersonalizationBaselines | None, *, has_bends: bool = False) -> dict[str, Tensor]:
     """Return what the server adds to an evaluation task, so that local trees begin with an additive model too."""
-    return {_ADDITIVE_START: Tensor(np.zeros(0))} if "local" in list_baselines(comparison) else {}
+    if "local" not in list_baselines(comparison):
+        return {}
+
+    entries = [_ADDITIVE_START, _ADDITIVE_BENDS] if has_bends else [_ADDITIVE_START]
+    return dict.fromkeys(entries, Tensor(np.zeros(0)))
 
 
 async def evaluate_baselines(
@@ -247,24 +254,48 @@ async def _build_baseline(
 
         key = me.rng(get_label(name), round)
         starts_additive = _ADDITIVE_START in task.shared
+        additive_bends = _ADDITIVE_BENDS in task.shared
 
         # Validation reads training rows without noise, and the user's own code may keep state between its rounds.
         if comparison.early_stopping and not uses_dp_sgd(learner) and not uses_site(learner):
             return await me.compute(
-                _train_local, learner, start, me.data.train, key, round, comparison.local_epochs, starts_additive
+                _train_local,
+                learner,
+                start,
+                me.data.train,
+                key,
+                round,
+                comparison.local_epochs,
+                starts_additive,
+                additive_bends,
             )
         if isinstance(learner, GrowsTrees):
-            return await me.compute(grow_alone, learner, start, me.data.train, key, round, starts_additive)
+            grow = partial(grow_alone, additive_bends=additive_bends)
+            return await me.compute(grow, learner, start, me.data.train, key, round, starts_additive)
 
     update: Update = await me.compute(learner.fit, start, me.data.train, work, me.rng(get_label(name), round))
     return start + update.delta.array
 
 
 def _train_local(
-    learner: Learner, start: Params, train: Examples, key: Key, rounds: int, max_epochs: int, starts_additive: bool
+    learner: Learner,
+    start: Params,
+    train: Examples,
+    key: Key,
+    rounds: int,
+    max_epochs: int,
+    starts_additive: bool,
+    additive_bends: bool,
 ) -> Params:
     return train_alone(
-        learner, start, train, key, rounds, max_epochs=max_epochs, starts_additive=starts_additive
+        learner,
+        start,
+        train,
+        key,
+        rounds,
+        max_epochs=max_epochs,
+        starts_additive=starts_additive,
+        additive_bends=additive_bends,
     ).params
 
 

@@ -433,6 +433,7 @@ class FederatedGBDT(ValuesClients):
             explain_no_refit=partial(explain_no_refit, self),
             refits=self.refit,
             starts_additive=self.propose_trees,
+            additive_bends=self.additive_bends,
             stopping_metric=self._name_stopping_metric(),
             own_patience=PATIENCE if self.stops_by_itself and not self.stop.ends else 0,
             needs_secure_sum=self.needs_secure_sum,
@@ -888,7 +889,9 @@ class _Server:
             metrics=metrics,
             notes=notes,
             last=self._is_last(state),
-            shared=share_additive_start(protocol.evaluation.compare) if protocol.propose_trees else None,
+            shared=share_additive_start(protocol.evaluation.compare, has_bends=self.protocol.additive_bends)
+            if protocol.propose_trees
+            else None,
             received=received,
             follows_held_out_loss=HELD_OUT_LOSS in metrics,
             assess_privately=assess_privately,

@@ -26,13 +26,20 @@ from hansa.learners.boosting.pruning import estimate_dispersion, prune_weak_spli
 
 
 def boost_locally(
-    learner: GrowsTrees, like: Params, train: Examples, key: Key, *, starts_additive: bool = False
+    learner: GrowsTrees,
+    like: Params,
+    train: Examples,
+    key: Key,
+    *,
+    starts_additive: bool = False,
+    additive_bends: bool = False,
 ) -> Iterator[Trees]:
     """Yield the ensemble after 0, 1, 2 and more rounds, without end.
 
     The model ``like`` gives the loss and the classes, which these rows may not all have. All else comes from the rows.
     With ``starts_additive``, it follows a run with proposed trees: the first round fits an additive model, and the later trees
-    are pruned and shrunk. It needs no corrections of single columns, because its trees see all the rows.
+    are pruned and shrunk. It needs no corrections of single columns, because its trees see all the rows. With
+    ``additive_bends``, that additive model has bends.
     """
     if isinstance(learner, BoostedTrees):
         learner = learner.for_model(like)
@@ -58,7 +65,7 @@ def boost_locally(
 
         rng = key.child("fit", round)
         if starts_additive and round == 1:
-            trees = _fit_additive_model(model, codes, y, weights, learner.form)
+            trees = _fit_additive_model(model, codes, y, weights, learner.form, additive_bends)
         elif train.weights is None:
             trees = learner.grow(model, codes, y, scores, rng)
         else:
@@ -73,11 +80,15 @@ def boost_locally(
         model = replace(model, trees=(*model.trees, *trees))
 
 
-def _fit_additive_model(model: Trees, codes: Array, y: Array, weights: Array, learner: BoostedTrees) -> Sequence[Tree]:
+def _fit_additive_model(
+    model: Trees, codes: Array, y: Array, weights: Array, learner: BoostedTrees, has_bends: bool
+) -> Sequence[Tree]:
     """Return the trees that add the additive model to a base score."""
     bin_rows = np.array([np.bincount(column, minlength=model.bins.count) for column in codes], np.float64)
     bands = Bands.choose(bin_rows, learner.min_samples_leaf)
-    additive = AdditiveModel(bands, model.bins.edges, bin_rows, float(weights.mean()), learner.limits.max_step)
+    additive = AdditiveModel(
+        bands, model.bins.edges, bin_rows, float(weights.mean()), learner.limits.max_step, has_bends=has_bends
+    )
 
     def sum_by_band(terms: Array) -> Array:
         by_bin = np.array([np.bincount(column, terms, model.bins.count) for column in codes])

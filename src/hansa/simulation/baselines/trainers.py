@@ -398,6 +398,7 @@ class ProtocolBaselines:
             rounds=protocol.final_training.terms().rounds or 1,
             origin=_get_origin(self.data),
             starts_additive=get_protocol_facts(protocol).starts_additive,
+            additive_bends=get_protocol_facts(protocol).additive_bends,
         )
 
     def _train(self, train: Examples, rounds: int) -> Params:
