@@ -3,7 +3,7 @@
 /** How long a computation may hold the thread before it pauses. */
 const SLICE_MILLISECONDS = 20;
 /**
- * The elements, or bytes, between two looks at the clock. An interpreter needs a few milliseconds for this many.
+ * The elements, or bytes, between two looks at the clock. Hermes needs a few milliseconds for this many.
  * It must be a multiple of 16, so that each range of a keystream begins with a block of AES.
  */
 const RANGE_LENGTH = 8192;

@@ -21,7 +21,7 @@ _ACCURACY_LIMIT: Final = 0.1
 _RELATIVE_LOSS_SPREAD: Final = 0.5
 _RELATIVE_LOSS_LIMIT: Final = 0.5
 _FAILURE_DEVIATIONS: Final = 3.0
-"""Devices count as failed only if their number exceeds its DP noise by this factor."""
+"""A number of devices, such as those that have failed, counts only if it exceeds its DP noise by this factor."""
 
 _NO_METRICS: Final = "the devices have not measured it, which needs a metrics_share above 0"
 _ONLY_INITIAL: Final = "the devices have measured only the initial model; train for two rounds or more"
@@ -95,7 +95,8 @@ def compare_with_initial(new: DeviceScore | None, initial: DeviceScore | None) -
 
     has_initial_score = initial is not None and initial.value is not None
     if new.value is None:
-        # With a handful of devices, chance decides which round's metrics the noise hides. With more, the loss was clamped.
+        # With a handful of devices, chance decides which round's metrics the noise hides. With more, only a regression's
+        # score can be unknown, because its loss has reached max_loss.
         has_enough_devices = new.devices > _FAILURE_DEVIATIONS * new.devices_error
         has_diverged = has_initial_score and has_enough_devices
         return Objection(_explain_unknown(new), is_doubt=not has_diverged, is_first=True)

@@ -88,10 +88,11 @@ def _judge_server_step(plan: Plan, protocol: Fleet, outcome: FleetOutcome) -> st
 
 
 def _is_no_better(metrics: Mapping[str, float]) -> bool:
-    """Return whether a final model is known to have no fewer errors than the best constant, up to a small margin."""
-    if "constant_mse" in metrics:
-        error = metrics.get("test_mse", metrics.get("test_loss", 0.0))
-        return error >= (1 - _MIN_AVOIDED_ERROR) * metrics["constant_mse"]
+    """Return whether a final model is known to be no more accurate than the best constant."""
+    # The server scores a constant by its squared error only if that is the learner's loss.
+    squared_error = metrics.get("test_mse", metrics.get("test_loss"))
+    if "constant_mse" in metrics and squared_error is not None:
+        return squared_error >= (1 - _MIN_AVOIDED_ERROR) * metrics["constant_mse"]
 
     if "constant_accuracy" in metrics and "test_accuracy" in metrics:
         return metrics["test_accuracy"] <= metrics["constant_accuracy"]
@@ -99,7 +100,7 @@ def _is_no_better(metrics: Mapping[str, float]) -> bool:
 
 
 def _advise_on_step(plan: Plan, protocol: Fleet, outcome: FleetOutcome, is_drowned: bool) -> str:
-    """Return advice on the length of the server's step, by the course of the test loss; nothing if that has settled."""
+    """Return advice on the length of the server's step; nothing if the test loss neither falls nor has clearly risen."""
     losses = [metrics["test_loss"] for metrics in outcome.rounds if "test_loss" in metrics]
     has_overshot = bool(losses) and (math.isnan(losses[-1]) or losses[-1] > _RISEN_LOSS * min(losses))
     if has_overshot:
@@ -144,8 +145,8 @@ def _judge_max_loss(protocol: Fleet, outcome: FleetOutcome) -> str:
     error = metrics.get("device_loss_standard_error", 0.0)
     if error > _NOISY_LOSS * loss:
         return (
-            f"device_loss is too noisy to compare releases well; lower max_loss from {bound:g} towards the initial model's"
-            " loss, or raise metrics_share or cohort"
+            f"device_loss is too noisy to compare releases well; raise metrics_share or cohort, or lower max_loss from {bound:g}"
+            " if the loss stays far below that"
         )
     return ""
 

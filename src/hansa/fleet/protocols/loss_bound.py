@@ -1,4 +1,4 @@
-"""The bound to which a device clamps its loss, if a plan leaves ``max_loss`` to the task.
+"""The bound to which a device clamps its loss, if a plan has ``max_loss = "auto"``.
 
 The DP noise on the reported loss is proportional to that bound, so it should be no larger than needed to tell a useful model
 from a useless one. It is therefore a small multiple of the loss of a model that knows nothing: ln K for K classes, and 1 for a
@@ -28,5 +28,5 @@ def choose_max_loss(learner: Learner, params: Params, examples: Examples, is_cla
 
     # A sequence model's outputs have an axis for the positions too. Taking the longest axis can only raise the bound.
     outputs = learner.predict(params, examples.make_placeholder().x)
-    n_classes = max(outputs.shape[1:], default=2)
+    n_classes = max((2, *outputs.shape[1:]))  # a binary classifier may have a single output
     return max(round(_CLASSIFIER_MULTIPLE * math.log(n_classes), 1), _MIN_CLASSIFIER_BOUND)
