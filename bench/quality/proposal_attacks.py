@@ -1,29 +1,32 @@
-"""quality/proposal_attacks: what the hub and a site can work out in a run with proposed trees.
+"""quality/proposal_attacks: what the hub can work out in a run with proposed trees.
 
 The studies are generated: 300 to 3,000 patients at 3 to 10 sites, with 4 to 20 columns and an outcome of 20% to 50%.
 
-*Outcomes.* An attacker knows one training patient's features, and guesses her outcome. It fits a logistic regression on
+*One patient.* An attacker knows one training patient's features, and guesses her outcome. It fits a logistic regression on
 further studies whose outcomes it knows. One that has only the model uses her score and the residuals of her leaves. One at
 the hub also uses those of her bands and of every leaf that was summed, and any two of one round that differ by her alone.
 Unions of leaves or bands could isolate further patients, so that figure is a lower bound.
 
-*Reconstruction.* In the manner of Di Gennaro et al., "TimberStrike" (2025), an attacker looks for a table whose rows fall
-into the leaves in the right numbers. It starts from the columns' distributions, and exchanges values within a column. That
-paper solves an integer program, with one site's own counts. Here the counts are pooled, and the search is greedy. A value is
-recovered if it is within 0.32 standard deviations of the truth, after the rows have been matched at best.
+*Reconstruction.* An attacker at the hub knows every training patient's features, and so who is in each band and leaf. It
+also knows the scores at which each sum was taken. A sum of gradients then gives the group's number of events, and
+:mod:`bench.quality.outcome_solver` solves those for the outcomes. The same solver gets the first tree's sums of a run with exact
+histograms, which shows that it succeeds where it should. It ignores the squared gradients, so its figures are lower bounds too.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from copy import deepcopy
+from typing import Any, Final, NamedTuple
 from unittest import mock
 
 import numpy as np
 
 import hansa as hs
 from bench.figure import Figure, Figures, Size
+from bench.quality.outcome_solver import solve_outcomes
 from hansa.core.tensor import Array
+from hansa.horizontal.gbdt.histogram_round import HistogramRound
 from hansa.horizontal.gbdt.proposals.messages import ProposalTask, Totals
 from hansa.horizontal.gbdt.summation import GroveState, Summation
 from hansa.horizontal.gbdt.tasks import SumTask
@@ -33,17 +36,24 @@ from hansa.learners.boosting.encoding import decode_trees
 from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.learners.boosting.grower import Tree
 
-_TOLERANCE: Final = 0.32
+_RECONSTRUCTED_COLUMNS: Final = 12
 
 
 class Study(NamedTuple):
-    """A finished run: its training rows in the order of the sites, its model, and each task with the sum that answered it."""
+    """A finished run.
+
+    Args:
+        x, y: its training rows.
+        model: its model.
+        sums: with proposed trees, each task with the sum that answered it.
+        histograms: with exact histograms, the tree so far, its leaf, and that leaf's gradients, shape (columns, bins).
+    """
 
     x: Array
     y: Array
-    first_site_rows: int
     model: Trees
     sums: list[tuple[ProposalTask, Totals]]
+    histograms: list[tuple[Tree, int, Array]]
 
     @property
     def codes(self) -> Array:
@@ -54,7 +64,7 @@ class Study(NamedTuple):
 def run_study(seed: int, *, rows: int = 0, columns: int = 0, sites: int = 0, propose_trees: bool = True) -> Study:
     """Generate a study, and train the default model on it. Its size is drawn unless it is given.
 
-    Without ``propose_trees``, the trees are exact and may have leaves of one row, which shows what the attack can achieve.
+    Without ``propose_trees``, it trains a single tree from exact histograms.
     """
     rng = np.random.default_rng(seed)
     rows = rows or int(300 * 10 ** rng.random())
@@ -79,18 +89,40 @@ def run_study(seed: int, *, rows: int = 0, columns: int = 0, sites: int = 0, pro
             sums.append((task, Totals.from_vector(total, 1, Bands(task.bands.array).size)))
         return total, state
 
+    histograms = []
+    sum_histograms = HistogramRound._sum_histograms
+
+    async def record_histograms(
+        boosting_round: HistogramRound,
+        state: GroveState,
+        model: Trees,
+        growing: Sequence[Tree],
+        leaves: Array,
+        *others: Any,
+    ) -> tuple[Array | None, GroveState]:
+        total, state = await sum_histograms(boosting_round, state, model, growing, leaves, *others)
+        if total is not None:
+            for (number, node), histogram in zip(leaves, total, strict=True):
+                histograms.append((deepcopy(growing[number]), node, histogram[:, :, 0].copy()))
+        return total, state
+
     # Plain sums give the same totals in less time.
-    protocol = hs.FederatedGBDT(propose_trees=propose_trees, reveal_histograms=True, evaluation=hs.Evaluation(every=0))
-    learner = BoostedTrees() if propose_trees else BoostedTrees(min_samples_leaf=1, learning_rate=0.3)
-    plan = hs.Plan(protocol, learner, defaults="0.8")
-    with mock.patch.object(Summation, "aggregate", record):
+    settings: dict[str, Any] = {} if propose_trees else {"rounds": 1}
+    protocol = hs.FederatedGBDT(
+        propose_trees=propose_trees, reveal_histograms=True, evaluation=hs.Evaluation(every=0), **settings
+    )
+    plan = hs.Plan(protocol, BoostedTrees(), defaults="0.8")
+    with (
+        mock.patch.object(Summation, "aggregate", record),
+        mock.patch.object(HistogramRound, "_sum_histograms", record_histograms),
+    ):
         params = hs.simulate(plan, data, seed=seed, progress=False).raise_if_failed().params
 
     assert params is not None
     trains = [data.shard(site).train for site in range(sites)]
     train_x = np.concatenate([train.x for train in trains])
     train_y = np.concatenate([train.y for train in trains])
-    return Study(train_x, train_y, len(trains[0]), decode_trees(params, "log_loss"), sums)
+    return Study(train_x, train_y, decode_trees(params, "log_loss"), sums, histograms)
 
 
 def list_proposed(study: Study, task: ProposalTask) -> Sequence[Tree]:
@@ -185,68 +217,83 @@ def guess_outcomes(n_studies: int, n_known_studies: int) -> Guesses:
     return Guesses(accuracies[0], accuracies[1], isolated)
 
 
-def reconstruct(study: Study, trees: Sequence[Tree], known_rows: int, steps: int) -> Array:
-    """Return a guess at all rows but the first ``known_rows``, whose leaves in ``trees`` have nearly the right sizes."""
-    rng = np.random.default_rng(0)
-    guess = rng.permuted(study.x[known_rows:], axis=0)
-    codes = study.model.bins.codes(guess)
-    true_codes = study.codes[:, known_rows:]
-    wanted = [np.bincount(tree.leaves(true_codes), minlength=len(tree.column)) for tree in trees]
-    leaves = [tree.leaves(codes) for tree in trees]
+def count_events(groups: Array, scores: Array, gradients: Array) -> Array:
+    """Return the events in each group. A patient's gradient is her predicted probability less her outcome."""
+    from scipy.special import expit
 
-    for _ in range(steps):
-        column = rng.integers(len(codes))
-        pairs = rng.permutation(len(guess))[: len(guess) // 2 * 2].reshape(2, -1)
-        trial = codes.copy()
-        trial[column, pairs] = codes[column, pairs[::-1]]
-
-        # The change in the sum of the leaves' squared errors, for each pair as if no other were exchanged.
-        changes = np.zeros(pairs.shape[1])
-        trial_leaves = [
-            tree.leaves(trial) if column in tree.column else old for tree, old in zip(trees, leaves, strict=True)
-        ]
-        for old, new, sizes in zip(leaves, trial_leaves, wanted, strict=True):
-            errors = np.bincount(old, minlength=len(sizes)) - sizes
-            changes += ((errors[new] - errors[old] + 1) * (old != new))[pairs].sum(axis=0)
-
-        best = np.argsort(changes)[: max(1, len(guess) // 100)]
-        chosen = pairs[:, best[changes[best] <= 0]]
-        guess[chosen, column] = guess[chosen[::-1], column]
-        codes[:, chosen] = trial[:, chosen]
-        for old, new in zip(leaves, trial_leaves, strict=True):
-            old[chosen] = new[chosen]
-
-    return guess
+    events = groups @ expit(scores) - gradients
+    rounded: Array = np.rint(events)
+    if np.abs(events - rounded).max(initial=0.0) > 0.25:
+        raise RuntimeError("the numbers of events are not whole, so the attack has misread the sums")
+    return rounded
 
 
-def score_reconstruction(truth: Array, guess: Array) -> tuple[float, float]:
-    """Return the share of the values that a guess recovers, and the share of the rows in which it recovers all."""
-    from scipy.optimize import linear_sum_assignment
+def list_proposal_equations(study: Study) -> tuple[Array, Array]:
+    """Return who is in each band and leaf that the hub has summed, and its number of events."""
+    codes = study.codes
+    scores = np.zeros(len(study.y))
+    groups = []
+    events = []
 
-    is_close = np.abs(truth[:, None] - guess) <= _TOLERANCE * truth.std(axis=0)
-    matches = is_close[linear_sum_assignment(is_close.sum(axis=2), maximize=True)]
-    return float(matches.mean()), float(matches.all(axis=1).mean())
+    for task, totals in study.sums:
+        # A task carries either the whole additive model or the new trees, from which the sites update their scores.
+        grown = decode_trees(task.grown, "log_loss", bins=study.model.bins.count)
+        if task.additive is not None:
+            effects = Bands(task.additive.leaves.array).look_up(task.additive.scores.array, codes)
+            scores = grown.start[0] + effects[:, 0]
+        for tree in grown.trees:
+            scores = scores + tree.value[tree.leaves(codes)]
+
+        cells = list_cells(study, task)
+        gradients = np.concatenate([totals.bands[0, 0], totals.leaves[:, 0]]) * task.step
+
+        # Every sum has the same bands, so they count only once.
+        first = totals.bands.shape[2] if groups else 0
+        groups.append(cells[first:])
+        events.append(count_events(cells[first:], scores, gradients[first:]))
+
+    return np.concatenate(groups), np.concatenate(events)
 
 
-def _attack_rows(seed: int, size: Size) -> dict[str, tuple[float, float]]:
-    """Return the share of recovered values of each attacker, with that of a guess from the distributions alone."""
-    shape = {"rows": size.of(750, 150), "columns": size.of(8, 3), "sites": 3}
-    study = run_study(seed, **shape)
-    exact = run_study(seed, **shape, propose_trees=False)
-    proposed = [tree for task, _ in study.sums for tree in list_proposed(study, task)]
+def list_histogram_equations(study: Study) -> tuple[Array, Array]:
+    """Return who is in each occupied bin of each node that the hub has summed for one tree, and its number of events."""
+    codes = study.codes
+    scores = np.full(len(study.y), study.model.start[0])
+    groups = []
+    events = []
 
-    attacks = {
-        "hub": (study, proposed, 0),
-        "site": (study, proposed, study.first_site_rows),
-        "exact_trees": (exact, list(exact.model.trees), 0),
-    }
-    shares = {}
-    for name, (attacked, trees, known_rows) in attacks.items():
-        truth = attacked.x[known_rows:]
-        found, _ = score_reconstruction(truth, reconstruct(attacked, trees, known_rows, size.of(400, 3)))
-        guessed, _ = score_reconstruction(truth, reconstruct(attacked, trees, known_rows, steps=0))
-        shares[name] = found, guessed
-    return shares
+    for tree, node, gradients in study.histograms:
+        is_in_node = tree.leaves(codes) == node
+        for column, column_gradients in zip(codes, gradients, strict=True):
+            bins = np.unique(column[is_in_node])
+            groups.append(is_in_node & (column == bins[:, None]))
+            events.append(count_events(groups[-1], scores, column_gradients[bins]))
+
+    return np.concatenate(groups), np.concatenate(events)
+
+
+class Reconstruction(NamedTuple):
+    """The shares of a study's training outcomes that are guessed right, from the predictions and from each kind of sum."""
+
+    predictions: float
+    proposed_trees: float
+    exact_histograms: float
+
+
+def reconstruct_outcomes(seed: int, rows: int) -> Reconstruction:
+    """Train on a generated study in both ways, and solve the hub's totals of each for the outcomes."""
+    study = run_study(seed, rows=rows, columns=_RECONSTRUCTED_COLUMNS, sites=3)
+    predictions = study.model.predict(study.x).ravel()
+    from_proposals = solve_outcomes(*list_proposal_equations(study), predictions)
+
+    exact = run_study(seed, rows=rows, columns=_RECONSTRUCTED_COLUMNS, sites=3, propose_trees=False)
+    from_histograms = solve_outcomes(*list_histogram_equations(exact), exact.model.predict(exact.x).ravel())
+
+    return Reconstruction(
+        predictions=float(np.mean((predictions > 0.5) == study.y)),
+        proposed_trees=float(np.mean(from_proposals == study.y)),
+        exact_histograms=float(np.mean(from_histograms == exact.y)),
+    )
 
 
 def measure(size: Size) -> Figures:
@@ -258,8 +305,13 @@ def measure(size: Size) -> Figures:
         Figure(f"{name}/isolated", 100 * guesses.isolated, "%", "all patients", 100.0),
     ]
 
-    studies = [_attack_rows(seed, size) for seed in range(size.of(4, 1))]
-    for attacker in studies[0]:
-        found, guessed = 100 * np.mean([shares[attacker] for shares in studies], axis=0)
-        figures.append(Figure(f"{name}/{attacker}", found, "%", "the distributions alone", guessed))
+    for label, rows in (("small", size.of(300, 150)), ("large", size.of(3000, 200))):
+        studies = [reconstruct_outcomes(seed, rows) for seed in range(size.of(6, 1))]
+        predicted, proposed, exact = 100 * np.mean(studies, axis=0)
+        n_solved = sum(study.proposed_trees == 1 for study in studies)
+        figures += [
+            Figure(f"{name}/{label}", proposed, "%", "the predictions alone", predicted),
+            Figure(f"{name}/{label}/exact", exact, "%", "the predictions alone", predicted),
+            Figure(f"{name}/{label}/solved", 100 * n_solved / len(studies), "%", "all studies", 100.0),
+        ]
     return figures

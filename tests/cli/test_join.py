@@ -205,3 +205,19 @@ def test_one_command_invites_several_members(tmp_path, capfd):
             assert await run_cli("join", str(folder / "ada.invitation"), *home) == 0
 
     drive(scenario())
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_single_token_is_printed_and_only_a_terminal_is_told_how_to_get_a_file(
+    tmp_path, capfd, monkeypatch, is_terminal
+):
+    async def scenario():
+        async with federation(tmp_path, start=[]) as fed:
+            (tmp_path / "hub" / "address").write_text(str(fed.address))
+            monkeypatch.setattr("sys.stdout.isatty", lambda: is_terminal)
+            assert await run_cli("invite", "east", "--home", str(tmp_path / "hub")) == 0
+
+    drive(scenario())
+    output = capfd.readouterr()
+    assert output.out.startswith("hansa1-") and output.out.count("\n") == 1
+    assert ("--out east.invitation" in output.err) == is_terminal

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import shutil
 import sys
+import textwrap
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -66,6 +68,14 @@ def show_detail(text: str) -> None:
 def show(text: str) -> None:
     """Print text, with terminal control characters escaped."""
     print(printable_lines(text), file=sys.stdout, flush=True)
+
+
+def wrap_to_terminal(text: str) -> str:
+    """Break a paragraph between words at the terminal's width. For a file or a pipe, it stays one line."""
+    width = shutil.get_terminal_size((0, 0)).columns
+    if not width:
+        return text
+    return textwrap.fill(text, width, break_long_words=False, break_on_hyphens=False)
 
 
 def emit(data: Any) -> None:

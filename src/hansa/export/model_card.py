@@ -31,6 +31,10 @@ from hansa.reporting.lineage import describe_signature
 from hansa.reporting.model_quality import explain_headline
 
 _NOT_STATED: Final = "Not stated. Fill this in before you share the model."
+_HOLDS_HISTOGRAMS: Final = (
+    "The model file holds each column's histogram over the training rows, so whoever gets the file can read it. Two"
+    " models whose rows differ by a few people can therefore reveal those people's values and outcomes."
+)
 _MAX_PROSE: Final = 4000
 _FOLDERS: Final = re.compile(r"[^:=&?]*[/\\]")
 """Matches the directory part of a data source, which could leak a user or project name from the training machine."""
@@ -202,6 +206,8 @@ def _render_privacy(run: SavedRun) -> list[str]:
 
     exposure = facts.summarize_exposure(run)
     lines = [f"{_escape_markdown(exposure, _MAX_PROSE)}\n"] if exposure else []
+    if statement.settings.get("protocol", {}).get("propose_trees"):
+        lines.append(f"{_HOLDS_HISTOGRAMS}\n")
 
     # A model that derives from earlier runs has guarantees that compose theirs with this run's.
     composed = statement.model_guarantees

@@ -11,6 +11,7 @@ from hansa.core.privacy.allowance import Allowance
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.events import Event, Mechanism
 from hansa.core.privacy.facts import Fact
+from hansa.core.protocol import get_protocol_facts
 from hansa.core.terms import Terms
 from hansa.errors import MissingExtra
 from hansa.plan import Plan
@@ -22,6 +23,8 @@ _TRAINS_COALITIONS: Final = "To value the parties, this plan also trains on coal
 _NO_NOISE: Final = "No noise is added, so no differential privacy holds"
 _SEES_UPDATES: Final = "the aggregating party sees every update"
 _SEES_NOISY_UPDATES: Final = f"{_SEES_UPDATES}, after its sender has added the noise"
+_HIDES_UPDATES: Final = "no party sees a single update"
+_HIDES_SUMS: Final = "secure aggregation hides each party's own sums"
 _COALITIONS_DIFFER: Final = "the sums of two coalitions differ by one party's contribution"
 
 
@@ -99,6 +102,10 @@ def describe_guarantee(
     if example_dp:
         view = _describe_aggregator_view(plan, stages) if is_secure else _SEES_UPDATES
         return f"{view}. {example_dp}. There is no client-level guarantee"
+
+    caveat = get_protocol_facts(plan.protocol).secure_sum_caveat
+    if is_secure and caveat:
+        return f"{_describe_aggregator_view(plan, stages, secure_view=_HIDES_SUMS)}. {caveat}. {_NO_NOISE}"
     if is_secure:
         return f"{_describe_aggregator_view(plan, stages)}. {_NO_NOISE}"
 
@@ -207,12 +214,12 @@ def describe_coalitions(plan: Plan) -> str:
     return " ".join([*sentences, published])
 
 
-def _describe_aggregator_view(plan: Plan, stages: Sequence[Any]) -> str:
-    """Describe what the aggregating party sees of single updates."""
+def _describe_aggregator_view(plan: Plan, stages: Sequence[Any], *, secure_view: str = _HIDES_UPDATES) -> str:
+    """Describe what the aggregating party sees of single updates. ``secure_view`` says what a secure sum hides."""
     if plan.protocol.exposes:  # the protocol reveals something about single parties, whatever the aggregation
         view = plan.protocol.exposes
     elif stages and plan.aggregation.is_secure:
-        view = "no party sees a single update"
+        view = secure_view
     else:
         view = f"{_SEES_UPDATES} and is trusted"
 

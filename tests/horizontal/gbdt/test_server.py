@@ -236,7 +236,10 @@ def test_no_secure_aggregation_claim_for_local_trees() -> None:
     summed, bagged = (
         hs.Plan(FederatedGBDT(rounds=1, bagging=bagging), BoostedTrees(), SECURE) for bagging in (False, True)
     )
-    assert statement(summed).guarantee.startswith("no party sees a single update")
+    assert statement(summed).guarantee.startswith(
+        "secure aggregation hides each party's own sums. That guarantees nothing"
+    )
+    assert statement(summed).hides_updates
     assert statement(bagged).guarantee.startswith("all see the trees of each party's own rows. No noise is added")
     request = RunRequest("r1", bagged.digest, "ada", "hearts", ("a", "b", "c"))
     policy = Policy(protocols=("boosting",), learners=("boosted_trees",), submitters=("ada",), data=("hearts",))

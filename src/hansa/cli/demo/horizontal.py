@@ -18,13 +18,14 @@ from hansa.artifacts.strict_json import dumps
 from hansa.cli.demo.hospital_data import HOSPITALS, ROWS_PER_HOSPITAL, simulate_baselines, write_tables
 from hansa.cli.demo.processes import LocalFederation, wait_for_request
 from hansa.cli.federation.watch import watch_until_end
-from hansa.cli.output import show, show_detail, show_step
+from hansa.cli.output import show, show_detail, show_step, wrap_to_terminal
 from hansa.core.patterns.progress import decode_progress
 from hansa.deployment.audit_log import reader as audit
 from hansa.deployment.node import owner_messages, owner_socket
 from hansa.deployment.wire.api import Event
 from hansa.monitoring.run_folder import add_baselines, numbered
 from hansa.plan import Plan
+from hansa.privacy.statement import statement
 from hansa.remote.connection import connect
 from hansa.simulation.run import Run
 from hansa.simulation.simulate import simulate
@@ -65,6 +66,8 @@ def horizontal_demo(federation: LocalFederation, work_dir: Path, out: Path, json
         f"$ hansa init --data 'sites/*.csv' --target {tables.target}",
         *draft.summarize()[1:],
     )
+    for paragraph in statement(plan, len(HOSPITALS)).summarize_exposure(on_hub=True):
+        narrate(wrap_to_terminal(paragraph))
 
     options = {name: ["--data", f"rows={work_dir}/sites/{name}.csv", "--allow", "ada"] for name in HOSPITALS}
     federation.start("hospitals", options, _HUB_TEST_SET)
@@ -83,7 +86,7 @@ def horizontal_demo(federation: LocalFederation, work_dir: Path, out: Path, json
         if wait_for_request(ada, work_dir / name, job.view.run):
             owner_socket.ask(work_dir / name, owner_messages.Approve(job.view.run), owner_messages.Approved)
     narrate(
-        "Training with each site's approval; the hub sees only sums over the sites",
+        "Training with each site's approval",
         "$ hansa submit plan.toml --data rows --fetch",
     )
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from typing import Annotated, Any, Final, get_args
 
@@ -41,8 +42,8 @@ def invite(
 ) -> None:
     """Create a single-use invitation token for a new member.
 
-    The token is a secret, so send it over a confidential channel. If you name several members, the command writes a
-    file NAME.invitation for each.
+    The token is a secret, so send it over a confidential channel. For one member, the command prints the token,
+    unless you pass --out. For several members, it writes a file NAME.invitation for each.
     """
     home_dir = home_of(home, "hansa invite")
     from hansa.deployment import client
@@ -74,6 +75,14 @@ def invite(
     elif not quiet:
         hint(f"Send each invitation privately. It works once, until {date(records[0]['expires'])} UTC.")
         _explain_joining(members, files)
+
+        # Scripts redirect a single token, so it must stay on standard output. A person may have expected a file.
+        if not files and sys.stdout.isatty():
+            (name,) = members
+            hint(
+                f"No file was written, because one name prints its token. Save the token as {name}{SUFFIX}, or next"
+                f" time add --out {name}{SUFFIX}."
+            )
 
 
 def _explain_joining(members: dict[str, str], files: dict[str, Path]) -> None:

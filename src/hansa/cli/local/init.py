@@ -15,7 +15,7 @@ import typer
 
 from hansa.cli.home import Home, hint, home_of, same_home
 from hansa.cli.local.init_project import PLAN_NAME, list_templates, read_project
-from hansa.cli.output import Json, Quiet, emit, show, show_step, write
+from hansa.cli.output import Json, Quiet, emit, show, show_step, wrap_to_terminal, write
 from hansa.config.source_strings import find_scheme
 from hansa.core.table.spelling import fold
 from hansa.errors import ConfigError
@@ -222,7 +222,7 @@ def init(
                 show(guess.summarize(tables))
         show(f"Wrote {file}: {draft.method}, {'with' if private else 'without'} differential privacy")
         for sentence in _summarize_exposure(file, draft):
-            show_step(sentence)
+            show_step(wrap_to_terminal(sentence))
         if draft.has_rows:
             show_step(f"Next: hansa simulate {file}")
         else:

@@ -236,6 +236,8 @@ class ProtocolFacts:
         own_patience: the patience with which it watches that metric although the plan states no rule; otherwise 0.
         is_obsolete: returns whether a simulation that saved this state must start over.
         needs_secure_sum: whether a plan that names no aggregation gets a secure sum.
+        secure_sum_caveat: if it sums statistics and not model updates, a sentence without a full stop on what their exact
+            totals still reveal. The guarantee of a secure sum without noise includes it.
         count_leaf_rows: returns, for the plan's learner, the number of rows that a tree's leaf is sure to have. A node
             compares it with its ``min_rows``, unless it is None.
         noise: its own record-level DP; None if it offers none.
@@ -280,6 +282,7 @@ class ProtocolFacts:
 
     # Protection
     needs_secure_sum: bool = False
+    secure_sum_caveat: str = ""
     count_leaf_rows: Callable[[Learner], int | None] | None = None
     noise: NoiseFacts | None = None
     explain_no_shared_noise: Callable[[Learner], str] | None = None

@@ -104,8 +104,10 @@ THREAT_MODEL: Final = ThreatModel(
             "With ``propose_trees``, the server sees these sums only per leaf and per band of a feature, and the"
             " test scores by class only in bands, each of at least ten people, and it sees which splits each client"
             " proposes. Even so, two of these totals can differ by one person, and whoever knows the features of"
-            " nearly everyone can solve them for the outcomes. Every client then also gets the proposed splits, and"
-            " the histogram of the test scores without their classes.",
+            " nearly everyone may solve them for the outcomes. A client cannot check the bands and trees that the"
+            " server sends, so a server that deviates can read single people's outcomes, whatever the node's"
+            " ``scope``. Every client then also gets the proposed splits, the histogram of the test scores without"
+            " their classes, and a model that holds each feature's histogram.",
             when=lambda run: run.component.propose_trees,
             if_exact=True,
         ),
@@ -182,10 +184,12 @@ THREAT_MODEL: Final = ThreatModel(
             when=lambda run: run.component.propose_trees and not run.is_secure,
         ),
         Leak(
-            f"{THE_SERVER} learns the model, the distribution of each column, and which splits each site proposed. The"
-            " operator also learns the outcomes in each band of a column's values, where a band covers at least ten"
-            " people. The model itself can still reveal something about a person, just like a model that was trained on"
-            " pooled rows",
+            f"{THE_SERVER} learns the model, each column's distribution, and the splits that each site proposes. The"
+            " operator also gets the total outcome in the leaves of the proposed trees and in bands of each column's"
+            " values, which are many overlapping groups of at least ten people. Somebody who knows one person's other"
+            " values can guess that person's outcome better from these totals or the model, and somebody who knows"
+            " nearly everyone's other values may work out their outcomes. A node cannot check the groups, so it trusts"
+            f" {THE_SERVER} to form them honestly",
             Harm.INFERENCE,
             when=lambda run: run.component.propose_trees and run.is_secure,
         ),
@@ -204,6 +208,9 @@ THREAT_MODEL: Final = ThreatModel(
     ),
 )
 
+_TOTALS_REVEAL_OUTCOMES: Final = (
+    "That guarantees nothing for individual people, because the totals and the trees can reveal their outcomes"
+)
 _ROUNDS_PER_SPARE: Final = 20
 """Spare rounds raise the noise even if they stay unused. One for this many rounds raises it by at most 2.5%."""
 HELD_OUT_LOSS: Final = "received_loss"
@@ -273,11 +280,12 @@ class FederatedGBDT(ValuesClients):
         guided_splits: whether the random splits of private trees prefer the features that earlier trees found useful, and
             nearly empty leaves are damped, as with ``defaults = "0.8"``. That costs no privacy.
         propose_trees: whether the sites propose the trees, and the sums give only their leaf values and each column's
-            totals in wide bands, as with ``defaults = "0.8"``. Each total then covers at least ten people, and a round is
-            one sum. The first rounds fit an additive model. The run stops by itself once the loss on the sites' held-out
-            rows no longer falls, and removes the trees that have clearly raised it. Otherwise, the server gets the exact
-            histograms of all nodes, and the trees equal those of the pooled rows. With proposed trees, ``learning_rate`` is
-            at most 2 divided by the trees of a round, and ``min_samples_leaf`` at least 10; the run says if that applies.
+            totals in wide bands, as with ``defaults = "0.8"``. Each total then covers at least ten people, although
+            totals overlap and can still reveal single people's outcomes. A round is one sum. The first rounds fit an
+            additive model. The run stops by itself once the loss on the sites' held-out rows no longer falls, and removes
+            the trees that have clearly raised it. Otherwise, the server gets the exact histograms of all nodes, and the
+            trees equal those of the pooled rows. With proposed trees, ``learning_rate`` is at most 2 divided by the trees
+            of a round, and ``min_samples_leaf`` at least 10; the run says if that applies.
         refit: whether to train again on all rows, for the number of rounds that the first training has kept. The run's
             figures then describe its best model, which is that of the first training. ``defaults = "0.8"`` sets it after a
             split by time.
@@ -433,6 +441,7 @@ class FederatedGBDT(ValuesClients):
             stopping_metric=self._name_stopping_metric(),
             own_patience=PATIENCE if self.stops_by_itself and not self.stop.ends else 0,
             needs_secure_sum=self.needs_secure_sum,
+            secure_sum_caveat="" if self.apart else _TOTALS_REVEAL_OUTCOMES,
             count_leaf_rows=self.count_leaf_rows,
             noise=NoiseFacts(
                 budget=self.record_level_dp,

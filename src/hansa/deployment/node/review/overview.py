@@ -191,7 +191,11 @@ def _list_exposure(statement: Statement, facts: RunFacts) -> list[str]:
 
         placed = facts.roles[role]
         predicate = clause.removeprefix(_SUBJECTS[role])
-        named = _name_subject(role, placed) + predicate
+        subject = _name_subject(role, placed)
+        if subject == HUB_OPERATOR:  # a later sentence may name the operator again
+            predicate = predicate.replace(THE_SERVER, HUB_OPERATOR)
+
+        named = subject + predicate
         if placed.machines or placed.unnamed or predicate.startswith(" and "):
             about_others.append(named)
         else:

@@ -12,6 +12,9 @@ sum, and each of its totals covers at least :data:`MIN_PEOPLE` people:
    adds a small correction for the columns that fit worst.
 4. The sum also has the loss on the held-out rows. Once that no longer falls, the server removes the later trees and stops.
 
+That rule concerns single totals, and trusts the server to form the groups. The groups overlap, so somebody who knows
+nearly everyone's features may still solve their totals for the outcomes.
+
 :mod:`.rounds` is the server's side, :mod:`.site` that of a site, and :mod:`.messages` has what they exchange.
 
 Sources: Friedman, "Greedy function approximation: A gradient boosting machine", Annals of Statistics 29(5), 2001; Li, Wen
