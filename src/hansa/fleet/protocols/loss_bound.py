@@ -11,12 +11,13 @@ import math
 from typing import Final
 
 from hansa.core.examples import Examples
-from hansa.core.learner import Learner
+from hansa.core.learner import Learner, SupportsPredict
 from hansa.core.params import Params
 
 _CLASSIFIER_MULTIPLE: Final = 2.0
 _MIN_CLASSIFIER_BOUND: Final = 2.0
 """With two classes, a device that has only the rare one often has more than twice the loss of guessing."""
+_BOUND_FOR_UNKNOWN_CLASSES: Final = 10.0
 REGRESSION_BOUND: Final = 3.0
 """The squared error has a longer tail than the cross-entropy, so its multiple is larger."""
 
@@ -25,6 +26,9 @@ def choose_max_loss(learner: Learner, params: Params, examples: Examples, is_cla
     """Return the bound for a model. Only the shapes of ``examples`` are read."""
     if not is_classifier:
         return REGRESSION_BOUND
+
+    if not isinstance(learner, SupportsPredict):
+        return _BOUND_FOR_UNKNOWN_CLASSES
 
     # A sequence model's outputs have an axis for the positions too. Taking the longest axis can only raise the bound.
     outputs = learner.predict(params, examples.make_placeholder().x)
