@@ -62,6 +62,7 @@ def test_node_template_shows_defaults() -> None:
         allow_split_learning=False,
         allow_okamoto_uchiyama=True,
         allow_shared_noise=True,
+        hold_retraining=True,
         disclosure=DisclosureRules(max_parameters_per_row=0.33, hide_empty_cells=False, check_implied_counts=False),
     )
 

@@ -17,7 +17,7 @@ from hansa.data import conversion
 from hansa.data.codebook import get_categories
 from hansa.data.entry_points import get_caller_context
 from hansa.data.images.listing import ImageListing, list_images, report_listing
-from hansa.data.lazy.parties import LocalDataset
+from hansa.data.lazy.parties import ExampleFile, LocalDataset
 from hansa.data.option_values import Names, import_function, parse_count, parse_list, parse_shape
 from hansa.data.read_context import ReadContext
 from hansa.errors import DataError, nearest
@@ -163,6 +163,7 @@ def read_folder(
                 private_persons=_list_persons(listing, listing.private_persons, train_files),
                 n_source_persons=listing.n_training_persons,
                 read_former=lambda: build_former(class_names),
+                list_files=lambda: [*_list_files(listing, train_files), *_list_files(listing, test_files)],
             )
 
         dataset = with_classes(kept_classes)
@@ -229,6 +230,12 @@ def _list_persons(listing: ImageListing, persons: Sequence[str] | None, files: F
         return ()
     by_path = {str(listing.folder / path): person for path, person in zip(listing.paths, persons, strict=True)}
     return tuple(by_path[path] for paths in files.values() for path in paths)
+
+
+def _list_files(listing: ImageListing, files: Files) -> list[ExampleFile]:
+    labelled = [(path, label) for label, paths in files.items() for path in paths]
+    persons = _list_persons(listing, listing.persons, files) or ("",) * len(labelled)
+    return [ExampleFile(path, label, person) for (path, label), person in zip(labelled, persons, strict=True)]
 
 
 def _resolve_transform(transform: Transform) -> Callable[[Any], Any] | None:

@@ -45,6 +45,14 @@ class SelectedRows(NamedTuple):
     test: Rows
 
 
+class ExampleFile(NamedTuple):
+    """The file of one example, with its class and its person, who is empty if unknown."""
+
+    path: str
+    label: str
+    person: str
+
+
 @final
 @dataclass(frozen=True, eq=False, repr=False)
 class LocalDataset:
@@ -66,6 +74,7 @@ class LocalDataset:
         private_persons: the same as example-level DP needs it, where no example decides the person of another.
         n_source_persons: the number of such persons before any example is skipped or held out.
         read_former: reads the source as releases before 0.6.0 did; None if they read it alike.
+        list_files: lists the training and test examples if each is a file; otherwise None.
     """
 
     train: LocalData
@@ -83,6 +92,7 @@ class LocalDataset:
     private_persons: tuple[str, ...] = field(default=(), kw_only=True)
     n_source_persons: int = field(default=0, kw_only=True)
     read_former: Callable[[], LocalDataset] | None = field(default=None, kw_only=True)
+    list_files: Callable[[], list[ExampleFile]] | None = field(default=None, kw_only=True)
 
     def __len__(self) -> int:
         return len(self.train)

@@ -21,9 +21,10 @@ from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.guard.audit_fields import describe_data_use, describe_sharing
 from hansa.deployment.guard.data_floors import require_floors
 from hansa.deployment.guard.ledger.query_history import QueryHistory
+from hansa.deployment.guard.ledger.row_history import involves_model
 from hansa.deployment.guard.offer_checks import find_data_owner, select_policy
 from hansa.deployment.guard.policy import Policy, importable
-from hansa.deployment.guard.policy.definition_checks import find_threshold, follows_plan_source
+from hansa.deployment.guard.policy.definition_checks import find_threshold, follows_plan_source, has_exact_model
 from hansa.deployment.machine.data_guard import DataGuard, audit_change
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.machine.supervisor import Workers
@@ -68,7 +69,7 @@ class DataReviewer:
         hub_version: returns the hub's version, once the node is connected.
         home: the node's home, which holds the model signatures of earlier runs.
         data_guard: has the key of the data's version.
-        query_history: has the sketches of earlier queries.
+        query_history: has the sketches of earlier queries and models.
         name: the node's name.
     """
 
@@ -111,12 +112,14 @@ class DataReviewer:
         earlier = self._runs.review(offer.run)
         earlier_shape = self._runs.shape(offer.run)
 
-        threshold = find_threshold(policy, described.summary, described.statement.dp if described.statement else ())
-        needs_sketches = bool(described.summary.queries) and threshold > 1
+        claims = described.statement.dp if described.statement else ()
+        threshold = find_threshold(policy, described.summary, claims)
+        has_model = has_exact_model(policy, described.summary, claims)
+        needs_sketches = (bool(described.summary.queries) or has_model) and threshold > 1
         unsketched = self._query_history.list_unsketched(offer.data) if needs_sketches else {}
         earlier_queries = tuple(dict.fromkeys(map(_to_earlier_query, unsketched.values())))
         answered_version = self._query_history.rows.get_answered_version(offer)
-        comparison = SketchRequest(threshold, earlier_queries, answered_version) if needs_sketches else None
+        comparison = SketchRequest(threshold, earlier_queries, answered_version, has_model) if needs_sketches else None
 
         try:
             binding = self._build_binding(offer, described, settings, policy)
@@ -138,9 +141,10 @@ class DataReviewer:
         concerns: tuple[Concern, ...] = ()
         if measured.sketches:
             own, *of_earlier = measured.sketches
-            by_query = dict(zip(earlier_queries, of_earlier, strict=True))
-            for run, queries in unsketched.items():
-                self._query_history.rows.add(run, offer.data, queries, by_query[_to_earlier_query(queries)])
+            if of_earlier:  # data without a table cannot supply them
+                by_query = dict(zip(earlier_queries, of_earlier, strict=True))
+                for run, queries in unsketched.items():
+                    self._query_history.rows.add(run, offer.data, queries, by_query[_to_earlier_query(queries)])
             concerns = self._query_history.rows.compare(offer, policy, own)
 
         is_state_outdated = self._is_state_outdated(offer, described, measured)
@@ -266,6 +270,12 @@ class DataReviewer:
         value_problems = review.definitions.problems if review.definitions else ()
         for warning in (*review.warnings, *value_problems):
             self._log.warning("warning about the data", run=offer.run, data=offer.data, reason=warning)
+
+        # Under automatic approval without hold_retraining, no screen shows these.
+        for concern in review.concerns:
+            if involves_model(concern.key):
+                reason = f"comparing the two results could reveal {concern.text}"
+                self._log.warning("close to an earlier run", run=offer.run, data=offer.data, reason=reason)
 
         # The problem may quote a cell, and the audit log is meant to be handed to auditors.
         self._audit.append(

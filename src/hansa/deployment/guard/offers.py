@@ -10,7 +10,7 @@ therefore has three phases:
 3. Once the run is approved, the node fetches its pretrained checkpoints, and reviews the data again.
    It then accepts it, or sends one fixed refusal that counts as a query.
    If a query's rows or parties nearly equal earlier ones, and the owner has not seen that, the run is pending again
-   instead, which counts as a query too.
+   instead, which counts as a query too. Under ``hold_retraining``, the same holds for the rows of a model without DP.
 
 A run passes through these states at its node. Those marked with ``*`` occupy one of the node's run *slots*. There are
 ``[limits] max_concurrent_runs`` for queries without code, and as many for all other runs, so no query waits for a training::

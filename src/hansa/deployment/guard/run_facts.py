@@ -101,7 +101,8 @@ class BudgetFacts(msgspec.Struct, frozen=True):
         unbudgeted: the number of runs that used the dataset without a budget.
         weakness: why ``after`` protects little or nothing; empty if it is strong.
         gap: why the ledger may lack runs, so that ``before`` may be too low; empty if it is complete.
-        differencing: what the query would reveal together with earlier ones, in one line for each cause.
+        differencing: what the run would reveal together with earlier ones, in one line for each cause.
+        differs_from_model: whether a model is on either side of one of those differences.
     """
 
     cost: float | None
@@ -113,6 +114,7 @@ class BudgetFacts(msgspec.Struct, frozen=True):
     weakness: str = ""
     gap: str = ""
     differencing: str = ""
+    differs_from_model: bool = False
 
 
 class DefinitionFacts(msgspec.Struct, frozen=True):
@@ -147,6 +149,7 @@ class RiskFacts(msgspec.Struct, frozen=True):
         related_version: the version of the data in the related run; empty if there is none, or it is not known.
         confinement: what the plan's code bundle can reach on this node; empty if it has none.
         bounds_persons: whether the plan's noise covers all rows of a person.
+        is_model_compared: whether the node has compared the rows of the run's model with those of the related run.
     """
 
     promise: str
@@ -155,6 +158,7 @@ class RiskFacts(msgspec.Struct, frozen=True):
     related_version: str
     confinement: str = ""
     bounds_persons: bool = False
+    is_model_compared: bool = False
 
 
 class RunFacts(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -250,6 +254,9 @@ def collect_facts(
     reports_metrics = not plan.dp_unit or plan.statement is None or plan.statement.asks_for_exact_metrics
 
     related = find_related(offer, plan, runs)
+    history = budgets.query_history.rows
+    has_sketches = related is not None and history.has(related.run) and history.is_sketched(offer.run)
+    is_compared = has_sketches and policy.profile != "trusted"
     related_data = runs.data_versions.get(related.run) if related else None
     has_person = data is not None and names_persons(settings.data[offer.data], plan)
     row_charges = budgets.ledger.expenses.count_row_charges(offer.data)
@@ -259,6 +266,7 @@ def collect_facts(
         has_open_sums=owns_data and has_open_sums(plan),
         shows_small_counts=policy.disclosure.scope != "site",
         related_version=str(related_data.version) if related_data else "",
+        is_model_compared=is_compared and not summary.only_queries,
         confinement=settings.bundles.describe_confinement() if plan.bundle else "",
         bounds_persons=bounds_persons(summary, plan.statement),
     )
@@ -383,6 +391,7 @@ def _describe_budget(budgets: DataBudgets, offer: Offer, summary: PlanSummary, l
         weakness=after.weakness,
         gap=describe_gaps(gaps) if gaps else "",
         differencing=budgets.query_history.describe_differences(offer),
+        differs_from_model=budgets.query_history.differs_from_model(offer),
     )
 
 

@@ -1,4 +1,4 @@
-"""Sketches of the rows behind exact queries. A worker makes them, and its node stores and compares them."""
+"""Sketches of the rows behind exact queries and models without DP. A worker makes them, and its node stores and compares them."""
 
 from __future__ import annotations
 
@@ -26,6 +26,7 @@ class RowSketch(msgspec.Struct, frozen=True):
         selection: a digest of the rows that listed levels, weights and a formula keep.
         columns: the stored columns whose values enter the sums.
         study: a digest of the plan's encoded definitions.
+        is_model: whether a model is trained or evaluated on the rows, and not a query answered.
     """
 
     kind: SketchKind
@@ -36,6 +37,7 @@ class RowSketch(msgspec.Struct, frozen=True):
     selection: str = ""
     columns: tuple[str, ...] = ()
     study: str = ""
+    is_model: bool = False
 
 
 @final
@@ -48,17 +50,23 @@ class EarlierQuery(msgspec.Struct, frozen=True):
 
 @final
 class SketchRequest(msgspec.Struct, frozen=True):
-    """A node's request to sketch a plan's queries.
+    """A node's request to sketch the rows that a plan uses.
 
     Args:
         min_rows: fewer people than this are few.
         earlier: further queries to sketch.
         answered_version: a version of the data on which the node has answered this plan, so that it has the sketches.
+        has_exact_model: whether the plan trains or evaluates a model whose rows no noise protects.
     """
 
     min_rows: int
     earlier: tuple[EarlierQuery, ...] = ()
     answered_version: str = ""
+    has_exact_model: bool = False
+
+    def is_repeat(self, version: str | None) -> bool:
+        """Return whether the node has all the sketches already, given the data's current version."""
+        return version == self.answered_version and not self.earlier
 
 
 @final

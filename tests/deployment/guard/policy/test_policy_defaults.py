@@ -111,6 +111,7 @@ def test_edition_survives_the_loss_of_one_record(home, lose, rules, evaluates):
         allow_split_learning=not evaluates,
         allow_okamoto_uchiyama=evaluates,
         allow_shared_noise=evaluates,
+        hold_retraining=evaluates,
     )
 
 

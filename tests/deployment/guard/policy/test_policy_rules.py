@@ -106,7 +106,7 @@ def test_every_setting_of_a_rule_overrides_the_policy_and_keeps_the_budgets():
         "allowed_models": ("hf:*",), "disclosure": DisclosureRules(scope="site"), "release": "manual",
         "expressions": "none", "per_site_output": True, "share_reasons": True, "allow_evaluation": True,
         "allow_checkpoints": True, "allow_vertical_models": True, "allow_okamoto_uchiyama": True,
-        "allow_split_learning": False, "allow_shared_noise": True,
+        "allow_split_learning": False, "allow_shared_noise": True, "hold_retraining": True,
     }  # fmt: skip
     assert set(values) == {item.name for item in fields(PolicyRule)}
     policy = Policy(max_epsilon={"hearts": 2.0}, published_only=True, rules=(PolicyRule(**values),))

@@ -1,7 +1,7 @@
 """A node's history of analytics queries, and its owner's decisions on those that allow differencing.
 
 An exact query over other parties than an earlier one on the same columns can isolate a few sites, so the node asks its
-owner. :mod:`.row_history` does the same for rows that differ in a few people.
+owner. :mod:`.row_history` does the same for rows that differ in a few people, also if a model is trained on them.
 
 A query counts towards ``max_queries`` when it starts, but its columns and parties enter the ledger only before its first
 sum leaves. Until then, other requests are compared with it for as long as it is accepted or running.
@@ -19,7 +19,7 @@ from hansa.core.protocol import Withdraw
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.guard.ledger.copies import Ledger
 from hansa.deployment.guard.ledger.query_index import QueryIndex
-from hansa.deployment.guard.ledger.row_history import RowHistory
+from hansa.deployment.guard.ledger.row_history import RowHistory, involves_model
 from hansa.deployment.guard.policy import Policy
 from hansa.deployment.guard.policy.query_checks import (
     find_differencing,
@@ -106,6 +106,11 @@ class QueryHistory:
             phrases += [concern.text for concern in review.concerns]
         return "\n".join(" ".join(phrase.split()) for phrase in phrases)
 
+    def differs_from_model(self, offer: Offer) -> bool:
+        """Return whether a model is on either side of one of those differences."""
+        review = self._runs.review(offer.run)
+        return review is not None and any(involves_model(concern.key) for concern in review.concerns)
+
     def require_queries_left(self, offer: Offer, plan: PlanSummary) -> None:
         """Raise ``PolicyRefused`` if a run would exceed ``max_queries``. A further attempt at a run adds nothing."""
         if not plan.queries:
@@ -124,7 +129,7 @@ class QueryHistory:
             PolicyRefused: ``max_queries`` is reached, or the run has lost parties in a way that the owner must decide on.
         """
         queries = self._describe(offer, start, plan)
-        if not queries:
+        if not queries and not self.rows.is_sketched(offer.run):
             return []
         self.require_queries_left(offer, plan)
 
@@ -153,7 +158,8 @@ class QueryHistory:
     def release(self, run: str) -> None:
         """Enter a run that has begun into the history, in the transaction that queues its message."""
         offer, queries = self._unreleased[run]
-        self._ledger.charge(run, Charge(offer.data).with_queries(queries))
+        if queries:
+            self._ledger.charge(run, Charge(offer.data).with_queries(queries))
         self.rows.release(offer)
         del self._unreleased[run]
 

@@ -34,7 +34,7 @@ EDITIONS: Final[Mapping[str, Mapping[str, Any]]] = {
     "0.5": _SINCE_0_5,
     "0.6": _SINCE_0_6,
     "0.7": _SINCE_0_7,
-    "0.8": {**_SINCE_0_7, "allow_shared_noise": True},
+    "0.8": {**_SINCE_0_7, "allow_shared_noise": True, "hold_retraining": True},
 }
 """The settings that each edition adds to a ``[policy]`` table that lacks them, as TOML would give them.
 

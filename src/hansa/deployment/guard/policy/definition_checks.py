@@ -66,6 +66,12 @@ def find_threshold(policy: Policy, plan: PlanSummary, claims: Sequence[DPClaim])
     return policy.min_rows
 
 
+def has_exact_model(policy: Policy, plan: PlanSummary, claims: Sequence[DPClaim]) -> bool:
+    """Return whether a plan may train or evaluate a model on rows that no strong noise protects."""
+    predicts = plan.terms.rows_a_day is not None or bool(plan.terms.period)  # it answers for single rows by design
+    return not (plan.only_queries or predicts or any(protects_rows(policy, claim) for claim in claims))
+
+
 def protects_rows(policy: Policy, claim: DPClaim) -> bool:
     """Return whether a claim is strong enough to stand in for the rules that count rows."""
     # The epsilon of DP-SGD depends on each party's number of examples, so only a budget bounds it in advance.

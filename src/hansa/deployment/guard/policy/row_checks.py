@@ -1,4 +1,4 @@
-"""When the rows of two exact queries differ in so few people that subtracting the answers could reveal their values."""
+"""When the rows of two runs without DP differ in so few people that comparing the results could reveal their values."""
 
 from __future__ import annotations
 
@@ -19,6 +19,13 @@ CAUSES: Final[dict[Cause, str]] = {
     "missing": "missing or rare values leave them out of one answer",
 }
 """The words that follow "because" for each cause."""
+_MIN_PEOPLE_FOR_MODELS: Final = 10
+"""The trees' totals cover this many people even under a lower ``min_rows``, so the difference of two models must too."""
+
+
+def find_min_people(policy: Policy, *, is_model: bool) -> int:
+    """Return the number of people below which a difference is small, given whether a model is on either side."""
+    return max(policy.min_rows, _MIN_PEOPLE_FOR_MODELS) if is_model else policy.min_rows
 
 
 def find_cause(new: RowSketch, earlier: RowSketch, min_rows: int) -> Cause | None:
@@ -38,6 +45,11 @@ def find_cause(new: RowSketch, earlier: RowSketch, min_rows: int) -> Cause | Non
         return "version"
     if new.definitions != earlier.definitions:
         return "definitions"
+
+    # A query of a column leaves out the people without a value, of whom a model with more rows has no value either.
+    larger, smaller = (new, earlier) if new.people > earlier.people else (earlier, new)
+    if larger.is_model and not smaller.is_model:
+        return None
     return "selection" if new.selection != earlier.selection else "missing"
 
 

@@ -342,6 +342,9 @@ class Policy:
             its model predicts them. It is false from edition 0.7 on.
         allow_shared_noise: whether a plan may have ``noise = "shared"``, under which this site adds only a share of the noise of
             DP-SGD. That holds despite ``published_constructions_only``. It is true from edition 0.8 on.
+        hold_retraining: whether a run waits for the owner, even under automatic or standing approval, if it or an earlier
+            run trains or evaluates a model without DP, and their rows differ in fewer than ten people, or ``min_rows`` if
+            that is more. Otherwise only the approval screen and the node's log say so. It is true from edition 0.8 on.
         share_reasons: whether a scorecard's predictions may name this node's own features as reason codes.
 
             It does not hide the node's share of each score, from which a guest can often infer its bins.
@@ -423,6 +426,7 @@ class Policy:
     allow_split_learning: bool = setting(True, is_higher)
     allow_okamoto_uchiyama: bool = setting(False, is_higher)
     allow_shared_noise: bool = setting(False, is_higher)
+    hold_retraining: bool = setting(False, is_lower)
     share_reasons: bool = setting(False, is_higher)
     published_constructions_only: bool = setting(
         False, is_lower, risk="plans may use constructions that no cryptographer has reviewed"

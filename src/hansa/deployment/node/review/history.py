@@ -16,6 +16,15 @@ _BEFORE_APPROVAL: Final = (
 _IF_APPROVED: Final = (
     "The approval covers all of this, and a repeat over the same known sites and rows raises no warning."
 )
+_TWO_MODELS: Final = (
+    "Whoever has both models can read these people's values and outcomes from the difference, in trees often exactly."
+    " The submitter, the hub and the other sites can keep the earlier model. A query's answer or an evaluation can take"
+    " the place of either model."
+)
+_BEFORE_RETRAINING: Final = (
+    "Reject the run until more people have changed, or ask for a plan with differential privacy. Approve if you trust"
+    " everyone who has the earlier result. The node cannot tell whether changes at other sites hide the difference."
+)
 
 
 def describe_history(budget: BudgetFacts | None, dataset: str) -> list[Section]:
@@ -25,10 +34,7 @@ def describe_history(budget: BudgetFacts | None, dataset: str) -> list[Section]:
 
     sections = []
     if budget.differencing:
-        causes = budget.differencing.splitlines()
-        lead = " ".join(f"Subtracting an earlier answer could reveal {printable(each, _MAX_CHARS)}." for each in causes)
-        items = (Item("Before you approve", _BEFORE_APPROVAL), Item("If you approve", _IF_APPROVED))
-        sections.append(Section("differencing", "Together with earlier queries", lead, items, tone="bad"))
+        sections.append(_describe_differencing(budget))
 
     if budget.gap:
         remedy = f"Review the missed runs with hansa budget, then run: hansa budget confirm {unmistakable(dataset)}"
@@ -39,3 +45,18 @@ def describe_history(budget: BudgetFacts | None, dataset: str) -> list[Section]:
         sections.append(Section("ledger", "Unconfirmed spend", as_sentence(budget.gap), items_of_gap, tone="open"))
 
     return sections
+
+
+def _describe_differencing(budget: BudgetFacts) -> Section:
+    if budget.differs_from_model:
+        title = "Together with earlier runs"
+        method = "Comparing this run's result with an earlier one"
+        advice = [Item("What two models reveal", _TWO_MODELS), Item("Before you approve", _BEFORE_RETRAINING)]
+    else:
+        title = "Together with earlier queries"
+        method = "Subtracting an earlier answer"
+        advice = [Item("Before you approve", _BEFORE_APPROVAL)]
+
+    causes = budget.differencing.splitlines()
+    lead = " ".join(f"{method} could reveal {printable(each, _MAX_CHARS)}." for each in causes)
+    return Section("differencing", title, lead, (*advice, Item("If you approve", _IF_APPROVED)), tone="bad")

@@ -80,7 +80,7 @@ class DataReview(msgspec.Struct, frozen=True):
         shared: what an acceptance discloses of the table's columns, levels and classes; None if it has no named columns.
         people, most_rows: the number of people, and a bound on the rows of one; 0 without a ``person`` column.
         definitions: what the plan's cohort and variables do to the rows; None if it has none, or they cannot be applied.
-        concerns: how the rows of its queries nearly equal those of earlier ones.
+        concerns: how its rows nearly equal those of earlier runs.
         accepted: the keys of the differences that the owner saw when approving the run.
         is_state_outdated: whether the problem is that the run's saved state stems from another version.
     """

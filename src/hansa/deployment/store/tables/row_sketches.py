@@ -1,4 +1,4 @@
-"""The sketches of the rows behind a node's exact queries. Those of released answers outlive their runs."""
+"""The sketches of the rows behind a node's exact queries and models. Those of released answers outlive their runs."""
 
 from __future__ import annotations
 

@@ -43,12 +43,14 @@ class BoundData:
         version: the version of all these; None if no version check was asked for.
         source_rows: the number of rows of its source, including those that were skipped; None for lazy data. Under
             DP, a source that names its persons counts those.
+        source: its own source as it was read, before it is split or scaled.
     """
 
     site: PreparedSite
     extras: Mapping[str, Dataset]
     version: DataVersion | None
     source_rows: int | None
+    source: Dataset | LocalDataset
 
 
 @final
@@ -107,7 +109,7 @@ def read_bound_data(
             fingerprints.require_approved(check, version, may_change=_may_change(binding, sources, request))
 
         site = prepare_site(binding, request, secret=secret, source=sources.own)
-        return BoundData(site, sources.extras, version, sources.rows)
+        return BoundData(site, sources.extras, version, sources.rows, sources.own)
 
 
 def _read_sources(

@@ -45,7 +45,7 @@ from hansa.deployment.worker.data.binding import (
     REQUEST,
     read_serialized,
 )
-from hansa.deployment.worker.data.bound_data import read_bound_data
+from hansa.deployment.worker.data.bound_data import BoundData, read_bound_data
 from hansa.deployment.worker.data.fingerprints import read_check
 from hansa.deployment.worker.data.table_cache import open_feature_cache, open_table_cache
 from hansa.deployment.worker.review.definition_review import review_definitions, review_vertical_definitions
@@ -68,6 +68,7 @@ def measure_serialized(
     check: _Check | None = None,
     admit: _Admit | None = None,
     query_criteria: Sequence[Definition] = (),
+    on_read: Callable[[BoundData], object] | None = None,
 ) -> Measured:
     """Like :func:`measure`, for a serialized binding that may hold :data:`REQUEST` and :data:`DECLARED_ONLY`."""
     return measure(
@@ -78,6 +79,7 @@ def measure_serialized(
         entries=table,
         admit=admit,
         query_criteria=query_criteria,
+        on_read=on_read,
     )
 
 
@@ -90,6 +92,7 @@ def measure(
     entries: Mapping[str, Any] = {},
     admit: _Admit | None = None,
     query_criteria: Sequence[Definition] = (),
+    on_read: Callable[[BoundData], object] | None = None,
 ) -> Measured:
     """Return the properties of the data.
 
@@ -99,6 +102,7 @@ def measure(
         check: for a plan with queries, their checks of this party's shard, given ``declared_only``.
         admit: raises if the plan does not support the data's options.
         query_criteria: the ``where`` of its queries.
+        on_read: receives the data, so that the caller need not read it again.
 
     Raises:
         DataError: the data cannot be used; the message is one line.
@@ -112,6 +116,9 @@ def measure(
         cache=open_table_cache(entries),
         feature_cache=open_feature_cache(entries),
     )
+    if on_read is not None:
+        on_read(bound)
+
     version = bound.version or UNSET
     site = bound.site
     data = site.divided

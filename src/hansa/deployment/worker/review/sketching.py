@@ -44,7 +44,7 @@ def sketch_plan(
     plan: Plan, shard: Shard, request: SketchRequest, version: str | None = None
 ) -> tuple[RunSketches, ...]:
     """Return the sketches of a plan's queries, and then those of each earlier query; nothing if it cannot list its rows."""
-    if version == request.answered_version and not request.earlier:
+    if request.is_repeat(version):
         return (RunSketches((), table=""),)
 
     cohort = None
@@ -57,11 +57,11 @@ def sketch_plan(
     if cohort is None:
         return ()
 
-    site = _Site((cohort.attrition.before if cohort.attrition else cohort).without_variables(), request.min_rows)
+    site = SiteRows((cohort.attrition.before if cohort.attrition else cohort).without_variables(), request.min_rows)
     return _sketch_cohorts(site, plan.study, cohort, row_sets), *map(site.sketch_earlier, request.earlier)
 
 
-def _sketch_cohorts(site: _Site, study: Study, cohort: Table, row_sets: Sequence[RowSet]) -> RunSketches:
+def _sketch_cohorts(site: SiteRows, study: Study, cohort: Table, row_sets: Sequence[RowSet]) -> RunSketches:
     """Sketch the queries with each ``where`` as those of a plan whose cohort has that further criterion."""
     if not any(row_set.criteria for row_set in row_sets):
         return _Cohort(site, study, cohort).sketch(row_sets)
@@ -84,7 +84,7 @@ def _sketch_cohorts(site: _Site, study: Study, cohort: Table, row_sets: Sequence
 
 
 @final
-class _Site:
+class SiteRows:
     """All rows of a site, without a plan's variables."""
 
     def __init__(self, table: Table, min_rows: int) -> None:
@@ -94,6 +94,13 @@ class _Site:
         self.sketcher = ContentSketcher(_hash_rows(table, stored), table.persons)
         linked = sorted((name, each.digest) for name, each in table.linked.items())
         self.digest = make_digest(self.sketcher.sketch(np.arange(len(table))), *linked)
+
+    def sketch_content(self, study: Study, cohort: Table, names: Sequence[str]) -> RowSketch:
+        """Sketch some columns of a study's cohort, whatever the other columns hold."""
+        sketcher = ContentSketcher(_hash_rows(cohort, names), cohort.persons)
+        people, checksums = sketcher.sketch(np.arange(len(cohort)))
+        criteria = [criterion.expression.text for criterion in study.cohort]
+        return RowSketch("content", people, checksums, self.digest, make_digest(criteria, names))
 
     def sketch_earlier(self, query: EarlierQuery) -> RunSketches:
         """Sketch each column of an earlier query in its cohort; none if the table no longer suits its definitions."""
@@ -111,7 +118,7 @@ class _Site:
 class _Cohort:
     """Sketches the queries on one cohort of a site. ``table`` has its rows, with the study's variables."""
 
-    def __init__(self, site: _Site, study: Study, table: Table) -> None:
+    def __init__(self, site: SiteRows, study: Study, table: Table) -> None:
         self._site = site
         self._study = study
         self._table = table
@@ -132,8 +139,7 @@ class _Cohort:
         covered.append((content, read))
         for name in read:
             covered += [(sketch, [name]) for sketch in self._sketch_conditions(name)]
-            column = self._table[name]
-            if len(read) > 1 and len(np.unique(column.values[column.valid])) >= _MIN_DISTINCT:
+            if len(read) > 1 and tells_people_apart(self._table[name]):
                 covered.append((self._sketch_content([name]), [name]))
 
         columns: dict[RowSketch, set[str]] = {}
@@ -238,16 +244,18 @@ class _Cohort:
         return RowSketch("values", people, checksums, self._site.digest, make_digest(expressions, weight_columns))
 
     def _sketch_content(self, names: Sequence[str]) -> RowSketch:
-        sketcher = ContentSketcher(_hash_rows(self._table, names), self._table.persons)
-        people, checksums = sketcher.sketch(np.arange(len(self._table)))
-        criteria = [criterion.expression.text for criterion in self._study.cohort]
-        return RowSketch("content", people, checksums, self._site.digest, make_digest(criteria, names))
+        return self._site.sketch_content(self._study, self._table, names)
 
     def _resolve(self, names: Iterable[str]) -> list[str]:
         """Return the table's spelling of those names that it has. The site's name and a model's predictions have none."""
         table = self._table
         resolved = {table.target if name == "target" and name not in table else table.resolve(name) for name in names}
         return sorted(name for name in resolved if name and name in table)
+
+
+def tells_people_apart(column: Column) -> bool:
+    """Return whether a column has enough distinct values for a sketch of its own."""
+    return len(np.unique(column.values[column.valid])) >= _MIN_DISTINCT
 
 
 def _evaluate_condition(condition: Expression, table: Table) -> Array:
