@@ -129,7 +129,7 @@ def _sketch_examples(source: Dataset | LocalDataset) -> tuple[RunSketches, ...]:
 
 def _hash_arrays(source: Dataset) -> tuple[Array, Array | None]:
     """Return the hash and the person of each example, including those of a predefined test set."""
-    parts = [(source.x, source.y)]
+    parts: list[tuple[Array, Array | None]] = [(source.x, source.y)]
     persons = source.persons
     if source.test is not None:
         parts.append((source.test.x, source.test.y if source.test.labelled else None))
