@@ -212,6 +212,8 @@ LABELS: Final = {
     "cli/starter/explain": "hansa explain on the starter plan",
     "data/expressions": "Five filters and ten variables, 1,000,000 rows",
     "data/expressions/rows": "Filters and variables, ten times the rows",
+    "data/starter/wide": "Starter plan, 300 rows of 20,000 columns",
+    "data/starter/identifiers": "Starter plan, 1,000,000 rows with an identifier",
     "data/linked/narrow/parquet": "Linked Parquet file of 10,000,000 x 4, CPU time",
     "data/linked/narrow/parquet/memory": "Linked Parquet file of 10,000,000 x 4, peak memory",
     "data/linked/narrow/csv": "Linked CSV file of 10,000,000 x 4, CPU time",

@@ -121,6 +121,13 @@ def load_source(source: object, options: Mapping[str, Any], context: ReadContext
         return Loaded(data, combine_reports(reports))
 
 
+def is_table_source(source: object, options: Mapping[str, Any]) -> bool:
+    """Return whether :func:`read_table_source` can read a source."""
+    if isinstance(source, str | Path) or _is_user_object(source, options):
+        return False
+    return _check_source(source, options).scheme in TABLE_SCHEMES
+
+
 def read_table_source(source: object, options: Mapping[str, Any], context: ReadContext) -> RawSource:
     """Return the raw tables of a parsed source with a table scheme, or of data frames, without building a dataset."""
     checked = _check_source(source, options)

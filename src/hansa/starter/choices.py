@@ -137,12 +137,17 @@ def _is_identifier(column: SiteColumn) -> bool:
     return column.kinds == {"integer"} and is_integer_key(column.name, column.values)
 
 
+def _count_numbers(column: SiteColumn) -> int:
+    """Return how many of a column's distinct values are numbers."""
+    value_format = ValueFormat()
+    return sum(is_numeric_text(level, value_format) for level in column.counts)
+
+
 def _choose_for_levels(column: SiteColumn, person: SiteColumn | None) -> Choice:
     """Decide on a column that holds text or codes at one site at least."""
     counts = column.counts
-    numbers = sum(is_numeric_text(level, ValueFormat()) for level in counts)
-    is_mostly_numbers = "string" in column.kinds and 2 * numbers > len(counts)
-    is_mixed = bool(column.error) or (is_mostly_numbers and len(column.kinds) > 1)
+    has_two_types = "string" in column.kinds and len(column.kinds) > 1
+    is_mixed = bool(column.error) or (has_two_types and 2 * _count_numbers(column) > len(counts))
 
     # As categories, measurements with a stray word among them would lose their order. Codes such as 428 and V45 have none.
     are_codes = is_mixed and sum(bool(_LETTERED_CODE.fullmatch(level)) for level in counts) > FEW_CATEGORIES
@@ -159,7 +164,7 @@ def _choose_for_levels(column: SiteColumn, person: SiteColumn | None) -> Choice:
 
     if column.kinds == {"integer"}:
         return Choice("encode", "codes")
-    if is_mixed or numbers or any(part.kind != "string" for part in column.parts):
+    if is_mixed or _count_numbers(column) or any(part.kind != "string" for part in column.parts):
         return Choice("encode", "the sites might otherwise read it as different types")
 
     for part in column.parts:

@@ -1,4 +1,4 @@
-"""The classes that a private starter plan lists.
+"""The classes that a starter plan lists, if it is private or the nodes would not name them.
 
 Under differential privacy, a site can name a class only if about 40 of its people hold it, and a rare outcome is the usual
 reason to federate. The plan therefore lists the classes that the starter has read. Epsilon does not cover that list, so it

@@ -1,14 +1,14 @@
 """The text of a starter plan, and a summary of its choices.
 
 A plan is sent to every site, so it holds the names of columns but no range or rare value. Its only values of rows are the
-name of the event and the frequent codes of :mod:`hansa.starter.codes`. A private plan has the frequent classes
-in place of those codes.
+name of the event, the common levels of :mod:`hansa.starter.codes`, and the classes of :mod:`hansa.starter.classes`.
+A private plan lists no level of a feature.
 """
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
@@ -16,10 +16,12 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 from hansa.config import extras, validation
 from hansa.config.checkpoints import pin
 from hansa.config.registry import PRETRAINED
+from hansa.config.source_strings import Source
 from hansa.config.toml import inline, to_toml
 from hansa.core.backbone import DEFAULT_IMAGE_BACKBONE
 from hansa.core.editions import LATEST_EDITION
 from hansa.core.plurals import format_count
+from hansa.core.study.study import MAX_TARGETS
 from hansa.core.table.spelling import fold
 from hansa.data.readers.categorical_columns import sort_categories
 from hansa.data.readers.detection.categories import align_vocabularies
@@ -46,8 +48,15 @@ from hansa.starter.head import format_head
 from hansa.starter.headers import list_header_columns, read_header
 from hansa.starter.inputs import Inputs, choose_inputs
 from hansa.starter.names import name_after
-from hansa.starter.site_columns import SiteColumn, list_published_columns, read_columns, warn_of_other_spellings
-from hansa.starter.task import choose_task, find_stated_task, list_task_guesses, warn_of_rare_classes
+from hansa.starter.refusals import list_needed_classes, require_amounts, warn_of_small_sites
+from hansa.starter.site_columns import (
+    SiteColumn,
+    ignore_step,
+    list_published_columns,
+    read_columns,
+    warn_of_other_spellings,
+)
+from hansa.starter.task import choose_task, find_stated_task, has_rare_numbers, list_task_guesses
 from hansa.starter.vertical.draft import VerticalDraft, draft_vertical
 from hansa.starter.vertical.tables import read_party_tables
 
@@ -84,6 +93,8 @@ unit = "example"          # protects a person, not a whole site
 _BENDS_LINE: Final = f"\n{BENDS} = true              # each number's distance from its mean is a further input\n"
 _MAX_CLASSES: Final = 12
 _MAX_LINE_CHARS: Final = 120
+_LARGE_BYTES: Final = 4_000_000
+"""Smaller tables take a moment, and need no report of the progress."""
 
 
 @dataclass(frozen=True)
@@ -100,7 +111,7 @@ class Draft:
         are_class_folders: whether the tables list folders of images.
         event: the class that the plan chose as its ``positive_class``, if any.
         model: ``"linear"`` or ``"trees"``; empty if the features decide.
-        classes: the classes that a private plan lists; none if the run must learn them.
+        classes: the classes that the plan lists; none if the run finds them.
         guesses: the choices that the data could not decide.
         findings: the model's outputs, if it has several. ``target`` is then the first column that they come from.
     """
@@ -243,7 +254,10 @@ class Draft:
         if self.has_classes and rows:
             classes = sort_categories(align_vocabularies(self.target.site_counts).values())
             line = f"Classes: {join_names(self.classes or classes, _MAX_CLASSES)}"
-            if self.classes:
+            if self.classes and not self.private:
+                line += " (a node would not name them all, so the plan lists them for the hub and every site to read"
+                line += self._describe_omitted_rows() + ")"
+            elif self.classes:
                 line += (
                     " (the plan lists these names, which epsilon does not cover, and leaves out the rows of any other"
                     " class)"
@@ -252,6 +266,14 @@ class Draft:
         if self.event is not None:
             lines.append(self.event.summarize("in the plan"))
         return [*lines, *self.inputs.summarize()]
+
+    def _describe_omitted_rows(self) -> str:
+        """Return the clause on the rows whose class is too rare to be listed; empty if there are none."""
+        spellings = align_vocabularies(self.target.site_counts)
+        omitted = sum(count for text, count in self.target.counts.items() if spellings[text] not in self.classes)
+        if not omitted:
+            return ""
+        return f"; it leaves out {format_count(omitted, 'row')} of rarer classes, unless you add those under [codebook]"
 
 
 def _format_names(setting: str, names: Sequence[str]) -> str:
@@ -315,10 +337,12 @@ def draft_from_tables(
     text: Sequence[str] = (),
     model: str = "",
     published: Mapping[str, DatasetEntry] | None = None,
+    on_step: Callable[[str], None] = ignore_step,
 ) -> Draft | VerticalDraft:
     """Draft a plan that is to be written into ``folder``; see :func:`starter_plan`.
 
-    ``published`` has the catalogue's entry of each host of a vertical plan, by its node.
+    ``published`` has the catalogue's entry of each host of a vertical plan, by its node. If the files are large,
+    ``on_step`` is told of each step before it begins.
     """
     validation.choice("model", model or "trees", ("linear", "trees"))
     tables = list(data.values()) if isinstance(data, Mapping) else data if isinstance(data, list | tuple) else [data]
@@ -349,14 +373,23 @@ def draft_from_tables(
         names = map(str, data) if isinstance(data, Mapping) else (f"site-{index + 1}" for index in range(len(tables)))
         located = Located(dict(zip(names, tables, strict=True)), {}, {})
 
+    if _count_bytes(located) < _LARGE_BYTES:
+        on_step = ignore_step
+
     stated_target = located.options.pop("target", "")
     target = target or stated_target
     if located.are_class_folders:
         target = target or LABEL
         columns = _read_class_folders(located)
     else:
-        columns = read_columns(located.sources, target)
-    return _draft(columns, [target, *further_targets], located, **options)
+        columns = read_columns(located.sources, target, on_step=on_step)
+    return _draft(columns, [target, *further_targets], located, on_step=on_step, **options)
+
+
+def _count_bytes(located: Located) -> int:
+    """Return the size of the sites' files."""
+    paths = [Path(source.path) for source in located.sources.values() if isinstance(source, Source) and source.path]
+    return sum(path.stat().st_size for path in paths if path.is_file())
 
 
 def _list_targets(target: str | Sequence[str]) -> list[str]:
@@ -444,6 +477,7 @@ def _draft(
     codebook: Mapping[str, Any],
     text: Sequence[str],
     model: str,
+    on_step: Callable[[str], None] = ignore_step,
 ) -> Draft:
     """Make the choices that the options of the user's source leave open."""
     sites = len(located.sources)
@@ -454,6 +488,10 @@ def _draft(
         if fold(name) not in map(fold, shared):
             raise DataError(f"the target '{name}' is not a column of every site; {nearest(name, shared)}")
 
+    if len(target_names) > MAX_TARGETS:
+        raise DataError(f"a plan predicts at most {MAX_TARGETS} targets, not {len(target_names)}; name fewer")
+
+    on_step(f"Choosing the features among {format_count(len(columns), 'column')}")
     taken = set(columns)
     targets = [columns.pop(fold(name)) for name in target_names]
     target = targets[0]
@@ -461,8 +499,8 @@ def _draft(
     has_findings = _has_findings(targets, stated, model)
 
     task = "classification" if has_findings else find_stated_task(stated) or choose_task(target)
-    if task == "classification" and "threshold" not in stated and not has_findings:
-        warn_of_rare_classes(target)
+    if task == "regression" and not private and fold(target.name) not in map(fold, codebook):
+        require_amounts(target)
     if task == "auto":
         warnings.warn(
             f"without rows, it is unknown whether '{target.name}' holds classes; set task under [preparation]"
@@ -479,6 +517,14 @@ def _draft(
     inputs = choose_inputs(columns, target, located, private=private, described=codebook.keys(), text=text)
     if not inputs.features:
         raise DataError(". ".join(["no column is left to predict from", *inputs.summarize()]))
+
+    lists_classes = fold(target.name) in map(fold, codebook)
+    is_task_open = not (has_findings or find_stated_task(stated) or lists_classes or "positive_class" in stated)
+    if task == "classification" and is_task_open and not located.are_class_folders:
+        people = inputs.count_people_by_site(target).values()
+        task = "regression" if has_rare_numbers(target, people) else task
+    if not private and not has_findings:
+        warn_of_small_sites(target, inputs)
 
     findings = None
     if has_findings:
@@ -517,15 +563,18 @@ def _draft(
     if private and draft.is_linear and inputs.has_measurements:
         preparation[BENDS] = True
         draft = replace(draft, preparation=preparation)
+
+    on_step("Comparing the sites' values")
     codes_outcome_alike = _warn_of_differences(draft)
 
     # Classes that the user's codebook lists are in the order that the user wants.
-    if not draft.has_classes or fold(target.name) in map(fold, codebook):
+    if not draft.has_classes or lists_classes:
         return draft
 
     # If the sites code the outcome differently, a list of all their codes would keep the run from refusing them.
-    if private and codes_outcome_alike:
-        draft = replace(draft, classes=list_common_classes(target, inputs))
+    if codes_outcome_alike:
+        classes = list_common_classes(target, inputs) if private else list_needed_classes(target, inputs)
+        draft = replace(draft, classes=classes)
 
     event = None if "positive_class" in stated else choose_event(target, draft.classes)
     if event is not None:

@@ -31,7 +31,26 @@ def read_header(path: Path) -> list[str] | None:
     except UnicodeDecodeError:
         raise DataError(f"the header row in {path} is not in UTF-8; save it in that encoding") from None
 
-    candidates = [next(csv.reader([text], delimiter=delimiter)) for delimiter in ",;\t|"]
+    return _split_names(text)
+
+
+def begins_with_column(path: Path, name: str) -> bool:
+    """Return whether the first line of a text file is a header with this column. False may also mean that it is unclear."""
+    if path.suffix.lower() not in (".csv", ".tsv") or not path.is_file():
+        return False
+
+    try:
+        with path.open(encoding="utf-8-sig") as file:
+            names = _split_names(file.readline())
+    except (OSError, UnicodeDecodeError, csv.Error):  # the table's reader handles these
+        return False
+    return len(names) > 1 and name in names
+
+
+def _split_names(text: str) -> list[str]:
+    """Return the names in a header row, whichever delimiter it has."""
+    delimiters = [delimiter for delimiter in ",;\t|" if delimiter in text] or [","]
+    candidates = [next(csv.reader([text], delimiter=delimiter), []) for delimiter in delimiters]
     without_quotes = [names for names in candidates if not any('"' in name for name in names)]
     names = max(without_quotes or candidates, key=len)
     return [name.strip() for name in names if name.strip()]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -13,11 +13,12 @@ from hansa.core.study.definitions import MAX_NAME_CHARS
 from hansa.core.study.study import MAX_OPTIONAL_COLUMNS, MAX_VARIABLES
 from hansa.core.table.spelling import fold
 from hansa.data.option_values import parse_list
-from hansa.data.readers.categorical_columns import FEW_CATEGORIES
+from hansa.data.readers.categorical_columns import FEW_CATEGORIES, MAX_CATEGORIES
 from hansa.data.readers.detection.identifiers import KEY, PERSON_KEY, is_named
 from hansa.data.readers.formats.class_folders import PATH
 from hansa.errors import DataError, join_names, nearest
 from hansa.starter.choices import IDENTIFIER, Choice, choose_use, find_person_keys
+from hansa.starter.codes import MIN_LISTED_PEOPLE, Levels, choose_levels, list_frequent_codes, measure_unlisted
 from hansa.starter.data_table import Located
 from hansa.starter.embeddings import IMAGES, choose_for_text, is_free_text, leave_out_text
 from hansa.starter.guesses import Guess, guess_forecast, guess_no_person, guess_person
@@ -41,6 +42,8 @@ class Inputs:
         split_reason: why the latest rows are held out, or why they are not although the rows are in the order of time.
         variables: the SQL of the derived features.
         codebook: the entries that the user need not supply.
+        levels: the levels of each categorical feature of a plan without DP.
+        person_key: the column that identifies people, whether or not it splits the rows.
         guesses: the choices that the data could not decide.
         find_image_persons: returns the person of each row of a site, if the images name the persons.
     """
@@ -53,14 +56,31 @@ class Inputs:
     split_reason: str = ""
     variables: dict[str, str] = field(default_factory=dict)
     codebook: dict[str, Any] = field(default_factory=dict)
+    levels: dict[str, Levels] = field(default_factory=dict)
+    person_key: SiteColumn | None = None
     guesses: list[Guess] = field(default_factory=list)
     find_image_persons: Callable[[str], Sequence[str]] | None = None
 
     def list_holders(self, site: str, n_rows: int) -> Sequence[object]:
         """Return whose each row of a site is. Where nothing says so, each row is a person."""
-        if self.person is not None:
-            return self.person.by_site[site].to_list()
-        return range(n_rows) if self.find_image_persons is None else self.find_image_persons(site)
+        if self.find_image_persons is not None:
+            return self.find_image_persons(site)
+
+        column = next((column for column in self.columns.values() if site in column.by_site), None)
+        persons = None if column is None else column.list_persons(site, self.person_key)
+        return persons or range(n_rows)
+
+    def count_people_by_site(self, column: SiteColumn) -> dict[str, Counter[str]]:
+        """Return the number of people with each of a column's values, at each site."""
+        people = {}
+        for (site, part), rows in zip(column.by_site.items(), column.site_counts, strict=True):
+            holders = self.list_holders(site, len(part))
+            if isinstance(holders, range):
+                people[site] = rows
+            else:
+                pairs = dict.fromkeys(zip(part.to_list(), holders, strict=True))
+                people[site] = Counter(str(cell) for cell, _ in pairs if cell is not None)
+        return people
 
     @property
     def person(self) -> SiteColumn | None:
@@ -128,11 +148,35 @@ class Inputs:
             groups["Optional", f"missing at {join_names(sites)}"].append(name)
 
         lines = [f"{verb}: {join_names(names, _MAX_LISTED)} ({reason})" for (verb, reason), names in groups.items()]
+        lines += self._summarize_levels()
         if self.variables:
             lines.append(f"Derived: {join_names(list(self.variables), _MAX_LISTED)}")
         if self.split_reason:
             lines.append(self.split_reason)
         return lines
+
+    def _summarize_levels(self) -> list[str]:
+        """Return what the codebook discloses, and how many rows have a value that the model will not know."""
+        lines = []
+        listed = [f"{len(levels.listed) - 1:,} of {name}" for name, levels in self.levels.items() if levels.listed]
+        if listed:
+            where = " across two or more sites" if len(self.sites) > 1 else ""
+            lines.append(
+                f"Listed levels: {join_names(listed, _MAX_LISTED)} (at least {MIN_LISTED_PEOPLE} people hold each{where})."
+                " The hub and every site can read them in the plan. The model ignores any other level, so write the"
+                " plan again when new ones become common"
+            )
+
+        shares = {name: levels.share_without for name, levels in self.levels.items() if levels.share_without}
+        worst_first = sorted(shares, key=lambda name: -shares[name])
+        if worst_first:
+            parts = [f"{_format_share(shares[name])} in {name}" for name in worst_first]
+            lines.append(f"Rows without a level: {join_names(parts, _MAX_LISTED)} (too few people or sites have their value)")
+        return lines
+
+
+def _format_share(share: float) -> str:
+    return f"{share:.0%}" if share >= 0.01 else "under 1%"
 
 
 def choose_inputs(
@@ -204,9 +248,12 @@ def choose_inputs(
         _keep_only(inputs, wanted, beside_images=not requested)
         clocks = [clock for clock in clocks if wanted.issuperset(map(fold, clock.columns))]
 
-    _settle_codebook(inputs, set(map(fold, described)), private=private)
+    if private:
+        _declare_categorical(inputs, set(map(fold, described)))
     for name in list(inputs.optional)[MAX_OPTIONAL_COLUMNS:]:
         inputs.choices[name] = Choice("drop", "not at every site")
+    if not private and not is_vertical:
+        _list_levels(inputs, set(map(fold, described)))
 
     if not is_vertical and inputs.split_by in ("", "random"):
         inputs.split_key = _find_row_identifier(inputs)
@@ -279,6 +326,7 @@ def _choose_uses(
     if split == "group" and split_column is not None and len(split_column.parts) == len(inputs.sites):
         person = split_column
 
+    inputs.person_key = person
     key_names = {key.name for key in keys}
     for column in undecided:
         is_key = column.name in key_names
@@ -338,10 +386,11 @@ def _choose_texts(inputs: Inputs, located: Located, described: Collection[str], 
         if is_open and len(column.parts) == len(inputs.sites):
             candidates[fold(name)] = column
 
+    embedded = inputs.embeddings
     free_texts = {
         column.name: column
         for column in candidates.values()
-        if column.name not in inputs.embeddings and is_free_text(column)
+        if column.name not in embedded and is_free_text(column)
     }
     if not text and all(column.name in free_texts for column in inputs.kept):
         text = list(free_texts)
@@ -357,23 +406,55 @@ def _choose_texts(inputs: Inputs, located: Located, described: Collection[str], 
         inputs.choices[column.name] = choose_for_text(column)
 
     # Repeated texts look like a person's key, but a feature cannot also split the rows.
+    if inputs.person_key is not None and inputs.person_key.name in inputs.embeddings:
+        inputs.person_key = None
     inputs.guesses = [guess for guess in inputs.guesses if guess.value.removeprefix("group:") not in inputs.embeddings]
     if "split_by" not in located.options and inputs.split_by.partition(":")[2] in inputs.embeddings:
         inputs.split_by = ""
         inputs.split_reason = "Split at random: the same text is in several rows, so new ones may score worse"
 
 
-def _settle_codebook(inputs: Inputs, described: Collection[str], *, private: bool) -> None:
-    """List the frequent codes. A private plan names only which columns hold categories, and its run learns the rest."""
+def _list_levels(inputs: Inputs, described: Collection[str]) -> None:
+    """Put the common levels of the categorical features into the codebook of a plan without DP.
+
+    Raises:
+        DataError: the user has asked to encode a column that has too many levels for a site, and no common ones.
+    """
+    for column in inputs.kept:
+        choice = inputs.choices[column.name]
+        is_categorical = choice.action == "encode" or (choice.action == "keep" and "string" in column.kinds)
+        if not is_categorical or fold(column.name) in described or not column.counts or "date" in column.kinds:
+            continue
+
+        codes = list(choice.codes)
+        if not codes and len(column.counts) > MAX_CATEGORIES:
+            codes = list_frequent_codes(column, inputs.person_key)
+            if not codes:
+                raise DataError(
+                    f"column '{column.name}' has {len(column.counts):,} categories, of which hardly any is common, and"
+                    f" sites refuse more than {MAX_CATEGORIES:,}; remove it from encode, or group its values in the file"
+                )
+
+        if codes:
+            levels = Levels(codes, measure_unlisted(column, codes))
+        elif any(part.order for part in column.parts):  # a sorted list would replace the order that the source declares
+            continue
+        else:
+            levels = choose_levels(column, inputs.person_key)
+
+        inputs.levels[column.name] = levels
+        if levels.listed:
+            inputs.codebook[column.name] = {"categories": list(levels.listed)}
+
+
+def _declare_categorical(inputs: Inputs, described: Collection[str]) -> None:
+    """Name the columns of a private plan that hold categories. Epsilon would not cover a list, so its run learns them."""
     optional = inputs.optional
     for name, choice in inputs.choices.items():
         if fold(name) in described or not choice.is_feature:
             continue
 
-        if not private:
-            if choice.codes:
-                inputs.codebook[name] = {"categories": list(choice.codes)}
-        elif described and (choice.codes or name in optional):  # these would need the setup that a codebook avoids
+        if described and (choice.codes or name in optional):  # these would need the setup that a codebook avoids
             reason = "too many codes without a public list" if choice.codes else "not at every site"
             inputs.choices[name] = Choice("drop", reason)
         elif choice.codes:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import warnings
 from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
@@ -17,11 +17,10 @@ import numpy as np
 from hansa.core.table.column import Column, ColumnKind
 from hansa.core.table.spelling import fold
 from hansa.core.tensor import Array
-from hansa.data.read_context import FOR_QUERY
 from hansa.data.readers.value_format import MISSING, NUMERIC_MISSING
-from hansa.data.sources import load_source
 from hansa.errors import DataError, join_names
 from hansa.starter.names import reduce_to_letters
+from hansa.starter.unique_texts import read_table
 
 if TYPE_CHECKING:
     from hansa.deployment.wire.catalogue import DatasetEntry
@@ -37,11 +36,19 @@ class SiteColumn:
         name: its name at the first site that has it.
         by_site: its cells at each site that has it. They have no rows if only the catalogue is known.
         error: why some site cannot parse it as one type; that site's part then holds strings. This may quote a cell.
+        persons: the number of each row's person, at each site whose source has the option ``person``.
     """
 
     name: str
     by_site: dict[str, Column] = field(default_factory=dict)
     error: str = ""
+    persons: dict[str, Array] = field(default_factory=dict)
+
+    def list_persons(self, site: str, key: SiteColumn | None) -> Sequence[object] | None:
+        """Return whose each of a site's cells is, given the column that identifies people; None if nothing says so."""
+        if site in self.persons:
+            return [(site, number) for number in self.persons[site].tolist()]
+        return None if key is None else key.by_site[site].to_list()
 
     @property
     def parts(self) -> list[Column]:
@@ -61,23 +68,45 @@ class SiteColumn:
     @cached_property
     def site_counts(self) -> list[Counter[str]]:
         """The number of rows with each value, at each site."""
-        return [Counter(str(cell) for cell in part.to_list() if cell is not None) for part in self.parts]
+        return list(map(_count_cells, self.parts))
 
     @cached_property
     def counts(self) -> Counter[str]:
         """The number of rows with each value, at all sites together."""
-        return sum(self.site_counts, Counter())
+        counts = Counter[str]()
+        for site_counts in self.site_counts:
+            counts.update(site_counts.elements())
+        return counts
 
 
-def read_columns(sources: Mapping[str, Any], target: str, *, skipped: Collection[str] = ()) -> dict[str, SiteColumn]:
+def _count_cells(part: Column) -> Counter[str]:
+    if part.kind == "string":
+        return Counter(map(part.categories.__getitem__, part.values[part.valid].tolist()))
+    return Counter(str(cell) for cell in part.to_list() if cell is not None)
+
+
+def ignore_step(text: str) -> None:
+    """Show no progress."""
+
+
+def read_columns(
+    sources: Mapping[str, Any],
+    target: str,
+    *,
+    skipped: Collection[str] = (),
+    on_step: Callable[[str], None] = ignore_step,
+) -> dict[str, SiteColumn]:
     """Read one source or data frame per site, and return the columns by their folded names.
+
+    ``on_step`` is told of each table before it is read.
 
     Raises:
         DataError: a table cannot be read, or lacks the target or a header.
     """
     columns: dict[str, SiteColumn] = {}
-    for site, source in sources.items():
-        table = load_source(source, {"target": target}, FOR_QUERY).data.raw.get_table()
+    for number, (site, source) in enumerate(sources.items(), start=1):
+        on_step(f"Reading {site} ({number} of {len(sources)})")
+        table, unique_texts = read_table(source, {"target": target})
 
         failed = []
         for name in table.names:
@@ -85,14 +114,17 @@ def read_columns(sources: Mapping[str, Any], target: str, *, skipped: Collection
                 continue
 
             column = columns.setdefault(fold(name), SiteColumn(name))
+            if table.persons is not None:
+                column.persons[site] = table.persons
+
             try:
-                column.by_site[site] = table[name]
+                column.by_site[site] = unique_texts[name] if name in unique_texts else table[name]
             except DataError as error:
                 column.error = str(error)
                 failed.append(name)
 
         if failed:
-            table = load_source(source, {"target": target, "encode": failed}, FOR_QUERY).data.raw.get_table()
+            table, _ = read_table(source, {"target": target, "encode": failed})
             for name in failed:
                 columns[fold(name)].by_site[site] = table[name]
 

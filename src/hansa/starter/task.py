@@ -1,18 +1,18 @@
 """Chooses between classification and regression from the values of the target.
 
-Text and a few distinct integers are classes. Other numbers mean regression, and so do more than ten distinct integers of
-which one is rare, because those are usually counts or scores.
+Text and a few distinct integers are classes. Other numbers mean regression, and so do integers of which one is too rare
+to be a class, because those are usually counts or scores.
 """
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Collection, Mapping
 
-from hansa.core.plurals import format_count
 from hansa.data.readers.encoding.target import MAX_INFERRED_CLASSES
 from hansa.errors import DataError
-from hansa.starter.codes import MIN_PEOPLE, has_too_many_levels
+from hansa.starter.codes import MIN_LISTED_PEOPLE, MIN_PEOPLE, has_too_many_levels
 from hansa.starter.guesses import Guess, guess_task
 from hansa.starter.site_columns import SiteColumn
 
@@ -57,13 +57,17 @@ def list_task_guesses(target: SiteColumn, task: str) -> list[Guess]:
     return [guess_task(target.name, task)] if is_ambiguous else []
 
 
-def warn_of_rare_classes(target: SiteColumn) -> None:
-    """Warn of the classes that no site holds often enough to name them."""
-    rare = [name for name in target.counts if all(counts[name] < MIN_PEOPLE for counts in target.site_counts)]
-    if rare:
-        warnings.warn(
-            f"'{target.name}' has {format_count(len(rare), 'class', 'classes')} with fewer than {MIN_PEOPLE} rows at every"
-            " site, which nodes will not name; list all classes as its categories under [codebook], or merge the rare"
-            ' ones under [variables]. If the values are amounts, set task = "regression" instead',
-            stacklevel=2,
-        )
+def has_rare_numbers(target: SiteColumn, people: Collection[Counter[str]]) -> bool:
+    """Return whether a target has more than two numbers, of which one is too rare to be a class.
+
+    No node names such a value, and the plan should not list it, so the sites could not agree on the classes.
+    ``people`` has the number of people with each value, at each site.
+    """
+    if target.kinds != {"integer"} or len(target.counts) <= 2:
+        return False
+
+    for value in target.counts:
+        by_site = [counts[value] for counts in people]
+        if max(by_site) < MIN_PEOPLE and sum(by_site) < MIN_LISTED_PEOPLE:
+            return True
+    return False

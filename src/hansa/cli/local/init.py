@@ -143,7 +143,8 @@ def init(
     """Create a starter plan, for your own data or an example.
 
     With --data and --target, the plan trains boosted trees at all sites, with secure aggregation. With --private, it
-    trains a linear model with differential privacy instead. The plan file contains no rare value from any row.
+    trains a linear model with differential privacy instead. The plan file contains no rare value from any row, and
+    the command says which common ones it lists.
 
     The command prints each guess that it makes about your data, such as which column identifies a person. At a
     terminal, it asks you to confirm each guess.
@@ -184,6 +185,7 @@ def init(
             private=private,
             text=text or [],
             model=model or "",
+            on_step=(lambda _: None) if quiet else hint,
         )
         if sys.stdin.isatty() and sys.stderr.isatty() and not (json or quiet or file.exists()):
             tables, confirmed = _ask_about_guesses(make_draft, tables)
@@ -348,13 +350,14 @@ def _draft_plan(
     private: bool,
     text: list[str],
     model: str,
+    on_step: Callable[[str], None],
 ) -> Draft | VerticalDraft:
     """Draft a plan from files, from the catalogue, or from the guest's file and the hosts' columns in the catalogue."""
     from hansa.starter.draft import draft_from_catalogue, draft_from_tables, find_published
 
     names = [table for table in tables if _is_dataset_name(table, home)]
     if not names:
-        return draft_from_tables(tables, targets, folder, private=private, text=text, model=model)
+        return draft_from_tables(tables, targets, folder, private=private, text=text, model=model, on_step=on_step)
 
     home_dir = home_of(home, "hansa init --data NAME")
     from hansa.deployment import client

@@ -205,8 +205,12 @@ def parse_formatted(table: RawTable, options: TableOptions) -> dict[str, column_
         if isinstance(cells, NumberCells) or name in hidden:
             continue
 
+        head = list(islice(cells, _SAMPLE_ROWS))
+        if column_types.are_numbers(head, frozenset({""})):  # most columns need no look at each cell
+            continue
+
         # Cells that have digits but are not plain numbers may be formatted numbers or dates.
-        cells_with_digits = [text for text in islice(cells, _SAMPLE_ROWS) if any(map(str.isdigit, text))]
+        cells_with_digits = [text for text in head if any(map(str.isdigit, text))]
         if not column_types.are_numbers(cells_with_digits, frozenset()):
             with suppress(DataError), warnings.catch_warnings(action="ignore"):
                 parsed[name] = _read(name, cells, table.origins, options)

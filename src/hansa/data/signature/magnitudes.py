@@ -20,6 +20,7 @@ _MAX_CODES: Final = 3
 """The number of codes that are sought at each end of a column, as in 997, 998 and 999."""
 _MIN_VALUES: Final = 20
 _MIN_DISTINCT: Final = 5
+_QUANTILES: Final = np.array([0.1, 0.25, 0.5, 0.75, 0.9])
 _MIN_FACTOR: Final = 2.0
 """Pounds and kilograms differ by 2.2. Populations often differ by less."""
 _LARGE_FACTOR: Final = 8.0
@@ -35,6 +36,9 @@ def find_codes(values: Array) -> list[float]:
     ([-999.0], [])
     """
     distinct, counts = np.unique(values, return_counts=True)
+    if (counts[:_MAX_CODES] == 1).all() and (counts[-_MAX_CODES:] == 1).all():
+        return []
+
     ends = {*distinct[:_MAX_CODES].tolist(), *distinct[-_MAX_CODES:].tolist()}
     is_candidate = np.isin(distinct, [value for value in ends if _CODE.fullmatch(format_code(value))])
     others = distinct[~is_candidate]
@@ -81,25 +85,32 @@ class Magnitudes:
     @staticmethod
     def of(values: Array) -> Magnitudes | None:
         """Describe finite values; None if they are too few to compare, or take as few values as a flag or a grade."""
-        values = values[~np.isin(values, find_codes(values))]
+        if codes := find_codes(values):
+            values = values[~np.isin(values, codes)]
+
         sizes = np.abs(values[values != 0])
-        if len(sizes) < _MIN_VALUES or len(np.unique(sizes)) < _MIN_DISTINCT:
+        ordered = np.sort(sizes)
+        if len(sizes) < _MIN_VALUES or 1 + np.count_nonzero(ordered[1:] != ordered[:-1]) < _MIN_DISTINCT:
             return None
 
-        q10, q25, median, q75, q90 = np.quantile(sizes, [0.1, 0.25, 0.5, 0.75, 0.9]).tolist()
+        # These are the values of np.quantile, whose overhead would dominate the comparison of wide tables.
+        positions = _QUANTILES * (len(sizes) - 1)
+        q10, q25, median, q75, q90 = np.interp(positions, np.arange(len(sizes)), ordered).tolist()
         return Magnitudes(values, sizes, median, quartile_ratio=q75 / q25, decile_ratio=q90 / q10)
 
     def is_other_unit(self, factor: float) -> bool:
         """Return whether values that are ``factor`` times these lie too far off to be another population's."""
+        factor = max(factor, 1 / factor)
+        if factor < _MIN_FACTOR:
+            return False
+
         is_small_count = (self.sizes % 1 == 0).all() and (self.sizes == 1).mean() > 0.1
         if is_small_count:  # it has no unit, and differs severalfold between populations
             return False
 
-        factor = max(factor, 1 / factor)
-
         # A skewed column, such as an income, overlaps with itself even in a much larger unit.
         width = self.quartile_ratio if factor >= _LARGE_FACTOR else self.decile_ratio
-        return factor >= max(_MIN_FACTOR, width)
+        return factor >= width
 
     def estimate_from_site(self, other: Magnitudes) -> float:
         """Return the factor from these values to another site's; 1 if no factor explains their difference."""

@@ -23,7 +23,7 @@ from hansa.deployment.identity.names import RESERVED
 from hansa.deployment.wire.catalogue import DatasetEntry
 from hansa.plan.role_options import ROLE_OPTIONS
 from hansa.starter.data_table import name_image_folders, name_sites, relate_path
-from hansa.starter.headers import read_header
+from hansa.starter.headers import begins_with_column, read_header
 from hansa.starter.names import name_after
 from hansa.starter.site_columns import SiteColumn, read_columns
 
@@ -111,6 +111,10 @@ def read_party_tables(
     headers = {file.path: header for file in files if (header := read_header(file.path)) is not None}
     has_target = [fold(target) in map(fold, columns) for columns in headers.values()]
     if len(files) + len(published or ()) < 2 or not target or any(has_target):
+        return [], []
+
+    # Most tables are horizontal, and their first lines show that without reading them twice.
+    if sum(not file.reading and begins_with_column(file.path, target) for file in files) > 1:
         return [], []
 
     labelled = []

@@ -1,0 +1,91 @@
+"""What new nodes will refuse, as far as the tables show it.
+
+The starter repairs a plan where it can: :mod:`hansa.starter.task` takes a target with rare numbers for an amount, and
+:mod:`hansa.starter.codes` lists no more levels than a site encodes. The checks here cover the rest.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections import Counter
+from collections.abc import Mapping
+
+from hansa.core.plurals import format_count
+from hansa.data.readers.categorical_columns import sort_categories
+from hansa.data.readers.detection.categories import align_vocabularies
+from hansa.data.signature.vocabularies import make_vocabulary, merge_vocabularies
+from hansa.errors import DataError, join_names
+from hansa.starter.classes import list_common_classes
+from hansa.starter.codes import MIN_PEOPLE
+from hansa.starter.inputs import Inputs
+from hansa.starter.site_columns import SiteColumn
+
+
+def list_needed_classes(target: SiteColumn, inputs: Inputs) -> tuple[str, ...]:
+    """Return the classes that a plan without DP must list; none if the nodes will agree on them by themselves.
+
+    Raises:
+        DataError: the nodes will not agree, and fewer than two classes are common enough to be listed.
+    """
+    people = inputs.count_people_by_site(target)
+    vocabularies = {
+        site: make_vocabulary(sort_categories(counts), [name for name in counts if counts[name] >= MIN_PEOPLE])
+        for site, counts in people.items()
+        if counts
+    }
+    if not vocabularies:
+        return ()
+
+    _, excluded = merge_vocabularies(vocabularies, are_classes=True)
+    unnamed = _list_unnamed(people)
+    if not excluded and not unnamed:
+        return ()
+
+    classes = list_common_classes(target, inputs)
+    if excluded and not classes:
+        raise DataError(
+            f"fewer than two classes of '{target.name}' have {MIN_PEOPLE} people, so the sites would refuse the plan;"
+            " choose another target, or add the table of a site that has more cases"
+        )
+    if excluded or unnamed <= set(classes):
+        return classes
+
+    warnings.warn(
+        f"'{target.name}' has {format_count(len(unnamed), 'class', 'classes')} with fewer than {MIN_PEOPLE} people at"
+        " every site, which nodes will not name; list all classes as its categories under [codebook], or merge the rare"
+        ' ones under [variables]. If the values are amounts, set task = "regression" instead',
+        stacklevel=2,
+    )
+    return ()
+
+
+def _list_unnamed(people: Mapping[str, Counter[str]]) -> set[str]:
+    """Return the classes that no site has enough people to name."""
+    spellings = align_vocabularies(list(people.values()))
+    named = {spellings[name] for counts in people.values() for name, count in counts.items() if count >= MIN_PEOPLE}
+    return set(spellings.values()) - named
+
+
+def require_amounts(target: SiteColumn) -> None:
+    """Check that every site can read the target of a regression as numbers."""
+    with_text = [site for site, part in target.by_site.items() if part.kind == "string" and part.valid.any()]
+    if with_text:
+        cause = target.error or f"target '{target.name}' holds text at {join_names(with_text)}"
+        raise DataError(f"{cause}. A regression needs numbers, so the sites would refuse the plan")
+
+
+def warn_of_small_sites(target: SiteColumn, inputs: Inputs) -> None:
+    """Warn of the sites that have too few people to train. A plan names no site, so it still serves the others."""
+    small = []
+    for site, part in target.by_site.items():
+        persons = inputs.list_holders(site, len(part))
+        labelled = {person for person, is_known in zip(persons, part.valid.tolist(), strict=True) if is_known}
+        if len(part) and len(labelled) < MIN_PEOPLE:
+            small.append(site)
+
+    if small:
+        warnings.warn(
+            f"fewer than {MIN_PEOPLE} people have a value of '{target.name}' at {join_names(small)}, and a new node"
+            " refuses to train on so few; submit the plan to the other sites only",
+            stacklevel=2,
+        )
