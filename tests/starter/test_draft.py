@@ -109,14 +109,13 @@ def test_untidy_tables_train_and_no_value_but_the_classes_enters_the_plan():
         (DOSE, "regression"),
         (ROW // 10, "regression"),  # each site alone would see ten classes
         (RNG.poisson(5, ROWS), "regression"),
-        *((RNG.poisson(mean, ROWS), "classification") for mean in (0.2, 0.5, 1, 2)),  # a guess, which init states
-        (RNG.geometric(0.6, ROWS), "classification"),
+        *((RNG.poisson(mean, ROWS), "regression") for mean in (0.2, 0.5, 1, 2)),  # a guess, which init states
+        (RNG.geometric(0.6, ROWS), "regression"),
         (ROW % 10, "classification"),
         (RNG.choice(3, ROWS, p=[0.6, 0.3, 0.1]), "classification"),
         (RNG.choice([0, 1, 9], ROWS, p=[0.6, 0.3, 0.1]), "classification"),
     ],
 )
-@pytest.mark.filterwarnings("ignore::UserWarning")  # the tail of a count has rare classes
 def test_task(values, task):
     write_sites(outcome=values)
     assert draft().preparation["task"] == task

@@ -87,7 +87,7 @@ def test_plan_lists_only_codes_that_many_people_hold(sites):
 
     codes = set(hs.starter_plan(frames, "load").codebook["code"]["categories"]) - {"missing"}
     people = pd.concat([frame.groupby("code")["patient_id"].nunique() for frame in frames.values()], axis=1)
-    assert {"C1", "C2"} <= codes <= set(people.index[people.max(axis=1) >= 5])
+    assert {"C1", "C2"} <= codes <= set(people.index[people.sum(axis=1) >= 10])
     assert "C1" not in draft_from_tables(frames, "load", Path(), private=True).to_toml()
 
 

@@ -23,6 +23,7 @@ from hansa.core.editions import LATEST_EDITION
 from hansa.core.plurals import format_count
 from hansa.core.study.study import MAX_TARGETS
 from hansa.core.table.spelling import fold
+from hansa.data.option_values import parse_list
 from hansa.data.readers.categorical_columns import sort_categories
 from hansa.data.readers.detection.categories import align_vocabularies
 from hansa.data.readers.formats.class_folders import LABEL, PATH, SUBFOLDER
@@ -43,7 +44,7 @@ from hansa.starter.findings import (
     read_listed_findings,
     summarize_findings,
 )
-from hansa.starter.guesses import Guess, guess_findings, guess_site
+from hansa.starter.guesses import Guess, guess_amount, guess_findings, guess_site
 from hansa.starter.head import format_head
 from hansa.starter.headers import list_header_columns, read_header
 from hansa.starter.inputs import Inputs, choose_inputs
@@ -495,6 +496,7 @@ def _draft(
     taken = set(columns)
     targets = [columns.pop(fold(name)) for name in target_names]
     target = targets[0]
+    located = _state_encoded_target(located, target)
     stated = located.options
     has_findings = _has_findings(targets, stated, model)
 
@@ -520,9 +522,12 @@ def _draft(
 
     lists_classes = fold(target.name) in map(fold, codebook)
     is_task_open = not (has_findings or find_stated_task(stated) or lists_classes or "positive_class" in stated)
-    if task == "classification" and is_task_open and not located.are_class_folders:
-        people = inputs.count_people_by_site(target).values()
-        task = "regression" if has_rare_numbers(target, people) else task
+    task_guesses = [] if has_findings or find_stated_task(stated) else list_task_guesses(target, task)
+    may_be_amount = task == "classification" and is_task_open and not located.are_class_folders
+    if may_be_amount and has_rare_numbers(target, inputs.count_people_by_site(target).values()):
+        task = "regression"
+        task_guesses = [guess_amount(target.name)]
+
     if not private and not has_findings:
         warn_of_small_sites(target, inputs)
 
@@ -541,7 +546,7 @@ def _draft(
 
     stated_preparation = {option: value for option, value in stated.items() if option != "features"}
     preparation = {"task": task, **stated_preparation, **inputs.preparation}
-    guesses = [] if findings or find_stated_task(stated) else list_task_guesses(target, task)
+    guesses = list(task_guesses)
     if findings and len(targets) == 1:
         guesses.append(guess_findings(target.name))
     guesses += inputs.guesses
@@ -580,6 +585,19 @@ def _draft(
     if event is not None:
         draft = replace(draft, event=event, preparation={**preparation, "positive_class": event.name})
     return draft
+
+
+def _state_encoded_target(located: Located, target: SiteColumn) -> Located:
+    """Turn the target's entry in the option ``encode`` into the task: a target whose values are categories has classes."""
+    encoded = parse_list(located.options.get("encode", ""))
+    features = [name for name in encoded if fold(name) != fold(target.name)]
+    if len(features) == len(encoded):
+        return located
+
+    options = {"task": "classification", **located.options, "encode": ",".join(features)}
+    if not features:
+        del options["encode"]
+    return located._replace(options=options)
 
 
 def _has_findings(targets: Sequence[SiteColumn], stated: Mapping[str, str], model: str) -> bool:

@@ -88,6 +88,12 @@ def guess_findings(target: str) -> Guess:
     return Guess(f"a cell of {target} lists several findings", "each combination is a class", "task", "classification")
 
 
+def guess_amount(target: str) -> Guess:
+    """Return the guess that a few distinct integers are counts, because the sites could not name them all as classes."""
+    statement = f"{target} holds counts or amounts, since some of its values are too rare to be classes"
+    return Guess(statement, "they are categories all the same", "encode", target)
+
+
 def guess_task(target: str, task: str) -> Guess:
     """Return the guess that a few distinct integers call for this task."""
     if task == "classification":

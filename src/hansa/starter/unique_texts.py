@@ -18,8 +18,8 @@ from hansa.core.table import Column, Table
 from hansa.data.read_context import FOR_QUERY
 from hansa.data.readers import column_types
 from hansa.data.readers.building import build_dataset
+from hansa.data.readers.cells.typed import DateCells, DictionaryCells, NumberCells, are_labels
 from hansa.data.readers.raw_table import RawTable
-from hansa.data.readers.string_column import StringColumn
 from hansa.data.readers.table_options import TableOptions
 from hansa.data.sources import is_table_source, load_source, read_table_source
 from hansa.errors import DataError
@@ -42,8 +42,7 @@ def read_table(source: Any, options: Mapping[str, Any]) -> tuple[Table, dict[str
         (cells,) = raw.tables
         texts = _find_unique_texts(cells, raw.options)
         if texts:
-            blanks = StringColumn()
-            blanks.extend([""] * len(cells.origins))
+            blanks = DictionaryCells.of([""], np.zeros(len(cells.origins), np.uint8))
             blanked = replace(cells, columns={**cells.columns, **dict.fromkeys(texts, blanks)})
             table = build_dataset(replace(raw, tables=[blanked]), FOR_QUERY).data.raw.get_table()
 
@@ -56,7 +55,7 @@ def read_table(source: Any, options: Mapping[str, Any]) -> tuple[Table, dict[str
 
 def _reads_cells_as_they_are(options: TableOptions) -> bool:
     """Return whether no option derives anything from a column of texts, or gives it another type."""
-    has_roles = options.person or options.ids or options.party or options.split_by or options.tables
+    has_roles = options.person or options.ids or options.party or options.tables or options.split_by != "random"
     return not (has_roles or options.columns or options.codebook or options.spelling.date_columns)
 
 
@@ -66,9 +65,10 @@ def _find_unique_texts(table: RawTable, options: TableOptions) -> dict[str, Colu
 
     columns = {}
     for name, cells in table.columns.items():
-        if not isinstance(cells, StringColumn) or name.casefold() == options.target.casefold():
+        is_typed = isinstance(cells, NumberCells | DateCells) or are_labels(cells)
+        if is_typed or name.casefold() == options.target.casefold():
             continue
-        if not _are_unique_texts(name, cells[:_SAMPLE_ROWS], table, options):
+        if not _are_unique_texts(name, list(cells[:_SAMPLE_ROWS]), table, options):
             continue
 
         # The first rows may be unlike the others, so the whole column must confirm them.
