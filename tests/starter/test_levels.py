@@ -1,5 +1,6 @@
 """The levels and classes that a starter plan lists, the refusals that it foresees, and its reading of long tables."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -71,7 +72,9 @@ def test_visits_of_one_patient_count_once(query, tmp_path):
 
 
 def test_plan_lists_as_many_codes_as_a_site_encodes():
-    frames = make_sites(4400, code=lambda site: [f"C{code}" for code in np.random.default_rng(site).permutation(4400) // 4])
+    frames = make_sites(
+        4400, code=lambda site: [f"C{code}" for code in np.random.default_rng(site).permutation(4400) // 4]
+    )
     assert len(draft(frames).inputs.codebook["code"]["categories"]) == 1000
 
 
@@ -93,7 +96,7 @@ def test_encoding_too_many_rare_values_is_refused(tmp_path):
 def test_sites_accept_a_plan_with_rare_classes(outcome, classes, tmp_path):
     plan = hs.starter_plan(write_sites(make_sites(y=outcome), tmp_path), "y")
     assert list(plan.codebook["y"]["categories"]) == classes
-    hs.simulate(plan.with_overrides({"protocol.rounds": 1})).raise_if_failed()
+    hs.simulate(replace(plan, protocol=replace(plan.protocol, rounds=1))).raise_if_failed()
 
 
 def test_rare_numbers_are_a_regression_until_the_guess_is_reversed(tmp_path):
@@ -111,6 +114,11 @@ def test_regression_of_words_is_refused(tmp_path):
     source = write_sites(make_sites(y=lambda _: fill([], ["low", "high"])), tmp_path)
     with pytest.raises(DataError, match="needs numbers"):
         draft(f"{source}?task=regression")
+
+
+def test_site_without_outcomes_is_refused():
+    with pytest.raises(DataError, match="is empty at site1"):
+        draft(make_sites(y=lambda site: ROW * (np.nan if site == 1 else 0.5)))
 
 
 def test_tiny_site_is_named():
@@ -136,3 +144,12 @@ def test_sample_gives_the_plan_of_the_full_parser(tmp_path, monkeypatch):
     monkeypatch.setattr(unique_texts, "_MIN_ROWS", len(rows))
     assert list(unique_texts.read_table(frames["site0"], {"target": "y"})[1]) == ["record_id"]
     assert draft(source).to_toml() == in_full
+
+
+@pytest.mark.parametrize(
+    "weight",
+    [lambda site: [f"{row % 31}.5 {'lb' if site else 'kg'}" for row in ROW], lambda _: fill([np.inf], [1.5, 2.5])],
+)
+def test_numbers_that_a_site_would_refuse_are_left_out(weight, tmp_path):
+    with pytest.warns(UserWarning, match="leaves the column out"):
+        assert draft(write_sites(make_sites(weight=weight), tmp_path)).inputs.features == ["dose"]

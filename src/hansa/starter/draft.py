@@ -49,7 +49,13 @@ from hansa.starter.head import format_head
 from hansa.starter.headers import list_header_columns, read_header
 from hansa.starter.inputs import Inputs, choose_inputs
 from hansa.starter.names import name_after
-from hansa.starter.refusals import list_needed_classes, require_amounts, warn_of_small_sites
+from hansa.starter.refusals import (
+    leave_out_refused_numbers,
+    list_needed_classes,
+    require_amounts,
+    require_outcomes,
+    warn_of_small_sites,
+)
 from hansa.starter.site_columns import (
     SiteColumn,
     ignore_step,
@@ -517,6 +523,8 @@ def _draft(
 
     warn_of_other_spellings(list(columns.values()))
     inputs = choose_inputs(columns, target, located, private=private, described=codebook.keys(), text=text)
+    if not private:  # under DP, a site skips a faulty row
+        leave_out_refused_numbers(inputs)
     if not inputs.features:
         raise DataError(". ".join(["no column is left to predict from", *inputs.summarize()]))
 
@@ -529,6 +537,7 @@ def _draft(
         task_guesses = [guess_amount(target.name)]
 
     if not private and not has_findings:
+        require_outcomes(target)
         warn_of_small_sites(target, inputs)
 
     findings = None

@@ -171,7 +171,9 @@ class Inputs:
         worst_first = sorted(shares, key=lambda name: -shares[name])
         if worst_first:
             parts = [f"{_format_share(shares[name])} in {name}" for name in worst_first]
-            lines.append(f"Rows without a level: {join_names(parts, _MAX_LISTED)} (too few people or sites have their value)")
+            lines.append(
+                f"Rows without a level: {join_names(parts, _MAX_LISTED)} (too few people or sites have their value)"
+            )
         return lines
 
 
@@ -388,9 +390,7 @@ def _choose_texts(inputs: Inputs, located: Located, described: Collection[str], 
 
     embedded = inputs.embeddings
     free_texts = {
-        column.name: column
-        for column in candidates.values()
-        if column.name not in embedded and is_free_text(column)
+        column.name: column for column in candidates.values() if column.name not in embedded and is_free_text(column)
     }
     if not text and all(column.name in free_texts for column in inputs.kept):
         text = list(free_texts)

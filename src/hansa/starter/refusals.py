@@ -10,11 +10,15 @@ import warnings
 from collections import Counter
 from collections.abc import Mapping
 
+import numpy as np
+
 from hansa.core.plurals import format_count
 from hansa.data.readers.categorical_columns import sort_categories
 from hansa.data.readers.detection.categories import align_vocabularies
+from hansa.data.signature.agreement import are_same_unit
 from hansa.data.signature.vocabularies import make_vocabulary, merge_vocabularies
 from hansa.errors import DataError, join_names
+from hansa.starter.choices import Choice
 from hansa.starter.classes import list_common_classes
 from hansa.starter.codes import MIN_PEOPLE
 from hansa.starter.inputs import Inputs
@@ -66,12 +70,55 @@ def _list_unnamed(people: Mapping[str, Counter[str]]) -> set[str]:
     return set(spellings.values()) - named
 
 
+def leave_out_refused_numbers(inputs: Inputs) -> None:
+    """Drop the features whose numbers a site would refuse, and say how to get them back."""
+    for column in inputs.kept:
+        if inputs.choices[column.name].action != "keep":
+            continue
+
+        units = list(dict.fromkeys(column.units.values()))
+        infinite = _list_sites_with_infinity(column)
+        if not all(are_same_unit(unit, units[0]) for unit in units):
+            reason = "its unit differs between the sites"
+            cause = f"is in {join_names(units)} at different sites; convert it to one unit"
+        elif infinite:
+            reason = "it has infinite values"
+            cause = f"has an infinite value at {join_names(infinite)}; correct the cell, or add it to na_values"
+        else:
+            continue
+
+        warnings.warn(f"column '{column.name}' {cause}. The plan leaves the column out", stacklevel=2)
+        inputs.choices[column.name] = Choice("drop", reason)
+
+
+def _list_sites_with_infinity(column: SiteColumn) -> list[str]:
+    reals = {site: part for site, part in column.by_site.items() if part.kind == "real"}
+    return [site for site, part in reals.items() if np.isinf(part.values[part.valid]).any()]
+
+
 def require_amounts(target: SiteColumn) -> None:
     """Check that every site can read the target of a regression as numbers."""
     with_text = [site for site, part in target.by_site.items() if part.kind == "string" and part.valid.any()]
     if with_text:
         cause = target.error or f"target '{target.name}' holds text at {join_names(with_text)}"
         raise DataError(f"{cause}. A regression needs numbers, so the sites would refuse the plan")
+
+    infinite = _list_sites_with_infinity(target)
+    if infinite:
+        raise DataError(
+            f"target '{target.name}' has an infinite value at {join_names(infinite)}, which would refuse the plan;"
+            " correct the cell, or add it to na_values"
+        )
+
+
+def require_outcomes(target: SiteColumn) -> None:
+    """Check that every site that has rows has some value of the target."""
+    empty = [site for site, part in target.by_site.items() if len(part) and not part.valid.any()]
+    if empty:
+        raise DataError(
+            f"target '{target.name}' is empty at {join_names(empty)}, which would refuse the plan; fill in the column,"
+            " or pass only the other tables"
+        )
 
 
 def warn_of_small_sites(target: SiteColumn, inputs: Inputs) -> None:

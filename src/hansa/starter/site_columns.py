@@ -17,6 +17,7 @@ import numpy as np
 from hansa.core.table.column import Column, ColumnKind
 from hansa.core.table.spelling import fold
 from hansa.core.tensor import Array
+from hansa.data.readers.detection.record import get_formats
 from hansa.data.readers.value_format import MISSING, NUMERIC_MISSING
 from hansa.errors import DataError, join_names
 from hansa.starter.names import reduce_to_letters
@@ -36,12 +37,14 @@ class SiteColumn:
         name: its name at the first site that has it.
         by_site: its cells at each site that has it. They have no rows if only the catalogue is known.
         error: why some site cannot parse it as one type; that site's part then holds strings. This may quote a cell.
+        units: the unit that follows its numbers, at each site whose cells have one.
         persons: the number of each row's person, at each site whose source has the option ``person``.
     """
 
     name: str
     by_site: dict[str, Column] = field(default_factory=dict)
     error: str = ""
+    units: dict[str, str] = field(default_factory=dict)
     persons: dict[str, Array] = field(default_factory=dict)
 
     def list_persons(self, site: str, key: SiteColumn | None) -> Sequence[object] | None:
@@ -106,7 +109,9 @@ def read_columns(
     columns: dict[str, SiteColumn] = {}
     for number, (site, source) in enumerate(sources.items(), start=1):
         on_step(f"Reading {site} ({number} of {len(sources)})")
-        table, unique_texts = read_table(source, {"target": target})
+        dataset, unique_texts = read_table(source, {"target": target})
+        table = dataset.raw.get_table()
+        formats = get_formats(dataset.recipe)
 
         failed = []
         for name in table.names:
@@ -114,6 +119,8 @@ def read_columns(
                 continue
 
             column = columns.setdefault(fold(name), SiteColumn(name))
+            if name in formats and formats[name].unit:
+                column.units[site] = formats[name].unit
             if table.persons is not None:
                 column.persons[site] = table.persons
 
@@ -124,7 +131,8 @@ def read_columns(
                 failed.append(name)
 
         if failed:
-            table, _ = read_table(source, {"target": target, "encode": failed})
+            dataset, _ = read_table(source, {"target": target, "encode": failed})
+            table = dataset.raw.get_table()
             for name in failed:
                 columns[fold(name)].by_site[site] = table[name]
 

@@ -14,7 +14,8 @@ from typing import Any, Final
 
 import numpy as np
 
-from hansa.core.table import Column, Table
+from hansa.core.table import Column
+from hansa.data.dataset import Dataset
 from hansa.data.read_context import FOR_QUERY
 from hansa.data.readers import column_types
 from hansa.data.readers.building import build_dataset
@@ -31,10 +32,10 @@ _MIN_SHARE: Final = 0.9
 """The share of a column's cells that must be texts, and that must differ from each other."""
 
 
-def read_table(source: Any, options: Mapping[str, Any]) -> tuple[Table, dict[str, Column]]:
-    """Return a site's table, and its columns of nearly unique texts. The table itself has only blanks for those."""
+def read_table(source: Any, options: Mapping[str, Any]) -> tuple[Dataset, dict[str, Column]]:
+    """Return a site's data, and its columns of nearly unique texts. The data itself has only blanks for those."""
     if not is_table_source(source, options):
-        return load_source(source, options, FOR_QUERY).data.raw.get_table(), {}
+        return load_source(source, options, FOR_QUERY).data, {}
 
     raw = read_table_source(source, options, FOR_QUERY)
     texts = {}
@@ -44,13 +45,13 @@ def read_table(source: Any, options: Mapping[str, Any]) -> tuple[Table, dict[str
         if texts:
             blanks = DictionaryCells.of([""], np.zeros(len(cells.origins), np.uint8))
             blanked = replace(cells, columns={**cells.columns, **dict.fromkeys(texts, blanks)})
-            table = build_dataset(replace(raw, tables=[blanked]), FOR_QUERY).data.raw.get_table()
+            dataset = build_dataset(replace(raw, tables=[blanked]), FOR_QUERY).data
 
             # The reader may leave out rows, such as those without a target. The texts would then no longer line up.
-            if len(table) == len(cells.origins):
-                return table, texts
+            if len(dataset.raw.get_table()) == len(cells.origins):
+                return dataset, texts
 
-    return build_dataset(raw, FOR_QUERY).data.raw.get_table(), {}
+    return build_dataset(raw, FOR_QUERY).data, {}
 
 
 def _reads_cells_as_they_are(options: TableOptions) -> bool:

@@ -282,7 +282,7 @@ class _Merger:
                     f"its codebook gives {subject} another fill or scale than that of {self._others}; use one codebook,"
                     " best the plan's",
                 )
-            if column.unit and not _are_same_unit(column.unit, unit):
+            if column.unit and not are_same_unit(column.unit, unit):
                 self._exclude(
                     site,
                     f"its {subject} is in {_quote([column.unit])}, but that of {self._others} in {_quote([unit])}; convert"
@@ -398,7 +398,7 @@ def _name_kind(column: ColumnSchema) -> str:
     return "dates" if column.dates else "numbers"
 
 
-def _are_same_unit(first: str, second: str) -> bool:
+def are_same_unit(first: str, second: str) -> bool:
     try:
         require_same_units("", {"first": first, "second": second})
     except DataError:
