@@ -21,7 +21,7 @@ from typing import Final
 from bench import peers
 from bench.analytics import descriptive as analytics
 from bench.analytics import queries, regression, stroke, study
-from bench.data import embedding, expressions, linked, starter, tables
+from bench.data import embedding, expressions, linked, starter_plan, tables
 from bench.deployment import console, failover, round_profile, secure_memory, tunnel
 from bench.deployment import rounds as deployment
 from bench.deployment.soak import year as soak
@@ -141,7 +141,7 @@ SUITES: Final[dict[str, Callable[[Size], Iterable[Figure]]]] = {
     "cli/starter": starter.measure,
     "data/expressions": expressions.measure,
     "data/linked": linked.measure,
-    "data/starter": starter.measure,
+    "data/starter": starter_plan.measure,
     "analytics/statistics": analytics.measure,
     "analytics/regression": regression.measure,
     "analytics/study": study.measure,

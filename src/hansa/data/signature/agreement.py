@@ -399,6 +399,7 @@ def _name_kind(column: ColumnSchema) -> str:
 
 
 def are_same_unit(first: str, second: str) -> bool:
+    """Return whether two sites may share a column whose cells end in these units."""
     try:
         require_same_units("", {"first": first, "second": second})
     except DataError:
