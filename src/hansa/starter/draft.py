@@ -523,8 +523,7 @@ def _draft(
 
     warn_of_other_spellings(list(columns.values()))
     inputs = choose_inputs(columns, target, located, private=private, described=codebook.keys(), text=text)
-    if not private:  # under DP, a site skips a faulty row
-        leave_out_refused_numbers(inputs)
+    leave_out_refused_numbers(inputs, private=private)
     if not inputs.features:
         raise DataError(". ".join(["no column is left to predict from", *inputs.summarize()]))
 

@@ -70,7 +70,7 @@ def _list_unnamed(people: Mapping[str, Counter[str]]) -> set[str]:
     return set(spellings.values()) - named
 
 
-def leave_out_refused_numbers(inputs: Inputs) -> None:
+def leave_out_refused_numbers(inputs: Inputs, *, private: bool) -> None:
     """Drop the features whose numbers a site would refuse, and say how to get them back."""
     for column in inputs.kept:
         if inputs.choices[column.name].action != "keep":
@@ -81,7 +81,7 @@ def leave_out_refused_numbers(inputs: Inputs) -> None:
         if not all(are_same_unit(unit, units[0]) for unit in units):
             reason = "its unit differs between the sites"
             cause = f"is in {join_names(units)} at different sites; convert it to one unit"
-        elif infinite:
+        elif infinite and not private:  # under DP, a site skips a faulty row
             reason = "it has infinite values"
             cause = f"has an infinite value at {join_names(infinite)}; correct the cell, or add it to na_values"
         else:
