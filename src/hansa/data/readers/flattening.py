@@ -127,7 +127,7 @@ def drop_unmapped(options: TableOptions, names: Iterable[str]) -> TableOptions:
 
     Nothing else sees such a column, so one without a flat form must not make the table unreadable.
     """
-    if not options.inputs:
+    if not options.inputs or options.keeps_other_columns:
         return options
 
     # The input lab.sodium is part of the column lab.

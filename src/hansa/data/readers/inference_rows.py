@@ -202,7 +202,7 @@ def read_table(source: Any, recipe: Mapping[str, Any]) -> tuple[RawTable, str, T
         # An entry would make a reader take a labelled column's codes, where training gave its variables the labels.
         computed_from = get_recorded_study(recipe).columns
         codebook = {name: options.codebook.get(name, EMPTY_ENTRY) for name in inputs if name not in computed_from}
-        file_options = replace(options, codebook=codebook, inputs=inputs)
+        file_options = replace(options, codebook=codebook, inputs=inputs, keeps_other_columns=True)
 
     # Every public function that encodes new rows enters here, and the code of a source may call one under DP.
     table, name = _read_table(source, recipe, file_options, get_caller_context())

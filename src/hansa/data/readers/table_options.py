@@ -81,6 +81,7 @@ class TableOptions:
         tables: the linked tables; see :mod:`hansa.data.readers.linked.source`.
         planned: what a vertical plan adds once the table is read; see :mod:`hansa.data.readers.derived.party_options`.
         inputs: the columns that expressions read, by which a reader recognizes the header and the sheet.
+        keeps_other_columns: whether a reader also reads the columns that are no ``inputs``, such as an evaluation's target.
     """
 
     target: str
@@ -108,6 +109,7 @@ class TableOptions:
     study: Study = field(default=Study(), kw_only=True, metadata={ASIDE: True})
     targets: tuple[str, ...] = field(default=(), kw_only=True, metadata={ASIDE: True})
     inputs: tuple[str, ...] = field(default=(), kw_only=True, metadata={ASIDE: True})
+    keeps_other_columns: bool = field(default=False, kw_only=True, metadata={ASIDE: True})
     tables: tuple[Linkable, ...] = field(default=(), kw_only=True, repr=False, compare=False, metadata={ASIDE: True})
     planned: PlannedOptions = field(default=PlannedOptions(), kw_only=True, repr=False, metadata={ASIDE: True})
     encoded: frozenset[str] = field(init=False, repr=False, compare=False)
