@@ -112,6 +112,19 @@ def check_proposed_trees_are_refused(federation, starter):
     assert "upgrade" in refusal and "propose_trees" in refusal, refusal
 
 
+@pytest.mark.parametrize("version", ["0.7.0"])
+@pytest.mark.parametrize("outdated", ["the hub", "north"])
+def test_evaluation_without_bands_is_refused_by_name(tmp_path, former, outdated):
+    hub, north = (former, CURRENT) if outdated == "the hub" else (CURRENT, former)
+    plan = f'protocol = {{ name = "evaluate" }}\nlearner = {{ name = "softmax" }}\n{SECURE_SUM}'
+    with Federation(tmp_path) as federation:
+        federation.start(hub, former, {"east": CURRENT, "north": north})
+        failed = federation.wait_for_run(federation.submit(former, plan))
+
+    assert failed.status == "failed"
+    assert f"{outdated} runs Hansa 0.7.0" in failed.cause and "bands of ten people" in failed.cause
+
+
 @pytest.mark.parametrize("version", ["0.4.0"])
 def test_session_keys_begin_after_the_last_upgrade_and_survive_a_kill(tmp_path, former):
     plan = make_fedavg(rounds=60, aggregation=SECURE_SUM)

@@ -35,13 +35,12 @@ def make_run(folder, **status):
 
 
 def test_rare_outcome_has_its_auc_and_base_rate_but_no_accuracy_in_the_headline():
-    headline, base_rate, warning = describe_assessment(RARE, ["alive", "dead"])
+    headline, base_rate = describe_assessment(RARE, ["alive", "dead"])
 
     figures = re.fullmatch(r"AUC (\S+) \(95% CI (\S+) to (\S+)\) on 8,000 held-out rows of the sites", headline)
     auc, low, high = map(float, figures.groups())
     assert low < auc < high and auc == pytest.approx(roc_auc_score(DIED, RISK), abs=0.001)
     assert f"{DIED.mean():.1%} of these rows are 'dead'" in base_rate
-    assert "hansa predict --threshold" in warning
 
 
 def test_too_few_events_give_the_reason_and_no_accuracy():

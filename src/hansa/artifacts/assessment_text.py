@@ -6,14 +6,18 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from hansa.artifacts.metric_text import format_metric, get_label
-from hansa.core.assessment import Assessment
+from hansa.core.assessment import Assessment, Difference
 from hansa.core.escaping import printable
 from hansa.core.plurals import format_count
 from hansa.learners.metrics import get_traits, select_ranked
 
 NO_BETTER: Final = "Warning: as far as these rows can show, the model is no better than a constant"
+NOT_COMPARABLE: Final = (
+    "Each score is of its run's own held-out rows, so after a change of the data the better model can have the lower score."
+    " To compare two models on the same rows, run hansa evaluate NEW OLD."
+)
 
-_RARE_SHARE: Final = 0.1
+_RARE_SHARE: Final = 0.2
 """One of two classes is rare if it has less than this share of the rows."""
 _MIN_AVOIDED_ERRORS: Final = 0.05
 """An accuracy says something about a model only if it avoids more than this share of a constant prediction's errors."""
@@ -97,7 +101,7 @@ def is_accuracy_misleading(assessment: Assessment) -> bool:
     lacks_reference = "accuracy" not in assessment.constant and assessment.headline not in assessment.metrics
     if assessment.by_label:  # most rows lack most findings
         return True
-    return lacks_reference or _matches_majority(assessment) or _find_rare_class(assessment) is not None
+    return lacks_reference or matches_majority(assessment) or _find_rare_class(assessment) is not None
 
 
 def describe_rows(assessment: Assessment) -> str:
@@ -158,18 +162,10 @@ def list_remarks(assessment: Assessment, classes: Sequence[object] = ()) -> list
 
 
 def compare_with_constant(assessment: Assessment) -> str:
-    """Return a warning if the model's scores, or the classes that it predicts, do not beat a constant; otherwise nothing."""
-    no_better = NO_BETTER if assessment.within_sites is None else f"{NO_BETTER} within a site"
-    if not _matches_majority(assessment):
-        return no_better if assessment.beats_constant is False else ""
-
-    accuracy = assessment.metrics["accuracy"]
-    majority = assessment.constant["accuracy"]
-    if assessment.beats_constant is False:
-        return f"{no_better} (accuracy {accuracy:.1%} against {majority:.1%})"
-
-    remedy = "hansa predict --threshold" if len(assessment.class_shares) == 2 else "the model's probabilities"
-    return f"Warning: accuracy {accuracy:.1%}, but always predicting one class gives {majority:.1%}; use {remedy}"
+    """Return a warning if the model's scores do not beat a constant; otherwise nothing."""
+    if assessment.beats_constant is not False:
+        return ""
+    return NO_BETTER if assessment.within_sites is None else f"{NO_BETTER} within a site"
 
 
 def _state_within_sites(assessment: Assessment) -> str:
@@ -216,7 +212,7 @@ def _state_labels(assessment: Assessment, targets: Sequence[object]) -> list[str
 
 
 def _state_difference(assessment: Assessment) -> list[str]:
-    """Return the paired difference from a second model, and the verdict."""
+    """Return a second model's score, the paired difference from it, and the verdict."""
     difference = assessment.difference
     if difference is None:
         return []
@@ -232,7 +228,22 @@ def _state_difference(assessment: Assessment) -> list[str]:
         verdict = f"This model is worse than {other}"
     else:
         verdict = f"These rows cannot tell whether this model is better than {other}"
-    return [f"Difference from {other}: {figure}", verdict]
+    return [_state_other_score(assessment, difference), f"Difference from {other}: {figure}", verdict]
+
+
+def _state_other_score(assessment: Assessment, difference: Difference) -> str:
+    """Return the second model's score, which is the first one's minus the difference; empty if that is unknown."""
+    if assessment.within_sites is not None:
+        own_score = assessment.within_sites.value
+        scope = " within sites"
+    elif assessment.sites <= 1 and assessment.headline in assessment.metrics:
+        own_score = assessment.metrics[assessment.headline]
+        scope = ""
+    else:
+        return ""
+
+    figure = f"{get_label(assessment.headline)}{scope} {own_score - difference.gain:.4f}"
+    return f"Score of {printable(difference.other, 100)} on the same rows: {figure}"
 
 
 def _state_base_rate(assessment: Assessment, names: Sequence[str]) -> str:
@@ -258,7 +269,7 @@ def _find_rare_class(assessment: Assessment) -> tuple[int, float] | None:
     return None
 
 
-def _matches_majority(assessment: Assessment) -> bool:
+def matches_majority(assessment: Assessment) -> bool:
     """Return whether always predicting the most frequent class is about as accurate as the model, or more so."""
     if "accuracy" not in assessment.metrics or "accuracy" not in assessment.constant:
         return False

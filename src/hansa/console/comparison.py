@@ -7,6 +7,7 @@ from functools import partial
 from itertools import zip_longest
 
 from hansa.artifacts import metric_series
+from hansa.artifacts.assessment_text import NOT_COMPARABLE
 from hansa.artifacts.metric_text import format_metric
 from hansa.artifacts.saved_run import SavedRun
 from hansa.console.pages import make_run_url
@@ -41,6 +42,7 @@ def render_comparison(header: str, runs: Sequence[SavedRun]) -> str:
         n_plotted=len(plotted),
         in_view=[captioned(chart) for chart in in_view],
         folded=[captioned(chart) for chart in folded],
+        caveat=NOT_COMPARABLE if sum(not run.virtual and bool(list_assessments(run)) for run in runs) > 1 else "",
         tables=tables,
         notes=notes,
     )

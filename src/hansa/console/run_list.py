@@ -18,6 +18,7 @@ from urllib.parse import urlencode
 
 from markupsafe import Markup
 
+from hansa.artifacts.assessment_text import NOT_COMPARABLE
 from hansa.artifacts.metric_text import format_metric
 from hansa.console.run_rows import RunRow
 from hansa.console.runs.selection import (
@@ -29,6 +30,7 @@ from hansa.console.runs.selection import (
     list_varying_settings,
     select_rows,
 )
+from hansa.core.assessment import DIFFERENCE_METRICS
 from hansa.core.privacy.strength import describe_weakness
 from hansa.errors import ConfigError
 from hansa.learners.evaluation.metric_distribution import smaller_is_better
@@ -72,6 +74,7 @@ def render_run_list(top: str, rows: Sequence[RunRow], notice: str, selection: Se
         "console/run/list.html",
         top=top,
         notice=notice,
+        caveat=NOT_COMPARABLE if _has_scores_of_several_runs(matches) else "",
         filters=_render_filters(rows, matches, varying, columns, selection) if rows else "",
         n_runs=len(rows),
         n_matches=len(matches),
@@ -87,6 +90,11 @@ def render_run_list(top: str, rows: Sequence[RunRow], notice: str, selection: Se
         format_cell=_format_cell,
         make_sort_url=partial(_make_sort_url, rows_on_page, selection),
     )
+
+
+def _has_scores_of_several_runs(rows: Sequence[RunRow]) -> bool:
+    """Return whether several runs on nodes have a score of the sites' rows, which may have changed between them."""
+    return sum(bool(row.owner) and row.primary.startswith("party_") for row in rows) > 1
 
 
 def _list_columns(matches: Sequence[RunRow], varying: Sequence[str], selection: Selection) -> list[str]:
@@ -225,6 +233,11 @@ def _format_cell(row: RunRow, key: str) -> tuple[str, str]:
 
 def _format_metric(row: RunRow, name: str) -> tuple[str, str]:
     """Return a metric's final value, and its best value if that reads differently."""
+    gain, low, high = map(row.final.get, DIFFERENCE_METRICS)
+    if name == DIFFERENCE_METRICS[0] and gain is not None and low is not None and high is not None:
+        other = shorten(str(row.settings.get("protocol.other_name", "the other model")), 32)
+        return f"{gain:+.4f} ({low:+.3f} to {high:+.3f}) against {other}", ""
+
     value = row.final[name]
     final = "not finite" if value is None else format_metric(strip_split(name), value, row.declared)
     best = format_metric(strip_split(name), row.best[name], row.declared) if name in row.best else ""

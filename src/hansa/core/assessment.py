@@ -95,6 +95,10 @@ class WithinSites(msgspec.Struct, frozen=True):
     sites: int
 
 
+DIFFERENCE_METRICS: Final = ("paired_difference", "paired_difference_low", "paired_difference_high")
+"""The names of a :class:`Difference`'s gain and interval among a round's metrics, from which a list of runs is made."""
+
+
 class Difference(msgspec.Struct, frozen=True):
     """How much a model's headline exceeds another model's on the same rows. With several sites, both are within sites.
 

@@ -122,6 +122,8 @@ class WireFeature(Enum):
     UNCAPPED_WEIGHTS = 7, 'a secure_sum without weights = "uniform" or a max_weight'
     """a ``secure_sum`` that weights by examples without ``max_weight``"""
     OWN_METRICS = 7, "the evaluation of a script's or a bundle's finished model"
+    BANDED_EVALUATION = 7, "an evaluation that sums the outcomes in bands of ten people"
+    """``hansa evaluate`` at several sites, because earlier releases let the hub read single people's outcomes"""
     CLIPPING_NOTES = 7, "a clip without reports_clipping = false"
     """a ``clip`` that reports when it changes an update (avoid with ``reports_clipping = false``)"""
     REPEATED_IDS = 6, 'a plan without duplicates = "refuse"'

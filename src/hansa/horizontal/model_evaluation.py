@@ -3,10 +3,11 @@
 1. The server sends the model. Each site checks it against the digest in the plan, and scores its rows.
 2. Each site offers its totals, as after a training; see :mod:`hansa.learners.evaluation.site_totals`. Without a secure sum,
    the offer also holds what the site's rules let the server read of them.
-3. With a secure sum, the sites add their totals to it.
+3. With a secure sum, the sites add their totals in the bands of a training; see :mod:`hansa.horizontal.engine.secure_scores`.
 
 To compare two models, the server sends both. A site scores them on the same rows, and its totals also hold the paired
-difference of their scores; see :mod:`hansa.learners.evaluation.within_sites`.
+difference of their scores; see :mod:`hansa.learners.evaluation.within_sites`. The second model has no bands of its own,
+because two overlapping bands could differ by one person.
 
 A script or a bundled model is scored by its own code instead; see :mod:`hansa.horizontal.own_metrics`.
 """
@@ -18,15 +19,13 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, Literal, TypeAlias, final
 
-import numpy as np
 from msgspec import structs
 
 from hansa._compat.wire.evaluations import read_entries, write_entries
-from hansa.aggregation.statistics.exact_sum import ExactSum, make_summation
 from hansa.config import schema, validation
 from hansa.config.schema import ASIDE
 from hansa.config.settings import coerce_fields
-from hansa.core.assessment import Assessment
+from hansa.core.assessment import DIFFERENCE_METRICS, Assessment
 from hansa.core.capabilities import Requirements
 from hansa.core.disclosure import Released
 from hansa.core.examples import RowProblems, Shard
@@ -39,9 +38,8 @@ from hansa.core.patterns.phase import at_least, gather
 from hansa.core.patterns.progress import attach_assessments
 from hansa.core.pipeline import stages
 from hansa.core.plurals import format_count
-from hansa.core.privacy.threat_model import SiteOutput, ThreatModel
+from hansa.core.privacy.threat_model import THE_SERVER, Harm, Leak, SiteOutput, Situation, ThreatModel, ThreatStatement
 from hansa.core.protocol import (
-    NOTHING,
     OBSERVER,
     Aggregation,
     Numbered,
@@ -58,25 +56,63 @@ from hansa.core.terms import Terms, share_of
 from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError, PlanError, QuorumNotReached, RunError, join_names
 from hansa.horizontal import own_metrics
-from hansa.horizontal.engine.packed_totals import Packing, choose_packing
+from hansa.horizontal.engine.packed_totals import Packing
+from hansa.horizontal.engine.scoring import EvaluateTask
+from hansa.horizontal.engine.secure_scores import send_banded_totals, sum_banded_totals
 from hansa.learners.evaluation import pooled_totals
 from hansa.learners.evaluation.finished_models import add_difference, sum_site_scores
+from hansa.learners.evaluation.score_bands import MIN_PEOPLE, band_own_totals
 from hansa.learners.evaluation.score_totals import ScoreTotals
 from hansa.learners.evaluation.site_evaluation import SiteEvaluation, make_empty_evaluation
-from hansa.learners.evaluation.site_totals import SiteTotals, add_open_totals, match_weights
+from hansa.learners.evaluation.site_totals import SiteTotals, add_open_totals
+
+
+def _sums_in_bands(run: Situation) -> bool:
+    return run.is_secure and not run.component.uses_own_metrics
+
 
 THREAT_MODEL: Final = ThreatModel(
-    "Semi-honest parties. Every site gets the model. Behind a secure sum, the server sees only the sites' total counts of"
-    " scores by class, or their sums of errors. Those include small counts, which it is trusted to merge before it reports.",
+    "Semi-honest parties. Every site gets the model.",
+    statements=(
+        ThreatStatement(
+            "Behind a secure sum, the server sees the histogram of all scores without their classes. It then chooses bands"
+            " of at least ten people, and sees their counts by class and the sum of each class's ranks, or a regression's"
+            " sums of errors. The sites trust it to choose the bands honestly. The bands of several classes overlap, a"
+            " band may hold a single class, and the ranks locate the scores of a class that only one or two people have."
+            " A second model adds only the sums for its difference from the first.",
+            when=_sums_in_bands,
+        ),
+        ThreatStatement(
+            "Without a secure sum, the server sees each site's own totals, in groups of at least ten people. The exception"
+            " is a site with ``min_rows = 1`` in an evaluation at several sites, whose counts are exact.",
+            when=lambda run: not run.is_secure and not run.component.uses_own_metrics,
+        ),
+        ThreatStatement(
+            "A script or a bundled model sends the metrics that its own code computes, and no bands.",
+            when=lambda run: run.component.uses_own_metrics,
+        ),
+    ),
     reveals=(
-        SiteOutput("counts and errors", "may be able to read individual people's outcomes and approximate scores"),
+        Leak(
+            f"{THE_SERVER} gets all scores without names or outcomes, and totals of outcomes for groups of at least ten"
+            " people. Somebody who knows a person's other values can guess the outcome better from these. Your node trusts"
+            " the server to form the groups honestly",
+            Harm.INFERENCE,
+            when=_sums_in_bands,
+        ),
+        SiteOutput(
+            "counts and errors",
+            "may be able to read individual people's outcomes and approximate scores",
+            when=lambda run: not _sums_in_bands(run),
+        ),
     ),
 )
 
 Rows: TypeAlias = Literal["auto", "held_out", "all"]
 
 _DIFFERENCING: Final = (
-    "Two evaluations that differ by one site or a few rows can reveal that site's figures or a person's values."
+    "Two evaluations that differ by one site or a few rows, or that score different models on the same rows, can reveal a"
+    " site's figures or a person's values."
 )
 _PROBLEMS: Final = (
     "left out {} without a label, or with an empty cell that the model cannot fill",
@@ -127,7 +163,7 @@ class ModelEvaluated(Numbered, frozen=True):
 
 
 class ModelScored(Numbered, frozen=True):
-    """What replaces a :class:`ModelEvaluated` before a secure sum, in a run with a machine of 0.6.0."""
+    """What 0.6.0 sends in place of a :class:`ModelEvaluated` before a secure sum."""
 
     tag = "hansa.model-scored/1"
     discloses = "whether one party's data has changed since the training, and whether it has fewer than min_rows people"
@@ -149,7 +185,7 @@ class OpenScores(ModelScored, frozen=True):
 
 
 class AddTotals(Numbered, frozen=True):
-    """The request to add the offered totals to a secure sum of this many parties."""
+    """The request of 0.6.0 and 0.7.0 for totals without bands. No role accepts it, but stored runs hold it."""
 
     tag = "hansa.add-totals/1"
     discloses = "the number of parties in the sum"
@@ -293,9 +329,8 @@ class ModelEvaluation(Protocol):
         requests: tuple[type[Message], ...] = (invitation,)
         answers: tuple[type[Message], ...] = (ModelEvaluated, OpenScores, Withdraw)
         if aggregation.is_secure:
-            summation = make_summation(aggregation, self.terms())
-            requests = (invitation, AddTotals, *summation.answers)
-            answers = (ModelEvaluated, ModelScored, Withdraw, *summation.messages)
+            requests = (invitation, EvaluateTask, *aggregation.answers)
+            answers = (ModelEvaluated, Withdraw, *aggregation.messages)
 
         return {
             "server": Role(server, sent_by("client", kinds=answers), starts=True),
@@ -339,22 +374,25 @@ async def _answer(
 ) -> None:
     """Score a model, and send the server what the site's rules allow."""
     exact = await _score(protocol, learner, me, task)
-    site = SiteTotals(exact, means={}, checker=me.data.output_checker, replaced=[], withholds_others=False)
+    checker = me.data.output_checker
+    site = SiteTotals(exact, means={}, checker=checker, replaced=[], withholds_others=False, min_people=MIN_PEOPLE)
     is_unchanged = str(me.data.data_version) == protocol.trained_sites.get(me.name)
     problems = _release_problems(me.data, is_summed=aggregation.is_secure)
 
     if not aggregation.is_secure:
+        own_offer, _ = site.release(is_summed=False)
+        if protocol.site and own_offer.form == "exact":  # its own rules would not merge any scores
+            site = replace(site, exact=band_own_totals(exact))
+
         evaluation = add_open_totals(make_empty_evaluation(1), site)
         await _send_answer(me, server, ModelEvaluated(1, evaluation, is_unchanged, problems))
         return
 
     offer, totals = site.release(is_summed=True)
     outline = structs.replace(make_empty_evaluation(1), offer=offer)
-    await _send_answer(me, server, ModelEvaluated(1, outline, is_unchanged))
+    await me.send(server, ModelEvaluated(1, outline, is_unchanged))
     if totals is not None:
-        _, request = await me.recv(AddTotals, within=2 * protocol.deadline, sender=server)
-        vector = request.packing.pack(match_weights(totals, request.packing.layout))
-        await _make_sum(protocol, aggregation, request).contribute(me, server, np.append(vector, problems))
+        await send_banded_totals(aggregation, me, server, site, problems, protocol.deadline)
 
 
 async def _score(protocol: ModelEvaluation, learner: Learner, me: Party, task: ScoreModel | ScoreModels) -> ScoreTotals:
@@ -379,21 +417,19 @@ def _require_digest(params: Params, digest: str) -> None:
 
 
 async def _send_answer(me: Party, server: str, answer: ModelEvaluated) -> None:
-    """Send a site's answer in the form that the run's machines can read."""
+    """Send a site's open totals in the form that the run's machines can read."""
     if get_peers(me).support(WireFeature.TYPED_EVALUATIONS):
         await me.send(server, answer)
-    elif answer.problems is None:
-        await me.send(server, ModelScored(1, write_entries(answer.evaluation), answer.is_unchanged))
     else:
+        assert answer.problems is not None
         await me.send(server, OpenScores(1, write_entries(answer.evaluation), answer.is_unchanged, answer.problems))
 
 
-def _read_answer(message: ModelEvaluated | ModelScored) -> ModelEvaluated:
+def _read_answer(message: ModelEvaluated | OpenScores) -> ModelEvaluated:
     if isinstance(message, ModelEvaluated):
         return message
 
-    problems = message.problems if isinstance(message, OpenScores) else None
-    return ModelEvaluated(1, read_entries(1, message.report), message.is_unchanged, problems)
+    return ModelEvaluated(1, read_entries(1, message.report), message.is_unchanged, message.problems)
 
 
 def _release_problems(shard: Shard, *, is_summed: bool) -> RowProblems:
@@ -405,26 +441,11 @@ def _release_problems(shard: Shard, *, is_summed: bool) -> RowProblems:
     return RowProblems(*(count if count >= checker.min_rows else 0 for count in problems))
 
 
-def _make_sum(protocol: ModelEvaluation, aggregation: Aggregation[Any, Any], request: AddTotals) -> ExactSum:
-    """Return the secure sum. It needs every site, because the server has checked that just these hide each other."""
-    return ExactSum(
-        make_summation(aggregation, Terms(1, protocol.deadline, request.parties)),
-        round=1,
-        size=request.packing.size + len(RowProblems._fields),
-        parties=request.parties,
-        quorum=request.parties,
-        seconds=protocol.deadline,
-        largest=request.packing.largest,
-        told=NOTHING,
-        integers=True,
-    )
-
-
 async def _serve(protocol: ModelEvaluation, learner: Learner, aggregation: Aggregation[Any, Any], me: Party) -> None:
     """Run the server's program."""
     sites = protocol.terms().named or me.roster["client"]
     await broadcast(me, sites, _make_task(protocol, learner, me))
-    answers = await _collect_answers(protocol, me, sites, ModelScored if aggregation.is_secure else OpenScores)
+    answers = await _collect_answers(protocol, me, sites, is_summed=aggregation.is_secure)
 
     pooled, problems = await _pool(protocol, aggregation, me, answers)
     assessment = _describe_rows(protocol, pooled.assessment, {site: answers[site] for site in pooled.offers})
@@ -438,6 +459,10 @@ async def _serve(protocol: ModelEvaluation, learner: Learner, aggregation: Aggre
 
     prefix = "party_unseen" if assessment.source == "unseen" else "party"
     metrics = {f"{prefix}_{name}": value for name, value in assessment.metrics.items()}
+    if assessment.difference is not None:
+        figures = (assessment.difference.gain, *assessment.difference.interval)
+        metrics |= dict(zip(DIFFERENCE_METRICS, figures, strict=True))
+
     await me.send(OBSERVER, attach_assessments(Progress(1, metrics), [structs.replace(assessment, caveats=caveats)]))
 
 
@@ -457,17 +482,19 @@ def _make_task(protocol: ModelEvaluation, learner: Learner, me: Party) -> ScoreM
 
 
 async def _collect_answers(
-    protocol: ModelEvaluation, me: Party, sites: Sequence[str], former_kind: type[ModelScored]
+    protocol: ModelEvaluation, me: Party, sites: Sequence[str], *, is_summed: bool
 ) -> dict[str, ModelEvaluated]:
     """Return the answers of a quorum of the sites, in their order."""
     answers: dict[str, ModelEvaluated] = {}
 
-    def take(site: str, message: ModelEvaluated | ModelScored) -> None:
+    def take(site: str, message: ModelEvaluated | OpenScores) -> None:
         answers[site] = _read_answer(message)
 
     quorum = share_of(len(sites), protocol.quorum)
     deadline = me.now() + protocol.deadline
-    kinds: tuple[type[ModelEvaluated | ModelScored], ...] = (ModelEvaluated, former_kind)
+    kinds: tuple[type[ModelEvaluated | OpenScores], ...] = (
+        (ModelEvaluated,) if is_summed else (ModelEvaluated, OpenScores)
+    )
     await gather(me, kinds, sites, round=1, until=deadline, take=take, has_quorum=at_least(quorum))
 
     if len(answers) < quorum:
@@ -485,7 +512,8 @@ async def _pool(
         RunError: the sites' rules allow no result.
     """
     too_few = RunError(
-        "the sites' min_rows and min_parties allow no result, because too few of them have enough people of each class",
+        "the sites' min_rows and min_parties, and the minimum of ten people behind a total, allow no result, because too"
+        " few of the sites have enough people of each class",
         remedy="evaluate at more sites or on more rows; an owner can run hansa evaluate RUN TABLE on the site's own file",
     )
     reports = {site: answer.evaluation for site, answer in answers.items()}
@@ -502,14 +530,11 @@ async def _pool(
     if not pooled_totals.hides_each_site(offers.values()):
         raise too_few
 
-    max_rows = sum(offer.max_rows for offer in offers.values())
-    request = AddTotals(1, choose_packing(pooled_totals.get_common_layout(offers), max_rows, len(offers)), len(offers))
-    await broadcast(me, list(offers), request)
-    vector, _, _ = await _make_sum(protocol, aggregation, request).collect(me, list(offers), NOTHING)
-
-    packed, problems = np.split(vector, [request.packing.size])
-    pooled = pooled_totals.assess_sum(request.packing.unpack(packed), offers, len(reports), "parties")
-    return pooled, RowProblems(*map(int, problems))
+    min_people = max(MIN_PEOPLE, *(offer.min_rows for offer in offers.values()))
+    totals, problems = await sum_banded_totals(
+        aggregation, me, offers, 1, protocol.deadline, min_people=min_people, n_row_counts=len(RowProblems._fields)
+    )
+    return pooled_totals.assess_sum(totals, offers, len(reports), "parties"), RowProblems(*problems)
 
 
 def _describe_rows(

@@ -20,7 +20,7 @@ from hansa.artifacts.metric_text import get_label
 from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
 from hansa.config.respell import to_standard
-from hansa.core.assessment import Assessment
+from hansa.core.assessment import DIFFERENCE_METRICS, Assessment
 from hansa.core.escaping import printable
 from hansa.core.patterns.progress import drop_hidden_spread
 from hansa.core.plurals import format_count
@@ -161,7 +161,7 @@ class Comparison:
         if self.target is not None:
             lines += self._target_lines(*self.target)
         for metric in self._metrics():
-            if metric not in self.unlisted:
+            if metric not in self.unlisted and metric not in DIFFERENCE_METRICS:
                 lines += self._metric_lines(metric)
         lines += self._credit_lines()
         lines += self._setting_lines()
@@ -195,6 +195,10 @@ class Comparison:
         for metric in metrics:
             columns = [_format_headline(assessment, metric) for assessment in leading]
             lines += map(list, zip([get_label(metric), "  95% CI", "  on"], *columns, strict=True))
+
+        if any(each is not None and each.difference is not None for each in leading):
+            columns = list(map(_format_difference, leading))
+            lines += map(list, zip(["paired difference", "  95% CI", "  from"], *columns, strict=True))
         return lines
 
     def _metric_lines(self, metric: str) -> list[list[str]]:
@@ -413,6 +417,16 @@ def _format_headline(assessment: Assessment | None, metric: str) -> list[str]:
     interval = "-" if assessment.interval is None else format_interval(assessment.interval)
     rows = "the central test set" if assessment.source == "central" else describe_rows(assessment)
     return [f"{assessment.metrics[metric]:.4f}{noise}", interval, rows]
+
+
+def _format_difference(assessment: Assessment | None) -> list[str]:
+    """Return the cells of a run's paired difference, its interval and the other model."""
+    if assessment is None or assessment.difference is None:
+        return ["-"] * 3
+
+    difference = assessment.difference
+    low, high = difference.interval
+    return [f"{difference.gain:+.4f}", f"{low:+.3f} to {high:+.3f}", printable(difference.other, 100)]
 
 
 def _format_count(value: int | None) -> str:

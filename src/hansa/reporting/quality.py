@@ -19,12 +19,13 @@ from hansa.artifacts.assessment_text import (
     compare_with_constant,
     describe_assessment,
     is_stated,
+    matches_majority,
     state_headline,
 )
 from hansa.artifacts.metric_text import format_metric, get_label
 from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.saved_run import SavedRun
-from hansa.core.assessment import Assessment
+from hansa.core.assessment import DIFFERENCE_METRICS, Assessment
 from hansa.core.escaping import printable
 from hansa.core.plurals import format_count
 from hansa.core.study.embeddings import collapse_features
@@ -56,6 +57,8 @@ def list_replaced_metrics(names: Iterable[str]) -> set[str]:
     for name in names:
         split, _, stem = name.partition("_")
         if split in ("train", "test", "party") and (is_stated(stem) or stem in ("loss", "mse", "steps", WITHHELD)):
+            replaced.add(name)
+        elif name in DIFFERENCE_METRICS:
             replaced.add(name)
     return replaced
 
@@ -143,7 +146,7 @@ def summarize_quality(
         records: the run's rounds.
         assessments: the result of :func:`~hansa.reporting.assessments.select_assessments`.
         is_short: whether these lines replace the list of metrics. Otherwise, an assessment is stated only if the plan
-            asks for its headline metric, or if it calls for a warning.
+            asks for its headline metric, if the accuracy is only that of a constant, or if it calls for a warning.
         is_private: whether the run has differential privacy.
         classes: the model's classes, if they are known.
     """
@@ -185,7 +188,8 @@ def state_penalty(record: RoundRecord) -> list[str]:
 
 def _is_needed(assessment: Assessment, record: RoundRecord) -> bool:
     is_listed = f"{SPLITS[assessment.source]}_{assessment.headline}" in record.metrics
-    return is_listed or assessment.source == "guest" or assessment.is_noised or bool(compare_with_constant(assessment))
+    corrects_metrics = matches_majority(assessment) or bool(compare_with_constant(assessment))
+    return is_listed or assessment.source == "guest" or assessment.is_noised or corrects_metrics
 
 
 def describe_further(assessment: Assessment, first: Assessment) -> list[str]:

@@ -32,9 +32,15 @@ name = "boosted_trees"
 [[aggregation]]
 name = "secure_sum"
 """
+EVALUATION = """
+defaults = "0.7"
+protocol = { name = "evaluate", rows = "all" }
+learner = { name = "mlp" }
+aggregation = [{ name = "secure_sum" }]
+"""
 
 
-def make_hospitals():
+def make_hospitals(blank=np.nan):
     rng = np.random.default_rng(3)
     hospitals = {}
     for name, rows in {"north": 500, "south": 400, "west": 300}.items():
@@ -43,7 +49,7 @@ def make_hospitals():
         )
         y = 1 * (x[:, 2] + 4 * (x[:, 0] > 0) * (x[:, 1] > 0) + rng.logistic(size=rows) > 2)
         if name == "north":
-            x[0] = [6.0, -6.0, np.nan, 900.0, 1.0, 1.0]
+            x[0] = [6.0, -6.0, blank, 900.0, 1.0, 1.0]
 
         first_held_out = rows * 4 // 5
         hospitals[name] = (x[:first_held_out], y[:first_held_out], x[first_held_out:], y[first_held_out:])
@@ -115,6 +121,29 @@ def test_every_total_covers_enough_people(tmp_path, monkeypatch, min_rows):
     # Nor does a subtraction single her out: no cell is another one without her.
     without_her = {members[1:].tobytes() for members in cells if not members[0]}
     assert not any(members[1:].tobytes() in without_her for members in cells if members[0])
+
+
+@pytest.mark.parametrize("min_rows", [SAFE_POLICY.min_rows, 25])
+def test_an_evaluation_keeps_her_in_a_band(tmp_path, monkeypatch, min_rows):
+    score_totals = []
+    unpack = Packing.unpack
+
+    def record_scores(packing, packed):
+        score_totals.append(unpack(packing, packed))
+        return score_totals[-1]
+
+    async def run():
+        policy = replace(ANYTHING, min_rows=min_rows, disclosure=SAFE_POLICY.disclosure)
+        async with federation(tmp_path, make_hospitals(blank=0.0), policy=policy) as fed:
+            await fed.run(EVALUATION)
+
+    monkeypatch.setattr(Packing, "unpack", record_scores)
+    drive(run())
+
+    without_classes, by_class = (totals.get_tables(weighted=False)[0] for totals in score_totals)
+    assert by_class.sum() == 1200
+    assert (without_classes == 1).any(), "no patient has a score of her own"
+    assert find_smallest_band_of_scores(score_totals) >= max(10, min_rows)
 
 
 def test_exact_histograms_break_the_rule(tmp_path, monkeypatch):

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import re
 
 import numpy as np
 import pandas as pd
@@ -132,6 +133,9 @@ def check_comparison(consortium, new, old, evaluation):
     assert assessment["rows"] == sum(map(len, held_out))
     assert assessment["within_sites"]["value"] == pytest.approx(score_within_sites(new, held_out))
     assert difference["gain"] == pytest.approx(score_within_sites(new, held_out) - score_within_sites(old, held_out))
+
+    other_score = re.search(r"Score of \S+ on the same rows: AUC within sites (\S+)", output)[1]
+    assert float(other_score) == pytest.approx(score_within_sites(old, held_out), abs=1e-4)
 
     low, high = difference["interval"]
     fresh_gain = score_within_sites(new, fresh) - score_within_sites(old, fresh)

@@ -22,7 +22,7 @@ from hansa.cli.needs import model_needs
 from hansa.cli.output import Json, Quiet, emit, show
 from hansa.config.extras import require, source_needs
 from hansa.config.source_strings import Source
-from hansa.core.initial_model import OTHER_MODEL, digest_weights
+from hansa.core.initial_model import OTHER_MODEL
 from hansa.errors import ConfigError, HansaError
 from hansa.horizontal.model_evaluation import Rows
 from hansa.horizontal.own_metrics import computes_own_metrics
@@ -85,7 +85,6 @@ def evaluate(
                 raise ConfigError("this model's own code chooses its test rows and labels; remove --rows and --target")
             _submit(
                 partial(make_code_evaluation_plan, code_run, best=best),
-                [],
                 data=data,
                 parties=parties,
                 home=home,
@@ -103,7 +102,7 @@ def evaluate(
 
         if local_table is None:
             make = partial(_plan_at_sites, models, Path(scratch), rows=rows, target=target)
-            _submit(make, models, data=data, parties=parties, home=home, json=json)
+            _submit(make, data=data, parties=parties, home=home, json=json)
             return
 
         model, *others = models
@@ -188,7 +187,6 @@ def _plan_at_sites(
 
 def _submit(
     make_plan_for: Callable[[Sequence[str]], Plan],
-    models: Sequence[FinishedModel],
     *,
     data: str,
     parties: str | None,
@@ -211,7 +209,5 @@ def _submit(
     run = submit_source(credentials, source, build_model=False, notify=hint)
     if not json:
         show(f"run {run}")
-        for each in models:
-            show(f"weights {digest_weights(each.artifact.params)}")
 
     follow(credentials, client.find_run(credentials, run), json, home, download=True)

@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple, final
 from hansa.artifacts.strict_json import finite
 from hansa.config import spellings
 from hansa.console.run_rows import RunRow
+from hansa.core.assessment import DIFFERENCE_METRICS
 from hansa.errors import ConfigError, nearest
 
 FIELDS: Final = {
@@ -217,7 +218,7 @@ def list_varying_settings(rows: Sequence[RunRow]) -> list[str]:
 
 
 def choose_columns(rows: Sequence[RunRow], varying: Sequence[str]) -> list[str]:
-    """Return the most common primary metrics, and the first settings that differ."""
+    """Return any paired difference, the most common primary metrics, and the first settings that differ."""
     primary_counts = Counter(row.primary for row in rows if row.primary)
     metrics = [name for name, _ in primary_counts.most_common(MAX_METRICS)]
     if len(metrics) == 1:
@@ -226,6 +227,10 @@ def choose_columns(rows: Sequence[RunRow], varying: Sequence[str]) -> list[str]:
         loss = f"{split}_loss"
         if loss != metrics[0] and any(loss in row.final for row in rows):
             metrics.append(loss)
+
+    difference, _, _ = DIFFERENCE_METRICS
+    if any(difference in row.final for row in rows):
+        metrics.insert(0, difference)
 
     settings = [name for name in varying if name not in _SHOWN_ELSEWHERE][:MAX_SETTINGS]
     metric_keys = [f"final:{name}" for name in metrics]

@@ -34,6 +34,7 @@ def _list_used_features(plan: Plan) -> Iterator[WireFeature]:
     protocol = plan.protocol
     source = find_stated_source(plan)
     is_bundled_model = get_learner_facts(plan.learner).bundled_table is not None
+    scores_finished_model = get_protocol_facts(protocol).scored_model is not None
     is_used = {
         WireFeature.SOURCE_OPTIONS: source is not None and source.prepares_other_data,
         WireFeature.CODE_BUNDLES: bool(plan.code),
@@ -59,6 +60,7 @@ def _list_used_features(plan: Plan) -> Iterator[WireFeature]:
         WireFeature.DECLARED_DATES: "dates" in plan.preparation,
         WireFeature.BENDS: BENDS in plan.preparation,
         WireFeature.NOISED_EVALUATION: get_protocol_facts(protocol).noised_evaluation is not None,
+        WireFeature.BANDED_EVALUATION: scores_finished_model and plan.aggregation.is_secure,
         WireFeature.PRIVATE_SETUP: plan.private_setup is not None,
         WireFeature.COALITIONS: protocol.coalitions is not None,
     }

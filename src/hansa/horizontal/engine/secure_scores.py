@@ -13,6 +13,7 @@ replace their own AUCs. Consenting sites sum their totals too, before they are a
 
 If the protocol demands a minimum of people behind each total, a further sum comes first. It has the totals without the
 classes, from which the server chooses the bands of the real ones; see :mod:`hansa.learners.evaluation.score_bands`.
+The evaluation of a finished model has messages of its own for steps 1 and 2, and then makes the same two sums.
 
 A server makes no offer in a run with a machine of 0.4.0. In any other run, a site with an output checker refuses a task
 without one. The sites trust the server to sum totals only over enough sites, and to apply their ``min_rows`` to the result.
@@ -55,7 +56,13 @@ from hansa.learners.evaluation.pooled_totals import (
 )
 from hansa.learners.evaluation.score_bands import ScoreBands, add_rank_correction, choose_bands, hide_classes
 from hansa.learners.evaluation.score_totals import ScoreTotals
-from hansa.learners.evaluation.site_evaluation import Offer, Reports, SiteEvaluation, make_evaluation
+from hansa.learners.evaluation.site_evaluation import (
+    Offer,
+    Reports,
+    SiteEvaluation,
+    make_empty_evaluation,
+    make_evaluation,
+)
 from hansa.learners.evaluation.site_metrics import compute_means, is_unweighted, list_poolable, tabulate
 from hansa.learners.evaluation.site_totals import SiteTotals, add_open_totals, match_weights
 from hansa.learners.metrics import TOTAL_WEIGHT, find_metric_name
@@ -131,6 +138,8 @@ class _Request:
         hides_classes: whether this is the earlier sum, which has only the totals without their classes.
         rank_sums: the number of the sums of rank offsets, which follow the outliers.
         has_matrix: whether totals in bands keep their confusion matrix.
+        omits_within_sites: whether they lose their sums for the score within sites.
+        row_counts: the number of the counts of rows that the evaluation of a finished model adds, before the rank offsets.
     """
 
     names: Sequence[str] = ()
@@ -141,6 +150,8 @@ class _Request:
     hides_classes: bool = False
     rank_sums: int = 0
     has_matrix: bool = False
+    omits_within_sites: bool = False
+    row_counts: int = 0
 
     @property
     def n_terms(self) -> int:
@@ -149,12 +160,16 @@ class _Request:
             return 0
 
         outlier_terms = len(OutlierCounts._fields) if self.counts_outliers else 0
-        return 3 * len(self.names) + outlier_terms + self.rank_sums
+        return 3 * len(self.names) + outlier_terms + self.row_counts + self.rank_sums
+
+    @staticmethod
+    def from_task(task: EvaluateTask) -> _Request:
+        return _Request(**json.loads(task.shared[_REQUEST].array.tobytes()))
 
     def to_task(self, number: int, packing: Packing | None = None, bands: ScoreBands | None = None) -> EvaluateTask:
         fields = dict(vars(self))
-        for name in ("counts_outliers", "hides_classes", "rank_sums", "has_matrix"):
-            if not fields[name]:  # releases up to 0.6.0 reject these fields
+        for name in ("counts_outliers", "hides_classes", "rank_sums", "has_matrix", "omits_within_sites", "row_counts"):
+            if not fields[name]:  # earlier releases reject these fields
                 del fields[name]
 
         shared = {_REQUEST: Tensor(np.frombuffer(json.dumps(fields).encode(), np.uint8))}
@@ -224,7 +239,7 @@ async def send_scores(
         if not is_sum_request(next_task) or next_task.round % _FIRST_NUMBER != task.round:
             continue
 
-        request = _Request(**json.loads(next_task.shared[_REQUEST].array.tobytes()))
+        request = _Request.from_task(next_task)
         if not request.parties:
             break
         if request.hides_classes:
@@ -242,6 +257,27 @@ async def send_scores(
         await send_evaluation(me, server, task, replace(answer, round=next_task.round))
 
 
+async def send_banded_totals(
+    aggregation: Aggregation[Any, Any],
+    me: Party,
+    server: str,
+    site: SiteTotals,
+    row_counts: Sequence[int],
+    seconds: float,
+) -> None:
+    """Run a site's side of :func:`sum_banded_totals`."""
+    while True:
+        _, task = await me.recv(EvaluateTask, within=3 * seconds, sender=server)
+        request = _Request.from_task(task)
+        if not request.parties:
+            return
+
+        no_metrics = make_empty_evaluation(task.round)
+        await _contribute(aggregation, me, server, task, request, seconds, no_metrics, site, row_counts)
+        if not request.hides_classes:
+            return
+
+
 async def _contribute(
     aggregation: Aggregation[Any, Any],
     me: Party,
@@ -251,6 +287,7 @@ async def _contribute(
     seconds: float,
     evaluation: SiteEvaluation,
     site: SiteTotals | None,
+    row_counts: Sequence[int] = (),
 ) -> None:
     """Add a site's metrics to the requested sum, followed by its totals if the task asks for them."""
     from hansa.aggregation.statistics.wide_sums import sum_to_limbs
@@ -267,9 +304,10 @@ async def _contribute(
         rank_sums = np.zeros(request.rank_sums)
         if packing is not None and site is not None:
             offer, totals = site.release(is_summed=True)
-            if totals is not None and _may_join(offer, sums_metrics=bool(request.names)):
+            # A finished model's evaluation has no metrics outside the sum, so its small sites always join.
+            if totals is not None and (row_counts or _may_join(offer, sums_metrics=bool(request.names))):
                 if site.min_people:
-                    totals, rank_sums = _protect_totals(totals, task, request)
+                    totals, rank_sums = _protect_totals(totals, task, request, _has_current_bands(me))
                 packed = packing.pack(match_weights(totals, packing.layout))
                 report |= site.means  # the loss then describes the same rows as the totals
 
@@ -279,7 +317,8 @@ async def _contribute(
         terms = np.zeros(0)
         if not request.hides_classes:
             outliers = count_own_outliers(me.data) if request.counts_outliers else ()
-            terms = np.concatenate([tabulate(report, request.names, _MAX_VALUE).ravel(), outliers, rank_sums])
+            metric_terms = tabulate(report, request.names, _MAX_VALUE).ravel()
+            terms = np.concatenate([metric_terms, outliers, row_counts, rank_sums])
 
         limbs = sum_to_limbs(terms, np.arange(len(terms)), len(terms))
         await request.make_sum(aggregation, task, seconds, packing).contribute(me, server, np.append(limbs, packed))
@@ -288,19 +327,27 @@ async def _contribute(
         raise
 
 
-def _protect_totals(totals: ScoreTotals, task: EvaluateTask, request: _Request) -> tuple[ScoreTotals, Array]:
+def _has_current_bands(me: Party) -> bool:
+    """Return whether all machines keep the weights out of the first sum, and can omit the score within sites."""
+    return get_peers(me).support(WireFeature.BANDED_EVALUATION)
+
+
+def _protect_totals(
+    totals: ScoreTotals, task: EvaluateTask, request: _Request, hides_weights: bool
+) -> tuple[ScoreTotals, Array]:
     """Return a site's totals without their classes, or else in the server's bands, with their sums of rank offsets.
 
     Raises:
         MessageRefused: the server asks for neither.
     """
     if request.hides_classes:
-        return hide_classes(totals), np.zeros(0)
+        return hide_classes(totals, hides_weights=hides_weights), np.zeros(0)
     if _DESTINATIONS not in task.shared:
         raise MessageRefused("the server asks for the classes of single scores, although the plan sums them in bands")
 
-    bands = ScoreBands(task.shared[_DESTINATIONS].array, task.shared[_RANK_OFFSETS].array, request.has_matrix)
-    return bands.apply(totals)
+    destinations = task.shared[_DESTINATIONS].array
+    bands = ScoreBands(destinations, task.shared[_RANK_OFFSETS].array, request.has_matrix, request.omits_within_sites)
+    return bands.apply(totals, hides_weights=hides_weights)
 
 
 def _may_join(offer: Offer, *, sums_metrics: bool) -> bool:
@@ -430,6 +477,28 @@ async def sum_totals(
     return scores
 
 
+async def sum_banded_totals(
+    aggregation: Aggregation[Any, Any],
+    me: Party,
+    offers: Mapping[str, Offer],
+    round: int,
+    seconds: float,
+    *,
+    min_people: int,
+    n_row_counts: int,
+) -> tuple[ScoreTotals, list[int]]:
+    """Return the totals of all sites with these ``offers`` in bands of ``min_people``, and the sums of their counts of rows.
+
+    Raises:
+        QuorumNotReached: a site dropped out, or all together have too few people.
+    """
+    request = _Request(parties=len(offers), row_counts=n_row_counts)
+    terms, totals, _ = await _run_sums(aggregation, me, list(offers), offers, request, round, seconds, min_people)
+
+    assert totals is not None, "there are offers"
+    return totals, [int(count) for count in terms]
+
+
 def _count_needed(aggregation: Aggregation[Any, Any]) -> int:
     return max(get_stage_facts(stage).min_parties for stage in stages(aggregation))
 
@@ -458,6 +527,30 @@ async def _collect(
     min_people: int,
 ) -> tuple[Array, Reports, PooledScores | None]:
     """Run a sum, and return the terms of the metrics and the outliers, the contributors' reports and the pooled scores."""
+    terms, totals, contributors = await _run_sums(aggregation, me, sites, offers, request, round, seconds, min_people)
+
+    covered = {site: reports[site] for site in contributors if site in reports}
+    if totals is None:
+        return terms, covered, None
+
+    remaining = {site: offers[site] for site in contributors if site in offers}
+    if not hides_each_site(remaining.values()):
+        raise QuorumNotReached(f"only {len(remaining)} of the sites with test rows stayed for their secure sum")
+
+    return terms, covered, assess_sum(totals, remaining, len(covered), source)
+
+
+async def _run_sums(
+    aggregation: Aggregation[Any, Any],
+    me: Party,
+    sites: Sequence[str],
+    offers: Mapping[str, Offer],
+    request: _Request,
+    round: int,
+    seconds: float,
+    min_people: int,
+) -> tuple[Array, ScoreTotals | None, list[str]]:
+    """Run a request's sum, after the one that chooses any bands, and return its terms, totals and contributors."""
     from hansa.horizontal.engine.packed_totals import choose_packing
 
     packing = None
@@ -477,24 +570,24 @@ async def _collect(
             raise QuorumNotReached(f"the sites together hold out fewer than {min_people} people")
 
         bands = choose_bands(hidden, min_people)
-        request = dataclasses.replace(request, rank_sums=len(bands.destinations), has_matrix=bands.has_matrix)
+        request = dataclasses.replace(
+            request,
+            rank_sums=len(bands.destinations),
+            has_matrix=bands.has_matrix,
+            omits_within_sites=bands.omits_within_sites and _has_current_bands(me),
+        )
 
     task = request.to_task(_FIRST_NUMBER + round, packing, bands)
     all_terms, packed, contributors = await _run_sum(aggregation, me, sites, request, task, seconds, packing)
     terms, rank_sums = np.split(all_terms, [len(all_terms) - request.rank_sums])
 
-    covered = {site: reports[site] for site in contributors if site in reports}
     if packing is None:
-        return terms, covered, None
-
-    remaining = {site: offers[site] for site in contributors if site in offers}
-    if not hides_each_site(remaining.values()):
-        raise QuorumNotReached(f"only {len(remaining)} of the sites with test rows stayed for their secure sum")
+        return terms, None, contributors
 
     totals = packing.unpack(packed)
     if bands is not None:
-        add_rank_correction(totals, rank_sums)
-    return terms, covered, assess_sum(totals, remaining, len(covered), source)
+        add_rank_correction(totals, rank_sums, hides_weights=_has_current_bands(me))
+    return terms, totals, contributors
 
 
 async def _run_sum(
