@@ -15,8 +15,11 @@ from msgspec.structs import replace as replace_view
 
 from hansa.artifacts.saved_run import IncrementalReader, read_run
 from hansa.console.folders import Folders
-from hansa.console.run_rows import make_row
+from hansa.console.run_list import render_run_list
+from hansa.console.run_rows import RunRow, make_row
 from hansa.console.runs.hub_rows import HubRows, _make_row
+from hansa.console.runs.selection import Selection
+from hansa.core.assessment import DIFFERENCE_METRICS
 from hansa.deployment import client
 from hansa.deployment.outputs import fetching
 from hansa.deployment.wire import api
@@ -148,3 +151,17 @@ def test_hub_rows_equal_those_of_the_fetched_folders(tmp_path: Path) -> None:
                 assert not (await bob.ask(SummarizeRuns((run,)), RunSummaries)).runs
 
     drive(scenario())
+
+
+def test_scores_of_two_months_get_a_caveat_and_their_paired_difference() -> None:
+    def render(*rows: RunRow) -> str:
+        return render_run_list("", rows, "", Selection(), 1, 50)
+
+    may = RunRow("may", "may", "completed", owner="ada", final={"party_roc_auc": 0.78}, primary="party_roc_auc")
+    june = replace(may, key="june", final={"party_roc_auc": 0.76})
+    difference = dict(zip(DIFFERENCE_METRICS, (0.012, 0.002, 0.022), strict=True))
+    comparison = replace(june, key="both", final={**june.final, **difference}, settings={"protocol.other_name": "may"})
+
+    assert "hansa evaluate NEW OLD" not in render(may)
+    assert "hansa evaluate NEW OLD" in render(may, june)
+    assert "+0.0120 (+0.002 to +0.022) against may" in render(may, june, comparison)

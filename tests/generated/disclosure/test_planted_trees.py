@@ -135,7 +135,8 @@ def test_an_evaluation_keeps_her_in_a_band(tmp_path, monkeypatch, min_rows):
     async def run():
         policy = replace(ANYTHING, min_rows=min_rows, disclosure=SAFE_POLICY.disclosure)
         async with federation(tmp_path, make_hospitals(blank=0.0), policy=policy) as fed:
-            await fed.run(EVALUATION)
+            view = await fed.end(await fed.submit(EVALUATION))
+            assert view.status == "completed", view.cause
 
     monkeypatch.setattr(Packing, "unpack", record_scores)
     drive(run())
