@@ -64,7 +64,7 @@ from hansa.learners.evaluation.finished_models import add_difference, sum_site_s
 from hansa.learners.evaluation.score_bands import MIN_PEOPLE, band_own_totals
 from hansa.learners.evaluation.score_totals import ScoreTotals
 from hansa.learners.evaluation.site_evaluation import SiteEvaluation, make_empty_evaluation
-from hansa.learners.evaluation.site_totals import SiteTotals, add_open_totals
+from hansa.learners.evaluation.site_totals import SiteTotals, list_cells
 
 
 def _sums_in_bands(run: Situation) -> bool:
@@ -375,24 +375,35 @@ async def _answer(
     """Score a model, and send the server what the site's rules allow."""
     exact = await _score(protocol, learner, me, task)
     checker = me.data.output_checker
-    site = SiteTotals(exact, means={}, checker=checker, replaced=[], withholds_others=False, min_people=MIN_PEOPLE)
+    site = SiteTotals(exact, means={}, checker=checker, replaced=[], withholds_others=False)
     is_unchanged = str(me.data.data_version) == protocol.trained_sites.get(me.name)
     problems = _release_problems(me.data, is_summed=aggregation.is_secure)
 
     if not aggregation.is_secure:
-        own_offer, _ = site.release(is_summed=False)
-        if protocol.site and own_offer.form == "exact":  # its own rules would not merge any scores
-            site = replace(site, exact=band_own_totals(exact))
-
-        evaluation = add_open_totals(make_empty_evaluation(1), site)
+        evaluation = _make_open_evaluation(site, is_only_site=bool(protocol.site))
         await _send_answer(me, server, ModelEvaluated(1, evaluation, is_unchanged, problems))
         return
 
+    site = replace(site, min_people=MIN_PEOPLE)
     offer, totals = site.release(is_summed=True)
     outline = structs.replace(make_empty_evaluation(1), offer=offer)
     await me.send(server, ModelEvaluated(1, outline, is_unchanged))
     if totals is not None:
         await send_banded_totals(aggregation, me, server, site, problems, protocol.deadline)
+
+
+def _make_open_evaluation(site: SiteTotals, *, is_only_site: bool) -> SiteEvaluation:
+    """Return what the server may read of a site's totals: what its rules release, in bands of its own.
+
+    Bands that differ between sites make the pooled AUC approximate, so among several sites, one without rules forms none.
+    """
+    offer, totals = site.release(is_summed=False)
+    if totals is not None and (is_only_site or offer.min_rows > 1):
+        totals = band_own_totals(totals)
+
+    if totals is None:
+        return structs.replace(make_empty_evaluation(1), offer=structs.replace(offer, form="withheld"))
+    return structs.replace(make_empty_evaluation(1), offer=offer, cells=list(list_cells(totals).items()))
 
 
 async def _score(protocol: ModelEvaluation, learner: Learner, me: Party, task: ScoreModel | ScoreModels) -> ScoreTotals:
@@ -512,8 +523,8 @@ async def _pool(
         RunError: the sites' rules allow no result.
     """
     too_few = RunError(
-        "the sites' min_rows and min_parties, and the minimum of ten people behind a total, allow no result, because too"
-        " few of the sites have enough people of each class",
+        "the sites' min_rows and min_parties allow no result, because too few of them have enough people: min_rows of each"
+        " class, and ten in all",
         remedy="evaluate at more sites or on more rows; an owner can run hansa evaluate RUN TABLE on the site's own file",
     )
     reports = {site: answer.evaluation for site, answer in answers.items()}

@@ -18,6 +18,7 @@ from hansa.horizontal.gbdt.summation import Summation
 from hansa.horizontal.gbdt.tasks import BinTask
 from hansa.learners.boosting.bands import Bands
 from hansa.learners.boosting.encoding import decode_trees
+from hansa.learners.evaluation import pooled_totals
 from tests.deployment.federation import ANYTHING, drive, federation
 
 pytestmark = [pytest.mark.slow, pytest.mark.essential]
@@ -145,6 +146,27 @@ def test_an_evaluation_keeps_her_in_a_band(tmp_path, monkeypatch, min_rows):
     assert by_class.sum() == 1200
     assert (without_classes == 1).any(), "no patient has a score of her own"
     assert find_smallest_band_of_scores(score_totals) >= max(10, min_rows)
+
+
+def test_a_site_that_evaluates_alone_keeps_her_in_a_band(tmp_path, monkeypatch):
+    score_totals = []
+    restore_cells = pooled_totals.restore_cells
+
+    def record_scores(cells, layout):
+        score_totals.append(restore_cells(cells, layout))
+        return score_totals[-1]
+
+    async def run():
+        plan = EVALUATION.replace("secure_sum", "mean").replace('rows = "all"', 'rows = "all", site = "north"')
+        policy = replace(ANYTHING, min_rows=SAFE_POLICY.min_rows, disclosure=SAFE_POLICY.disclosure)
+        async with federation(tmp_path, make_hospitals(blank=0.0), policy=policy) as fed:
+            view = await fed.end(await fed.submit(plan))
+            assert view.status == "completed", view.cause
+
+    monkeypatch.setattr(pooled_totals, "restore_cells", record_scores)
+    drive(run())
+
+    assert find_smallest_band_of_scores(score_totals) >= 10
 
 
 def test_exact_histograms_break_the_rule(tmp_path, monkeypatch):

@@ -134,6 +134,11 @@ def choose_bands(hidden: ScoreTotals, min_people: int) -> ScoreBands:
     half = int(find_bins(np.array(0.5), layout.bins))
     cut = half if layout.classes == 2 and has_matrix and matrix[0].all() else 0
 
+    # A site that has merged its scores may have moved some across the cut.
+    if cut and min(counts[0, 0, :cut].sum(), counts[0, 0, cut:].sum()) < min_count:
+        cut = 0
+        has_matrix = False
+
     edges = make_edges(layout.bins)
     bin_scores = (edges[:-1] + edges[1:]) / 2
 
@@ -193,12 +198,20 @@ def add_rank_correction(totals: ScoreTotals, rank_sums: Array, *, hides_weights:
         totals.correction[:] = lost + lost_at_sites / max(weight, 1.0), 1.0
 
 
-def band_own_totals(totals: ScoreTotals) -> ScoreTotals:
-    """Return the totals of a site that evaluates alone, in bands of its own choice; zeros if it has too few people."""
+def band_own_totals(totals: ScoreTotals) -> ScoreTotals | None:
+    """Return a site's totals in bands of its own choice, for a server that reads them; None if it has too few people."""
     if totals.people < MIN_PEOPLE:
-        return ScoreTotals.zeros(totals.layout)
+        return None
 
     bands = choose_bands(hide_classes(totals), MIN_PEOPLE)
     banded, rank_sums = bands.apply(totals)
     add_rank_correction(banded, rank_sums)
+
+    # The server averages the sites' corrections, so each gets its weight back.
+    if totals.layout.classes:
+        for part, exact_part in zip(banded.split(), totals.split(), strict=True):
+            lost, weight = part.correction
+            _, site_weight = exact_part.correction
+            part.correction[:] = lost / max(weight, 1.0) * site_weight, site_weight
+
     return banded
