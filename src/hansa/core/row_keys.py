@@ -24,6 +24,12 @@ Mask = npt.NDArray[np.bool_]
 
 NO_SPLIT_KEY: Final = "none"
 """The value of the setting ``split_key`` that holds rows out by their position in a shuffle instead."""
+SITE_AND_CONTENT: Final = "site+content"
+"""The value of ``split_key`` under which a row's key is its content together with its site's name.
+
+By content alone, a kind of row is held out at all sites or at none. In a table of a few categories, the test rows are then
+far from independent, and a confidence interval is too narrow.
+"""
 
 
 def derive_test_key(seed: int) -> Key:

@@ -132,6 +132,8 @@ class WireFeature(Enum):
     SHARED_NOISE = 7, "DP-SGD with shared noise"
     BENDS = 7, "a plan or a model with bends"
     """``bends`` in ``[preparation]``, as the private starter writes it, or a model that was trained with it"""
+    SITE_KEYS = 7, 'a plan with split_key = "site+content"'
+    """``split_key = "site+content"`` (``hansa submit`` changes it to ``"auto"`` for a training, and says so)"""
 
     # Optional in a run: used if all of its machines have it. A docstring says what happens otherwise.
     PLAN_IN_ENVELOPES = 2, "the plan's digest in encrypted envelopes"
@@ -215,6 +217,8 @@ class WireFeature(Enum):
     """If one site has value labels and another only the codes, a query of that column fails or shows both as levels."""
     CHANNELS_LAST = 7, "training with channels_last"
     """``hansa submit`` turns off the learner's ``channels_last``, which changes the plan's digest."""
+    TREE_OUTPUTS = 7, "trees with non_negative or names_hazard"
+    """``hansa submit`` turns off the trees' ``non_negative`` and ``names_hazard``, which changes the plan's digest."""
 
     # Between two machines: what a hub and one node or client need of each other. A docstring says what happens otherwise.
     CATALOGUE = 2, "the data catalogue"

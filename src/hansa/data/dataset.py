@@ -22,7 +22,7 @@ from hansa.config.spellings import TABLE_SOURCE
 from hansa.core import fitted_steps
 from hansa.core.examples import Examples, has_index_names
 from hansa.core.party import Roster
-from hansa.core.rng import Key
+from hansa.core.rng import Key, mix_bits
 from hansa.core.study import Study
 from hansa.data import conversion
 from hansa.data.entry_points import get_caller_context
@@ -34,6 +34,7 @@ from hansa.data.raw import (
     keep_source,
 )
 from hansa.data.read_context import ReadContext
+from hansa.data.row_hash import hash_names
 from hansa.data.standardization import build_recipe, standardize_features
 from hansa.data.train_test_split import (
     count_test_rows,
@@ -287,7 +288,28 @@ def get_person_hashes(dataset: Dataset) -> Array | None:
 
 def get_row_keys(dataset: Dataset) -> Array | None:
     """Return the keys that decide which of a dataset's rows are held out; None if it has none."""
-    return dataset.raw.row_keys if dataset.has_table else None
+    if not dataset.has_table or dataset.raw.row_keys is None:
+        return None
+
+    # The equal rows of a single table have different keys already, however a simulation divides that table.
+    if not (dataset.raw.keys_need_site and dataset.party):
+        return dataset.raw.row_keys
+
+    sites, site_of_row = np.unique(dataset.columns[dataset.party], return_inverse=True)
+    return _mix_in_sites(dataset.raw.row_keys, hash_names(b"site", map(str, sites))[site_of_row])
+
+
+def bind_keys_to_site(dataset: Dataset, site: str) -> Dataset:
+    """Return one site's dataset with that site's name in its rows' keys, if the plan's ``split_key`` asks for it."""
+    if not (site and dataset.has_table and dataset.raw.keys_need_site and dataset.raw.row_keys is not None):
+        return dataset
+
+    row_keys = _mix_in_sites(dataset.raw.row_keys, hash_names(b"site", [site]))
+    return replace(dataset, raw=replace(dataset.raw, row_keys=row_keys, keys_need_site=False))
+
+
+def _mix_in_sites(row_keys: Array, site_hashes: Array) -> Array:
+    return mix_bits(row_keys ^ site_hashes)
 
 
 def forget_persons(dataset: Dataset) -> Dataset:

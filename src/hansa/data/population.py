@@ -33,6 +33,7 @@ from hansa.data.dataset import (
     Assignment,
     Dataset,
     arrays,
+    bind_keys_to_site,
     check_test_fraction,
     forget_persons,
     get_person_hashes,
@@ -386,7 +387,11 @@ def _read_parties(
 
 def _pool_row_keys(parties: Mapping[str, Any]) -> Array | None:
     """Return the key of each pooled row; None unless every party is a table with keys and without a predefined test set."""
-    tables = [value for value in parties.values() if isinstance(value, Dataset) and value.test is None]
+    tables = [
+        bind_keys_to_site(value, name)
+        for name, value in parties.items()
+        if isinstance(value, Dataset) and value.test is None
+    ]
     keys = [row_keys for row_keys in map(get_row_keys, tables) if row_keys is not None]
     return np.concatenate(keys) if len(keys) == len(parties) else None
 

@@ -69,6 +69,7 @@ class RawData:
         addresses: for a table source, the address of each of its files or frames, by the name of its party.
         person_hashes: a hash of each row's ``person``, by which a split keeps their rows together.
         row_keys: under a plan's ``split_key``, what decides whether each row is held out; see :mod:`hansa.core.row_keys`.
+        keys_need_site: whether the name of each row's site has yet to be mixed into ``row_keys``.
         undeclared: if the table was read for a private setup, the cells of each column to learn, by the dataset's rows.
     """
 
@@ -88,6 +89,7 @@ class RawData:
     person_hashes: Array | None = None
     undeclared: Mapping[str, Array] | None = None
     row_keys: Array | None = field(default=None, kw_only=True)
+    keys_need_site: bool = field(default=False, kw_only=True)
 
     @property
     def has_table(self) -> bool:

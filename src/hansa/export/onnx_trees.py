@@ -43,6 +43,9 @@ def convert_trees(trees: Trees, *, rounds_to_float32: bool, skips_incomplete_row
 
     attributes = _encode_ensemble(trees)
     scores = part.apply("TreeEnsemble", features, domain=_ML_DOMAIN, **attributes)
+    if trees.is_bounded:
+        scores = part.apply("Max", scores, 0.0)
+
     output = _apply_inverse_link(trees.loss, scores)
     if skips_incomplete_rows:
         is_incomplete = part.apply("IsNaN", part.apply("ReduceSum", features, np.array([1], np.int64)))

@@ -12,9 +12,10 @@ from dataclasses import replace
 from typing import Any, Final, TypeAlias
 
 from hansa.core.capabilities import get_learner_facts
+from hansa.core.introspection import get_field_values
 from hansa.core.learner import Learner, TreeLearner
 from hansa.core.protocol import Protocol, get_protocol_facts
-from hansa.core.row_keys import NO_SPLIT_KEY
+from hansa.core.row_keys import NO_SPLIT_KEY, SITE_AND_CONTENT
 from hansa.core.table.spelling import fold
 from hansa.errors import nearest
 from hansa.plan.data_spec import DataSpec
@@ -28,9 +29,13 @@ OUTCOME_OPTIONS: Final = ("task", "threshold", "positive_class", "event", "event
 OPTIONS: Final = tuple(dict.fromkeys((*ENCODING_OPTIONS, *OUTCOME_OPTIONS, "split_by", "weight")))
 """The options of a table source that a plan decides, besides its ``target``."""
 BENDS: Final = "bends"
-"""The one setting that the model applies, and not the reader of a table; see :mod:`hansa.plan.bends`."""
-_SETTINGS: Final = (*OPTIONS, "split_key", "dates", BENDS)
-"""The settings of ``[preparation]``. No source has the options ``split_key``, ``dates`` and ``bends``."""
+"""The setting that gives each number a further input; see :mod:`hansa.plan.bends`."""
+NON_NEGATIVE: Final = "non_negative"
+"""The setting that says that the target is never negative, so that the model predicts 0 in place of a negative value."""
+MODEL_SETTINGS: Final = (BENDS, NON_NEGATIVE)
+"""The settings that the model applies, and not the reader of a table."""
+_SETTINGS: Final = (*OPTIONS, "split_key", "dates", *MODEL_SETTINGS)
+"""The settings of ``[preparation]``. A source has only the :data:`OPTIONS`."""
 _CHOICES: Final = {
     "missing": (AUTO, "error", "drop", "mean", "keep"),
     "standardize": (AUTO, "none", "global", "party"),
@@ -71,10 +76,10 @@ def check_preparation(protocol: Protocol, preparation: Mapping[str, Any]) -> lis
             errors.append(
                 "[preparation] dates makes sites agree on a column's type, which a vertical plan does not need"
             )
-        elif key == BENDS and is_vertical(protocol):
-            errors.append("[preparation] bends is for horizontal plans; remove it")
-        elif key == BENDS and not isinstance(value, bool):
-            errors.append(f"[preparation] bends must be true or false, not {value!r}")
+        elif key in MODEL_SETTINGS and is_vertical(protocol):
+            errors.append(f"[preparation] {key} is for horizontal plans; remove it")
+        elif key in MODEL_SETTINGS and not isinstance(value, bool):
+            errors.append(f"[preparation] {key} must be true or false, not {value!r}")
         elif key in _CHOICES and value not in _CHOICES[key]:
             errors.append(f"[preparation] {key} must be one of {', '.join(_CHOICES[key])}, not {value!r}")
         elif not all(isinstance(item, str | int | float) for item in items):
@@ -100,7 +105,9 @@ def list_selecting_options(plan: PlanParts) -> dict[str, tuple[str, ...]]:
 
     selecting: dict[str, tuple[str, ...]] = {}
     for option, value in (get_stated_options(plan) | get_split_settings(plan)).items():
-        if option in ("positive_class", "dates") or (option == "split_key" and value in (AUTO, NO_SPLIT_KEY)):
+        if option in ("positive_class", "dates") or (
+            option == "split_key" and value in (AUTO, NO_SPLIT_KEY, SITE_AND_CONTENT)
+        ):
             continue  # these set nobody apart
 
         column = str(value) if option in ("target", "weight", "event", "exposure", "split_key") else ""
@@ -136,7 +143,7 @@ def get_stated_options(plan: PlanParts) -> dict[str, Any]:
 
     dropped = [*list_names(stated.get("drop", ())), *list_names(plan.preparation.get("drop", ()))]
     stated |= {key: value for key, value in plan.preparation.items() if value != AUTO or key not in stated}
-    stated.pop(BENDS, None)
+    stated = {key: value for key, value in stated.items() if key not in MODEL_SETTINGS}
 
     # A source's own target is never a feature, so it must not become one at a node whose binding names none.
     is_among_targets = fold(former_target) in map(fold, plan.study.targets)
@@ -154,6 +161,18 @@ def list_names(value: Any) -> list[str]:
 def has_split_key(plan: PlanParts) -> bool:
     """Return whether a horizontal plan holds rows out by their keys, and not by their position in the table."""
     return bool(plan.preparation.get("split_key", NO_SPLIT_KEY) != NO_SPLIT_KEY)
+
+
+def has_site_keys(plan: PlanParts) -> bool:
+    """Return whether the name of a row's site helps to decide if the row is held out."""
+    return plan.preparation.get("split_key") == SITE_AND_CONTENT and is_keyed_by_content(plan)
+
+
+def is_keyed_by_content(plan: PlanParts) -> bool:
+    """Return whether a row's content is its key, because the plan names no identifier, person, group or other split."""
+    is_random = get_stated_options(plan).get("split_by", "random") == "random"
+    names_person = bool(read_source_options(plan.data).get("person"))
+    return plan.preparation.get("split_key") in (AUTO, SITE_AND_CONTENT) and is_random and not names_person
 
 
 def get_group_column(plan: PlanParts) -> str:
@@ -178,6 +197,19 @@ def resolve_options(plan: PlanParts) -> dict[str, Any]:
 
 
 def adapt_to_outcome(plan: PlanParts) -> Learner:
+    """Return the plan's learner, with the loss and the lower bound that suit the outcome that the plan states."""
+    learner = _adapt_loss(plan)
+    if NON_NEGATIVE in plan.preparation and can_bound_predictions(learner):
+        return replace(learner, non_negative=plan.preparation[NON_NEGATIVE])  # type: ignore[type-var]
+    return learner
+
+
+def can_bound_predictions(learner: Learner) -> bool:
+    """Return whether a learner can keep its predictions from falling below 0."""
+    return isinstance(learner, TreeLearner) and NON_NEGATIVE in get_field_values(learner)
+
+
+def _adapt_loss(plan: PlanParts) -> Learner:
     """Return the plan's learner. Trees that have the default loss get the one for the outcome that the plan states."""
     learner: Learner = plan.learner
     if not isinstance(plan.learner, TreeLearner) or not get_learner_facts(learner).infers_loss:

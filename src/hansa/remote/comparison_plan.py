@@ -10,11 +10,19 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from hansa.data.raw import Address
+from hansa.core.row_keys import SITE_AND_CONTENT
 from hansa.errors import ConfigError, join_names
 from hansa.horizontal.model_evaluation import ModelEvaluation, Rows
 from hansa.plan import Plan
-from hansa.plan.preparation import AUTO, BENDS, get_split_settings, get_stated_options, list_names
+from hansa.plan.preparation import (
+    AUTO,
+    BENDS,
+    get_split_settings,
+    get_stated_options,
+    has_site_keys,
+    is_keyed_by_content,
+    list_names,
+)
 from hansa.remote.evaluation_plan import FinishedModel, make_plan
 
 
@@ -68,6 +76,8 @@ def make_comparison_plan(
         preparation["encode"] = list(dict.fromkeys(categorical))
     if BENDS in other_plan.preparation:
         preparation[BENDS] = True
+    if holding_out and model.training is not None and has_site_keys(model.training):
+        preparation["split_key"] = SITE_AND_CONTENT  # also at a site that has trained only the other model
 
     return replace(
         plan,
@@ -124,6 +134,11 @@ def _explain_overlap(model: FinishedModel, other: FinishedModel, versions: Seque
     assert plan is not None and other_plan is not None, "a repeatable split has a plan"
     if _describe_split(plan) != _describe_split(other_plan):
         return "the two plans split the rows differently"
+    if has_site_keys(plan) != has_site_keys(other_plan):
+        return (
+            "only one plan has the site's name in a row's key; to compare them, train again with the earlier run's"
+            " [preparation] split_key"
+        )
 
     kind = str(get_stated_options(plan).get("split_by", "random")).partition(":")[0]
     has_same_features = _list_features(model) == _list_features(other)
@@ -138,22 +153,19 @@ def _explain_overlap(model: FinishedModel, other: FinishedModel, versions: Seque
         is_unchanged = has_same_rows and all(versions)
         return "" if is_unchanged else "the runs had different rows, and no split_key"
 
-    is_keyed_by_content = kind == "random" and plan.preparation["split_key"] == AUTO and not _names_person(plan)
-    if is_keyed_by_content and not has_same_features:
+    if is_keyed_by_content(plan) and not has_same_features:
         return "a row's key is its content, and the plans read different features; set [preparation] split_key to an ID"
     return ""
 
 
 def _describe_split(plan: Plan) -> tuple[object, ...]:
+    """Return the settings that choose the held-out rows, apart from whether a row's key includes its site."""
+    split_key = plan.preparation.get("split_key")
     return (
         get_stated_options(plan).get("split_by", "random"),
-        plan.preparation.get("split_key"),
+        AUTO if split_key == SITE_AND_CONTENT else split_key,
         get_split_settings(plan),
     )
-
-
-def _names_person(plan: Plan) -> bool:
-    return plan.data is not None and bool(Address(plan.data.parsed_source, plan.data.options).all_options.get("person"))
 
 
 def _list_features(model: FinishedModel) -> list[str]:

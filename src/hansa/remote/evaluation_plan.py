@@ -29,7 +29,16 @@ from hansa.data.signature.affine import list_columns
 from hansa.errors import ConfigError
 from hansa.horizontal.model_evaluation import ModelEvaluation, Rows
 from hansa.plan import Plan
-from hansa.plan.preparation import BENDS, get_stated_options, has_split_key, is_vertical, may_read_table
+from hansa.plan.preparation import (
+    AUTO,
+    BENDS,
+    NON_NEGATIVE,
+    get_stated_options,
+    has_site_keys,
+    has_split_key,
+    is_vertical,
+    may_read_table,
+)
 from hansa.privacy.data_versions import list_data_versions
 from hansa.privacy.dp_sgd import ForwardsDPSGD
 from hansa.privacy.lineage import load_lineage
@@ -179,6 +188,12 @@ def make_plan(model: FinishedModel, *, rows: Rows = "auto", target: str = "", si
     if artifact.signature.targets:
         definitions["targets"] = artifact.signature.targets
 
+    # If no site scores its held-out rows, the split does not matter, and must not keep earlier releases out of the run.
+    preparation = _choose_preparation(model, study)
+    holds_out_rows = not sites or any(map(protocol.holds_out, sites))
+    if training is not None and has_site_keys(training) and not holds_out_rows:
+        preparation["split_key"] = AUTO
+
     return Plan(
         protocol,
         omit_dp_sgd(artifact.learner),
@@ -187,7 +202,7 @@ def make_plan(model: FinishedModel, *, rows: Rows = "auto", target: str = "", si
         purpose=f"Measure how good the finished model of {model.name[:100]} is.",
         data=training.data if training is not None and may_read_table(training.data) else None,
         codebook={} if training is None else training.codebook,
-        preparation=_choose_preparation(model, study),
+        preparation=preparation,
         **definitions,
     )
 
@@ -250,6 +265,8 @@ def _choose_preparation(model: FinishedModel, study: Study) -> dict[str, Any]:
     preparation = {} if training is None else dict(training.preparation)
     drops_rows = training is not None and get_stated_options(training).get("missing") == "drop"
     preparation |= {"missing": "drop" if drops_rows else "keep", "standardize": "none"}
+
+    preparation.pop(NON_NEGATIVE, None)  # the model's learner has it
 
     # The model applies its bends itself. The setting only keeps machines that lack them out of the run.
     preparation.pop(BENDS, None)

@@ -22,7 +22,7 @@ from hansa.config import schema
 from hansa.config.toml import put
 from hansa.core.plurals import format_count
 from hansa.core.protocol import Protocol, get_protocol_facts
-from hansa.core.row_keys import NO_SPLIT_KEY
+from hansa.core.row_keys import NO_SPLIT_KEY, SITE_AND_CONTENT
 from hansa.core.terms import PartyShare
 from hansa.core.wire_features import WireFeature
 from hansa.deployment import client
@@ -33,15 +33,21 @@ from hansa.errors import ConfigError, NotAuthorized, VersionMismatch, join_names
 from hansa.plan.editions.table import FIRST_EDITION
 from hansa.plan.party_counts import allow_two_parties, list_shares, resolve_shares
 from hansa.plan.plan import avoid_retraining, count_population
-from hansa.plan.preparation import AUTO
+from hansa.plan.preparation import AUTO, NON_NEGATIVE, has_site_keys
 from hansa.remote.plan_source import Notify, PlanSource
 
 _CLIENT_ROLE: Final = "client"
 _OPTIONAL_FLAGS: Final = {
-    "boosted_trees": ("adaptive_bins", WireFeature.ADAPTIVE_BINS, "for wider bins, lower max_bins"),
-    "torch": ("channels_last", WireFeature.CHANNELS_LAST, "this affects only the speed and rounding of convolutions"),
+    "boosted_trees": (
+        ("adaptive_bins", WireFeature.ADAPTIVE_BINS, "for wider bins, lower max_bins"),
+        (NON_NEGATIVE, WireFeature.TREE_OUTPUTS, "the model may predict negative values"),
+        ("names_hazard", WireFeature.TREE_OUTPUTS, "hansa predict writes the relative hazards under 'prediction'"),
+    ),
+    "torch": (
+        ("channels_last", WireFeature.CHANNELS_LAST, "this affects only the speed and rounding of convolutions"),
+    ),
 }
-"""By learner, the flag without which a run can do, its feature, and the end of the notice to the user."""
+"""By learner, the flags without which a run can do, each with its feature and the end of the notice to the user."""
 
 
 def fix_roster(credentials: Credentials, source: PlanSource, notify: Notify) -> PlanSource:
@@ -58,6 +64,7 @@ def fix_roster(credentials: Credentials, source: PlanSource, notify: Notify) -> 
         source = resolve_for_nodes(source, client.list_nodes(credentials), notify)
     source = _fit_evaluation(credentials, source, notify)
     source = _fit_learner(credentials, source, notify)
+    source = _fit_site_keys(credentials, source, notify)
     source = _fit_split(credentials, source, notify)
     return replace(_fit_stages(credentials, source), is_fitted=True)
 
@@ -93,25 +100,57 @@ def _fit_evaluation(credentials: Credentials, source: PlanSource, notify: Notify
 
 
 def _fit_learner(credentials: Credentials, source: PlanSource, notify: Notify) -> PlanSource:
-    """Turn off the learner's optional flag unless every machine of the run is known to support it."""
+    """Turn off each optional flag of the learner, unless every machine of the run is known to support it."""
     settings = source.table.get("learner")
     if source.plan is None or not isinstance(settings, Mapping):
         return source
 
-    learner: Any = source.plan.learner
-    name = schema.display_name(type(learner))
-    if name not in _OPTIONAL_FLAGS:
+    plan = source.plan
+    for flag, feature, remark in _OPTIONAL_FLAGS.get(schema.display_name(type(plan.learner)), ()):
+        # An evaluation must score the predictions that the model really makes.
+        is_required = flag == NON_NEGATIVE and _scores_finished_model(source)
+        is_set = settings.get(flag) or plan.preparation.get(flag)
+        if not is_set or is_required or _all_support(credentials, source.deployment, feature):
+            continue
+
+        table = deepcopy(dict(source.table))
+        table["learner"].pop(flag, None)
+        table.get("preparation", {}).pop(flag, None)
+
+        learner: Any = plan.learner
+        preparation = {key: value for key, value in plan.preparation.items() if key != flag}
+        plan = replace(plan, learner=replace(learner, **{flag: False}), preparation=preparation)
+        notify(f"{flag} is off, because not every machine of the run is known to have {feature.release}; {remark}")
+        source = replace(source, table=table, text=plans.to_toml(table), plan=plan)
+    return source
+
+
+def _scores_finished_model(source: PlanSource) -> bool:
+    return source.plan is not None and get_protocol_facts(source.plan.protocol).scored_model is not None
+
+
+def _fit_site_keys(credentials: Credentials, source: PlanSource, notify: Notify) -> PlanSource:
+    """Leave the sites' names out of the rows' keys, unless every machine of the run is known to support them."""
+    plan = source.plan
+    if plan is None or plan.preparation.get("split_key") != SITE_AND_CONTENT:
         return source
 
-    flag, feature, remark = _OPTIONAL_FLAGS[name]
-    if not settings.get(flag) or _all_support(credentials, source.deployment, feature):
+    # With other keys, an evaluation would score rows that have trained the model.
+    must_repeat_split = _scores_finished_model(source) and has_site_keys(plan)
+    if must_repeat_split or _all_support(credentials, source.deployment, WireFeature.SITE_KEYS):
         return source
+
+    # Under DP, each node's secret already keeps its split independent of the others'.
+    if has_site_keys(plan) and not plan.dp_unit:
+        notify(
+            f'split_key is "{AUTO}", because not every machine of the run is known to have'
+            f" {WireFeature.SITE_KEYS.release}; if the sites have many equal rows and no person column, the confidence"
+            " intervals are too narrow"
+        )
 
     table = deepcopy(dict(source.table))
-    del table["learner"][flag]
-
-    plan = replace(source.plan, learner=replace(learner, **{flag: False}))
-    notify(f"{flag} is off, because not every machine of the run is known to have {feature.release}; {remark}")
+    put(table, "preparation.split_key", AUTO)
+    plan = replace(plan, preparation={**plan.preparation, "split_key": AUTO})
     return replace(source, table=table, text=plans.to_toml(table), plan=plan)
 
 

@@ -20,7 +20,7 @@ from hansa.core.capabilities import get_learner_facts
 from hansa.core.disclosure.checker import NEW_NODE_CHECKER
 from hansa.core.examples import Examples, Shard, require_independent_rows
 from hansa.core.protocol import get_protocol_facts
-from hansa.core.row_keys import NO_SPLIT_KEY
+from hansa.core.row_keys import NO_SPLIT_KEY, SITE_AND_CONTENT
 from hansa.core.study import Study
 from hansa.core.study.definitions import fold_name
 from hansa.core.table import Reading, Table
@@ -63,7 +63,7 @@ from hansa.errors import ConfigError, DataError, nearest
 from hansa.plan import DataSpec, Plan
 from hansa.plan.data_spec import parse_role_sources
 from hansa.plan.plan import pin_checkpoints
-from hansa.plan.preparation import AUTO, BENDS, get_stated_options, is_vertical, list_names
+from hansa.plan.preparation import AUTO, MODEL_SETTINGS, get_stated_options, is_vertical, list_names
 from hansa.plan.queries import trains_and_queries
 from hansa.simulation.settings import Simulation
 
@@ -382,8 +382,12 @@ def apply_study(plan: Plan, data: FederatedData) -> FederatedData:
         return data
 
     unchanged = {"standardize": "none", "missing": "error", "split_key": NO_SPLIT_KEY}  # these suit any data
-    stated = [option for option, value in plan.preparation.items() if value not in (AUTO, unchanged.get(option))]
-    stated = [option for option in stated if option != BENDS]  # no reader applies it
+    stated = [
+        option
+        for option, value in plan.preparation.items()
+        if value not in (AUTO, SITE_AND_CONTENT, unchanged.get(option))
+    ]
+    stated = [option for option in stated if option not in MODEL_SETTINGS]  # no reader applies them
     if stated and not data.origin.study.options:
         raise DataError(f"[preparation] {stated[0]} needs a table source, such as csv: or a data frame; remove it")
 

@@ -95,7 +95,6 @@ def read_sites(plan: Plan, addresses: Mapping[str, Address], test: float, seed: 
 def _prepare_each(
     plan: Plan, addresses: Mapping[str, Address], test: float, seed: int
 ) -> Iterator[tuple[str, PreparedSite]]:
-    request = DataRequest.of(plan)
     for name, address in addresses.items():
         frame = None if isinstance(address.source, Source) else {name: address.source}
         source = Source("parquet") if frame else address.source
@@ -103,7 +102,7 @@ def _prepare_each(
 
         # A node's secret is its own, so under DP a rehearsal draws another split of the same kind.
         with _naming_site(name):
-            site = prepare_site(binding, request, secret=name.encode(), frame=frame)
+            site = prepare_site(binding, DataRequest.of(plan, party=name), secret=name.encode(), frame=frame)
         yield name, site
 
 

@@ -27,8 +27,9 @@ from hansa.data.site.preparation import review_vertical_data
 from hansa.errors import ConfigError, DataError
 from hansa.plan import DataSpec, Plan
 from hansa.plan.bends import has_bends, list_bend_warnings
-from hansa.plan.preparation import prepares_examples
+from hansa.plan.preparation import NON_NEGATIVE, can_bound_predictions, prepares_examples
 from hansa.plan.queries import list_query_criteria, only_queries
+from hansa.simulation.equal_rows import list_equal_row_warnings
 from hansa.simulation.loader_settings import list_loader_warnings
 from hansa.simulation.settings import Simulation
 
@@ -70,11 +71,14 @@ def check_settings(plan: Plan, role_data: Mapping[str, FederatedData], settings:
     texts += list_size_warnings(plan, size)
     for data in role_data.values():
         texts += _list_scale_warnings(plan, data)
+        texts += list_equal_row_warnings(plan, data)
         if has_bends(plan) and not choose_bends(plan, data.recipe):
             texts.append(
                 "[preparation] bends has no effect, because no feature is a standardized number with over two values"
             )
     texts += list_bend_warnings(plan)
+    if plan.preparation.get(NON_NEGATIVE) and not can_bound_predictions(plan.learner):
+        texts.append("[preparation] non_negative has no effect, because only boosted_trees supports it; remove it")
     if not (plan.preparation or settings.node):  # otherwise the run ends with the verdict of a node
         texts += get_protocol_facts(plan.protocol).analysis.list_refusal_warnings()
     texts += _check_role_settings(plan)

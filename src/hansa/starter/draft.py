@@ -29,10 +29,11 @@ from hansa.data.signature.site_values import SiteValues
 from hansa.errors import DataError, join_names, nearest
 from hansa.plan.parsing import STARTER_MARK
 from hansa.plan.plan import Plan, parse
-from hansa.plan.preparation import BENDS, OUTCOME_OPTIONS
+from hansa.plan.preparation import AUTO, BENDS, NON_NEGATIVE, OUTCOME_OPTIONS
 from hansa.starter.choices import CONSTANT
 from hansa.starter.classes import list_common_classes
 from hansa.starter.data_table import STAND_IN_SITES, Located, locate_tables
+from hansa.starter.equal_rows import are_rows_distinct
 from hansa.starter.event import Event, choose_event
 from hansa.starter.findings import (
     Findings,
@@ -240,6 +241,15 @@ class Draft:
             return [read, f"Predicts from {columns}", summarize_findings(self.findings), *self.inputs.summarize()]
 
         lines = [read, f"Predicts {self.target.name} ({task}) from {columns}"]
+        if "event" in self.preparation:
+            lines[1] = f"Predicts the relative hazard of {self.preparation['event']} from {columns}"
+            lines.append(
+                f"A higher hazard means an earlier event; the model does not predict {self.target.name} itself"
+            )
+        if self.preparation.get(NON_NEGATIVE):
+            lines.append(
+                f"No value of {self.target.name} is negative, so no prediction will be (non_negative in the plan)"
+            )
         if self.has_classes and rows:
             classes = sort_categories(align_vocabularies(self.target.site_counts).values())
             line = f"Classes: {join_names(self.classes or classes, _MAX_CLASSES)}"
@@ -517,6 +527,9 @@ def _draft(
     if private and draft.is_linear and inputs.has_measurements:
         preparation[BENDS] = True
         draft = replace(draft, preparation=preparation)
+    if not private:  # epsilon would not cover what these choices say about the rows
+        draft = _add_choices_from_rows(draft)
+    preparation = dict(draft.preparation)
     codes_outcome_alike = _warn_of_differences(draft)
 
     # Classes that the user's codebook lists are in the order that the user wants.
@@ -531,6 +544,25 @@ def _draft(
     if event is not None:
         draft = replace(draft, event=event, preparation={**preparation, "positive_class": event.name})
     return draft
+
+
+def _add_choices_from_rows(draft: Draft) -> Draft:
+    """Return the draft with the key of its split and the lower bound of its predictions, where the rows allow them."""
+    preparation = dict(draft.preparation)
+    lacks_key = "split_key" not in preparation and preparation.get("split_by", "random") == "random"
+    if lacks_key and are_rows_distinct(draft.target, draft.inputs.kept):
+        preparation["split_key"] = AUTO
+
+    # Hazards and rates are positive by their formula.
+    predicts_amount = preparation["task"] == "regression" and not preparation.keys() & {"event", "exposure"}
+    if predicts_amount and not draft.is_linear and _is_never_negative(draft.target):
+        preparation[NON_NEGATIVE] = True
+    return replace(draft, preparation=preparation)
+
+
+def _is_never_negative(target: SiteColumn) -> bool:
+    has_numbers = bool(target.values) and target.kinds <= {"integer", "real"}
+    return has_numbers and all(values.min() >= 0 for values in target.values)
 
 
 def _has_findings(targets: Sequence[SiteColumn], stated: Mapping[str, str], model: str) -> bool:

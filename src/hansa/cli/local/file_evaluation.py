@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import filecmp
+import glob
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -25,12 +26,12 @@ from hansa.data.site.preparation import PreparedSite, prepare_site
 from hansa.data.site.reading import make_context
 from hansa.data.site.request import DataRequest
 from hansa.data.train_test_split import get_split_column
-from hansa.errors import ConfigError, DataError
-from hansa.horizontal.model_evaluation import Rows, describe_problems
+from hansa.errors import ConfigError, DataError, join_names
+from hansa.horizontal.model_evaluation import ModelEvaluation, Rows, describe_problems
 from hansa.learners.evaluation.assessing import assess_scores
 from hansa.learners.evaluation.finished_models import add_difference, predict_rows, sum_site_scores
 from hansa.plan import Plan
-from hansa.plan.preparation import get_stated_options
+from hansa.plan.preparation import get_stated_options, has_site_keys, read_source_options
 from hansa.remote.comparison_plan import make_comparison_plan
 from hansa.remote.evaluation_plan import FinishedModel, make_plan
 
@@ -55,11 +56,12 @@ def evaluate_file(
         raise ConfigError("the model does not record the name of its target; name the column with --target")
 
     is_held_out = rows == "held_out"
+    site_name = _name_site(plan, file) if is_held_out and has_site_keys(plan) else ""
     recipe = model.artifact.inference_recipe
     if is_class_folder:
-        site = prepare_site(Binding(str(Source("images", str(file)))), DataRequest.of(plan))
+        site = prepare_site(Binding(str(Source("images", str(file)))), DataRequest.of(plan, party=site_name))
     else:
-        site = _prepare_table(plan, file, recipe, is_held_out)
+        site = _prepare_table(plan, file, recipe, is_held_out, site_name)
 
     shard = site.get_shard(site.examples)
     scored_model = (model.artifact.learner, model.artifact.params)
@@ -87,7 +89,38 @@ def evaluate_file(
     return structs.replace(assessment, is_held_out=is_held_out, caveats=caveats)
 
 
-def _prepare_table(plan: Plan, file: Path, recipe: Mapping[str, Any], is_held_out: bool) -> PreparedSite:
+def _name_site(plan: Plan, file: Path) -> str:
+    """Return the site whose name is in the keys of a file's rows; empty if a simulation has divided that one file.
+
+    Raises:
+        ConfigError: the file is named after no site, so its held-out rows are unknown.
+    """
+    assert isinstance(plan.protocol, ModelEvaluation)
+    sites = list(plan.protocol.trained_sites)
+    name = file.name if file.is_dir() else file.stem
+    if name in sites:
+        return name
+
+    has_drawn_parties = plan.data is not None and plan.data.partition is not None and "client-0" in sites
+    if has_drawn_parties and _has_single_table(plan):
+        return ""
+
+    raise ConfigError(
+        f"the run held out rows by their content and their site's name, but '{name}' is not one of its sites"
+        f" ({join_names(sites)}); pass one site's rows in a file that is named after that site"
+    )
+
+
+def _has_single_table(plan: Plan) -> bool:
+    """Return whether the plan's source is one table, and does not name each row's site."""
+    assert plan.data is not None
+    location = plan.data.parsed_source.location
+    return not read_source_options(plan.data).get("party") and not glob.has_magic(location)
+
+
+def _prepare_table(
+    plan: Plan, file: Path, recipe: Mapping[str, Any], is_held_out: bool, site_name: str
+) -> PreparedSite:
     table, name, options = inference_rows.read_table(file, recipe)
     columns = set(map(fold, table.columns))
     if not is_held_out:
@@ -98,7 +131,7 @@ def _prepare_table(plan: Plan, file: Path, recipe: Mapping[str, Any], is_held_ou
     plan = replace(plan, variables={name: value for name, value in plan.variables.items() if name not in linked})
 
     # The file is parsed as for a prediction, so the binding only supplies the defaults of the split.
-    request = DataRequest.of(plan)
+    request = DataRequest.of(plan, party=site_name)
     binding = Binding("csv:table")
     person = _find_person(plan, columns)
     dates = tuple(column for column in options.spelling.parse_dates if fold(column) in columns)

@@ -18,11 +18,13 @@ from hansa.config.extras import NET, require, source_needs
 from hansa.config.source_strings import Source
 from hansa.core.csv_output import format_csv
 from hansa.core.editions import LATEST_EDITION
+from hansa.core.introspection import get_field_values
 from hansa.core.platforms import require_posix
 from hansa.core.plurals import format_count
 from hansa.data.readers.inference_rows import holds_images
 from hansa.data.signature.signature import Signature
 from hansa.errors import ConfigError
+from hansa.learners.evaluation.model_scores import predicts_hazards
 
 
 def predict(
@@ -93,7 +95,7 @@ def predict(
     The arguments select one of four modes. The last three are for a vertical model that a federation has trained.
 
     'hansa predict RUN TABLE' predicts on this machine, from a run folder or a model file. It prints the table as CSV,
-    with an added column 'prediction'. For a model with several targets, that column lists the targets whose probability
+    with an added column 'prediction', or 'relative_hazard' for a survival model. With several targets, it lists the targets whose probability
     is at least 0.5 or the --threshold, and each target also gets a column 'probability_TARGET'. If the run is a
     simulated vertical one, TABLE holds the guest's rows, and the output has each row's ID and prediction. If a fetched
     run lacks its preprocessing, add --data NAME to take it from your node's dataset.
@@ -152,12 +154,23 @@ def predict(
             share = f"{result.values.count(positive):,} of {format_count(len(result.values), 'row')}"
             hint(f"Predicted {positive!r} where its probability is at least {threshold}: {share}")
 
+        column = "prediction"
+        if predicts_hazards(artifact.learner):
+            column = "relative_hazard" if get_field_values(artifact.learner).get("names_hazard") else column
+            if not quiet:
+                hint(f"The column '{column}' holds relative hazards, not times: a higher value means an earlier event")
+
         _warn_of_skipped(result, artifact.signature)
         # The user has no table of a folder's files, so JSON must name them too.
         reads_files = artifact.signature.preparation or "embeddings" in artifact.signature.recipe
         with_paths = bool(reads_files) and holds_images(table)
         _print_table(
-            result, probabilities=probabilities or bool(result.probabilities), out=out, json=json, with_paths=with_paths
+            result,
+            column,
+            probabilities=probabilities or bool(result.probabilities),
+            out=out,
+            json=json,
+            with_paths=with_paths,
         )
     else:
         raise ConfigError(
@@ -180,9 +193,11 @@ def _warn_of_skipped(result: Predictions, signature: Signature) -> None:
         hint(f"warning: no prediction for {skipped:,} of {len(result.values):,} rows, because {reason}")
 
 
-def _print_table(result: Predictions, *, probabilities: bool, out: Path | None, json: bool, with_paths: bool) -> None:
+def _print_table(
+    result: Predictions, name: str, *, probabilities: bool, out: Path | None, json: bool, with_paths: bool
+) -> None:
     """Print or write a table with the model's predictions in added columns."""
-    added_columns: dict[str, list[Any]] = {"prediction": result.values}
+    added_columns: dict[str, list[Any]] = {name: result.values}
     for label, column in result.probabilities.items():
         added_columns[f"probability_{label}"] = column
 

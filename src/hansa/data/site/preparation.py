@@ -27,7 +27,7 @@ from hansa.core.protocol import get_protocol_facts
 from hansa.core.study import list_unapplied, restrict_study
 from hansa.core.table import Table
 from hansa.core.table.spelling import fold
-from hansa.data.dataset import Dataset, forget_persons
+from hansa.data.dataset import Dataset, bind_keys_to_site, forget_persons
 from hansa.data.federated import FederatedData
 from hansa.data.folds import hold_out
 from hansa.data.forms import Tables, add_table, convert_form, prepare_for, require_form, select_study
@@ -244,6 +244,8 @@ def _partition(dataset: Dataset, binding: Binding, request: DataRequest) -> Fede
             " each column a mean and a std in the codebook, or use standardize=party. Without DP, the sites of a FedAvg"
             f' plan with defaults = "{LATEST_EDITION}" agree on the scales themselves'
         )
+
+    dataset = bind_keys_to_site(dataset, request.site)
     return dataset.partition(IID(), parties=1, seed=binding.seed, test=binding.test)
 
 

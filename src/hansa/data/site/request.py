@@ -21,6 +21,7 @@ from hansa.plan.preparation import (
     get_group_column,
     get_split_settings,
     get_stated_options,
+    has_site_keys,
     is_vertical,
     prepares_examples,
     resolve_options,
@@ -62,6 +63,7 @@ class DataRequest:
         follows_source: whether the run is a service that is approved for the source's later rows too.
         setup: the plan's private setup, if it has one.
         surveys: whether the data is read for that setup's survey, because the codebook is yet to be learned.
+        site: the site's name, if the rows' keys include it; otherwise empty.
         uses_stand_ins: whether no pinned backbone or tokenizer may run, because the owner has yet to approve the plan.
     """
 
@@ -91,6 +93,7 @@ class DataRequest:
     surveys: bool = False
     uses_stand_ins: bool = False
     follows_source: bool = False
+    site: str = ""
 
     @staticmethod
     def of(plan: Plan, role: str = "", party: str = "") -> DataRequest:
@@ -99,12 +102,15 @@ class DataRequest:
         Args:
             plan: the plan.
             role: in a vertical plan, the role whose settings of ``[preparation]`` apply.
-            party: the party whose options in ``[data.roles]`` apply too. A simulation names none, because it reads
-                that very source, or the data that its caller passes instead.
+            party: the party that reads the data. In a vertical plan, its options in ``[data.roles]`` apply too. A
+                simulation of such a plan names none, because it reads that very source, or the data that its caller
+                passes instead.
         """
         request = DataRequest._of_new_run(plan)
         if role and is_vertical(plan.protocol):
             request = replace(request, study=_make_party_study(plan, role, party))
+        if has_site_keys(plan):
+            request = replace(request, site=party)
         return restore_request_of_0_5(request) if plan.keeps_former_request else request
 
     @staticmethod

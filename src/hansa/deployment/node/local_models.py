@@ -34,6 +34,7 @@ from hansa.deployment.store.digests import Kind, Stored, require_intact
 from hansa.deployment.wire.bodies import read
 from hansa.deployment.wire.worker_messages import Result
 from hansa.deployment.worker.data import loading, signatures
+from hansa.deployment.worker.data.binding import PARTY
 from hansa.deployment.worker.setup import add_plan_entries
 from hansa.errors import ConfigError
 from hansa.plan import Plan
@@ -246,7 +247,8 @@ def _build_personal_model(run: str, stored: owner_messages.KeptList, folder: Pat
         )
 
     load_as_owner = partial(loading.load_serialized, many=True)
-    shard = loading.read_as_in_run(add_plan_entries(stored.data, plan, code=stored.code), load_as_owner)
+    entries = {**stored.data, PARTY: (stored.role, stored.party)}
+    shard = loading.read_as_in_run(add_plan_entries(entries, plan, code=stored.code), load_as_owner)
     return role.tuned(global_model, shard.train, public_rng(plan.seed, stored.party, "tune", global_model.round))
 
 

@@ -10,6 +10,7 @@ from hansa.core.introspection import get_field_values
 from hansa.core.learner import uses_dp_sgd
 from hansa.core.pipeline import stages
 from hansa.core.protocol.lookup import get_protocol_facts
+from hansa.core.row_keys import SITE_AND_CONTENT
 from hansa.core.wire_features import WireFeature, find_min_protocol
 from hansa.plan import Plan
 from hansa.plan.preparation import AUTO, BENDS, get_group_column, get_stated_options, has_split_key, is_vertical
@@ -53,6 +54,7 @@ def _list_used_features(plan: Plan) -> Iterator[WireFeature]:
         WireFeature.ROLE_OPTIONS: _has_role_options(plan),
         WireFeature.GROUPS_AS_PERSONS: bool(get_group_column(plan)),
         WireFeature.SPLIT_KEYS: has_split_key(plan) or _get_psi_setting(plan, "split_key") == AUTO,
+        WireFeature.SITE_KEYS: plan.preparation.get("split_key") == SITE_AND_CONTENT,
         WireFeature.REPEATED_IDS: _get_psi_setting(plan, "duplicates") == "guest",
         WireFeature.ROLE_FEATURES: "features" in _list_role_options(plan),
         WireFeature.POSITIVE_CLASS: "positive_class" in {*get_stated_options(plan), *_list_role_options(plan)},

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
@@ -82,6 +83,8 @@ class BoostedTrees(RecordsSettings):
             ``accuracy``, for ``mse`` and ``mae`` in regression, or for ``c_index`` with ``cox``.
         adaptive_bins: whether a feature's values get only as many bins as the square root of the number of rows, but at
             least 16, within ``max_bins``. It has no effect under differential privacy, where that number is unknown.
+        non_negative: whether a regression predicts 0 in place of a negative value. A plan's ``[preparation]`` can set it.
+        names_hazard: whether ``hansa predict`` names the output of the Cox loss ``relative_hazard``, and not ``prediction``.
     """
 
     reads_float64: ClassVar[bool] = True
@@ -100,6 +103,8 @@ class BoostedTrees(RecordsSettings):
     colsample_bynode: float = 1.0
     metrics: tuple[measures.MetricSpec, ...] | None = None
     adaptive_bins: bool = field(default=False, kw_only=True)
+    non_negative: bool = field(default=False, kw_only=True, repr=False)
+    names_hazard: bool = field(default=False, kw_only=True, repr=False)
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -239,7 +244,7 @@ class BoostedTrees(RecordsSettings):
         packed = PackedTrees(params, trees.bins.count)
 
         loss = LOSSES[trees.loss]
-        scores = _SCORES.score(packed, trees.start, trees.bins, data)
+        scores = trees.bound(_SCORES.score(packed, trees.start, trees.bins, data))
         if data.weights is None:
             metrics = measures.measure(self._resolve_metrics(), y, loss.inverse_link(scores), numbers=self.numbers)
         elif weights.any():
@@ -260,7 +265,7 @@ class BoostedTrees(RecordsSettings):
         """Return what :meth:`predict` does, from the scores that :meth:`evaluate` has cached for these examples."""
         trees = self.trees(params)
         scores = _SCORES.score(PackedTrees(params, trees.bins.count), trees.start, trees.bins, data)
-        return LOSSES[trees.loss].inverse_link(scores)
+        return LOSSES[trees.loss].inverse_link(trees.bound(scores))
 
     def output_type(self, params: Params, x: Array) -> Scale:
         """Return the scale of the outputs, which follows from the loss."""
@@ -319,7 +324,8 @@ class BoostedTrees(RecordsSettings):
         Raises:
             ConfigError: they do not encode a tree ensemble.
         """
-        return decode_trees(params, self.loss)
+        trees = decode_trees(params, self.loss)
+        return replace(trees, non_negative=True) if self.non_negative else trees
 
     def targets(self, outputs: int, data: Examples) -> Array:
         """Validate the targets for a model with this number of outputs, and return them in the loss's dtype.
@@ -330,6 +336,15 @@ class BoostedTrees(RecordsSettings):
         y = data.y
         if y.ndim != 1 or not np.isfinite(y).all():
             raise DataError(f"boosting needs one finite target for each row, not an array of shape {y.shape}")
+
+        # An error would tell the server about one person's target, whereas a warning stays at the site.
+        if self.non_negative and self.loss != "cox" and (y < 0).any():
+            warnings.warn(
+                "some targets are negative, but the plan has non_negative = true, so the model never predicts such a"
+                " value; remove that setting",
+                stacklevel=1,
+            )
+
         if self.numbers:
             return check_numeric_targets(self.loss, y)
 

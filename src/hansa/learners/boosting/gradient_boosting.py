@@ -53,6 +53,7 @@ class Trees:
         trees: the trees; tree ``i`` adds to output ``i % len(start)``.
         history: the mean validation loss after each round; empty if no rows were held out.
         is_loss_inferred: whether the targets chose the squared error, so that the model itself must record it.
+        non_negative: whether a regression predicts 0 in place of a negative value.
     """
 
     loss: str
@@ -61,6 +62,7 @@ class Trees:
     trees: Sequence[Tree]
     history: Sequence[float] = field(default=())
     is_loss_inferred: bool = field(default=False, kw_only=True)
+    non_negative: bool = field(default=False, kw_only=True)
 
     def scores(self, x: Array) -> Array:
         """Return the raw scores of rows, shape (rows, outputs)."""
@@ -83,7 +85,16 @@ class Trees:
 
     def predict(self, x: Array) -> Array:
         """Return the probability of class 1, shape (rows,), the probability of each class, or the regression values."""
-        return LOSSES[self.loss].inverse_link(self.scores(x))
+        return LOSSES[self.loss].inverse_link(self.bound(self.scores(x)))
+
+    @property
+    def is_bounded(self) -> bool:
+        """Whether negative scores become 0. The other losses give no negative predictions in the first place."""
+        return self.non_negative and self.loss in ("squared_error", "absolute_error")
+
+    def bound(self, scores: Array) -> Array:
+        """Return the scores from which the predictions follow. Training uses the raw ones, so the trees stay the same."""
+        return np.maximum(scores, 0.0) if self.is_bounded else scores
 
     def find_complete_features(self, min_splits: int = 16) -> Array:
         """Return a mask of the features that appear to have had no missing value in training, shape (columns,).

@@ -50,7 +50,9 @@ def boost_locally(
 
     classes = 0 if learner.form.numbers else max(outputs, 2)
     start = _fit_base_score(template.loss, classes, y, weights / weights.mean())
-    model = Trees(template.loss, bins, start, (), is_loss_inferred=template.is_loss_inferred)
+    model = Trees(
+        template.loss, bins, start, (), is_loss_inferred=template.is_loss_inferred, non_negative=template.non_negative
+    )
     scores = np.tile(start, (len(train), 1))
 
     for round in count(1):

@@ -66,7 +66,8 @@ _MISSING_GOES_LEFT: Final = 2
 def xgboost_model(trees: Trees, recipe: Mapping[str, Any] | None = None, names: Sequence[str] = ()) -> bytes:
     """Serialize an ensemble in XGBoost's JSON format.
 
-    *Guarantees*: on float32 inputs, XGBoost's predictions equal the ensemble's to float32 precision.
+    *Guarantees*: on float32 inputs, XGBoost's predictions equal the ensemble's to float32 precision. They lack the
+    bound of ``non_negative``, of which the export warns.
 
     Args:
         trees: the ensemble.
@@ -78,6 +79,8 @@ def xgboost_model(trees: Trees, recipe: Mapping[str, Any] | None = None, names: 
     Warns:
         UserWarning: float32, to which XGBoost rounds its inputs, cannot resolve the splits on some features.
     """
+    _warn_of_lost_bound(trees, "XGBoost")
+
     unresolved = _find_unresolved_columns(trees, recipe or {})
     if unresolved:
         listed = ", ".join(repr(names[column]) if names else str(column) for column in unresolved)
@@ -110,6 +113,15 @@ def xgboost_model(trees: Trees, recipe: Mapping[str, Any] | None = None, names: 
         "objective": _encode_xgboost_objective(trees.loss, outputs),
     }
     return json.dumps({"learner": learner, "version": [2, 1, 0]}, separators=(",", ":")).encode()
+
+
+def _warn_of_lost_bound(trees: Trees, library: str) -> None:
+    if trees.is_bounded:
+        warnings.warn(
+            f"the model predicts 0 in place of a negative value, which {library}'s format cannot express; apply"
+            " max(prediction, 0) to its output, or export an .onnx file",
+            stacklevel=3,
+        )
 
 
 def _encode_xgboost_objective(loss: str, outputs: int) -> dict[str, Any]:
@@ -284,12 +296,14 @@ def _round_to_float32(value: Any) -> float:
 def lightgbm_model(trees: Trees, recipe: Mapping[str, Any] | None = None, names: Sequence[str] = ()) -> bytes:
     """Serialize an ensemble in LightGBM's text format.
 
-    *Guarantees*: LightGBM's predictions equal the ensemble's.
+    *Guarantees*: LightGBM's predictions equal the ensemble's, apart from the bound of ``non_negative``.
 
     Args:
         trees, recipe, names: as in :func:`xgboost_model`. LightGBM allows no space, comma, colon, bracket or quote in a
             feature name; each becomes ``_``.
     """
+    _warn_of_lost_bound(trees, "LightGBM")
+
     outputs = len(trees.start)
     columns = len(trees.bins.edges)
     cleaned = [re.sub(r'[\s,:"\[\]{}]', "_", name) for name in names]

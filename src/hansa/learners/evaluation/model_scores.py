@@ -56,7 +56,7 @@ def predict_scores(learner: object, params: Params, examples: Examples) -> tuple
     """
     if isinstance(examples, LocalData) or not len(examples) or not examples.labelled:
         return None
-    if not isinstance(learner, SupportsOutputScale) or _predicts_hazards(learner):
+    if not isinstance(learner, SupportsOutputScale) or predicts_hazards(learner):
         return None
 
     sample = examples.subset(np.arange(min(len(examples), 2))).x
@@ -102,7 +102,8 @@ def convert_to_probabilities(output: Array, scale: Scale) -> Array:
     return output if scale == "probabilities" else softmax(output)
 
 
-def _predicts_hazards(learner: object) -> bool:
+def predicts_hazards(learner: object) -> bool:
+    """Return whether a learner has the Cox loss, so that its outputs are relative hazards."""
     facts = get_learner_facts(learner)
     return facts.loss == "cox" or facts.tree_params.get("objective") in ("cox", "survival:cox")
 

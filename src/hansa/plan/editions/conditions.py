@@ -60,6 +60,12 @@ def regresses(plan: PlanDraft) -> bool:
     return plan.preparation.get("task") == "regression"
 
 
+def predicts_hazards(plan: PlanDraft) -> bool:
+    """Return whether the plan has survival times. It gives its learner the Cox loss only later."""
+    has_event = "event" in plan.preparation or "event" in read_source_options(plan.data)
+    return has_event or get_learner_facts(plan.learner).loss == "cox"
+
+
 def asks_for_bends(plan: PlanDraft) -> bool:
     """Return whether the plan gives its numbers bends."""
     return bool(plan.preparation.get(BENDS))

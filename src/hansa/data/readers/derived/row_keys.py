@@ -3,6 +3,7 @@
 The first of these that the table has gives the key: the plan's group column, the owner's ``person`` column, the column that
 the plan's ``split_key`` names, and the row's content. The content is the row's features and its target as they were parsed,
 so it does not depend on the file's format, on the order of its columns, or on columns that the plan does not read.
+A table does not know whose it is, so :func:`hansa.data.dataset.bind_keys_to_site` adds the site's name later.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from typing import Final
 import numpy as np
 
 from hansa.core.rng import mix_bits
+from hansa.core.row_keys import SITE_AND_CONTENT
 from hansa.core.table import Column, Table
 from hansa.core.table.spelling import fold
 from hansa.core.tensor import Array
@@ -31,7 +33,7 @@ _BY_CONTENT: Final = "auto"
 
 def find_key_column(split_key: str, offered: Table, options: TableOptions) -> str:
     """Return the table's spelling of the column that ``split_key`` names; empty if the content must serve instead."""
-    if split_key == _BY_CONTENT or options.person:
+    if split_key in (_BY_CONTENT, SITE_AND_CONTENT) or options.person:
         return ""
 
     # The key only compares the values, so it may be an identifier that no plan can read.
@@ -111,7 +113,7 @@ def _hash_contents(dataset: Dataset, parsed_columns: Sequence[str], embedded: Ma
     contents = np.zeros(len(table), np.uint64)
     for name in parsed_columns:
         column = table.read_once(name)
-        contents += _bind_to_name(_hash_values(column), name) * column.valid
+        contents += hash_cells(column, name)
 
     if dataset.raw.kept is not None:
         contents = contents[dataset.raw.kept]
@@ -120,6 +122,12 @@ def _hash_contents(dataset: Dataset, parsed_columns: Sequence[str], embedded: Ma
         encoded = DictionaryCells.encode(cells)
         contents += _bind_to_name(hash_names(b"cell", encoded.distinct), name)[encoded.codes]
     return contents
+
+
+def hash_cells(column: Column, name: str) -> Array:
+    """Return each cell's term of the hash of its row's content."""
+    terms: Array = _bind_to_name(_hash_values(column), name) * column.valid
+    return terms
 
 
 def _bind_to_name(hashes: Array, column: str) -> Array:

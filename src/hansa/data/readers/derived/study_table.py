@@ -21,7 +21,7 @@ import numpy as np
 from hansa.config import schema
 from hansa.core.embedding_progress import track_column
 from hansa.core.plurals import format_count
-from hansa.core.row_keys import NO_SPLIT_KEY
+from hansa.core.row_keys import NO_SPLIT_KEY, SITE_AND_CONTENT
 from hansa.core.study import Study, add_variables, find_exclusions, restrict_study
 from hansa.core.study.selection import require_column
 from hansa.core.table import IN_COHORT, Table
@@ -193,7 +193,9 @@ def _build_dataset(
             parsed_columns=[*parsed_columns, *targets],
             embedded_columns=list(embedded),
         )
-        dataset = replace(dataset, raw=replace(dataset.raw, row_keys=keys))
+        is_keyed_by_content = dataset.split_by == "random" and dataset.raw.person_hashes is None
+        keys_need_site = split_key == SITE_AND_CONTENT and is_keyed_by_content
+        dataset = replace(dataset, raw=replace(dataset.raw, row_keys=keys, keys_need_site=keys_need_site))
 
     empty_dates = list_empty_dates(study, extended, features, is_private=context.is_private)
     recipe = _extend_recipe(dataset, table, extended, study, features, source_options, empty_dates)

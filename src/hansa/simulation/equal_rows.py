@@ -1,0 +1,40 @@
+"""The warning for a plan that holds out equal rows at all sites at once."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import numpy as np
+
+from hansa.core.row_keys import SITE_AND_CONTENT
+from hansa.data import FederatedData
+from hansa.data.federated import Packed
+from hansa.plan import Plan
+from hansa.plan.preparation import has_site_keys, is_keyed_by_content
+
+_MAX_MEAN_COPIES: Final = 1.2
+"""A score's variance grows by up to the mean number of rows that share a row's key. This adds 10% to a standard error."""
+
+
+def list_equal_row_warnings(plan: Plan, data: FederatedData) -> list[str]:
+    """Warn if so many rows share their key with another site's that the confidence intervals are too narrow."""
+    # Under DP, each node's secret keeps its split independent of the others'.
+    if not is_keyed_by_content(plan) or has_site_keys(plan) or plan.dp_unit or not isinstance(data, Packed):
+        return []
+
+    origin = data.origin
+    if origin.row_keys is None or origin.persons is not None or not origin.test:
+        return []
+
+    # The equal rows of one site have different keys, so a key can repeat only at another site.
+    _, counts = np.unique(origin.row_keys[data.rows], return_counts=True)
+    mean_copies = np.average(counts, weights=counts)
+    if mean_copies <= _MAX_MEAN_COPIES:
+        return []
+
+    share = counts[counts > 1].sum() / counts.sum()
+    text = (
+        f"{share:.0%} of the rows equal a row of another site, and equal rows are held out together, so the confidence"
+        f' intervals are too narrow; set split_key = "{SITE_AND_CONTENT}" under [preparation]'
+    )
+    return [text]
