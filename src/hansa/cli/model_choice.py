@@ -52,10 +52,12 @@ def choose_model(
 
 def _load_node_dataset(home: Path, name: str, run: SavedRun) -> tuple[FederatedData, str]:
     """Return a node's named dataset, encoded as a run reads it, and its party if the source has several."""
+    from hansa.deployment.identity.credentials import Credentials
     from hansa.deployment.machine.settings import load_node
-    from hansa.deployment.worker.data.binding import make_signature_entries
+    from hansa.deployment.worker.data.binding import PARTY, make_signature_entries
     from hansa.deployment.worker.data.loading import population, read_as_in_run
     from hansa.deployment.worker.setup import add_plan_entries
+    from hansa.plan.preparation import has_site_keys
 
     datasets = load_node(home / "node.toml").data
     if name not in datasets:
@@ -66,4 +68,9 @@ def _load_node_dataset(home: Path, name: str, run: SavedRun) -> tuple[FederatedD
     # The table may have been exported again since the run, so it is encoded with the signature that the node recorded.
     run_id = str(run.table("settings").get("run", ""))
     entries = make_signature_entries(home, run_id, inputs={}) if run_id.isalnum() else {}
-    return read_as_in_run(add_plan_entries(datasets[name].plain(codebook) | entries, run.parse_plan()), population)
+
+    # A site's own scaling comes from its training rows, which may depend on its name.
+    plan = run.parse_plan()
+    if has_site_keys(plan):
+        entries = {**entries, PARTY: ("", Credentials.load(home, 0.0, even_expired=True).name)}
+    return read_as_in_run(add_plan_entries(datasets[name].plain(codebook) | entries, plan), population)

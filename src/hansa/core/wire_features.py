@@ -217,8 +217,8 @@ class WireFeature(Enum):
     """If one site has value labels and another only the codes, a query of that column fails or shows both as levels."""
     CHANNELS_LAST = 7, "training with channels_last"
     """``hansa submit`` turns off the learner's ``channels_last``, which changes the plan's digest."""
-    TREE_OUTPUTS = 7, "trees with non_negative or names_hazard"
-    """``hansa submit`` turns off the trees' ``non_negative`` and ``names_hazard``, which changes the plan's digest."""
+    MODEL_OUTPUTS = 7, "a learner with non_negative or names_hazard"
+    """``hansa submit`` turns off the learner's ``non_negative`` and ``names_hazard`` for a training, which changes the plan's digest."""
 
     # Between two machines: what a hub and one node or client need of each other. A docstring says what happens otherwise.
     CATALOGUE = 2, "the data catalogue"

@@ -308,6 +308,8 @@ def _convert_dense(learner: Linear | Softmax | MLP, params: Params) -> Any:
     layers = network.layers(params.flat[None])  # it takes a stack of models, so each array has a leading axis of 1
     elem_type = helper.np_dtype_to_tensor_dtype(params.flat.dtype)
 
+    is_bounded = network.loss == "mse" and bool(learner.facts().non_negative)
+
     nodes = []
     tensors = []
     value = "features"
@@ -318,13 +320,15 @@ def _convert_dense(learner: Linear | Softmax | MLP, params: Params) -> Any:
         tensors.append(numpy_helper.from_array(np.ascontiguousarray(bias[0]), bias_name))
 
         is_last = index == len(layers) - 1
-        sum_name = "output" if is_last else f"sum_{index}"
+        sum_name = "output" if is_last and not is_bounded else f"sum_{index}"
         nodes.append(helper.make_node("Gemm", [value, weight_name, bias_name], [sum_name], transB=1))
 
         if not is_last:
             value = f"value_{index}"
             operator = {"relu": "Relu", "tanh": "Tanh"}[network.activation]
             nodes.append(helper.make_node(operator, [sum_name], [value]))
+        elif is_bounded:
+            nodes.append(helper.make_node("Relu", [sum_name], ["output"]))
 
     features = helper.make_tensor_value_info("features", elem_type, ["rows", network.n_features])
     output = helper.make_tensor_value_info("output", elem_type, ["rows", network.widths[-1]])

@@ -206,7 +206,7 @@ def adapt_to_outcome(plan: PlanParts) -> Learner:
 
 def can_bound_predictions(learner: Learner) -> bool:
     """Return whether a learner can keep its predictions from falling below 0."""
-    return isinstance(learner, TreeLearner) and NON_NEGATIVE in get_field_values(learner)
+    return get_learner_facts(learner).non_negative is not None and NON_NEGATIVE in get_field_values(learner)
 
 
 def _adapt_loss(plan: PlanParts) -> Learner:

@@ -37,12 +37,15 @@ from hansa.plan.preparation import AUTO, NON_NEGATIVE, has_site_keys
 from hansa.remote.plan_source import Notify, PlanSource
 
 _CLIENT_ROLE: Final = "client"
+_LOWER_BOUND: Final = (NON_NEGATIVE, WireFeature.MODEL_OUTPUTS, "the model may predict negative values")
 _OPTIONAL_FLAGS: Final = {
     "boosted_trees": (
         ("adaptive_bins", WireFeature.ADAPTIVE_BINS, "for wider bins, lower max_bins"),
-        (NON_NEGATIVE, WireFeature.TREE_OUTPUTS, "the model may predict negative values"),
-        ("names_hazard", WireFeature.TREE_OUTPUTS, "hansa predict writes the relative hazards under 'prediction'"),
+        _LOWER_BOUND,
+        ("names_hazard", WireFeature.MODEL_OUTPUTS, "hansa predict writes the relative hazards under 'prediction'"),
     ),
+    "linear": (_LOWER_BOUND,),
+    "mlp": (_LOWER_BOUND,),
     "torch": (
         ("channels_last", WireFeature.CHANNELS_LAST, "this affects only the speed and rounding of convolutions"),
     ),

@@ -78,7 +78,9 @@ def check_settings(plan: Plan, role_data: Mapping[str, FederatedData], settings:
             )
     texts += list_bend_warnings(plan)
     if plan.preparation.get(NON_NEGATIVE) and not can_bound_predictions(plan.learner):
-        texts.append("[preparation] non_negative has no effect, because only boosted_trees supports it; remove it")
+        texts.append(
+            "[preparation] non_negative has no effect, because only boosted_trees, linear and mlp support it; remove it"
+        )
     if not (plan.preparation or settings.node):  # otherwise the run ends with the verdict of a node
         texts += get_protocol_facts(plan.protocol).analysis.list_refusal_warnings()
     texts += _check_role_settings(plan)

@@ -555,7 +555,7 @@ def _add_choices_from_rows(draft: Draft) -> Draft:
 
     # Hazards and rates are positive by their formula.
     predicts_amount = preparation["task"] == "regression" and not preparation.keys() & {"event", "exposure"}
-    if predicts_amount and not draft.is_linear and _is_never_negative(draft.target):
+    if predicts_amount and _is_never_negative(draft.target):
         preparation[NON_NEGATIVE] = True
     return replace(draft, preparation=preparation)
 

@@ -10,6 +10,8 @@ EXCEPTIONS = {
     ),
     "learners|torch|mlp:*:engine": "the engines compute the same update, and differ only in speed",
     "learners|torch:*:channels_last": "it changes only speed and rounding; tests/learners/test_channels_last.py has its effect",
+    "learners:boosted_trees|linear|mlp:non_negative": "these scenarios predict no negative number; see tests/starter/test_outputs.py",
+    "learners:boosted_trees:names_hazard": "it names a column of hansa predict; see tests/starter/test_outputs.py",
     "learners|torch:*:expected_fits": "it is accepted only so that stored plans still load",
     "learners|torch:*:evaluation_batch_size": "it bounds the memory of evaluation, whose result is a mean over all examples",
     "torch:dpsgd|gradient_tracking|exact_diffusion|d2|push_sum|gosgd|choco:drop_last": (

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+from pathlib import Path
 
 import numpy as np
 import pandas as pd
@@ -91,10 +92,10 @@ class Consortium(NewNodes):
 
     def find_parts(self):
         """Return for each patient whether the site's file holds them out today."""
-        request = DataRequest.of(Plan.load("plan.toml"))
+        plan = Plan.load("plan.toml")
         parts = {}
         for site, table in self.tables.items():
-            shard = prepare_site(Binding(f"csv:sites/{site}.csv"), request).examples.shard(0)
+            shard = prepare_site(Binding(f"csv:sites/{site}.csv"), DataRequest.of(plan, party=site)).examples.shard(0)
             is_held_out = np.isin(np.arange(len(table)), shard.test.rows)
             parts |= dict(zip(table.patient_id, is_held_out.tolist(), strict=True))
         return parts
@@ -149,6 +150,11 @@ def test_three_months(tmp_path, has_ids):
         for site in ("north", "south", "west"):
             consortium.store(site, draw(site, 1, 300))
         assert "Event: died" in hansa("init", "--data", "sites/*.csv", "--target", "outcome")
+
+        # These rows are distinct, so the starter has chosen plain content. The edition's key must keep their parts too.
+        plan_file = Path("plan.toml")
+        assert ('split_key = "auto"' in plan_file.read_text()) != has_ids
+        plan_file.write_text(plan_file.read_text().replace('split_key = "auto"', ""))
         consortium.run("submit", "plan.toml", "--data", "rows", "--fetch")
         january = consortium.find_parts()
 

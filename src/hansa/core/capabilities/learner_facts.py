@@ -40,6 +40,7 @@ class LearnerFacts:
             may work.
         predicts_rows_apart: whether its prediction for a row is known not to depend on the other rows of the batch. The
             sensitivity of an evaluation under DP relies on that.
+        non_negative: whether a regression predicts 0 in place of a negative value; None if the learner has no such setting.
         tree_params: the parameters that it passes to a library of boosted trees.
         needs_initial_model: whether the submitter must build the initial model, because the server may not.
         skips_own_masking: whether it turns off the secure aggregation in the user's code, so that the plan must provide one.
@@ -67,6 +68,7 @@ class LearnerFacts:
     reads: Literal["", "path", "examples"] = ""
     predicts_rows_apart: bool = False
     tree_params: Mapping[str, Any] = field(default_factory=dict)
+    non_negative: bool | None = None
 
     needs_initial_model: bool = False
     skips_own_masking: bool = False

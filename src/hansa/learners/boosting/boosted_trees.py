@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
@@ -33,7 +32,7 @@ from hansa.learners.boosting.gradient_boosting import Trees
 from hansa.learners.boosting.grower import Growth, Limits, Tree, grow_tree, quantize, refit_medians
 from hansa.learners.boosting.losses import LOSS_NAMES, LOSSES, LossName, check_numeric_targets, get_max_step
 from hansa.learners.boosting.packed_trees import PackedTrees, ScoreCache
-from hansa.learners.training.loss_checks import are_regression_targets, infer_class_count
+from hansa.learners.training.loss_checks import are_regression_targets, infer_class_count, warn_of_negative_targets
 
 _SCORES: Final = ScoreCache()
 _NODES_PER_DRAW: Final = 32
@@ -198,6 +197,7 @@ class BoostedTrees(RecordsSettings):
             infers_classes=not self.classes,
             infers_loss=self.infers_loss,
             predicts_rows_apart=True,
+            non_negative=self.non_negative,
         )
 
     def init(self, rng: Key, example: Examples) -> Params:
@@ -337,14 +337,8 @@ class BoostedTrees(RecordsSettings):
         if y.ndim != 1 or not np.isfinite(y).all():
             raise DataError(f"boosting needs one finite target for each row, not an array of shape {y.shape}")
 
-        # An error would tell the server about one person's target, whereas a warning stays at the site.
-        if self.non_negative and self.loss != "cox" and (y < 0).any():
-            warnings.warn(
-                "some targets are negative, but the plan has non_negative = true, so the model never predicts such a"
-                " value; remove that setting",
-                stacklevel=1,
-            )
-
+        if self.non_negative and self.loss != "cox":
+            warn_of_negative_targets(y)
         if self.numbers:
             return check_numeric_targets(self.loss, y)
 

@@ -28,11 +28,18 @@ _EVAL_BATCH_SIZE = 8192
 
 
 def evaluate_parties(
-    name: str, network: Network, params: Params, datas: Sequence[Examples], metrics: Mapping[str, Metric] | None = None
+    name: str,
+    network: Network,
+    params: Params,
+    datas: Sequence[Examples],
+    metrics: Mapping[str, Metric] | None = None,
+    *,
+    non_negative: bool = False,
 ) -> list[Metrics]:
     """Return each party's loss and metrics on its local examples.
 
-    ``metrics`` defaults to accuracy for classification, and to MSE and MAE for regression.
+    ``metrics`` defaults to accuracy for classification, and to MSE and MAE for regression. With ``non_negative``, a
+    negative output counts as 0.
     """
     if not datas:
         return []
@@ -42,7 +49,9 @@ def evaluate_parties(
         raise DataError(f"{name} has no examples to evaluate on; exclude parties with an empty test set")
 
     # All parties' examples are evaluated together, one party after another, and the results are then split by party.
-    per_example, scores = _evaluate_examples(name, network, params, pool, keep_scores=bool(metrics))
+    per_example, scores = _evaluate_examples(
+        name, network, params, pool, keep_scores=bool(metrics), non_negative=non_negative
+    )
     if pool.weights is not None:
         # Class weights apply only to the loss, whereas sample weights apply to both rows.
         per_example *= np.stack([np.concatenate(pool.weights), _concatenate_sample_weights(datas)])
@@ -73,7 +82,7 @@ def evaluate_parties(
 
 
 def _evaluate_examples(
-    name: str, network: Network, params: Params, pool: Pool, keep_scores: bool
+    name: str, network: Network, params: Params, pool: Pool, keep_scores: bool, non_negative: bool
 ) -> tuple[Array, list[Array]]:
     """Evaluate every example of a pool, in batches.
 
@@ -93,8 +102,11 @@ def _evaluate_examples(
             if not np.isfinite(x).all():
                 inputs.check_finite(name, pool)
 
-            # The scores come first, because computing the loss overwrites the output.
             output = forward(network, layers, x[None])[-1]
+            if non_negative:
+                output = np.maximum(output, 0)
+
+            # The scores come first, because computing the loss overwrites the output.
             if keep_scores:
                 scores.append(_convert_to_scores(network, output[0]))
             batches.append(_measure(network, output, pool.y[rows]))

@@ -46,6 +46,7 @@ from hansa.learners.numpy.network import Loss, Network
 from hansa.learners.numpy.rules import make_runners
 from hansa.learners.numpy.training import TrainConfig, gradients, train
 from hansa.learners.optimizers import SGD, Adam, AdamW, Optimizer
+from hansa.learners.training.loss_checks import warn_of_negative_targets
 from hansa.learners.training.optimizer_state import fit_with_kept_state, is_state_loaded
 from hansa.learners.training.step_rules import STEP_FEATURES
 from hansa.privacy.dp_sgd import DP_SGD_FEATURES, DPSGDConfig, refuse_private, require_noise
@@ -168,6 +169,10 @@ class NetworkLearner(RecordsSettings, ABC):
             return dp_sgd.fit(self._name, config, self.dp_sgd, clip_and_sum, flat, datas, works, rngs)
 
         pool = inputs.pool(self._name, config.network, datas)
+        if self._is_bounded(config.network):
+            for rows in pool.rows:
+                warn_of_negative_targets(pool.y[rows])
+
         has_rules = any(work.step_rule is not None for work in works)
         runners = make_runners(config, pool, datas, works, rngs) if has_rules else []
         if self.engine == "book":
@@ -211,7 +216,7 @@ class NetworkLearner(RecordsSettings, ABC):
             network.widths[-1] > _MAX_CLASSES_FOR_AUC or any(data.weights is not None for data in datas)
         ):
             metrics = None
-        return evaluate_parties(self._name, network, params, datas, metrics)
+        return evaluate_parties(self._name, network, params, datas, metrics, non_negative=self._is_bounded(network))
 
     def check_weights(self) -> None:
         """Reject explicit metrics, which ignore sample weights."""
@@ -226,7 +231,13 @@ class NetworkLearner(RecordsSettings, ABC):
 
     def predict(self, params: Params, x: Array) -> Array:
         """Return regression predictions or class logits, shape (n, outputs)."""
-        return predict(self._name, self.network(params), params, x)
+        network = self.network(params)
+        output = predict(self._name, network, params, x)
+        return np.maximum(output, 0) if self._is_bounded(network) else output
+
+    def _is_bounded(self, network: Network) -> bool:
+        """Return whether a negative output becomes 0. Training uses the raw outputs, so the weights stay the same."""
+        return network.loss == "mse" and get_learner_facts(self).non_negative is True
 
     def output_type(self, params: Params, x: Array) -> Scale:
         """Return whether the outputs are regression values or logits."""
@@ -243,8 +254,8 @@ class NetworkLearner(RecordsSettings, ABC):
         return Dense(gradients(network, params.flat, inputs.pool(self._name, network, datas)))
 
     def forward(self, params: Params, x: Array, rng: Key) -> Array:
-        """Return the result of :meth:`predict`; the model has no randomness in training."""
-        return self.predict(params, x)
+        """Return the outputs without the bound of ``non_negative``; the model has no randomness in training."""
+        return predict(self._name, self.network(params), params, x)
 
     def backward(self, params: Params, x: Array, slope: Array, rng: Key) -> tuple[Array, Array]:
         """Backpropagate the output gradient ``slope``; return the gradients with respect to the parameters and ``x``."""

@@ -63,6 +63,7 @@ class Linear(NetworkLearner):
             multi-label classification. That is a one-vs-rest logistic regression: the loss is the sum of the outputs'
             binary cross-entropies, against labels of 0 and 1, and the label -100 is left out as unknown. A plan with
             ``targets`` sets it in place of ``auto``.
+        non_negative: whether a regression predicts 0 in place of a negative value. A plan's ``[preparation]`` can set it.
 
     Raises:
         ConfigError: a setting is out of its range.
@@ -79,6 +80,7 @@ class Linear(NetworkLearner):
     dp_sgd: DPSGDConfig | None = None
     keep_optimizer: bool = field(default=False, kw_only=True)
     loss: Literal["mse", "auto", "logistic"] = field(default="mse", kw_only=True)
+    non_negative: bool = field(default=False, kw_only=True, repr=False)
 
     def __post_init__(self) -> None:
         NetworkLearner.__post_init__(self)
@@ -88,7 +90,12 @@ class Linear(NetworkLearner):
 
     def facts(self) -> LearnerFacts:
         """Return the settings that others need to know."""
-        return replace(NetworkLearner.facts(self), loss=self.loss, penalties=_list_penalties(self.l2))
+        return replace(
+            NetworkLearner.facts(self),
+            non_negative=self.non_negative,
+            loss=self.loss,
+            penalties=_list_penalties(self.l2),
+        )
 
     def init(self, rng: Key, example: Examples) -> Params:
         """Return zeros, for the features and outputs of ``example``."""
@@ -216,6 +223,7 @@ class MLP(NetworkLearner):
             ``accuracy``, or ``mse`` and ``mae``.
         dp_sgd: DP-SGD settings for example-level differential privacy; None disables it.
         keep_optimizer: whether each party keeps its optimizer's momentum or moments, and its step count, between rounds.
+        non_negative: whether a regression predicts 0 in place of a negative value. A plan's ``[preparation]`` can set it.
 
     Raises:
         ConfigError: a setting is out of its range.
@@ -235,6 +243,7 @@ class MLP(NetworkLearner):
     class_weights: ClassWeights = None
     dp_sgd: DPSGDConfig | None = None
     keep_optimizer: bool = field(default=False, kw_only=True)
+    non_negative: bool = field(default=False, kw_only=True, repr=False)
 
     def __post_init__(self) -> None:
         NetworkLearner.__post_init__(self)
@@ -263,6 +272,7 @@ class MLP(NetworkLearner):
         """Return the settings that others need to know."""
         return replace(
             NetworkLearner.facts(self),
+            non_negative=self.non_negative,
             loss=self.loss,
             infers_classes=not self.classes and self.loss != "logistic",
             balances_classes=self.class_weights == "balanced",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from typing import Final
 
 from hansa.core.tensor import Array
@@ -53,3 +54,13 @@ def infer_class_count(name: str, labels: Array, regression_hint: str) -> int:
         )
 
     return count
+
+
+def warn_of_negative_targets(y: Array) -> None:
+    """Warn if a learner with ``non_negative`` has a negative target. An error would tell the server about one person."""
+    if (y < 0).any():
+        warnings.warn(
+            "some targets are negative, but the plan has non_negative = true, so the model never predicts such a value;"
+            " remove that setting",
+            stacklevel=1,
+        )

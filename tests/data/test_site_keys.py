@@ -1,0 +1,148 @@
+"""The sites hold out equal rows independently, and all that repeats a split finds the same rows."""
+
+import asyncio
+import json
+import shutil
+import warnings
+from pathlib import Path
+
+import numpy as np
+import pandas as pd
+import pytest
+
+import hansa as hs
+from hansa.data.site.binding import Binding
+from hansa.data.site.preparation import prepare_site
+from hansa.data.site.request import DataRequest
+from hansa.errors import ConfigError
+from hansa.remote.comparison_plan import make_comparison_plan
+from hansa.remote.evaluation_plan import make_plan, read_finished_model
+from tests.generated.months.commands import hansa
+
+SITES = ["north", "south", "west"]
+
+
+def draw(size=600):
+    """Return yes/no findings. Every site gets the same table, so only its name can tell the splits apart."""
+    flags = np.random.default_rng(0).random((2000, 4)) < 0.4
+    return pd.DataFrame(np.where(flags, "yes", "no"), columns=["cough", "fever", "pain", "died"])[:size]
+
+
+@pytest.fixture(autouse=True)
+def _sites(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("sites").mkdir()
+    for site in SITES:
+        draw().to_csv(f"sites/{site}.csv", index=False)
+
+
+def write_plan(edition="0.8", data='source = "csv:sites/*.csv"'):
+    Path("plan.toml").write_text(f"""
+        defaults = "{edition}"
+        target = "died"
+        protocol = {{ name = "boosting", rounds = 1 }}
+        learner = "boosted_trees"
+        data = {{ {data} }}
+    """)
+    return hs.Plan.load("plan.toml")
+
+
+def find_held_out(plan, site):
+    prepared = prepare_site(Binding(f"csv:sites/{site}.csv"), DataRequest.of(plan, "client", site))
+    return set(prepared.examples.shard(0).test.rows.tolist())
+
+
+def count_scored(*arguments):
+    (assessment,) = json.loads(hansa("evaluate", *arguments, "--rows", "held_out", "--json"))["assessments"]
+    return assessment["rows"]
+
+
+def test_sites_hold_out_independently_and_keep_their_rows_as_they_grow():
+    plan = write_plan()
+    north, south = find_held_out(plan, "north"), find_held_out(plan, "south")
+    assert len(north & south) == pytest.approx(0.2 * 0.2 * 600, abs=15)
+
+    draw(2000).to_csv("sites/north.csv", index=False)
+    assert {row for row in find_held_out(plan, "north") if row < 600} == north
+
+    earlier = write_plan("0.7")
+    assert find_held_out(earlier, "south") == find_held_out(earlier, "west")
+
+
+@pytest.mark.parametrize("source", ["csv:sites/*.csv", "csv:all.csv?party=hospital"])
+def test_simulation_and_local_evaluation_hold_out_the_rows_of_a_node(source):
+    pd.concat(draw().assign(hospital=site) for site in SITES).to_csv("all.csv", index=False)
+    plan = write_plan(data=f'source = "{source}"')
+    sizes = [len(find_held_out(plan, site)) for site in SITES]
+
+    assert f"on {sum(sizes)} held-out rows" in hansa("simulate", "plan.toml", "--out", "run")
+    assert [count_scored("run", f"sites/{site}.csv") for site in SITES] == sizes
+
+    shutil.copy("sites/north.csv", "export.csv")
+    assert "named after that site" in hansa("evaluate", "run", "export.csv", "--rows", "held_out", code=2)
+
+
+def test_one_divided_table_needs_no_site():
+    write_plan(data='source = "csv:sites/north.csv", partition = "iid", parties = 3')
+    summary = hansa("simulate", "plan.toml", "--out", "run")
+
+    assert f"on {count_scored('run', 'sites/north.csv')} held-out rows" in summary
+
+
+def test_only_the_earlier_edition_warns_of_equal_rows():
+    for edition in ("0.7", "0.8"):
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            hs.simulate(write_plan(edition))
+        assert any("100% of the rows equal" in str(each.message) for each in caught) == (edition == "0.7")
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_models_with_different_keys_are_compared_only_on_new_rows():
+    for edition in ("0.7", "0.8"):
+        write_plan(edition)
+        hansa("simulate", "plan.toml", "--out", edition)
+    hansa("simulate", "plan.toml", "--out", "kept", "--set", "preparation.split_key=auto")
+    old, new, kept = (read_finished_model(Path(run)) for run in ("0.7", "0.8", "kept"))
+
+    for pair in ((new, old), (old, new)):
+        with pytest.raises(ConfigError, match="site's name"):
+            make_comparison_plan(*pair, sites=SITES)
+
+    assert make_comparison_plan(kept, old, sites=SITES).protocol.keeps_parts
+    assert make_comparison_plan(new, new, sites=SITES).preparation["split_key"] == "site+content"
+    assert make_plan(new, sites=["elsewhere"]).preparation["split_key"] == "auto"
+
+
+def test_starter_keeps_the_keys_of_distinct_rows():
+    distinct = draw().assign(weight=np.random.default_rng(1).normal(80, 10, 600).round(2))
+
+    assert hs.starter_plan(distinct, "died").preparation["split_key"] == "auto"
+    assert hs.starter_plan(draw(), "died").preparation["split_key"] == "site+content"
+
+
+def test_submission_does_without_what_an_invited_node_lacks(tmp_path):
+    pytest.importorskip("grpc")
+    from hansa.deployment.wire.versions import Peer
+    from hansa.remote.plan_source import read_source
+    from hansa.remote.roster import fix_roster
+    from tests.deployment.federation import drive, federation
+    from tests.reporting.networked import log_in
+
+    sites = hs.data.load("sklearn:iris").partition(hs.data.IID(), parties=3)
+    source = read_source(hs.starter_plan(draw().assign(cost=1.5 * (np.arange(600) % 3)), "cost"), [], print)
+    notes = []
+
+    async def scenario():
+        async with federation(tmp_path, sites) as fed:
+            credentials = log_in(fed)
+            current = await asyncio.to_thread(fix_roster, credentials, source, notes.append)
+            assert "site+content" in current.text and "non_negative" in current.text
+
+            fed.hub.runs.peers[sites.names[2]] = Peer("0.7.0", 6)
+            mixed = await asyncio.to_thread(fix_roster, credentials, source, notes.append)
+            assert 'split_key = "auto"' in mixed.text and "non_negative" not in mixed.text
+            assert not mixed.plan.learner.non_negative
+
+    drive(scenario())
+    assert sum("too narrow" in note or "may predict negative" in note for note in notes) == 2
