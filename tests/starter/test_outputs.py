@@ -90,7 +90,7 @@ def test_negative_target_at_an_unread_site_causes_a_warning():
     sites = {name: draw(seed).eval("cost = cost - 50") for seed, name in enumerate("abc")}
 
     with pytest.warns(UserWarning, match="some targets are negative"):
-        hs.simulate(plan, sites)
+        hs.simulate(plan, hs.data.load(sites, target="cost"))
 
 
 @pytest.mark.parametrize(("edition", "column"), [("0.8", "relative_hazard"), ("0.7", "prediction")])
