@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -52,7 +52,7 @@ def choose_model(
 
 def _load_node_dataset(home: Path, name: str, run: SavedRun) -> tuple[FederatedData, str]:
     """Return a node's named dataset, encoded as a run reads it, and its party if the source has several."""
-    from hansa.deployment.identity.credentials import Credentials
+    from hansa.deployment.identity.credentials import Credentials, has_identity
     from hansa.deployment.machine.settings import load_node
     from hansa.deployment.worker.data.binding import PARTY, make_signature_entries
     from hansa.deployment.worker.data.loading import population, read_as_in_run
@@ -67,10 +67,10 @@ def _load_node_dataset(home: Path, name: str, run: SavedRun) -> tuple[FederatedD
 
     # The table may have been exported again since the run, so it is encoded with the signature that the node recorded.
     run_id = str(run.table("settings").get("run", ""))
-    entries = make_signature_entries(home, run_id, inputs={}) if run_id.isalnum() else {}
+    entries: dict[str, Any] = make_signature_entries(home, run_id, inputs={}) if run_id.isalnum() else {}
 
     # A site's own scaling comes from its training rows, which may depend on its name.
     plan = run.parse_plan()
-    if has_site_keys(plan):
-        entries = {**entries, PARTY: ("", Credentials.load(home, 0.0, even_expired=True).name)}
+    if has_site_keys(plan) and has_identity(home):
+        entries = {**entries, PARTY: ("", Credentials.load(home, 0.0, even_expired=True).identity.name)}
     return read_as_in_run(add_plan_entries(datasets[name].plain(codebook) | entries, plan), population)

@@ -309,7 +309,7 @@ def bind_keys_to_site(dataset: Dataset, site: str) -> Dataset:
 
 
 def _mix_in_sites(row_keys: Array, site_hashes: Array) -> Array:
-    return mix_bits(row_keys ^ site_hashes)
+    return mix_bits(np.bitwise_xor(row_keys, site_hashes))
 
 
 def forget_persons(dataset: Dataset) -> Dataset:

@@ -170,8 +170,8 @@ class NetworkLearner(RecordsSettings, ABC):
 
         pool = inputs.pool(self._name, config.network, datas)
         if self._is_bounded(config.network):
-            for rows in pool.rows:
-                warn_of_negative_targets(pool.y[rows])
+            for party_rows in pool.rows:
+                warn_of_negative_targets(pool.y[party_rows])
 
         has_rules = any(work.step_rule is not None for work in works)
         runners = make_runners(config, pool, datas, works, rngs) if has_rules else []
