@@ -134,6 +134,8 @@ class WireFeature(Enum):
     SHARED_NOISE = 7, "DP-SGD with shared noise"
     BENDS = 7, "a plan or a model with bends"
     """``bends`` in ``[preparation]``, as the private starter writes it, or a model that was trained with it"""
+    SITE_KEYS = 7, 'a plan with split_key = "site+content"'
+    """``split_key = "site+content"`` (``hansa submit`` changes it to ``"auto"`` for a training, and says so)"""
 
     # Optional in a run: used if all of its machines have it. A docstring says what happens otherwise.
     PLAN_IN_ENVELOPES = 2, "the plan's digest in encrypted envelopes"
@@ -219,6 +221,8 @@ class WireFeature(Enum):
     """``hansa submit`` turns off the protocol's ``additive_bends``, which changes the plan's digest."""
     CHANNELS_LAST = 7, "training with channels_last"
     """``hansa submit`` turns off the learner's ``channels_last``, which changes the plan's digest."""
+    MODEL_OUTPUTS = 7, "a learner with non_negative or names_hazard"
+    """``hansa submit`` turns off the learner's ``non_negative`` and ``names_hazard`` for a training, which changes the plan's digest."""
 
     # Between two machines: what a hub and one node or client need of each other. A docstring says what happens otherwise.
     CATALOGUE = 2, "the data catalogue"

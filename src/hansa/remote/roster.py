@@ -22,7 +22,7 @@ from hansa.config import schema
 from hansa.config.toml import put
 from hansa.core.plurals import format_count
 from hansa.core.protocol import Protocol, get_protocol_facts
-from hansa.core.row_keys import NO_SPLIT_KEY
+from hansa.core.row_keys import NO_SPLIT_KEY, SITE_AND_CONTENT
 from hansa.core.terms import PartyShare
 from hansa.core.wire_features import WireFeature
 from hansa.deployment import client
@@ -33,7 +33,7 @@ from hansa.errors import ConfigError, NotAuthorized, VersionMismatch, join_names
 from hansa.plan.editions.table import FIRST_EDITION
 from hansa.plan.party_counts import allow_two_parties, list_shares, resolve_shares
 from hansa.plan.plan import avoid_retraining, count_population
-from hansa.plan.preparation import AUTO
+from hansa.plan.preparation import AUTO, NON_NEGATIVE, has_site_keys
 from hansa.remote.plan_source import Notify, PlanSource
 
 _CLIENT_ROLE: Final = "client"
@@ -43,31 +43,48 @@ class _OptionalFlag(NamedTuple):
     """A setting without which a run can do, so that it need not exclude the machines of earlier releases.
 
     Args:
-        part, component, setting: the part of the plan, the name of the component in it, and that component's flag.
+        part, components, setting: the part of the plan, the names of the components in it that have the flag, and its name.
         feature: what every machine needs for it.
         remark: the end of the notice to the user.
     """
 
     part: str
-    component: str
+    components: tuple[str, ...]
     setting: str
     feature: WireFeature
     remark: str
 
 
+_TREES: Final = ("boosted_trees",)
 _OPTIONAL_FLAGS: Final = (
+    _OptionalFlag("learner", _TREES, "adaptive_bins", WireFeature.ADAPTIVE_BINS, "for wider bins, lower max_bins"),
     _OptionalFlag(
-        "learner", "boosted_trees", "adaptive_bins", WireFeature.ADAPTIVE_BINS, "for wider bins, lower max_bins"
+        "learner",
+        (*_TREES, "linear", "mlp"),
+        NON_NEGATIVE,
+        WireFeature.MODEL_OUTPUTS,
+        "the model may predict negative values",
     ),
     _OptionalFlag(
         "learner",
-        "torch",
+        _TREES,
+        "names_hazard",
+        WireFeature.MODEL_OUTPUTS,
+        "hansa predict writes the relative hazards under 'prediction'",
+    ),
+    _OptionalFlag(
+        "learner",
+        ("torch",),
         "channels_last",
         WireFeature.CHANNELS_LAST,
         "this affects only the speed and rounding of convolutions",
     ),
     _OptionalFlag(
-        "protocol", "boosting", "additive_bends", WireFeature.ADDITIVE_BENDS, "the model may flatten a U-shaped effect"
+        "protocol",
+        ("boosting",),
+        "additive_bends",
+        WireFeature.ADDITIVE_BENDS,
+        "the model may flatten a U-shaped effect",
     ),
 )
 
@@ -87,6 +104,7 @@ def fix_roster(credentials: Credentials, source: PlanSource, notify: Notify) -> 
     source = _fit_evaluation(credentials, source, notify)
     for flag in _OPTIONAL_FLAGS:
         source = _fit_flag(credentials, source, flag, notify)
+    source = _fit_site_keys(credentials, source, notify)
     source = _fit_split(credentials, source, notify)
     return replace(_fit_stages(credentials, source), is_fitted=True)
 
@@ -123,22 +141,60 @@ def _fit_evaluation(credentials: Credentials, source: PlanSource, notify: Notify
 
 def _fit_flag(credentials: Credentials, source: PlanSource, flag: _OptionalFlag, notify: Notify) -> PlanSource:
     """Turn off an optional flag unless every machine of the run is known to support it."""
+    plan = source.plan
     settings = source.table.get(flag.part)
-    if source.plan is None or not isinstance(settings, Mapping):
+    if plan is None or not isinstance(settings, Mapping):
         return source
 
-    component = getattr(source.plan, flag.part)
-    is_set = schema.display_name(type(component)) == flag.component and settings.get(flag.setting)
-    if not is_set or _all_support(credentials, source.deployment, flag.feature):
+    component = getattr(plan, flag.part)
+    has_flag = schema.display_name(type(component)) in flag.components
+    is_set = has_flag and (settings.get(flag.setting) or plan.preparation.get(flag.setting))
+
+    # An evaluation must score the predictions that the model really makes.
+    is_required = flag.setting == NON_NEGATIVE and _scores_finished_model(source)
+    if not is_set or is_required or _all_support(credentials, source.deployment, flag.feature):
         return source
 
     table = deepcopy(dict(source.table))
-    del table[flag.part][flag.setting]
+    table[flag.part].pop(flag.setting, None)
+    table.get("preparation", {}).pop(flag.setting, None)
 
-    changes: dict[str, Any] = {flag.part: replace(component, **{flag.setting: False})}
+    changes: dict[str, Any] = {
+        flag.part: replace(component, **{flag.setting: False}),
+        "preparation": {key: value for key, value in plan.preparation.items() if key != flag.setting},
+    }
     release = flag.feature.release
     notify(f"{flag.setting} is off, because not every machine of the run is known to have {release}; {flag.remark}")
-    return replace(source, table=table, text=plans.to_toml(table), plan=replace(source.plan, **changes))
+    return replace(source, table=table, text=plans.to_toml(table), plan=replace(plan, **changes))
+
+
+def _scores_finished_model(source: PlanSource) -> bool:
+    return source.plan is not None and get_protocol_facts(source.plan.protocol).scored_model is not None
+
+
+def _fit_site_keys(credentials: Credentials, source: PlanSource, notify: Notify) -> PlanSource:
+    """Leave the sites' names out of the rows' keys, unless every machine of the run is known to support them."""
+    plan = source.plan
+    if plan is None or plan.preparation.get("split_key") != SITE_AND_CONTENT:
+        return source
+
+    # With other keys, an evaluation would score rows that have trained the model.
+    must_repeat_split = _scores_finished_model(source) and has_site_keys(plan)
+    if must_repeat_split or _all_support(credentials, source.deployment, WireFeature.SITE_KEYS):
+        return source
+
+    # Under DP, each node's secret already keeps its split independent of the others'.
+    if has_site_keys(plan) and not plan.dp_unit:
+        notify(
+            f'split_key is "{AUTO}", because not every machine of the run is known to have'
+            f" {WireFeature.SITE_KEYS.release}; if the sites have many equal rows and no person column, the confidence"
+            " intervals are too narrow"
+        )
+
+    table = deepcopy(dict(source.table))
+    put(table, "preparation.split_key", AUTO)
+    plan = replace(plan, preparation={**plan.preparation, "split_key": AUTO})
+    return replace(source, table=table, text=plans.to_toml(table), plan=plan)
 
 
 def _fit_split(credentials: Credentials, source: PlanSource, notify: Notify) -> PlanSource:
