@@ -48,7 +48,8 @@ def check_agreement(learner):
     derived = adapt_learner_facts(learner)
 
     # No attribute of an earlier release said these, and the sensitivity of a noised evaluation must not rest on a guess.
-    assert replace(declared, predicts_rows_apart=False, samples_by_index=False, frozen_base=None, reads="") == derived
+    later_facts = {"predicts_rows_apart": False, "samples_by_index": False, "can_share_noise": False}
+    assert replace(declared, **later_facts, frozen_base=None, reads="", non_negative=None) == derived
     assert list(declared.list_devices()) == derived.list_devices()
 
 

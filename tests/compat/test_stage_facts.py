@@ -37,7 +37,8 @@ def test_built_in_record_agrees_with_the_attributes(name, settings):
     if isinstance(stage, Aggregation):
         declared = replace(declared, min_protocol=stage.min_protocol)
 
-    assert declared == adapt_stage_facts(stage)
+    # No attribute of an earlier release said this, and a site's share of the noise must not rest on a guess.
+    assert replace(declared, max_colluding_fraction=None) == adapt_stage_facts(stage)
 
 
 class Former(ClientStage):

@@ -78,6 +78,11 @@ PLANS = [
         **SECURE,
     ),
     tables("fleet", "softmax", {"population": "phones", "rounds": 4, "cohort": 200}, privacy={"epsilon": 8.0}),
+    {
+        **tables("fleet", None, {"population": "phones", "rounds": 8, "cohort": 200}),
+        "learner": {"name": "torch", "model": "torch.nn:Identity"},
+    },
+    tables("boosting", "boosted_trees", target="days", preparation={"event": "died"}, **SECURE),
     tables("fleet_statistics", None, {"population": "phones", "cohort": 200, "means": {"age": [0.0, 99.0]}}),
     tables("choco", "softmax", {"codec": {"name": "top_k", "fraction": 0.5}, "gamma": 0.5}, **TABLE),
     tables("one_shot", "softmax", **TABLE),

@@ -114,7 +114,7 @@ class BudgetFacts(msgspec.Struct, frozen=True):
     weakness: str = ""
     gap: str = ""
     differencing: str = ""
-    differs_from_model: bool = False
+    differs_from_model: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class DefinitionFacts(msgspec.Struct, frozen=True):
@@ -158,7 +158,7 @@ class RiskFacts(msgspec.Struct, frozen=True):
     related_version: str
     confinement: str = ""
     bounds_persons: bool = False
-    is_model_compared: bool = False
+    is_model_compared: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class RunFacts(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -266,7 +266,7 @@ def collect_facts(
         has_open_sums=owns_data and has_open_sums(plan),
         shows_small_counts=policy.disclosure.scope != "site",
         related_version=str(related_data.version) if related_data else "",
-        is_model_compared=is_compared and not summary.only_queries,
+        is_model_compared=(is_compared and not summary.only_queries) or msgspec.UNSET,
         confinement=settings.bundles.describe_confinement() if plan.bundle else "",
         bounds_persons=bounds_persons(summary, plan.statement),
     )
@@ -391,7 +391,7 @@ def _describe_budget(budgets: DataBudgets, offer: Offer, summary: PlanSummary, l
         weakness=after.weakness,
         gap=describe_gaps(gaps) if gaps else "",
         differencing=budgets.query_history.describe_differences(offer),
-        differs_from_model=budgets.query_history.differs_from_model(offer),
+        differs_from_model=budgets.query_history.differs_from_model(offer) or msgspec.UNSET,
     )
 
 
