@@ -84,7 +84,7 @@ def check_preparation(protocol: Protocol, preparation: Mapping[str, Any]) -> lis
             errors.append(f"[preparation] {key} must be one of {', '.join(_CHOICES[key])}, not {value!r}")
         elif not all(isinstance(item, str | int | float) for item in items):
             errors.append(f"[preparation] {key} cannot be {value!r}; hansa list csv describes the option")
-        elif value != AUTO and not prepares_examples(protocol) and not is_vertical(protocol):
+        elif value not in (AUTO, SITE_AND_CONTENT) and not prepares_examples(protocol) and not is_vertical(protocol):
             errors.append(f"[preparation] {key} is for training at sites; set it in each site's source")
     return errors
 

@@ -14,6 +14,7 @@ import msgspec
 from hansa.config.checkpoints.names import format_pinned
 from hansa.config.source_options import RECIPES, USES, Use, describe_recipe, get_use
 from hansa.config.source_strings import TABLE_SCHEMES, Source
+from hansa.core.row_keys import SITE_AND_CONTENT
 from hansa.plan.data_spec import DataSpec
 from hansa.plan.plan import Plan
 from hansa.plan.preparation import AUTO, OPTIONS, get_stated_options, is_vertical
@@ -130,7 +131,7 @@ def _apply_resolved_options(
     If the plan has its own target, that replaces the source's, and the options that no longer apply are dropped.
     """
     unrelated = {option: value for option, value in written.items() if option == "drop_first" or option not in OPTIONS}
-    decided = {option: value for option, value in resolved.items() if value != AUTO}
+    decided = {option: value for option, value in resolved.items() if value not in (AUTO, SITE_AND_CONTENT)}
 
     options = unrelated | decided
     if has_target:
