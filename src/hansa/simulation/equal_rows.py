@@ -1,4 +1,8 @@
-"""The warning for a plan that holds out equal rows at all sites at once."""
+"""The warning for a plan that holds out equal rows at all sites at once.
+
+A row's key decides whether it is held out. If the key is a hash of the content alone, equal rows of different sites are all
+held out or all trained on, whereas the confidence intervals assume that each row is drawn independently.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,10 @@ from hansa.plan import Plan
 from hansa.plan.preparation import has_site_keys, is_keyed_by_content
 
 _MAX_MEAN_COPIES: Final = 1.2
-"""A score's variance grows by up to the mean number of rows that share a row's key. This adds 10% to a standard error."""
+"""A score's variance grows by up to the mean number of rows that share a row's key.
+
+At this limit, a standard error grows by up to 10%, because √1.2 ≈ 1.1.
+"""
 
 
 def list_equal_row_warnings(plan: Plan, data: FederatedData) -> list[str]:

@@ -1,7 +1,9 @@
 """Decides whether the rows of tables without an identifier are distinct enough to be held out by their content alone.
 
-Such keys do not depend on the sites' names, and are those of earlier editions. A simulation and the nodes then hold out the
-same rows whatever the files are called, and a new model can be compared with one of an earlier edition.
+A row's key decides whether it is held out. If many rows are equal, the key must include the site's name, or the sites would
+hold out the same rows. Otherwise the starter writes ``split_key = "auto"``, which hashes only the content, as earlier editions
+did. A simulation and the nodes then hold out the same rows whatever the files are called, and a new model can be compared with
+one of an earlier edition.
 """
 
 from __future__ import annotations

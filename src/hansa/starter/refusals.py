@@ -1,7 +1,7 @@
-"""What new nodes will refuse, as far as the tables show it.
+"""Checks of the sites' tables for what a node with the default policy would refuse.
 
-The starter repairs a plan where it can: :mod:`hansa.starter.task` takes a target with rare numbers for an amount, and
-:mod:`hansa.starter.codes` lists no more levels than a site encodes. The checks here cover the rest.
+The starter repairs a plan where it can: :mod:`hansa.starter.task` chooses regression for a numeric target with rare values,
+and :mod:`hansa.starter.codes` lists no more levels than a site encodes. The checks here cover the rest.
 """
 
 from __future__ import annotations

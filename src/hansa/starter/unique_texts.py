@@ -1,8 +1,9 @@
 """Reads a table without examining each cell of its identifiers and free texts.
 
 The parser tries every distinct text as a number, a date and a variant of another text, which takes far longer than
-reading the file. A sample can spare that work, because it settles one question for certain: a column that holds other
-texts is no column of numbers or dates. All cells are still kept, so every choice that counts values sees all rows.
+reading the file. A sample can spare that work, because it settles one question for certain: if its cells are neither
+numbers nor dates, the column is not one of numbers or dates. All cells are still kept, so every choice that counts values sees
+all rows.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The linear model that ``hansa init`` would write without ``--private``, whose settings follow from the sites' data."""
+"""The linear model that ``hansa init`` would write without ``--private``, whose settings follow from the sites' data.
+
+The simulation of a private starter plan is compared with this model, to show what DP costs.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +14,9 @@ from hansa.plan import Plan
 
 
 def draft_linear_method(plan: Plan, data: FederatedData | Mapping[str, FederatedData]) -> dict[str, Any]:
-    """Return the tables of that model's protocol, learner and aggregation.
+    """Return the TOML tables of the protocol, learner and aggregation of the starter's linear model without DP.
 
-    Without ``--private``, the starter trains a linear model only for embeddings or several targets, and otherwise trees.
+    This applies only to a plan with embeddings or several targets, because for any other the starter without DP trains trees.
     """
     from hansa.starter.head import format_head  # only a private starter's rehearsal needs the starter
 

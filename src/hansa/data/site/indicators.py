@@ -1,4 +1,8 @@
-"""Finds the features that belong to one categorical column, for a server that must treat them together."""
+"""Finds the features that belong to one categorical column.
+
+A column's one-hot indicators sum to at most 1, so the totals of some levels reveal that of the rest. The server of boosted
+trees therefore chooses their bands together; see :mod:`hansa.learners.boosting.bands`.
+"""
 
 from __future__ import annotations
 

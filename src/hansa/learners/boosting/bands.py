@@ -153,17 +153,21 @@ def _group_bins(bin_people: Array, n_bands: int, min_people: int) -> Array:
 
 
 def _hide_small_remainder(of_bin: Array, bin_people: Array, min_people: int) -> None:
-    """Give the commonest level of a categorical column a single band, in place, if too few people have no level's band.
+    """Merge the bands of the commonest level's indicator, in place, if a categorical column's remainder is too small.
 
-    All people's total, less the bands of the levels, is the total of those with a rare level or none. Without bands of its own,
-    the commonest level is part of that remainder. A remainder that seems empty gets the same treatment, because the counts
-    have only one row of each person, and a site may have moved its few people in them.
+    The remainder is the people whose level has no band of its own, because it is rare or they have none. Subtracting the
+    levels' totals from the total of all people reveals theirs. Once its indicator has a single band, the commonest level is
+    part of the remainder, which is then large enough.
+
+    A remainder that seems empty gets the same treatment, because the counts can miss its people: they have only one row of
+    each person, and a site may have counted its few people in another bin.
 
     Args:
         of_bin, bin_people: the band and the people of each bin, for the column's indicators alone.
-        min_people: the smallest remainder that may be known.
+        min_people: the fewest people whose total may be revealed.
     """
-    # An indicator's 0 is in its first band, so the band of its largest values holds the level, unless that is the same one.
+    # An indicator's 0 is in band 0, and its 1 is in the band of the last bin of values, which precedes the missing values' bin.
+    # If that is band 0 too, the level has no band of its own.
     level_bands = of_bin[:, -2:-1]
     level_people = (bin_people * (of_bin == level_bands) * (level_bands > 0)).sum(axis=1)
 

@@ -1,5 +1,8 @@
 """Sketches the rows on which a plan trains or evaluates a model without DP.
 
+Two runs on nearly the same rows reveal the few people in which they differ. A sketch is a short summary of a set of rows, by
+which :mod:`hansa.deployment.guard.ledger.row_history` detects such a pair.
+
 The training rows and the test rows count as one set, because a run releases totals of both. A table is sketched with the
 hashes of :mod:`.sketching`, so that a model can be compared with a query.
 """
@@ -39,7 +42,11 @@ _UNNAMED: Final = "values"
 def add_model_sketches(
     of_queries: tuple[RunSketches, ...], bound: BoundData, measured: Measured, request: SketchRequest
 ) -> tuple[RunSketches, ...]:
-    """Return the result of :func:`.sketching.sketch_plan`, which is empty without queries, with the model's sketches."""
+    """Return the sketches of this run, and then, for a table, those of each earlier query in the request.
+
+    ``of_queries`` is the result of :func:`.sketching.sketch_plan`. It has the same layout, or is empty if the plan has no
+    queries. If the node has the sketches of this version of the data already, the result is one empty entry.
+    """
     if bound.site.request.form not in ("features", "float64"):  # the plan makes no examples of the rows
         return of_queries
     if request.is_repeat(str(measured.version)):
@@ -73,7 +80,8 @@ def _sketch_table(site: SiteRows, bound: BoundData, features: Sequence[str]) -> 
     is_used = in_cohort & _find_kept_rows(bound.source, site.table)
     used = site.table.take(np.flatnonzero(is_used))
 
-    # As for a query, these digests tell a difference of the cohorts from one of missing values.
+    # The cohort's digest includes the rows that are dropped for missing values. As for a query, it shows whether two runs
+    # differ in their cohorts or only in those rows.
     cohort_digest = make_digest(site.sketcher.sketch(np.flatnonzero(in_cohort)))
     people, checksums = site.sketcher.sketch(np.flatnonzero(is_used))
     rows = RowSketch("rows", people, checksums, site.digest, cohort_digest, cohort_digest)
@@ -107,7 +115,7 @@ def _find_kept_rows(source: Dataset | LocalDataset, table: Table) -> Array:
 
 
 def _list_stored_columns(study: Study, table: Table, names: Iterable[str]) -> list[str]:
-    """Return the table's columns from which some columns and variables stem."""
+    """Return the stored columns behind ``names``, where a study's variable stands for the columns that it reads."""
     resolved = {table.resolve(name) for name in study.trace_columns([name for name in names if name])}
     return sorted(name for name in resolved if name in table)
 
