@@ -12,7 +12,7 @@ import pytest
 from sklearn.metrics import r2_score, roc_auc_score
 
 import hansa as hs
-from hansa.cli.local.starter_method import draft_linear_method
+from hansa.cli.local.starter_method import draft_linear_method, has_non_negative_target
 from hansa.core.editions import LATEST_EDITION
 from hansa.plan import parse
 from hansa.plan.without_dp import read_alternatives, read_without_dp
@@ -83,7 +83,9 @@ def test_the_other_job_is_the_starter_without_privacy():
     _, plain_plan = read_both(write_job()[0])
     starter, _ = read_both(write_job(private=False)[0])
 
-    assert plain_plan.digest == starter.digest
+    # The starter chooses the key from the rows, whereas a comparison keeps the private plan's held-out rows anyway.
+    same_key = {**plain_plan.preparation, "split_key": starter.preparation["split_key"]}
+    assert replace(plain_plan, preparation=same_key).digest == starter.digest
 
 
 def draft_starter(target="y", **options):
@@ -94,7 +96,13 @@ def read_choices(text, **preparation):
     plan, _ = parse(text, {}, folder=Path())
     document = tomllib.loads(text)
     document["preparation"] |= preparation
-    return plan, read_alternatives(plan, document, Path(), lambda: draft_linear_method(plan, load_data(plan)))
+    return plan, read_alternatives(
+        plan,
+        document,
+        Path(),
+        lambda: draft_linear_method(plan, load_data(plan)),
+        is_non_negative=lambda: has_non_negative_target(plan, load_data(plan)),
+    )
 
 
 @pytest.mark.parametrize("classifies", [True, False])

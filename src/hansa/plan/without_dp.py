@@ -19,7 +19,7 @@ from hansa.errors import ConfigError
 from hansa.plan.editions.table import EDITIONS
 from hansa.plan.parsing import STARTER
 from hansa.plan.plan import Plan, parse
-from hansa.plan.preparation import BENDS
+from hansa.plan.preparation import BENDS, NON_NEGATIVE
 
 _DP_SETTINGS: Final = {
     "protocol": ("record_level_dp", "ranges", "tight_noise", "guided_splits"),
@@ -51,7 +51,12 @@ class Alternatives:
 
 
 def read_alternatives(
-    plan: Plan, document: Mapping[str, Any], folder: Path, draft_linear: Callable[[], Mapping[str, Any]]
+    plan: Plan,
+    document: Mapping[str, Any],
+    folder: Path,
+    draft_linear: Callable[[], Mapping[str, Any]],
+    *,
+    is_non_negative: Callable[[], bool] = lambda: False,
 ) -> Alternatives | None:
     """Return the plans to compare with; None if the plan gets no comparison, as for :func:`read_without_dp`.
 
@@ -59,6 +64,7 @@ def read_alternatives(
         plan, document, folder: a plan, with its file's tables and folder.
         draft_linear: returns the protocol, learner and aggregation of the starter without ``--private``, for the jobs on
             which that trains a linear model too.
+        is_non_negative: returns whether that starter would keep the predictions at or above 0.
     """
     if plan.privacy is None:
         return None
@@ -72,6 +78,8 @@ def read_alternatives(
         # Only the private starter gives each number a second input.
         preparation = document.get("preparation", {})
         plain_document["preparation"] = {key: value for key, value in preparation.items() if key != BENDS}
+        if is_non_negative():
+            plain_document["preparation"][NON_NEGATIVE] = True
 
     plain = read_without_dp(plan, plain_document, folder)
     if plain is None:

@@ -22,7 +22,7 @@ from hansa.artifacts.records import Tracker
 from hansa.cli.garbage_collection import pause_collection
 from hansa.cli.home import hint
 from hansa.cli.local.predict_vertical import holds_all_parts
-from hansa.cli.local.starter_method import draft_linear_method
+from hansa.cli.local.starter_method import draft_linear_method, has_non_negative_target
 from hansa.cli.needs import simulation_needs
 from hansa.cli.output import VERBOSITY, Json, Quiet, Verbose, emit, show, show_step, write
 from hansa.cli.plan_file import CodeFolder, Overrides, override_code, read_plan
@@ -153,7 +153,13 @@ def simulate(
         replace=replace_run,
         trackers=trackers,
         progress=False,
-        without_dp=read_alternatives(plan, document, file.parent, partial(draft_linear_method, plan, data)),
+        without_dp=read_alternatives(
+            plan,
+            document,
+            file.parent,
+            partial(draft_linear_method, plan, data),
+            is_non_negative=partial(has_non_negative_target, plan, data),
+        ),
     )
 
     resume_command = _build_resume_command(file, folder, seed, overrides)

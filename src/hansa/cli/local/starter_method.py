@@ -1,6 +1,6 @@
-"""The linear model that ``hansa init`` would write without ``--private``, whose settings follow from the sites' data.
+"""The choices that ``hansa init`` would make from the sites' data without ``--private``.
 
-The simulation of a private starter plan is compared with this model, to show what DP costs.
+The simulation of a private starter plan is compared with that job, to show what DP costs.
 """
 
 from __future__ import annotations
@@ -33,3 +33,15 @@ def draft_linear_method(plan: Plan, data: FederatedData | Mapping[str, Federated
         targets=len(plan.targets) or 1,
     )
     return tomllib.loads(method)
+
+
+def has_non_negative_target(plan: Plan, data: FederatedData | Mapping[str, FederatedData]) -> bool:
+    """Return whether a plan predicts an amount that is negative in no site's rows."""
+    if plan.preparation.get("task") != "regression":
+        return False
+
+    if isinstance(data, Mapping):
+        (data,) = data.values()
+
+    shards = map(data.shard, range(len(data)))
+    return all((examples.y >= 0).all() for shard in shards for examples in (shard.train, shard.test))
