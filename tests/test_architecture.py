@@ -108,3 +108,51 @@ def test_only_the_parser_takes_a_source_apart():
 def test_sources_are_parsed_only_where_they_are_read():
     code = read_code_outside_source_parser()
     assert {name for name, text in code.items() if re.search(r"\bSource\.parse", text)} == SOURCE_BOUNDARIES
+
+
+METRIC_AFFIX = re.compile(
+    r"(party|test|train|device|received|validation|attack|unseen)_(unseen_|local_)?"
+    r"|_(mean|median|worst_decile|standard_error)"
+)
+METRIC_NAME_BOUNDARIES = {
+    "core/metric_names.py",
+    # The names of Flower's own metrics, which they translate.
+    "client/driver/flower/results.py",
+    "learners/flower/learner.py",
+}
+
+
+def list_metric_parsing(source):
+    """Return the lines that hold a bare prefix or suffix of a metric's name, or split a metric at an underscore."""
+    nodes = list(ast.walk(ast.parse(source)))
+    in_f_strings = {id(part) for node in nodes if isinstance(node, ast.JoinedStr) for part in node.values}
+
+    lines = set()
+    for node in nodes:
+        is_text = isinstance(node, ast.Constant) and isinstance(node.value, str)
+        if is_text and id(node) not in in_f_strings and METRIC_AFFIX.fullmatch(node.value):
+            lines.add(node.lineno)
+
+        if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.args:
+            method = node.func.attr
+            argument = ast.unparse(node.args[0])
+            is_affix_method = method in ("startswith", "removeprefix", "endswith", "removesuffix")
+            if is_affix_method and re.match(r"f'(party|test|train|device|received)_", argument):
+                lines.add(node.lineno)
+            if method in ("partition", "split") and argument == "'_'" and "metric" in ast.unparse(node.func.value):
+                lines.add(node.lineno)
+    return sorted(lines)
+
+
+def test_only_one_module_takes_a_metric_name_apart():
+    """Readers that each parse names disagree on a name such as ``test_iou_mean``, and then lose that metric."""
+    samples = 'a.startswith(("test_",))\na.removeprefix(f"party_{b}")\nmetric.partition("_")\nc[f"party_{a}"]'
+    assert list_metric_parsing(samples) == [1, 2, 3]
+
+    violations = []
+    for path in SRC.rglob("*.py"):
+        name = path.relative_to(SRC).as_posix()
+        source = path.read_text(encoding="utf-8")
+        if name not in METRIC_NAME_BOUNDARIES and (METRIC_AFFIX.search(source) or '("_"' in source):
+            violations += [f"{name}:{line}" for line in list_metric_parsing(source)]
+    assert not violations

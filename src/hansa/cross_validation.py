@@ -20,6 +20,7 @@ from hansa.artifacts.records import RoundRecord
 from hansa.config import validation
 from hansa.core.assessment import FROM_SCORES
 from hansa.core.introspection import get_field_values
+from hansa.core.metric_names import get_split, read_figures, select_split
 from hansa.core.protocol import get_protocol_facts
 from hansa.core.terms import PartyShare
 from hansa.errors import ConfigError, RunError
@@ -176,7 +177,7 @@ def _tabulate_horizontal(plan: Plan, runs: Mapping[str, Run]) -> Answer:
     if averaged:
         remarks.append(f"For {', '.join(averaged)}, the row '{_POOLED_ROW}' is a weighted mean over the runs.")
     stopping_metric = get_protocol_facts(plan.protocol).stopping_metric
-    if stopping_metric and not stopping_metric.startswith("train_"):
+    if stopping_metric and get_split(stopping_metric) != "train":
         remarks.append("Early stopping has watched the held-out rows, which makes these metrics too good.")
 
     return _build_table(reports, names, {_POOLED_ROW: pooled_row}, remarks, tables)
@@ -205,12 +206,11 @@ def _to_report(record: RoundRecord) -> dict[str, float]:
     report = {"examples": n_examples, TOTAL_WEIGHT: total_weight}
     is_single_party = record.metrics.get("party_unseen_count") == 1
 
-    # Of the entries for a metric's distribution over the parties, the one without a suffix is its pooled value.
-    for key, value in record.metrics.items():
-        if key.startswith("party_") and f"{key}_median" in record.metrics:
-            name = key.removeprefix("party_").removeprefix("unseen_")
+    for figure in read_figures(record.metrics).values():
+        if figure.spread is not None:
+            name = figure.name.stem
             # A single party's own value is exact, even if its node has coarsened the sums behind the pooled one.
-            report[name] = record.metrics[f"{key}_median"] if is_single_party else value
+            report[name] = figure.spread.median if is_single_party else figure.value
             report |= {f"{name}:{index}": part for index, part in enumerate(record.sums.get(name, ()))}
 
     return report
@@ -243,8 +243,7 @@ def _validate_vertically(plan: Plan, folds: Folds, selection: Plan | None, run: 
 
     reports = {}
     for label, finished in runs.items():
-        metrics = finished.metrics.items()
-        reports[label] = {name.removeprefix("test_"): value for name, value in metrics if name.startswith("test_")}
+        reports[label] = select_split(finished.metrics, "test")
 
     names = sorted({name for report in reports.values() for name in report})
     remarks = _group_notes({label: finished.history[-1].note for label, finished in runs.items()})

@@ -16,6 +16,7 @@ from hansa.artifacts.assessments import store_assessments
 from hansa.core.assessment import Assessment, Curve
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import SupportsOutputScale, SupportsPredict
+from hansa.core.metric_names import get_split, has_split
 from hansa.core.params import Params
 from hansa.core.patterns.progress import PooledProgress, list_assessments
 from hansa.core.protocol import Progress
@@ -123,11 +124,12 @@ def select_results(
     """
     assessments = [] if report is None else list_assessments(report)
     results: list[Classification | None] = []
-    if central is not None and any(name.startswith("test_") for name in metrics):
+    if central is not None and has_split(metrics, "test"):
         if central.assessment is None:
             results.append(central)
         else:
-            assessments.insert(0, replace(central.assessment, chose_stopping_round=stopping_metric.startswith("test_")))
+            chose_round = get_split(stopping_metric) == "test"
+            assessments.insert(0, replace(central.assessment, chose_stopping_round=chose_round))
 
     results += map(_to_classification, assessments)
     if isinstance(report, PooledProgress):

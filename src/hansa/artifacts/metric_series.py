@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
 from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.strict_json import finite
+from hansa.core.metric_names import Figure, get_split, parse_metric_name
 from hansa.core.patterns.progress import drop_hidden_spread
 from hansa.core.round_notes import RoundNote
 from hansa.learners.metric_direction import CREDITS_TOPIC, DIRECTION_TOPIC
@@ -15,8 +16,6 @@ from hansa.learners.metrics import Declarations, direction, get_sort_key
 
 RESULT_COUNTS: Final = {"common": "rows in common", "predicted": "rows predicted", "columns": "columns"}
 """The metrics with which the protocols that train no model report their result, and their labels."""
-STANDARD_ERROR: Final = "_standard_error"
-"""The suffix of the metric that holds another's standard error."""
 _OTHER_COUNTS: Final = ("contributors", "parties", "queries", "neighbours", "expired", "at_work", "staleness_max")
 
 
@@ -32,7 +31,7 @@ def is_quality_metric(metric: str, *, declared: Declarations | None = None) -> b
         metric: the name in the round metrics.
         declared: what the run's own metrics declare; see :attr:`hansa.artifacts.saved_run.SavedRun.declared_metrics`.
     """
-    if not metric.startswith(("train_", "test_", "party_")):
+    if get_split(metric) not in ("train", "test", "party"):
         return False
     if declared:
         return direction(metric, declared) is not None
@@ -67,18 +66,19 @@ def format_value(metric: str, value: float) -> str:
     return f"{value:.4f}"
 
 
-def format_with_error(metric: str, metrics: Mapping[str, float]) -> str:
-    """Format one of some metrics. If they hold its standard error, add that, and drop the decimals that it makes meaningless.
+def format_figure(figure: Figure) -> str:
+    """Format a metric's value. If it has a standard error, add that, and drop the decimals that it makes meaningless.
 
-    >>> format_with_error("device_accuracy", {"device_accuracy": 0.4912, "device_accuracy_standard_error": 0.213})
+    >>> from hansa.core.metric_names import parse_metric_name
+    >>> format_figure(Figure(parse_metric_name("device_accuracy"), 0.4912, standard_error=0.213))
     '0.49 ± 0.21'
     """
-    error = metrics.get(metric + STANDARD_ERROR)
+    error = figure.standard_error
     if not error:
-        return format_value(metric, metrics[metric])
+        return format_value(str(figure.name), figure.value)
 
     decimals = 2 if error >= 0.01 else 4
-    return f"{metrics[metric]:.{decimals}f} ± {error:.{decimals}f}"
+    return f"{figure.value:.{decimals}f} ± {error:.{decimals}f}"
 
 
 def describe_status(status: str, records: Sequence[RoundRecord]) -> str:
@@ -107,13 +107,12 @@ def select_primary_metric(records: Sequence[RoundRecord], *, declared: Declarati
     available = list_metric_names(records)
 
     def is_candidate(name: str) -> bool:
-        is_summary_of_parties = name.endswith(("_mean", "_median", "_worst_decile"))
-        if not is_quality_metric(name, declared=declared) or is_summary_of_parties:
+        if not is_quality_metric(name, declared=declared) or parse_metric_name(name).is_spread:
             return False
         return any(finite(record.metrics.get(name)) is not None for record in records)
 
-    for prefix in ("test_", "party_", "train_"):
-        candidates = [name for name in available if name.startswith(prefix) and is_candidate(name)]
+    for split in ("test", "party", "train"):
+        candidates = [name for name in available if get_split(name) == split and is_candidate(name)]
         if candidates:
             return min(candidates, key=lambda name: get_sort_key(name, declared))
 

@@ -12,6 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hansa.core.learner import uses_dp_sgd
+from hansa.core.metric_names import get_split
 from hansa.core.params import Params
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.protocol import View
@@ -27,9 +28,13 @@ _MESSAGES_PER_LINK: Final = 2
 """How many messages of one type between two parties are read in full; later ones are only counted."""
 _MAX_ELEMENTS: Final = 50_000
 """The number of elements of a tensor that are read, evenly spaced."""
-_TEST_METRICS: Final = ("test_", "best_", "party_")
 _METRIC_MESSAGES: Final = ("hansa.scores", "hansa.examined", "hansa.peer-scores", "hansa.measured")
-"""The metrics and the messages that carry them, which every claim excludes."""
+"""The messages that carry test metrics, which every claim excludes."""
+
+
+def _is_test_metric(name: str) -> bool:
+    """Return whether a metric follows from test rows, which every claim excludes."""
+    return get_split(name) in ("test", "party") or name.startswith("best_")
 
 
 def observe_run(plan: Plan, data: FederatedData, claim: DPClaim) -> Observation:
@@ -42,7 +47,7 @@ def observe_run(plan: Plan, data: FederatedData, claim: DPClaim) -> Observation:
     outputs: dict[str, Any] = {"status": run.status, "cause": run.cause, "model": run.params}
     outputs |= {f"result of {name}": run.results.get(name) for name in servers}
     for record in run.history:
-        metrics = {name: value for name, value in record.metrics.items() if not name.startswith(_TEST_METRICS)}
+        metrics = {name: value for name, value in record.metrics.items() if not _is_test_metric(name)}
         fields = {name: getattr(record, name) for name in ("note", "verdicts", "invited", "credits")}
         outputs[f"round {record.round}"] = metrics | fields
 

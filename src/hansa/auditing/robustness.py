@@ -25,6 +25,7 @@ from hansa.auditing.server_view import require_synchronous
 from hansa.config.registry import find, names
 from hansa.core.introspection import get_field_values
 from hansa.core.learner import SupportsPredict
+from hansa.core.metric_names import MetricName, get_split, parse_metric_name
 from hansa.core.protocol import Aggregation
 from hansa.core.renames.classes import keep_former_names
 from hansa.core.renames.table import ATTACK_OUTCOME
@@ -202,7 +203,7 @@ def audit_attacks(
 
     clean_runs = {name: simulate(variant, data, progress=False).raise_if_failed() for name, variant in plans.items()}
     metric = _select_metric(next(iter(clean_runs.values())))
-    _, _, metric_name = metric.partition("_")
+    metric_name = parse_metric_name(metric).without_split
     if any(metric not in run.metrics for run in clean_runs.values()):
         raise ConfigError(
             "audit_attacks: the data have no test examples; provide a test split to compare the models on"
@@ -286,8 +287,7 @@ def _select_metric(clean: Run) -> str:
     if not smaller_is_better(metric, declared=own_metrics(clean.plan.learner)):
         return metric
 
-    split, _, _ = metric.partition("_")
-    return f"{split}_loss"
+    return str(MetricName(get_split(metric), "loss"))
 
 
 def _run_attack(plan: Plan, data: FederatedData, attack: Attack) -> Run:

@@ -12,6 +12,7 @@ from hansa.artifacts.metric_text import format_metric
 from hansa.artifacts.saved_run import SavedRun
 from hansa.console.pages import make_run_url
 from hansa.console.run_rows import display_name
+from hansa.core.metric_names import parse_metric_name, strip_split
 from hansa.presentation import svg_charts
 from hansa.presentation.html_blocks import captioned
 from hansa.presentation.svg_charts import Series
@@ -22,7 +23,6 @@ from hansa.reporting.assessments import list_assessments
 from hansa.reporting.classification import ROC_AXES
 from hansa.reporting.compare import SETTINGS_HEADING, compare_runs
 from hansa.reporting.details import find_full_scale
-from hansa.reporting.headline import strip_split
 
 
 def render_comparison(header: str, runs: Sequence[SavedRun]) -> str:
@@ -139,7 +139,7 @@ def _list_metrics(runs: Sequence[SavedRun]) -> list[str]:
 def _is_always_in_view(metric: str, runs: Sequence[SavedRun]) -> bool:
     """Return whether a metric is epsilon, or measures quality and is no summary over the parties."""
     is_quality = any(metric_series.is_quality_metric(metric, declared=run.declared_metrics) for run in runs)
-    is_party_summary = metric.endswith(("_mean", "_median", "_worst_decile"))
+    is_party_summary = parse_metric_name(metric).is_spread
     return metric == "epsilon" or (is_quality and not is_party_summary)
 
 

@@ -31,13 +31,13 @@ from hansa.console.runs.selection import (
     select_rows,
 )
 from hansa.core.assessment import DIFFERENCE_METRICS
+from hansa.core.metric_names import get_split, strip_split
 from hansa.core.privacy.strength import describe_weakness
 from hansa.errors import ConfigError
 from hansa.learners.evaluation.metric_distribution import smaller_is_better
 from hansa.presentation.svg_charts import shorten
 from hansa.presentation.templating import render, render_page
 from hansa.reporting.facts import STATUS_CLASSES
-from hansa.reporting.headline import strip_split
 from hansa.reporting.units import duration
 
 _MAX_CHOICES: Final = 60
@@ -94,7 +94,7 @@ def render_run_list(top: str, rows: Sequence[RunRow], notice: str, selection: Se
 
 def _has_scores_of_several_runs(rows: Sequence[RunRow]) -> bool:
     """Return whether several runs on nodes have a score of the sites' rows, which may have changed between them."""
-    return sum(bool(row.owner) and row.primary.startswith("party_") for row in rows) > 1
+    return sum(bool(row.owner) and get_split(row.primary) == "party" for row in rows) > 1
 
 
 def _list_columns(matches: Sequence[RunRow], varying: Sequence[str], selection: Selection) -> list[str]:

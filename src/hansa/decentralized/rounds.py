@@ -41,6 +41,7 @@ from hansa.core.disclosure import Released
 from hansa.core.frozen_tensors import FrozenTensors
 from hansa.core.learner import Learner, LocalWork, get_learner_note, has_local_statistics, uses_dp_sgd
 from hansa.core.message import Message, decode, encode
+from hansa.core.metric_names import get_split
 from hansa.core.params import Params
 from hansa.core.party import Party, broadcast, fit_key, get_peers
 from hansa.core.patterns.progress import add_notes
@@ -690,7 +691,7 @@ async def _report(
 
     summary = summarize_sites(parties, len(names), own_metrics(learner))
     if hides_own_metrics(me.data):  # the training metrics are this peer's alone
-        metrics = {name: value for name, value in metrics.items() if not name.startswith("train_")}
+        metrics = {name: value for name, value in metrics.items() if get_split(name) != "train"}
 
     notes = [*notes, *make_notes(describe_site_facts(parties.values()))]
     progress = add_notes(Progress(round, metrics | summary.metrics, summary.by_site), notes)

@@ -20,13 +20,14 @@ from hansa.config.source_strings import Source
 from hansa.core.assessment import Assessment
 from hansa.core.escaping import printable
 from hansa.core.folder_digests import hash_file
+from hansa.core.metric_names import has_split, parse_metric_name, strip_split
 from hansa.core.params import Params
 from hansa.core.patterns.progress import drop_hidden_spread
 from hansa.core.plurals import format_count
 from hansa.errors import ConfigError
 from hansa.reporting import facts, quality
 from hansa.reporting.assessments import list_assessments
-from hansa.reporting.headline import describe_split, strip_split
+from hansa.reporting.headline import describe_split
 from hansa.reporting.lineage import describe_signature
 from hansa.reporting.model_quality import explain_headline
 
@@ -38,8 +39,6 @@ _HOLDS_HISTOGRAMS: Final = (
 _MAX_PROSE: Final = 4000
 _FOLDERS: Final = re.compile(r"[^:=&?]*[/\\]")
 """Matches the directory part of a data source, which could leak a user or project name from the training machine."""
-_DISTRIBUTION_SUFFIXES: Final = ("_mean", "_median", "_worst_decile")
-"""The endings of the metrics that summarize the parties' individual results."""
 _MAX_LISTED_PARTIES: Final = 20
 _YAML_ESCAPES: Final = str.maketrans({'"': "", "\\": "", "\n": " "})
 """Removes the characters that could end a quoted YAML string early."""
@@ -153,7 +152,8 @@ def _tabulate_metrics(run: SavedRun, assessments: Sequence[Assessment]) -> list[
 
     rows = []
     for name, value in metrics.items():
-        if value is None or name in stated or name.startswith("train_") or name.endswith("_mean"):
+        parsed = parse_metric_name(name)
+        if value is None or name in stated or parsed.split == "train" or parsed.statistic == "mean":
             continue
         metric = strip_split(name)
         label = _escape_markdown(metric.replace("_", " "))
@@ -162,7 +162,7 @@ def _tabulate_metrics(run: SavedRun, assessments: Sequence[Assessment]) -> list[
     if not rows:
         return []
 
-    has_distribution = any(name.endswith(_DISTRIBUTION_SUFFIXES) for name in metrics)
+    has_distribution = any(parse_metric_name(name).is_spread for name in metrics)
     caveat = "" if has_distribution else "\nPer-site results were not recorded."
     return ["| metric | measured | value |", "|---|---|---|", *rows, caveat]
 
@@ -261,7 +261,7 @@ def _render_limitations(run: SavedRun) -> list[str]:
     if status != "completed":
         caveats.append(f"The run's status is {status}; the model is from its last round.")
 
-    has_party_metrics = any(name.startswith("party_") for name in run.metrics)
+    has_party_metrics = has_split(run.metrics, "party")
     if has_party_metrics and facts.get_kind(run).layout == "decentralized":
         caveats.append("Each peer was evaluated with its own model; this file holds one peer's.")
 

@@ -26,6 +26,7 @@ from msgspec import Struct, structs
 
 from hansa.core.examples import attach_site
 from hansa.core.message import Message, decode, encode
+from hansa.core.metric_names import select_split
 from hansa.core.party import Party, broadcast
 from hansa.core.patterns.nested_party import NestedParty
 from hansa.core.patterns.progress import add_notes, describe_coalition
@@ -377,14 +378,9 @@ class Retraining:
         )
 
 
-def _select_metrics(metrics: Mapping[str, float], prefix: str) -> dict[str, float]:
-    """Return the metrics whose names have this prefix, without it."""
-    return {name.removeprefix(prefix): value for name, value in metrics.items() if name.startswith(prefix)}
-
-
 def _select_common_metrics(metrics: Mapping[str, float]) -> dict[str, float]:
     """Return the metrics on the judge's test rows, or else those on the parties'."""
-    return _select_metrics(metrics, "test_") or _select_metrics(metrics, "party_")
+    return select_split(metrics, "test") or select_split(metrics, "party")
 
 
 def _keep_finite(metrics: Mapping[str, float]) -> dict[str, float]:

@@ -43,6 +43,7 @@ from hansa.config.schema import ASIDE
 from hansa.core.capabilities import get_learner_facts
 from hansa.core.examples import UNKNOWN_LABEL, Examples, LocalData
 from hansa.core.learner.script_reports import is_script_report
+from hansa.core.metric_names import MODELS, list_stem_candidates
 from hansa.core.tensor import Array, softmax
 from hansa.errors import ConfigError, DataError, nearest
 from hansa.learners import metric_traits
@@ -647,7 +648,7 @@ cross_entropy = log_loss
 
 # Names, directions, and the metrics of a learner's settings.
 
-MODEL_PREFIXES: Final = ("common_", "tuned_", "prior_", "local_", "neighbours_", "own_", "other_")
+MODEL_PREFIXES: Final = tuple(f"{model}_" for model in MODELS)
 """The prefixes with which personalization baselines and cross-site evaluation name the model that a metric measures."""
 
 
@@ -686,15 +687,7 @@ def _get_registered_traits(name: str) -> MetricTraits:
 
 def _find_stem(name: str, declared: Declarations | None) -> str:
     """Return a metric's own name, without the prefixes and suffixes with which a run reports it."""
-    # A custom metric's own name may have one of them, so every step is a candidate.
-    candidates = [name]
-    for prefix in ("test_", "party_", "train_", "validation_", "received_", "unseen_"):
-        candidates.append(candidates[-1].removeprefix(prefix))
-    for suffix in ("_worst_decile", "_median", "_mean"):
-        candidates.append(candidates[-1].removesuffix(suffix))
-    for prefix in MODEL_PREFIXES:
-        candidates.append(candidates[-1].removeprefix(prefix))
-
+    candidates = list_stem_candidates(name)
     return next((candidate for candidate in candidates if declared and candidate in declared), candidates[-1])
 
 

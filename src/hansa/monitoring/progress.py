@@ -24,10 +24,11 @@ from rich.progress import Progress as Bar
 from rich.table import Column
 from rich.text import Text
 
-from hansa.artifacts.metric_series import STANDARD_ERROR, format_with_error
+from hansa.artifacts.metric_series import format_figure
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo, Tracker, plain
 from hansa.artifacts.strict_json import dumps
 from hansa.core.escaping import printable
+from hansa.core.metric_names import read_figures
 from hansa.core.plurals import format_count
 from hansa.monitoring.notes import NewNotes, is_left_to_summary
 from hansa.monitoring.time_left import TimeLeft, is_query
@@ -36,7 +37,6 @@ _PRIORITY_METRICS = ("party_roc_auc", "party_r2", "test_accuracy", "test_loss", 
 _ROW_STEPS = {"common": "Matched", "predicted": "Predicted"}
 """The steps of a vertical run that report as round 0, by the metric that counts their rows."""
 _PARTY_COUNTS = ("party_count", "party_unseen_count")
-_SUMMARY_SUFFIXES = ("_mean", "_median", "_worst_decile")
 _SECONDS_BETWEEN_BASELINE_LINES = 1.0
 _SECONDS_BETWEEN_ROUND_LINES = 10.0
 _MAX_ROUND_LINES = 30
@@ -306,15 +306,15 @@ def make_bar(console: Console) -> Bar:
 
 def format_metrics(metrics: Mapping[str, float], limit: int = 3, *, epsilon: bool = False) -> str:
     """Return the most important metrics in one line, and with ``epsilon`` the privacy budget spent so far."""
-    names = [name for name in _PRIORITY_METRICS if name in metrics]
-    names += [
-        name for name in metrics if name not in names and name.startswith(("test_", "party_", "train_", "device_"))
-    ]
+    # A metric's spread over the parties says little beside the metric itself, so only the report has it.
+    figures = read_figures(metrics)
+    names = [name for name in _PRIORITY_METRICS if name in figures]
+    for name, figure in figures.items():
+        is_measured = figure.name.split in ("test", "party", "train", "device")
+        if is_measured and name not in names and name not in _PARTY_COUNTS:
+            names.append(name)
 
-    # The summaries of a metric over the parties say little beside the metric itself, so only the report has them.
-    names = [name for name in names if not _is_party_summary(name, metrics) and not name.endswith(STANDARD_ERROR)]
-
-    parts = [f"{printable(name)} {format_with_error(name, metrics)}" for name in names[:limit]]
+    parts = [f"{printable(name)} {format_figure(figures[name])}" for name in names[:limit]]
     if "reports_accepted" in metrics:
         parts.append(f"{metrics['reports_accepted']:,.0f} reports")
     if epsilon and "epsilon" in metrics:
@@ -322,12 +322,3 @@ def format_metrics(metrics: Mapping[str, float], limit: int = 3, *, epsilon: boo
         parts.append(f"epsilon {metrics['epsilon']:.3g}{budget}")
 
     return "  ".join(parts)
-
-
-def _is_party_summary(name: str, metrics: Mapping[str, float]) -> bool:
-    """Return whether a metric counts the evaluated parties, or describes how another of the metrics varies among them."""
-    if name in _PARTY_COUNTS:
-        return True
-
-    stems = [name.removesuffix(suffix) for suffix in _SUMMARY_SUFFIXES if name.endswith(suffix)]
-    return name.startswith("party_") and any(stem in metrics for stem in stems)

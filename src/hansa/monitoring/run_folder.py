@@ -61,6 +61,7 @@ from hansa.config.spellings import Spelling
 from hansa.config.toml import respell_text, to_toml
 from hansa.core.csv_output import format_csv
 from hansa.core.learner import Learner
+from hansa.core.metric_names import read_figures
 from hansa.core.params import Params
 from hansa.core.platforms import fsync, write_atomically
 from hansa.core.protocol import Verdict
@@ -463,8 +464,8 @@ def _party_rows(records: Iterable[RoundRecord]) -> list[dict[str, Any]]:
 
 def _select_pooled(record: RoundRecord) -> dict[str, float]:
     """Return the metrics of all parties together, under the names of a single party's."""
-    names = [name for name in record.metrics if name.startswith("party_") and f"{name}_median" in record.metrics]
-    pooled = {name.removeprefix("party_"): record.metrics[name] for name in names}
+    figures = read_figures(record.metrics).values()
+    pooled = {figure.name.without_split: figure.value for figure in figures if figure.spread is not None}
     return {**pooled, "examples": record.sums["examples"][0]}
 
 

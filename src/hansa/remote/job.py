@@ -15,7 +15,7 @@ from typing import Final, final
 from hansa.artifacts.records import RunEnd, RunInfo, Tracker, build_round_record
 from hansa.artifacts.saved_run import read_run
 from hansa.core.escaping import printable, printable_lines
-from hansa.core.patterns.progress import decode_progress
+from hansa.core.patterns.progress import decode_progress, list_assessments
 from hansa.deployment import client
 from hansa.deployment.catalogue.listing import render_table
 from hansa.deployment.identity.credentials import Credentials
@@ -28,6 +28,7 @@ from hansa.deployment.wire.waiting import describe_wait, find_hold_code, find_wa
 from hansa.errors import ConfigError, NotAuthorized
 from hansa.monitoring.display import progress_trackers
 from hansa.monitoring.run_folder import numbered
+from hansa.monitoring.shown_rounds import omit_misleading_accuracy
 from hansa.plan import Plan
 from hansa.remote.coordinator import runs as coordinated_runs
 from hansa.remote.download import download
@@ -348,8 +349,11 @@ class _Display:
         started = self._job.view.started or self._job.view.created
         duration = max(0.0, event.time - max(started, self._previous_time))
         self._previous_time = event.time
+
+        progress = decode_progress(event.progress)
+        record = build_round_record(progress, event.time - started, duration)
         for bar in self._bars:
-            bar.round(build_round_record(decode_progress(event.progress), event.time - started, duration))
+            bar.round(omit_misleading_accuracy(record, list_assessments(progress)))
 
     def end(self) -> None:
         """Close the bars with the run's final status."""

@@ -22,6 +22,7 @@ from hansa.config.toml import tables_of
 from hansa.core.escaping import printable, printable_lines
 from hansa.core.examples import Examples
 from hansa.core.message import Message, decode
+from hansa.core.metric_names import parse_metric_name
 from hansa.core.params import Params
 from hansa.core.plurals import format_count
 from hansa.core.services import Service
@@ -407,5 +408,6 @@ def _read_provenance(saved: SavedRun) -> Provenance:
 
 def _is_headline(metric: str) -> bool:
     """Return whether the summary lists a metric. It omits the statistics of a metric's spread over the parties."""
-    spreads = ("_mean", "_median", "_worst_decile", "_count")
-    return metric.startswith(("test_", "train_", "party_", "device_", "epsilon")) and not metric.endswith(spreads)
+    name = parse_metric_name(metric)
+    is_measured = name.split in ("test", "train", "party", "device") or metric.startswith("epsilon")
+    return is_measured and not name.is_spread and not metric.endswith("_count")

@@ -9,10 +9,12 @@ from typing import Final
 import numpy as np
 from msgspec.structs import replace
 
+from hansa.artifacts.assessment_text import is_stated
 from hansa.artifacts.assessments import read_assessments
 from hansa.artifacts.classification import Classification, read_results
 from hansa.artifacts.saved_run import SavedRun
-from hansa.core.assessment import Assessment, Curve, Source
+from hansa.core.assessment import FROM_SCORES, Assessment, Curve, Source
+from hansa.core.metric_names import read_figures
 from hansa.reporting import facts
 
 SPLITS: Final[Mapping[Source, str]] = {"parties": "party", "guest": "test", "unseen": "party_unseen", "central": "test"}
@@ -33,7 +35,10 @@ def list_assessments(run: SavedRun) -> list[Assessment]:
 
 def select_assessments(assessments: Iterable[Assessment], metrics: Mapping[str, float]) -> list[Assessment]:
     """Return one assessment for each set of rows, the most important first. ``metrics`` are the run's last ones."""
-    by_source = {assessment.source: _withhold_noisy_figures(assessment) for assessment in assessments}
+    by_source = {
+        assessment.source: _add_stated_metrics(_withhold_noisy_figures(assessment), metrics)
+        for assessment in assessments
+    }
 
     # A simulation's central test set is usually the union of the sites' held-out rows.
     pooled = by_source.get("parties") or by_source.get("unseen")
@@ -44,6 +49,27 @@ def select_assessments(assessments: Iterable[Assessment], metrics: Mapping[str, 
             del by_source["central"]
 
     return [by_source[source] for source in SPLITS if source in by_source]
+
+
+def _add_stated_metrics(assessment: Assessment, metrics: Mapping[str, float]) -> Assessment:
+    """Return the assessment with the run's other metrics on the same rows that belong beside the headline.
+
+    The totals of the scores give only some metrics. The learner computes any other, and it arrives with the round.
+    """
+    if assessment.source not in SPLITS or assessment.is_noised or assessment.headline not in assessment.metrics:
+        return assessment
+
+    added = {}
+    for figure in read_figures(metrics).values():
+        stem = figure.name.stem
+        is_on_same_rows = str(figure.name) == f"{SPLITS[assessment.source]}_{stem}"
+
+        # If an assessment lacks its accuracy or a ranking metric, then a rule has withheld it.
+        is_decided = stem in assessment.metrics or stem in ("accuracy", *FROM_SCORES)
+        if is_on_same_rows and not is_decided and is_stated(stem) and math.isfinite(figure.value):
+            added[stem] = figure.value
+
+    return replace(assessment, metrics=assessment.metrics | added)
 
 
 def _withhold_noisy_figures(assessment: Assessment) -> Assessment:

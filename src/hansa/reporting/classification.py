@@ -13,6 +13,7 @@ from hansa.artifacts.assessment_text import describe_rows, format_share
 from hansa.artifacts.classification import read_results
 from hansa.artifacts.saved_run import SavedRun
 from hansa.core.assessment import Assessment, Curve
+from hansa.core.metric_names import has_split, strip_split
 from hansa.learners.metrics import of_classes
 from hansa.presentation import svg_charts
 from hansa.presentation.html_blocks import EMPTY, captioned, paragraph, table
@@ -21,7 +22,6 @@ from hansa.presentation.svg_plots import draw_heatmap, draw_probabilities
 from hansa.presentation.templating import render_macro
 from hansa.reporting import facts
 from hansa.reporting.assessments import list_assessments
-from hansa.reporting.headline import strip_split
 
 ROC_AXES: Final = ("false positive rate", "true positive rate")
 _NOTABLE_ERROR: Final = 0.005
@@ -139,7 +139,7 @@ def explain_absence(run: SavedRun) -> str:
         return ""
 
     layout = facts.get_kind(run).layout
-    has_central_test_set = any(name.startswith("test_") for name in run.metrics)
+    has_central_test_set = has_split(run.metrics, "test")
     recorded_reason = next((result.obstacle for result in read_results(run.status) if result.obstacle), "")
 
     if recorded_reason:

@@ -21,6 +21,7 @@ from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
 from hansa.config.respell import to_standard
 from hansa.config.toml import respell_text, tables_of
+from hansa.core.metric_names import get_split, parse_metric_name, strip_split
 from hansa.core.plurals import format_count
 from hansa.errors import ConfigError
 from hansa.learners.evaluation.metric_distribution import smaller_is_better
@@ -38,7 +39,7 @@ from hansa.presentation.html_blocks import (
 from hansa.presentation.svg_charts import Series, number
 from hansa.reporting import facts
 from hansa.reporting.assessments import find_repeated_metric, list_assessments
-from hansa.reporting.headline import get_baselines, strip_split
+from hansa.reporting.headline import get_baselines
 from hansa.reporting.participation import render_participation
 from hansa.reporting.quality import qualify_site_mean
 from hansa.reporting.robust_verdicts import summarize_verdicts
@@ -48,13 +49,13 @@ from hansa.reporting.units import size
 MAX_ROWS: Final = 200
 """The maximum number of rows in a table of notes, failures, verdicts or credits."""
 
-_SPLIT_LINES: Final = (("test_", "central test set"), ("train_", "clients of the round"), ("party_", "over sites"))
-"""Metrics that differ only in these prefixes share a chart. Each prefix has the label of its line."""
+_SPLIT_LINES: Final = {"test": "central test set", "train": "clients of the round", "party": "over sites"}
+"""Metrics that differ only in these splits share a chart. Each split has the label of its line."""
 _VERTICAL_LINES: Final = {"central test set": "guest's test rows", "clients of the round": "training rows"}
 """The labels that replace those above in vertical FL."""
 _PRIVACY_LINES: Final = {"epsilon": "spent", "epsilon_limit": "budget"}
-_STATISTIC_LINES: Final = (("_worst_decile", "worst decile of sites"), ("_mean", ""), ("_median", ""))
-"""The suffixes of the statistics over parties, with their labels. One with an empty label is not plotted."""
+_STATISTIC_LINES: Final = {"worst_decile": "worst decile of sites", "mean": "", "median": ""}
+"""The labels of the statistics over parties. One with an empty label is not plotted."""
 
 
 @final
@@ -274,7 +275,7 @@ def baseline_levels(run: SavedRun, metrics: Mapping[str, str]) -> dict[str, floa
         run: the run.
         metrics: the chart's metrics, keyed by line label.
     """
-    tested = next((metric for metric in metrics.values() if metric.startswith("test_")), "")
+    tested = next((metric for metric in metrics.values() if get_split(metric) == "test"), "")
     return get_baselines(tested, run.table("baselines"))
 
 
@@ -325,16 +326,11 @@ def _chart_and_line(metric: str) -> tuple[str, str]:
     if metric == "party_count":
         return "site count", ""
 
-    if metric.startswith("party_"):
-        stem = metric.removeprefix("party_")
-        for suffix, line in _STATISTIC_LINES:
-            if stem.endswith(suffix):
-                return stem.removesuffix(suffix), line
-
-    for prefix, line in _SPLIT_LINES:
-        if metric.startswith(prefix):
-            return metric.removeprefix(prefix), line
-
+    name = parse_metric_name(metric)
+    if name.is_spread:
+        return name.with_statistic("").without_split, _STATISTIC_LINES[name.statistic]
+    if name.split in _SPLIT_LINES:
+        return name.without_split, _SPLIT_LINES[name.split]
     return metric, metric
 
 

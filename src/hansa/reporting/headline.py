@@ -14,6 +14,7 @@ from hansa.artifacts.gains import Gains
 from hansa.artifacts.gains.party_scores import PartyScores, format_gain
 from hansa.artifacts.metric_text import describe_metric, format_metric, get_full_scale, get_label
 from hansa.artifacts.strict_json import finite
+from hansa.core.metric_names import get_split, strip_split
 from hansa.learners.evaluation.metric_distribution import smaller_is_better
 from hansa.learners.metrics import Declarations
 from hansa.presentation import svg_charts
@@ -28,9 +29,9 @@ FEDERATED: Final = "Federated"
 CENTRALIZED: Final = "Centralized"
 
 _SPLIT_LABELS: Final = {
-    "test_": "on the central test set",
-    "party_": "on the sites' local test sets",
-    "train_": "on the training examples",
+    "test": "on the central test set",
+    "party": "on the sites' local test sets",
+    "train": "on the training examples",
 }
 # The display label of each baseline, by its name in the parties' metrics and in the run's baselines.
 _PARTY_BASELINES: Final = {"common": GLOBAL_MODEL}
@@ -47,27 +48,15 @@ _TIE_TOLERANCE: Final = 0.02
 """The relative difference up to which two results count as equally good."""
 
 
-def strip_split(metric: str) -> str:
-    """Strip the ``test_``, ``party_`` or ``train_`` prefix from a metric name.
-
-    >>> strip_split("test_accuracy"), strip_split("contributors")
-    ('accuracy', 'contributors')
-    """
-    for prefix in _SPLIT_LABELS:
-        if metric.startswith(prefix):
-            return metric.removeprefix(prefix)
-    return metric
-
-
 def describe_split(metric: str, vertical: bool = False) -> str:
     """Return where a metric was measured, in words. A ``vertical`` run has no central test set.
 
     >>> describe_split("test_accuracy"), describe_split("contributors")
     ('on the central test set', '')
     """
-    if vertical and metric.startswith("test_"):
+    if vertical and get_split(metric) == "test":
         return "on the guest's test rows"
-    return next((label for prefix, label in _SPLIT_LABELS.items() if metric.startswith(prefix)), "")
+    return _SPLIT_LABELS.get(get_split(metric), "")
 
 
 def get_baselines(metric: str, baselines: Mapping[str, Any], all_parties: bool = False) -> dict[str, float]:
@@ -83,7 +72,7 @@ def get_baselines(metric: str, baselines: Mapping[str, Any], all_parties: bool =
         baselines: as in :class:`~hansa.artifacts.records.RunEnd`.
         all_parties: whether ``party_*`` metrics cover all parties, and hence the same examples as the central test set.
     """
-    is_comparable = metric.startswith("test_") or (all_parties and metric.startswith("party_"))
+    is_comparable = get_split(metric) == "test" or (all_parties and get_split(metric) == "party")
     if not is_comparable:
         return {}
 
@@ -103,7 +92,7 @@ def get_party_baselines(metric: str, metrics: Mapping[str, float]) -> dict[str, 
     >>> get_party_baselines("party_loss", {"party_loss": 0.1, "party_common_loss": 0.2})
     {'Global model': 0.2}
     """
-    if not metric.startswith("party_"):
+    if get_split(metric) != "party":
         return {}
 
     by_label = {}

@@ -4,26 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
+from itertools import product
 from typing import Final
 
 from markupsafe import Markup
 
 from hansa.artifacts.metric_text import format_metric, get_full_scale, get_label
+from hansa.core.metric_names import MetricName, parse_metric_name, split_model
 from hansa.core.patterns.progress import drop_hidden_spread
 from hansa.learners.metrics import Declarations
 from hansa.presentation import svg_charts
 from hansa.presentation.html_blocks import EMPTY, hero, paragraph, table
 
-# A metric is named party_{group}{model}{metric}_{statistic}. These tables label its group and its model.
-_GROUPS: Final = {"": "", "unseen_": " (unseen)"}
 _MODELS: Final = {
     "": "this run's model",
-    "common_": "global model",
-    "tuned_": "global model, fine-tuned locally",
-    "prior_": "global model with local class priors",
-    "neighbours_": "global model with local kNN correction",
-    "local_": "local-only model, after local_epochs",
+    "common": "global model",
+    "tuned": "global model, fine-tuned locally",
+    "prior": "global model with local class priors",
+    "neighbours": "global model with local kNN correction",
+    "local": "local-only model, after local_epochs",
 }
+"""The label of each model, by the word that stands for it in a metric's name."""
 
 
 def render_model_comparison(metrics: Mapping[str, float], *, declared: Declarations | None = None) -> Markup:
@@ -34,35 +35,31 @@ def render_model_comparison(metrics: Mapping[str, float], *, declared: Declarati
     """
     metrics = drop_hidden_spread(metrics)
 
-    # The label of each combination of group and model, by its part of the metrics' names.
-    labels = {}
-    for model, model_label in _MODELS.items():
-        for group, group_label in _GROUPS.items():
-            labels[f"{group}{model}"] = model_label + group_label
-
-    metric = _select_metric(metrics, labels)
+    metric = _select_metric(metrics)
     if metric is None:
         return EMPTY
 
     rows = []
     ranges = dict[str, tuple[float, float]]()
-    for prefix, name in labels.items():
-        if f"party_{prefix}{metric}_mean" not in metrics:
+    unseen = ""
+    for (model, model_label), is_unseen in product(_MODELS.items(), (False, True)):
+        prefix = f"{model}_" if model else ""
+        name = MetricName("party", prefix + metric, is_unseen=is_unseen)
+        mean = metrics.get(str(name.with_statistic("mean")))
+        if mean is None:
             continue
 
-        mean = metrics[f"party_{prefix}{metric}_mean"]
-        worst = metrics[f"party_{prefix}{metric}_worst_decile"]
-        ranges[name] = (worst, mean)
+        if is_unseen:
+            unseen = "; unseen sites were held out of training"
+        row_label = f"{model_label} (unseen)" if is_unseen else model_label
+        worst = metrics[str(name.with_statistic("worst_decile"))]
+        ranges[row_label] = (worst, mean)
 
         # The fraction of the parties for which this model beats the global one.
-        improved = metrics.get(f"party_{prefix}helped")
-        is_global_model = prefix.endswith("common_")
-        percentage = "" if improved is None or is_global_model else f"{improved:.0%}"
-        rows.append([name, format_metric(metric, mean, declared), format_metric(metric, worst, declared), percentage])
-
-    unseen = ""
-    if any(name.endswith(_GROUPS["unseen_"]) for name in ranges):
-        unseen = "; unseen sites were held out of training"
+        improved = metrics.get(str(MetricName("party", f"{prefix}helped", is_unseen=is_unseen)))
+        percentage = "" if improved is None or model == "common" else f"{improved:.0%}"
+        values = [format_metric(metric, value, declared) for value in (mean, worst)]
+        rows.append([row_label, *values, percentage])
 
     label = get_label(metric, declared)
     title = f"{label[:1].upper()}{label[1:]}: worst decile to mean over sites"
@@ -78,14 +75,12 @@ def render_model_comparison(metrics: Mapping[str, float], *, declared: Declarati
     return paragraph(f"Models compared on the sites' local test sets{unseen}:") + hero(chart) + table(head, rows)
 
 
-def _select_metric(metrics: Mapping[str, float], models: Mapping[str, str]) -> str | None:
+def _select_metric(metrics: Mapping[str, float]) -> str | None:
     """Return the metric by which to compare, other than the loss if possible; None if no other model was evaluated."""
     candidates = []
-    for model in models:
-        for name in metrics:
-            if model and name.startswith(f"party_{model}") and name.endswith("_worst_decile"):
-                candidates.append(name.removeprefix(f"party_{model}").removesuffix("_worst_decile"))
+    for name in map(parse_metric_name, metrics):
+        model, metric = split_model(name.stem)
+        if name.statistic == "worst_decile" and model in _MODELS and (model or name.is_unseen):
+            candidates.append(metric)
 
-    # One model's prefix can be the start of another's, so the shortest rest is the metric: "accuracy", and not
-    # "tuned_accuracy".
     return min(candidates, key=lambda name: (name == "loss", len(name)), default=None)

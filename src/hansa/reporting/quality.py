@@ -27,6 +27,7 @@ from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.saved_run import SavedRun
 from hansa.core.assessment import DIFFERENCE_METRICS, Assessment
 from hansa.core.escaping import printable
+from hansa.core.metric_names import Split, get_split, has_split, select_split, strip_split
 from hansa.core.plurals import format_count
 from hansa.core.study.embeddings import collapse_features
 from hansa.data.signature.signature import Signature
@@ -55,8 +56,8 @@ def list_replaced_metrics(names: Iterable[str]) -> set[str]:
     """Return the metrics that a short summary does not list: those that it states, and those of the training."""
     replaced = set()
     for name in names:
-        split, _, stem = name.partition("_")
-        if split in ("train", "test", "party") and (is_stated(stem) or stem in ("loss", "mse", "steps", WITHHELD)):
+        stem = strip_split(name)
+        if stem != name and (is_stated(stem) or stem in ("loss", "mse", "steps", WITHHELD)):
             replaced.add(name)
         elif name in DIFFERENCE_METRICS:
             replaced.add(name)
@@ -87,13 +88,14 @@ def summarize_saved(run: SavedRun) -> list[str]:
         is_short=has_short_summary(run),
         is_private=is_private,
         classes=read_classes(run),
+        pools_test_rows=run.virtual,  # A folder does not record a separate test set, but its tables list those metrics.
     )
     return lines + warn_of_changed_data(run)
 
 
 def warn_of_changed_data(run: SavedRun) -> list[str]:
     """Return a warning if a run with held-out figures went on with new data, which the site has split again."""
-    has_held_out_figures = any(name.startswith(("party_", "test_")) for name in run.metrics)
+    has_held_out_figures = has_split(run.metrics, "party", "test")
     if run.statement is None or not has_held_out_figures:
         return []
 
@@ -139,6 +141,7 @@ def summarize_quality(
     is_short: bool,
     is_private: bool,
     classes: Sequence[object] = (),
+    pools_test_rows: bool = False,
 ) -> list[str]:
     """Return the first lines of a completed run's summary.
 
@@ -149,6 +152,7 @@ def summarize_quality(
             asks for its headline metric, if the accuracy is only that of a constant, or if it calls for a warning.
         is_private: whether the run has differential privacy.
         classes: the model's classes, if they are known.
+        pools_test_rows: see :func:`state_unassessed`.
     """
     if not records:
         return []
@@ -162,7 +166,7 @@ def summarize_quality(
 
     lines += state_penalty(record)
     if is_short:
-        lines += state_unassessed(record, assessments)
+        lines += state_unassessed(record, assessments, pools_test_rows=pools_test_rows)
         has_site_figures = record.parties or "party_count" in record.metrics
         if is_private and not has_site_figures and all(each.source == "central" for each in assessments):
             lines.append(_UNDER_DP)
@@ -214,11 +218,20 @@ def suggest_prediction(folder: Path, signature: Signature | None = None) -> str:
     return f"Next: {join_command(['hansa', 'predict', str(folder), rows])}"
 
 
-def state_unassessed(record: RoundRecord, assessments: Sequence[Assessment]) -> list[str]:
-    """Return a line for the sites' held-out rows and one for the central test set, unless an assessment covers those rows."""
+def state_unassessed(
+    record: RoundRecord, assessments: Sequence[Assessment], *, pools_test_rows: bool = False
+) -> list[str]:
+    """Return a line for the sites' held-out rows and one for the central test set, unless an assessment covers those rows.
+
+    Args:
+        record: the last round.
+        assessments: the run's.
+        pools_test_rows: whether the central test set is just the sites' held-out rows. Equal losses show that for most
+            models, but a survival model's loss depends on which rows are scored together.
+    """
     metrics = record.metrics
     assessed = {SPLITS[assessment.source] for assessment in assessments}
-    is_same_test = has_one_test_set(metrics)
+    is_same_test = has_one_test_set(metrics) or (pools_test_rows and "party_c_index" in metrics)
     lines = []
 
     is_covered = "party" in assessed or ("test" in assessed and is_same_test)
@@ -247,16 +260,16 @@ def qualify_site_mean(metric: str, assessments: Iterable[Assessment] = ()) -> st
     # Earlier releases had pooled curves without an interval, and reported the mean beside them.
     pooled = {f"{SPLITS[each.source]}_roc_auc" for each in assessments if each.interval is not None}
     is_pooled = "pooled_" in metric or metric in pooled
-    is_site_auc = metric.startswith("party_") and metric.endswith("_auc")
+    is_site_auc = get_split(metric) == "party" and metric.endswith("_auc")
     return " (mean over sites)" if is_site_auc and not is_pooled else ""
 
 
-def _format_figures(metrics: Mapping[str, float], split: str) -> str:
-    prefix = f"{split}_"
-    values = {name.removeprefix(prefix): value for name, value in metrics.items() if name.startswith(prefix)}
+def _format_figures(metrics: Mapping[str, float], split: Split) -> str:
+    values = select_split(metrics, split)
     stated = [stem for stem in select_ranked(values) if is_stated(stem) and not math.isnan(values[stem])]
     return ", ".join(
-        f"{get_label(stem)} {format_metric(stem, values[stem])}{qualify_site_mean(prefix + stem)}" for stem in stated
+        f"{get_label(stem)} {format_metric(stem, values[stem])}{qualify_site_mean(f'{split}_{stem}')}"
+        for stem in stated
     )
 
 

@@ -30,6 +30,7 @@ from hansa.artifacts.records import mean_message_sizes
 from hansa.artifacts.saved_run import SavedRun
 from hansa.artifacts.strict_json import finite
 from hansa.core.assessment import Assessment
+from hansa.core.metric_names import select_split, split_model, strip_split
 from hansa.core.plurals import format_count
 from hansa.core.privacy.claim import PUBLIC_NOISE
 from hansa.errors import ConfigError
@@ -64,7 +65,6 @@ from hansa.reporting.headline import (
     render_gains,
     render_result_chart,
     render_verdicts,
-    strip_split,
     tabulate_gains,
 )
 from hansa.reporting.lineage import render_models
@@ -414,7 +414,8 @@ def _suggest_comparison(run: SavedRun, baselines: Mapping[str, float]) -> str:
 
     if LOCAL_ONLY in baselines:
         return "The run has no scores of local models on their sites' own test rows. Run it again to get them."
-    if baselines or any(name.startswith("party_local_") for name in run.metrics):
+    party_models = {split_model(name)[0] for name in select_split(run.metrics, "party")}
+    if baselines or "local" in party_models:
         return ""
     if run.virtual:
         return "Is it better than training alone? To find out: hansa simulate PLAN --set simulation.baselines=true"

@@ -14,6 +14,7 @@ from hansa.artifacts.model_artifact import is_self_contained
 from hansa.artifacts.records import MAX_MEMBERS
 from hansa.config.toml import tables_of
 from hansa.core.learner import get_full_model
+from hansa.core.metric_names import has_split
 from hansa.core.params import Params
 from hansa.core.protocol import Progress, get_protocol_facts
 from hansa.core.site import uses_site
@@ -95,7 +96,7 @@ def add_assessments(folder: RunFolder | None, run: Run, data: FederatedData, rep
         return run
 
     metrics = run.history[-1].metrics if run.history else {}
-    was_tested_centrally = any(name.startswith("test_") for name in metrics)
+    was_tested_centrally = has_split(metrics, "test")
 
     central = None
     scored = get_scored_model(run)

@@ -15,6 +15,7 @@ from msgspec import structs
 from hansa.artifacts.ancestors import fingerprint_source, make_key, trace_file, trace_input, trace_run, trace_selection
 from hansa.core.examples import Examples, LocalData
 from hansa.data import FederatedData
+from hansa.data.federated import Packed
 from hansa.plan import Plan, plain
 from hansa.privacy.lineage import Ancestor, make_unknown, select_data_inputs
 from hansa.privacy.statement import Statement, statement
@@ -25,7 +26,7 @@ _SAMPLED_ROWS: Final = 64
 @final
 @dataclass(frozen=True)
 class Provenance:
-    """What a run's privacy statement needs beside the plan. The accountant runs only once the statement is asked for.
+    """What a run's privacy statement and summary need beside the plan. The accountant runs only for the statement.
 
     Args:
         ancestors: the runs and files that the run derives from.
@@ -33,6 +34,7 @@ class Provenance:
         population, sizes: as for :func:`hansa.privacy.statement.statement`.
         began: the run's start in Unix time.
         emulates_secure_sums: whether the run omitted the cryptography of its secure sums.
+        pools_test_rows: whether the central test set is known to be only the parties' held-out rows together.
     """
 
     ancestors: tuple[Ancestor, ...] = ()
@@ -41,6 +43,7 @@ class Provenance:
     sizes: tuple[int, ...] = ()
     began: float = 0.0
     emulates_secure_sums: bool = False
+    pools_test_rows: bool = False
 
     def build_statement(self, plan: Plan) -> Statement:
         """Return the run's privacy statement, with its lineage."""
@@ -52,6 +55,15 @@ class Provenance:
 
             return structs.replace(result, warnings=(emulation_labels.WARNING, *result.warnings))
         return result
+
+
+def pools_test_rows(data: object) -> bool:
+    """Return whether the data is known to have no test set besides the parties' own. It reads no lazy data."""
+    if not isinstance(data, Packed):
+        return False
+
+    predefined = data.predefined_test
+    return predefined is None or predefined.rows is not None
 
 
 def fingerprint_data(plan: Plan, role_data: Iterable[FederatedData]) -> tuple[str, ...]:

@@ -86,7 +86,7 @@ from hansa.simulation.model_files import add_assessments, defer_signature, write
 from hansa.simulation.parties import Earlier, build_federation
 from hansa.simulation.plan_data import select_query_data
 from hansa.simulation.private_advice import list_private_advice
-from hansa.simulation.provenance import Provenance, fingerprint_data
+from hansa.simulation.provenance import Provenance, fingerprint_data, pools_test_rows
 from hansa.simulation.recording.build import Determinants
 from hansa.simulation.rehearsal import Node, Rehearsal, list_losses
 from hansa.simulation.run import Run
@@ -376,6 +376,7 @@ class Session:
             sizes=sizes,
             began=time(),
             emulates_secure_sums=self.secure_sum_emulation is not None,
+            pools_test_rows=pools_test_rows(self.data),
         )
 
         input_files = files_of(self.plan.inputs)

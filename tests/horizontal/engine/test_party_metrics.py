@@ -12,7 +12,6 @@ from msgspec import structs
 import hansa as hs
 from hansa.core.disclosure.checker import NEW_NODE_CHECKER
 from hansa.core.party import Party
-from hansa.core.patterns.progress import SPREAD_SUFFIXES
 from hansa.decentralized import DecentralizedSGD
 from hansa.horizontal import Hierarchical, Scores
 from hansa.learners import BoostedTrees, Linear, Softmax
@@ -87,7 +86,7 @@ def test_pooled_metrics_equal_those_of_consenting_sites(name, simulate):
         assert seen_with_consent and not seen
 
     for metric, value in named.metrics.items():
-        if metric.endswith(SPREAD_SUFFIXES):
+        if metric.endswith(("_mean", "_median", "_worst_decile")):
             assert math.isnan(pooled.metrics[metric])
         elif metric.startswith("party_"):
             assert pooled.metrics[metric] == pytest.approx(value, rel=1e-5)

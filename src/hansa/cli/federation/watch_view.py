@@ -16,6 +16,7 @@ from hansa.artifacts.records import RunEnd, RunInfo, Status, Tracker, build_roun
 from hansa.artifacts.strict_json import dumps
 from hansa.cli.output import VERBOSITY
 from hansa.core.escaping import printable
+from hansa.core.metric_names import has_split
 from hansa.core.patterns.progress import decode_progress, list_assessments, read_notes, unpack_sums
 from hansa.core.plurals import format_count
 from hansa.core.protocol import Progress
@@ -25,6 +26,7 @@ from hansa.deployment.wire.reasons import AwaitingApproval, format_aside
 from hansa.deployment.wire.waiting import describe_wait, name_party, separate_obstacles
 from hansa.monitoring.notes import NewNotes, is_routine
 from hansa.monitoring.progress import Lines, Live
+from hansa.monitoring.shown_rounds import omit_misleading_accuracy
 
 _MAX_LINE_CHARS = 4000
 _NO_QUALITY = (
@@ -140,7 +142,7 @@ class WatchView:
 
     def _explain_missing_quality(self, progress: Progress, *, is_first: bool) -> None:
         """Explain why a run with a privacy budget shows no test metrics, if it has none."""
-        if any(name.startswith(("test_", "party_", "device_")) for name in self.metrics):
+        if has_split(self.metrics, "test", "party", "device"):
             return
 
         is_fleet = "reports_accepted" in self.metrics
@@ -159,7 +161,8 @@ class WatchView:
 
         elapsed, duration = self._stopwatch.end_round(time)
         if not VERBOSITY.quiet:
-            self._tracker.round(build_round_record(progress, elapsed, duration))
+            record = build_round_record(progress, elapsed, duration)
+            self._tracker.round(omit_misleading_accuracy(record, list_assessments(progress)))
         elif notes := self._notes.select(read_notes(progress)):  # a note may be a warning
             self.show_text(f"round {progress.round}: {notes}")
 

@@ -51,10 +51,11 @@ from hansa.reporting.quality import suggest_prediction
 from hansa.simulation.checks import check
 from hansa.simulation.plan_data import has_site_tables, load_role_data
 from hansa.simulation.rehearsal import describe_loss
-from hansa.simulation.run import Run, describe_end, list_results, predicts_tables
+from hansa.simulation.run import Run
 from hansa.simulation.secure_sums import suggest_emulation
 from hansa.simulation.settings import TABLES, Simulation, build_settings
 from hansa.simulation.sites import set_launcher
+from hansa.simulation.summary import describe_end, list_results, predicts_tables
 
 _EXIT_CODES = {"completed": 0, "stopped": 0, "interrupted": 130, "failed": 1}
 _PROGRESS_SECONDS: Final = 20.0

@@ -16,6 +16,7 @@ from hansa.artifacts.strict_json import finite
 from hansa.config import spellings
 from hansa.console.run_rows import RunRow
 from hansa.core.assessment import DIFFERENCE_METRICS
+from hansa.core.metric_names import MetricName, get_split
 from hansa.errors import ConfigError, nearest
 
 FIELDS: Final = {
@@ -223,8 +224,7 @@ def choose_columns(rows: Sequence[RunRow], varying: Sequence[str]) -> list[str]:
     metrics = [name for name, _ in primary_counts.most_common(MAX_METRICS)]
     if len(metrics) == 1:
         # A single metric leaves room for the loss on the same data.
-        split, _, _ = metrics[0].partition("_")
-        loss = f"{split}_loss"
+        loss = str(MetricName(get_split(metrics[0]), "loss"))
         if loss != metrics[0] and any(loss in row.final for row in rows):
             metrics.append(loss)
 

@@ -18,6 +18,7 @@ from msgspec.structs import asdict
 from hansa.core.assessment import Assessment
 from hansa.core.codes import Code, decode_code, encode_code
 from hansa.core.message import MAX_FRAME, Frame, decode
+from hansa.core.metric_names import parse_metric_name
 from hansa.core.protocol import VERDICT_CODES, Progress
 from hansa.core.protocol.coalitions import Training
 from hansa.core.round_notes import RoundNote, join_notes, resolve_notes
@@ -127,8 +128,6 @@ REPORTS: Final = (
 """Each kind precedes those that extend it."""
 
 
-SPREAD_SUFFIXES: Final = ("_mean", "_median", "_worst_decile")
-"""End the names of the statistics of a metric's spread over the parties."""
 MAX_SUMS: Final = 8192
 """The maximum number of sufficient statistics in a report."""
 _SUMS_PREFIX: Final = "sums:"
@@ -139,9 +138,7 @@ _MAX_RECORDED_CHARS: Final = 100_000
 def drop_hidden_spread(metrics: Mapping[str, float]) -> dict[str, float]:
     """Return the metrics without the spread over the parties where it is NaN, as it is without ``per_site_output``."""
     return {
-        name: value
-        for name, value in metrics.items()
-        if not (name.startswith("party_") and name.endswith(SPREAD_SUFFIXES) and math.isnan(value))
+        name: value for name, value in metrics.items() if not (math.isnan(value) and parse_metric_name(name).is_spread)
     }
 
 

@@ -18,6 +18,7 @@ from hansa.core.assessment import OwnComparison
 from hansa.core.capabilities import needs_sites
 from hansa.core.examples import LocalData
 from hansa.core.learner import uses_dp_sgd
+from hansa.core.metric_names import get_split
 from hansa.core.plurals import format_count
 from hansa.core.protocol import get_protocol_facts
 from hansa.deployment.process.spool import Spool
@@ -162,7 +163,7 @@ def _describe_training(plan: Plan, local: LocalModel, rows: int) -> list[str]:
         training += ", and without differential privacy"
 
     notes = [training]
-    if get_protocol_facts(plan.protocol).stopping_metric.startswith(("party_", "received_")):
+    if get_split(get_protocol_facts(plan.protocol).stopping_metric) in ("party", "received"):
         notes.append("the held-out rows helped to decide when the run stopped")
     if plan.inputs:
         notes.append(

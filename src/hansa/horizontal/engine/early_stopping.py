@@ -11,6 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from hansa.config.settings import coerce_fields
+from hansa.core.metric_names import get_split
 from hansa.core.params import Params
 from hansa.errors import ConfigError, nearest
 from hansa.learners.evaluation.metric_distribution import smaller_is_better
@@ -100,10 +101,10 @@ class EarlyStopping:
             self._require_direction(known)
 
         metric = self.metric
-        if not self.ends and not metric.startswith("received_"):
+        if not self.ends and get_split(metric) != "received":
             available = [name for name in (self.metric, *_USUAL_METRICS) if name in reported]
             available += [
-                name for name in reported if name.startswith(("party_", "received_")) and direction(name, known)
+                name for name in reported if get_split(name) in ("party", "received") and direction(name, known)
             ]
             if available:
                 metric = available[0]
@@ -126,7 +127,7 @@ class EarlyStopping:
         if not self.ends:
             return
 
-        if self.metric not in reported and not self.metric.startswith("train_"):
+        if self.metric not in reported and get_split(self.metric) != "train":
             hint = nearest(self.metric, reported) if reported else "it reports no metric"
             raise ConfigError(
                 f"EarlyStopping: this run does not report '{self.metric}', so it would never stop; {why or hint}"

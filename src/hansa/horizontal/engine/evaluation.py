@@ -21,11 +21,19 @@ from hansa.core.examples import Examples, LocalData, Shard
 from hansa.core.held_out import HeldOut
 from hansa.core.learner import BatchLearner, Learner, get_full_model, get_learner_note, has_local_statistics
 from hansa.core.learner.script_reports import PREFIX, RECEIVED, UNCOUNTED, RunsScripts, do_frozen_weights_differ
+from hansa.core.metric_names import (
+    SPREAD_STATISTICS,
+    MetricName,
+    get_split,
+    has_split,
+    parse_metric_name,
+    select_split,
+    strip_split,
+)
 from hansa.core.model.scaling import FLEET_SCALING_REMEDY, Scaling
 from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.patterns.progress import (
-    SPREAD_SUFFIXES,
     add_notes,
     attach_assessments,
     attach_codes,
@@ -230,21 +238,23 @@ def check_stop(
     if central and evaluation.every:
         reported.update(f"test_{name}" for name in metrics)
     if evaluation.parties and evaluation.parties_every:
-        for suffix in ("", "_mean", "_median", "_worst_decile"):
-            reported.update(f"party_{name}{suffix}" for name in metrics)
+        reported.update(f"party_{name}" for name in metrics)
+        for statistic in SPREAD_STATISTICS:
+            reported.update(str(MetricName("party", name, statistic)) for name in metrics)
 
-    if isinstance(learner, RunsScripts) and rule.metric.startswith("received_"):  # only the first updates can tell
+    split = get_split(rule.metric)
+    if isinstance(learner, RunsScripts) and split == "received":  # only the first updates can tell
         reported.add(rule.metric)
 
     reason = ""
-    if rule.metric.startswith("test_") and not central:
+    if split == "test" and not central:
         reason = (
             "the server has no test rows: keep or give it some; where sites have their own, watch party_accuracy with"
             " evaluation.parties_every = 1"
         )
-    elif rule.metric.startswith("test_") and not evaluation.every:
+    elif split == "test" and not evaluation.every:
         reason = "set evaluation.every to 1"
-    elif rule.metric.startswith("party_") and not evaluation.parties_every:
+    elif split == "party" and not evaluation.parties_every:
         reason = "the sites evaluate after the last round only: set evaluation.parties_every to 1"
 
     rule.check(reported, own_metrics(learner), reason)
@@ -364,15 +374,15 @@ async def report(
     # The first evaluation shows which metrics there are, so only now can the stopping rule be checked.
     if is_initial:
         # Without a central test set, only the clients know the metric names.
-        names = {name.removeprefix("test_") for name in metrics} or {rule.metric.removeprefix("party_")}
+        names = {strip_split(name, "test") for name in metrics} or {strip_split(rule.metric, "party")}
         check_stop(settings, learner, names, lambda: tested)
         best = rule.begun(metrics, metric_defs)
 
-    has_updates = "train_loss" in metrics or any(name.startswith("received_") for name in metrics)
-    watches_updates = rule.ends and rule.metric.startswith(("train_", "received_"))
+    has_updates = "train_loss" in metrics or has_split(metrics, "received")
+    watches_updates = rule.ends and get_split(rule.metric) in ("train", "received")
     if watches_updates and has_updates and rule.metric not in metrics:
         raise ConfigError(f"EarlyStopping: the sites do not report '{rule.metric}'; {nearest(rule.metric, metrics)}")
-    if watches_updates and has_updates and rule.metric.startswith("received_") and received is None:
+    if watches_updates and has_updates and get_split(rule.metric) == "received" and received is None:
         raise ConfigError(
             f"EarlyStopping: under this protocol, '{rule.metric}' is not the score of one common model;"
             " watch a party_ metric with evaluation.parties_every = 1"
@@ -411,7 +421,7 @@ async def report(
 
         monitored = dict(metrics)
         if evaluated.is_pooled and rule.metric in metrics.keys() - drop_hidden_spread(metrics).keys():
-            pooled_name = next(rule.metric.removesuffix(end) for end in SPREAD_SUFFIXES if rule.metric.endswith(end))
+            pooled_name = str(parse_metric_name(rule.metric).with_statistic(""))
             monitored[rule.metric] = metrics.get(pooled_name, metrics[rule.metric])
             run_notes["early stopping"] = f"it followed {pooled_name}, because {rule.metric} needs per_site_output"
         if rule.metric in evaluated.spoiled:
@@ -429,7 +439,7 @@ async def report(
     if last or rule.reached(new_best):
         if new_best.value is not None:
             metrics["best_round"] = float(new_best.round)
-        if evaluation.parties and not any(name.startswith(("test_", "party_", "received_")) for name in metrics):
+        if evaluation.parties and not has_split(metrics, "test", "party", "received"):
             notes["evaluation"] = (
                 "nothing was measured: the server has no test rows, and no site gave metrics of its own"
             )
@@ -473,9 +483,7 @@ def _read_script_reports(metrics: Mapping[str, float], is_robust: bool) -> tuple
     Raises:
         RunError: their frozen weights differ. Under a robust rule this is a note, because no single client may end the run.
     """
-    reports = {
-        name.removeprefix("train_"): value for name, value in metrics.items() if name.startswith(f"train_{PREFIX}")
-    }
+    reports = {name: value for name, value in select_split(metrics, "train").items() if name.startswith(PREFIX)}
     notes = dict(UNWEIGHTED_NOTE) if UNCOUNTED in reports else {}
     if do_frozen_weights_differ(reports):
         problem = "the sites' scripts have different frozen weights, so their updates do not fit together"
@@ -487,7 +495,7 @@ def _read_script_reports(metrics: Mapping[str, float], is_robust: bool) -> tuple
             )
         notes[Topic.FROZEN_WEIGHTS] = problem
 
-    others = {name: value for name, value in metrics.items() if name.removeprefix("train_") not in reports}
+    others = {name: value for name, value in metrics.items() if strip_split(name, "train") not in reports}
     received = {name.removeprefix(PREFIX): value for name, value in reports.items() if name.startswith(RECEIVED)}
     return others | received, notes
 
@@ -504,24 +512,24 @@ def _update_best(
     """Return ``best`` after a round's metrics. The arguments are as for :func:`report`."""
     rule = settings.stop
     if best.value is None and not rule.ends:  # the clients' metrics are known only once their first scores arrive
-        prefixes = []
+        splits = []
         if settings.evaluation.parties_every:
-            prefixes.append("party_")
+            splits.append("party")
         if received is not None:
-            prefixes.append("received_")
+            splits.append("received")
 
-        regular = [name for name in metrics if name.startswith(tuple(prefixes))]
+        regular = [name for name in metrics if get_split(name) in splits]
         if regular and best.metric not in metrics.keys() - set(regular):
             best = rule.begun(regular, metric_defs)
 
     # An FLModel's metrics are reported both as train_* and as received_*.
     monitored = best.metric or rule.metric
-    stem = monitored.removeprefix("train_").removeprefix("received_")
+    stem = strip_split(monitored, "train", "received")
     scores_received = f"received_{stem}" in metrics and metrics[f"received_{stem}"] == metrics.get(monitored)
     if not scores_received:
         return rule.updated(best, round, metrics)
     if received is None:
-        return best if monitored.startswith("received_") else rule.updated(best, round, metrics)
+        return best if get_split(monitored) == "received" else rule.updated(best, round, metrics)
 
     # These are scores of the previous round's model.
     best = settings.evaluation.holding(rule.updated(best, round - 1, metrics), received)
@@ -585,8 +593,8 @@ def _list_assessments(
     """Return the assessments of the final evaluation, with what only the protocol knows of their rows."""
     rule = settings.stop
     watched = ""
-    if rule.ends and rule.metric.startswith(("party_", "received_")):
-        watched = "unseen" if rule.metric.startswith("party_unseen_") else "parties"
+    if rule.ends and get_split(rule.metric) in ("party", "received"):
+        watched = "unseen" if parse_metric_name(rule.metric).is_unseen else "parties"
 
     return [
         replace(

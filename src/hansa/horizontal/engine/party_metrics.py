@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, final
 
 from hansa.core.assessment import Source
+from hansa.core.metric_names import MetricName, strip_split
 from hansa.core.party import Party, get_peers
 from hansa.core.protocol import Aggregation
 from hansa.core.wire_features import WireFeature
@@ -49,7 +50,6 @@ from hansa.learners.evaluation.site_metrics import (
 )
 from hansa.learners.metrics import Metric
 
-_PREFIXES: Final = {"parties": "party_", "unseen": "party_unseen_"}
 _OPEN_NOTE: Final = (
     "the server saw each site's metrics, because their sum needs secure_sum at the hub, and 0.5.0 on every machine"
 )
@@ -220,7 +220,7 @@ async def _sum_reports(
         try:
             summed = await sum_scores(secure_sum, me, sites, reports, round, seconds, source, min_people=min_people)
         except QuorumNotReached as missed:
-            collected.notes[f"no {_PREFIXES[source]}* metrics"] = missed.what
+            collected.notes[f"no {_name_in_group('*', source)} metrics"] = missed.what
             continue
 
         collected.groups[source] = _GroupResults(summed.covered, summed.scores, summed.joint)
@@ -296,4 +296,4 @@ def _summarize(
 
 def _name_in_group(name: str, source: Source) -> str:
     """Return a ``party_*`` name with the prefix of a group."""
-    return _PREFIXES[source] + name.removeprefix("party_")
+    return str(MetricName("party", strip_split(name, "party"), is_unseen=source == "unseen"))

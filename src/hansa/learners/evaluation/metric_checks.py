@@ -29,6 +29,7 @@ from hansa.core.disclosure.microaggregation import merge_small_cells
 from hansa.core.disclosure.suppression import find_small_cells
 from hansa.core.disclosure.tallies import count_people
 from hansa.core.examples import UNKNOWN_LABEL, Examples, LocalData
+from hansa.core.metric_names import get_split, parse_metric_name, split_model
 from hansa.core.patterns.progress import add_notes
 from hansa.core.protocol import Progress
 from hansa.core.round_notes import RoundNote, Topic
@@ -38,7 +39,6 @@ from hansa.learners.evaluation import calibration
 from hansa.learners.evaluation.metric_distribution import list_sums
 from hansa.learners.evaluation.pooled_roc import split_counts
 from hansa.learners.metrics import (
-    MODEL_PREFIXES,
     TOTAL_WEIGHT,
     WITHHELD,
     Declarations,
@@ -252,7 +252,8 @@ def _coarsen_roc_counts(confusion: Array, histograms: Array, min_count: int) -> 
 
 def _get_stem(name: str) -> str:
     """Return a metric's name without the prefix for the examples or the baseline that it was measured on."""
-    prefix = next(
-        (prefix for prefix in ("test_", "train_", "validation_", *MODEL_PREFIXES) if name.startswith(prefix)), ""
-    )
-    return name.removeprefix(prefix)
+    if get_split(name) in ("test", "train", "validation"):
+        return parse_metric_name(name).without_split
+
+    _, stem = split_model(name)
+    return stem

@@ -21,7 +21,8 @@ from msgspec.structs import replace
 
 from hansa.core.examples import Shard
 from hansa.core.message import check_scalar_count
-from hansa.core.patterns.progress import SPREAD_SUFFIXES, add_notes, attach_assessments, pack_sums
+from hansa.core.metric_names import SPREAD_STATISTICS, MetricName
+from hansa.core.patterns.progress import add_notes, attach_assessments, pack_sums
 from hansa.core.protocol import Progress
 from hansa.core.round_notes import RoundNote, Topic
 from hansa.core.tensor import Array
@@ -198,7 +199,7 @@ def hide_spread(summary: Mapping[str, float]) -> dict[str, float]:
     These statistics could reveal the value of an individual site.
     """
     pooled = [name for name in summary if f"{name}_median" in summary]
-    spread = {f"{name}{suffix}" for name in pooled for suffix in SPREAD_SUFFIXES}
+    spread = {f"{name}_{statistic}" for name in pooled for statistic in SPREAD_STATISTICS}
     return {name: math.nan if name in spread else value for name, value in summary.items()}
 
 
@@ -283,8 +284,8 @@ def summarize_group(
         recovered = recover_metrics(partial, scores, custom_metrics, n_sites=len(reports))
         for name, value in (scores.metrics | recovered).items():
             metrics[f"party_{name}"] = value
-            for suffix in SPREAD_SUFFIXES:
-                metrics.setdefault(f"party_{name}{suffix}", math.nan)
+            for statistic in SPREAD_STATISTICS:
+                metrics.setdefault(str(MetricName("party", name, statistic)), math.nan)
 
     covered_by_scores = (f"party_{WITHHELD}",) if is_made_up else ()
     return SiteSummary(metrics, by_site, summands, scores, covered_by_scores, spoiled)

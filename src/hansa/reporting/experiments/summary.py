@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from hansa.artifacts import metric_series
 from hansa.artifacts.saved_run import SavedRun
 from hansa.core.csv_output import format_csv
+from hansa.core.metric_names import get_split
 from hansa.errors import ConfigError, nearest
 from hansa.presentation.exports.data_frames import collect_rows
 from hansa.presentation.exports.paper_table import PaperTable
@@ -218,7 +219,7 @@ def _select_main_metric(runs: Sequence[SavedRun]) -> str:
     # A training metric does not tell how good a model is, even if all runs have it.
     shared_records = []
     for record in records:
-        names = [name for name in record.metrics if name in shared_names and not name.startswith("train_")]
+        names = [name for name in record.metrics if name in shared_names and get_split(name) != "train"]
         shared_records.append(replace(record, metrics={name: record.metrics[name] for name in names}))
 
     shared_metric = metric_series.select_primary_metric(shared_records, declared=declared)

@@ -20,6 +20,7 @@ from hansa.artifacts.model_artifact import is_self_contained
 from hansa.attacks.poisoning import BackdoorAttack
 from hansa.attacks.poisoning.harm import is_backdoored, is_degraded
 from hansa.core.learner import SupportsPredict, uses_dp_sgd
+from hansa.core.metric_names import get_split
 from hansa.data import FederatedData
 from hansa.errors import ConfigError, HansaError
 from hansa.learners.evaluation.metric_distribution import smaller_is_better
@@ -173,7 +174,7 @@ def remove_defence(plan: Plan) -> Plan:
 def select_harm_metric(clean: Run) -> str:
     """Return the test metric by which an attack's harm is judged, given a run without attacks; empty if there is none."""
     metric = select_primary_metric(clean.history, declared=own_metrics(clean.plan.learner))
-    return "" if metric.startswith("train_") else metric  # the attackers report training metrics themselves
+    return "" if get_split(metric) == "train" else metric  # the attackers report training metrics themselves
 
 
 def _compare_quality(clean: Run, attacked: Run) -> tuple[bool | None, str]:

@@ -15,6 +15,7 @@ from msgspec import structs
 from hansa.core.capabilities import Feature, get_capabilities, list_requirements
 from hansa.core.examples import Examples, Shard, attach_site, make_empty_like
 from hansa.core.learner import BatchLearner, Learner
+from hansa.core.metric_names import select_split
 from hansa.core.params import Params
 from hansa.core.protocol import get_protocol_facts
 from hansa.core.renames.interfaces import with_standard_names
@@ -117,7 +118,7 @@ def evaluate(learner: Learner, params: Params, test: Examples) -> dict[str, floa
 
 def select_test_metrics(metrics: Mapping[str, float]) -> dict[str, float]:
     """Return the metrics of the central test set, without their ``test_`` prefix."""
-    return {name.removeprefix("test_"): value for name, value in metrics.items() if name.startswith("test_")}
+    return select_split(metrics, "test")
 
 
 def average_metrics(evaluations: Sequence[tuple[Mapping[str, float], int]]) -> dict[str, float]:

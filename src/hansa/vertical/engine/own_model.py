@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from hansa.core.assessment import Assessment, Comparison, GuestComparison
 from hansa.core.examples import Examples, Shard
+from hansa.core.metric_names import strip_split
 from hansa.core.party import public_rng
 from hansa.core.plurals import format_count
 from hansa.core.rng import Key
@@ -72,7 +73,7 @@ class OwnFit:
             return {}
 
         metrics = compute_metrics(self.kind, y.ravel() if y.size == len(y) else y, predicted, self.test.weights)
-        return {name.removeprefix("test_"): value for name, value in metrics.items()}
+        return {strip_split(name, "test"): value for name, value in metrics.items()}
 
 
 @dataclass(frozen=True)
