@@ -224,7 +224,13 @@ class Analysis(Protocol):
         return Terms(rounds=2 * self._rounds, timeout=self.deadline, cohort=None, quorum=self.quorum)
 
     def facts(self) -> ProtocolFacts:
-        is_used = {WireFeature.COMPOUND_QUERIES: self.is_compound, WireFeature.TIGHT_NOISE: self.tight_noise}
+        studies = [query for query in self.subqueries if isinstance(query, Study)]
+        is_used = {
+            WireFeature.COMPOUND_QUERIES: self.is_compound,
+            WireFeature.TIGHT_NOISE: self.tight_noise,
+            WireFeature.STUDY_EXPOSURE: any(study.exposure for study in studies),
+            WireFeature.STUDY_EXPRESSIONS: any(study.expressions for study in studies),
+        }
         return ProtocolFacts(
             lowest_quorum=self.quorum,
             waits_for="all" if self.is_compound else "all_if_secure",

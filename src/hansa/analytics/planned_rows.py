@@ -47,10 +47,8 @@ def list_row_sets(query: Query, shard: Shard, by: tuple[str, ...] = (), weights:
     elif isinstance(query, MetaAnalysis):
         with contextlib.suppress(HansaError):
             yield from _list_second_fit(query, shard, by, weights)
-    elif isinstance(query, Study):  # its models are not fitted yet, so a constant stands for each of its variables
-        table = Table(shard)
-        placeholders = dict.fromkeys(query.variables, np.full(len(table), 0.5))
-        shard = replace(shard, table=table.with_columns(placeholders).to_typed())
+    elif isinstance(query, Study):
+        shard = replace(shard, table=query.add_placeholders(Table(shard)).to_typed())
 
     for stage in query.list_stages():
         for part in stage:

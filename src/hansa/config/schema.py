@@ -369,6 +369,11 @@ def _read_union(arguments: tuple[Any, ...], data: Any, path: str, note: Note) ->
             raise ConfigError(f"invalid value {name!r}; {nearest(class_name, classes)}")
         return classes[class_name]
 
+    # A table needs no name if it can only be one class that has none.
+    kinds = list(classes.values())
+    if len(kinds) == 1 and type_name(kinds[0]) is None and isinstance(data, Mapping):
+        return _read_dataclass(kinds[0], data, path, note)
+
     has_only_classes = len(classes) == len(choices)
     if classes and (has_only_classes or isinstance(data, Mapping)):
         return _read_named(data, path, note, find_class)

@@ -136,6 +136,8 @@ class WireFeature(Enum):
     """``bends`` in ``[preparation]``, as the private starter writes it, or a model that was trained with it"""
     SITE_KEYS = 7, 'a plan with split_key = "site+content"'
     """``split_key = "site+content"`` (``hansa submit`` changes it to ``"auto"`` for a training, and says so)"""
+    STUDY_EXPOSURE = 7, "a study that names its exposure"
+    STUDY_EXPRESSIONS = 7, "a study's variable that is an expression"
 
     # Optional in a run: used if all of its machines have it. A docstring says what happens otherwise.
     PLAN_IN_ENVELOPES = 2, "the plan's digest in encrypted envelopes"

@@ -68,13 +68,13 @@ def render_for_report(
         captions: what each analysis of a study estimates.
         words: rewords the remarks for co-authors; None shows them as they are.
     """
-    page = _Page(answer, _embed_in_report, captions, words=words)
+    page = _Page(answer, embed_in_report, captions, words=words)
     return page.render_answer(answer, query, (), draw_table(answer, query)) + page.render_rare_values()
 
 
 def render_further_tables(answer: AnswerView, query: Mapping[str, Any], words: PlainWords) -> Markup:
     """Render what :func:`render_for_report` shows below the answer's own table."""
-    return _Page(answer, _embed_in_report, {}, words=words).render_further_tables(answer, query, ())
+    return _Page(answer, embed_in_report, {}, words=words).render_further_tables(answer, query, ())
 
 
 def explain_dashes(answer: AnswerView) -> Markup:
@@ -83,7 +83,7 @@ def explain_dashes(answer: AnswerView) -> Markup:
     return paragraph(explain_mark("A dash"), "faint") if DASH in map(format_cell, cells) else EMPTY
 
 
-def _embed_in_report(chart: str) -> str:
+def embed_in_report(chart: str) -> str:
     """Give a chart its natural width, so that the text of all charts has the same size."""
     width, _ = read_size(chart)
     return chart.replace('<svg class="chart"', f'<svg class="chart sized" width="{1.2 * width:.0f}"', 1)

@@ -91,7 +91,7 @@ def list_model_lines(model: AnswerView) -> list[Effect]:
 
     lines = []
     for name, effect in zip(model.rows, list_effects(model), strict=True):
-        factor, reference = _find_reference(model, name)
+        factor, reference = find_reference(model, name)
         spline = name_spline_term(name)
         if spline:
             lines.append(Effect.of_text(spline, "see the curve" if has_curves else "no curve"))
@@ -104,17 +104,22 @@ def list_model_lines(model: AnswerView) -> list[Effect]:
 
 def list_shown_remarks(model: AnswerView) -> set[str]:
     """Return the remarks on those reference levels that :func:`list_model_lines` shows."""
-    references = [_find_reference(model, name) for name in model.rows]
+    references = [find_reference(model, name) for name in model.rows]
     return {f"{_REFERENCE_REMARK.format(factor)}{level}." for factor, level in references}
 
 
-def _find_reference(model: AnswerView, coefficient: str) -> tuple[str, str]:
+def is_reference_remark(remark: str) -> bool:
+    """Return whether a remark only names the reference level of a factor."""
+    return re.fullmatch(_REFERENCE_REMARK.format(".+") + r"[^,;]+\.", remark) is not None
+
+
+def find_reference(model: AnswerView, coefficient: str) -> tuple[str, str]:
     """Return the factor whose main effect a coefficient is, and its reference level; empty texts if there is none.
 
     The level comes from the remarks, because stored answers, and those whose fit is withheld, have it nowhere else.
     """
     level = _LEVEL.fullmatch(coefficient)
-    if level is None or len(_split_term(coefficient)) > 1:
+    if level is None or len(split_term(coefficient)) > 1:
         return "", ""
 
     factor = level[1] or level[2]
@@ -125,7 +130,7 @@ def _find_reference(model: AnswerView, coefficient: str) -> tuple[str, str]:
 
 def name_spline_term(coefficient: str) -> str:
     """Return the term of a spline's coefficient, without the index of the basis function; empty for any other."""
-    factors = _split_term(coefficient)
+    factors = split_term(coefficient)
     names = [_BASIS_FUNCTION.sub(r"\1", factor) if _BASIS_FUNCTION.fullmatch(factor) else factor for factor in factors]
     return "" if names == factors else " × ".join(map(format_term, names))
 
@@ -143,7 +148,7 @@ def list_subgroup_lines(answer: AnswerView) -> list[Effect]:
         model = arrange_model(table)
         for name, effect in zip(model.rows, list_effects(model), strict=True):
             if model.kind in MODEL_KINDS and (name != INTERCEPT or len(model.rows) == 1) and not name_spline_term(name):
-                _, reference = _find_reference(model, name)
+                _, reference = find_reference(model, name)
                 effects.setdefault((name, reference), {})[group] = effect._replace(label=group)
 
     notes = answer.marked_notes
@@ -165,7 +170,7 @@ def format_term(term: str) -> str:
     >>> format_term("age:C(pain, Treatment('none'))[T.typical]"), format_term("hour[T.12:30]"), format_term("log(age)")
     ('age × pain: typical', 'hour: 12:30', 'log(age)')
     """
-    factors = _split_term(term)
+    factors = split_term(term)
 
     # A label without any level may be a column's own name, with a colon that means no interaction.
     levels = [_LEVEL.fullmatch(factor) for factor in factors]
@@ -179,7 +184,7 @@ def format_term(term: str) -> str:
     return " × ".join(names)
 
 
-def _split_term(term: str) -> list[str]:
+def split_term(term: str) -> list[str]:
     """Split a name at the colons of an interaction."""
     factors = [""]
     depth = 0

@@ -29,7 +29,10 @@ def format_study(query: Mapping[str, Any]) -> dict[str, str]:
 
     lines = {name: format_query(analysis) for name, analysis in query["analyses"].items()}
     for name, variable in query.get("variables", {}).items():
-        lines[f"variable {name}"] = ", ".join(f"{key} = {inline(value)}" for key, value in variable.items())
+        if isinstance(variable, str):
+            lines[f"variable {name}"] = inline(variable)
+        else:
+            lines[f"variable {name}"] = ", ".join(f"{key} = {inline(value)}" for key, value in variable.items())
     return lines
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import io
 import zipfile
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -18,10 +19,13 @@ from hansa.presentation.exports.latex import render_latex
 from hansa.presentation.exports.paper_view import prepare_for_paper
 from hansa.presentation.exports.sheets import make_file_stem, make_unique
 from hansa.presentation.exports.workbook import render_workbook
+from hansa.presentation.figure import make_figure
 from hansa.presentation.plots.chart import Plot
 from hansa.presentation.plots.choice import draw_table, list_plots, walk_plotted_tables
 from hansa.presentation.plots.inline_svg import make_document
 from hansa.reporting import facts
+from hansa.reporting.exposure.estimates import list_panels
+from hansa.reporting.exposure.main_table import plot_panels, tabulate_panel
 from hansa.reporting.methods.paragraph import write_methods
 from hansa.reporting.wording import label_run_answer, make_plain_words
 
@@ -32,7 +36,8 @@ ARCHIVE: Final = "answer.zip"
 def list_run_plots(run: SavedRun, answer: AnswerView) -> list[Plot]:
     """Return the plots of a run's answer, labelled from the settings of its query."""
     name, settings = facts.get_query(run)
-    return list_plots(label_run_answer(run, answer), {**settings, "name": name})
+    main_plots = [Plot((), chart) for chart in plot_panels(list_panels(run))]
+    return main_plots + list_plots(label_run_answer(run, answer), {**settings, "name": name})
 
 
 def render_answer_files(run: SavedRun) -> dict[str, bytes]:
@@ -65,6 +70,24 @@ def render_answer_files(run: SavedRun) -> dict[str, bytes]:
     stems = make_unique(make_file_stem(format_path(path) or "figure") for path, _ in figures)
     for stem, (_, svg) in zip(stems, figures, strict=True):
         files[f"{stem}.svg"] = make_document(svg).encode()
+    return files | _render_exposure_files(run, stems)
+
+
+def _render_exposure_files(run: SavedRun, figure_stems: Sequence[str]) -> dict[str, bytes]:
+    """Return the main table and the main figure; nothing unless a study names its exposure."""
+    panels = list_panels(run)
+    if not panels:
+        return {}
+
+    titles = make_unique(panel.title for panel in panels)
+    views = {title: tabulate_panel(panel).to_view() for title, panel in zip(titles, panels, strict=True)}
+    tables = AnswerView(rows=[], names=[], values=[], tables=views)
+    files = {"main-table.xlsx": render_workbook(tables), "main-table.tex": render_latex(tables).encode()}
+
+    plots = [Plot((), chart) for chart in plot_panels(panels)]
+    if plots:
+        (stem,) = make_unique(["main-figure"], reserved=figure_stems)
+        files[f"{stem}.svg"] = make_figure(plots).svg.encode()
     return files
 
 

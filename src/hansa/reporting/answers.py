@@ -17,7 +17,13 @@ from markupsafe import Markup
 from hansa.artifacts import result_table
 from hansa.artifacts.saved_run import SavedRun
 from hansa.config.built_in_entries import QUERIES
-from hansa.presentation.answer_html import explain_dashes, render_for_report, render_further_tables, render_table
+from hansa.presentation.answer_html import (
+    embed_in_report,
+    explain_dashes,
+    render_for_report,
+    render_further_tables,
+    render_table,
+)
 from hansa.presentation.answer_view import COLLECTIONS, AnswerView, format_path
 from hansa.presentation.effects import MODEL_KINDS
 from hansa.presentation.html_blocks import (
@@ -32,11 +38,14 @@ from hansa.presentation.html_blocks import (
 from hansa.presentation.incomplete_answers import drop_gaps, select_gaps
 from hansa.presentation.number_formats import DASH
 from hansa.presentation.plain_words import PlainWords
+from hansa.presentation.plots.chart import Plot
 from hansa.presentation.plots.choice import draw_table, get_part_query
 from hansa.presentation.shared_remarks import merge_line_remarks
 from hansa.presentation.short_tables import format_statistic
 from hansa.presentation.templating import render_macro
 from hansa.reporting import answer_files, facts, fleet
+from hansa.reporting.exposure.estimates import list_panels
+from hansa.reporting.exposure.main_table import plot_panels, tabulate_panel
 from hansa.reporting.facts import format_setting
 from hansa.reporting.methods.estimators import describe_estimator
 from hansa.reporting.methods.paragraph import write_methods
@@ -103,7 +112,8 @@ def render_answer(run: SavedRun, at: str) -> Markup:
     footer = file_locations + _render_advice(answer, words)
     if answer.kind in _STACKED_KINDS:
         tables = render_for_report(answer, query, _write_captions(answer, query), words=words)
-        return question + explain_dashes(answer) + tables + _render_download(run, at) + footer
+        opening = _render_exposure(run) or question
+        return opening + explain_dashes(answer) + tables + _render_download(run, at) + footer
 
     notes = [
         (key.replace("_", " "), format_statistic(key, value), "")
@@ -118,6 +128,17 @@ def render_answer(run: SavedRun, at: str) -> Markup:
     main = render_macro(_TEMPLATE, "side_by_side", draw_table(answer, query), numbers)
     gaps = paragraphs(map(words.reword, select_gaps(answer.remarks)), "above")
     return question + gaps + summary + main + render_further_tables(answer, query, words) + footer
+
+
+def _render_exposure(run: SavedRun) -> Markup:
+    """Render the main table and figure, and the heading of the appendix; empty unless a study names its exposure."""
+    from hansa.presentation.plots.rendering import render_svg
+
+    panels = []
+    for panel in list_panels(run):
+        charts = [embed_in_report(render_svg([Plot((), chart)])) for chart in plot_panels([panel])]
+        panels.append((tabulate_panel(panel), charts))
+    return render_macro(_TEMPLATE, "exposure", panels) if panels else EMPTY
 
 
 def _write_captions(answer: AnswerView, query: Mapping[str, Any]) -> dict[str, str]:

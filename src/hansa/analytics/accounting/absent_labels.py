@@ -68,14 +68,19 @@ def list_plan_labels(query: Query, study: StudyOutline) -> list[PlanLabel]:
     return list(dict.fromkeys(labels))
 
 
-def add_criterion_labels(study: StudyOutline, criterion: Definition) -> StudyOutline:
-    """Return the outline with a query's ``where`` and its labels."""
-    variables = dict(study.sources)
+def add_definition_labels(
+    study: StudyOutline, definition: Definition, *, is_criterion: bool, computed: Collection[str] = ()
+) -> StudyOutline:
+    """Return the outline with a query's ``where`` or a study's expression, and with its labels.
+
+    ``computed`` names the study's own variables, which the expression may read.
+    """
+    variables = {*dict(study.sources), *map(fold_name, computed)}
     labels = [
         ComparedLabel(column, label, is_variable=fold_name(column) in variables)
-        for column, label in list_labels(criterion.expression)
+        for column, label in list_labels(definition.expression)
     ]
-    outlined = OutlinedDefinition(criterion, True, frozenset(variables), None)
+    outlined = OutlinedDefinition(definition, is_criterion, frozenset(variables), None)
     return replace(study, compared_labels=(*study.compared_labels, *labels), definitions=(*study.definitions, outlined))
 
 

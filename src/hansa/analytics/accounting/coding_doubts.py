@@ -142,10 +142,14 @@ class CodingCheck:
             if not is_needed:
                 continue
 
+            # A study's own variables exist only in its cohort. Any number serves to check the columns beside them.
+            table = source.to_typed()
+            for name in definition.expression.columns:
+                if fold_name(name) in variables and table.resolve(name) not in table:
+                    table = table.with_derived_column(name, np.full(len(table), 0.5))
+
             try:
-                faults += find_faults(
-                    definition, source.to_typed(), variables, is_criterion=is_criterion, min_people=min_rows
-                )
+                faults += find_faults(definition, table, variables, is_criterion=is_criterion, min_people=min_rows)
             except ColumnError:  # `where` may read a model's predictions, which no site codes itself
                 continue
         return faults

@@ -25,6 +25,7 @@ from hansa.analytics.fit import NoEstimate
 from hansa.analytics.query import Answer, Query, State, Sums
 from hansa.analytics.table import Table
 from hansa.core.disclosure import DisclosureError
+from hansa.core.study import Definition
 from hansa.core.tensor import Array
 from hansa.core.wire_features import UNKNOWN_PEERS, Peers
 from hansa.errors import RunError
@@ -47,6 +48,7 @@ class Part:
         rows: returns the mask of the rows that the query sees; None for all.
         weights: the name of a column that multiplies the sample weights; None for none.
         rows_label: names ``rows`` in the accounting and in errors, like a criterion of the cohort.
+        definitions: the expressions among ``columns``, whose labels the sites check like those of a plan's variables.
     """
 
     query: Query
@@ -54,6 +56,7 @@ class Part:
     rows: Callable[[Table], Array] | None = None
     weights: str | None = None
     rows_label: str = "selected rows"
+    definitions: Sequence[Definition] = field(default=(), kw_only=True)
 
 
 @final

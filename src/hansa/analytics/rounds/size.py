@@ -14,6 +14,7 @@ from typing import Final
 
 from hansa.analytics.compound.query import CompoundQuery
 from hansa.analytics.query import Query
+from hansa.analytics.studies.study import Study
 from hansa.analytics.table import Table
 from hansa.core.disclosure import Subset, Support
 from hansa.core.query_facts.lookup import get_query_facts
@@ -58,6 +59,10 @@ def _list_terms(
         factors += (facts.weight_column,)
     if facts.group_column is not None and fold_name(facts.group_column) in sources:
         factors += (facts.group_column,)
+
+    if isinstance(query, Study):
+        traced = {fold_name(name): _find_sources(query.trace_columns(name), sources) for name in query.expressions}
+        sources = {**sources, **{name: sorted(columns) for name, columns in traced.items()}}
 
     if isinstance(query, CompoundQuery):
         for stage in query.list_stages():

@@ -65,8 +65,17 @@ def _find_near_model(study: Study, analysis: str, footprints: Sequence[Footprint
     """Return a model whose implied sums may differ from one of an analysis's sums by only a few people, if any does."""
     sums = [each for each in footprints if _get_analysis(each) == analysis and not _is_group_size(each)]
 
-    for name in study.list_variables(analysis):
-        variable = study.variables[name]
+    names = study.list_variables(analysis)
+    variables = {name: study.model_variables[name] for name in names if name in study.model_variables}
+
+    # An expression can rebuild a residual or a prediction and change it for one person, which leaves every size as it is.
+    factors = study.list_weight_factors(analysis)
+    if len(variables) < len(names) and not factors:
+        return next(iter(variables.values())).model
+
+    for name, variable in variables.items():
+        if name in factors:  # a quotient of two weights can be the prediction, whose sums are implied
+            variable = ModelVariable(variable.model, "mean")
         fitted_sizes = {each.people for each in footprints if _get_analysis(each) == variable.model}
 
         # With the model's own choice of rows, most sums are exactly the implied ones, and reveal nothing new.

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from hansa.analytics.accounting.absent_labels import add_criterion_labels
+from hansa.analytics.accounting.absent_labels import add_definition_labels
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Part
 from hansa.analytics.compound.selected import Selected
 from hansa.analytics.query import Query
@@ -49,7 +49,9 @@ def resolve_part(parent: QuerySetup, step: PartName) -> ResolvedPart:
     if part.rows is not None:
         study = study.add_selection(part.rows_label)
     if isinstance(parent.query, Selected):
-        study = add_criterion_labels(study, parent.query.criterion)
+        study = add_definition_labels(study, parent.query.criterion, is_criterion=True)
+    for definition in part.definitions:
+        study = add_definition_labels(study, definition, is_criterion=False, computed=part.columns)
     if part.columns or part.weights is not None:
         monomials = (*study.monomials, *((fold_name(name), None) for name in part.columns))
         study = dataclasses.replace(study, has_expressions=True, monomials=monomials)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import graphlib
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from functools import cached_property, partial
 from typing import Any, ClassVar, Final, final
@@ -21,13 +21,20 @@ from hansa.analytics.inference.excluding_model import describe_excluded_people
 from hansa.analytics.inference.model_output import get_exact
 from hansa.analytics.inference.regression import Regression
 from hansa.analytics.query import Answer, Query
+from hansa.analytics.studies.expression_variables import compute_expression, is_product, parse_variable
 from hansa.analytics.studies.predictions import ModelVariable
 from hansa.analytics.table import Table
 from hansa.config import schema
 from hansa.config.settings import coerce_fields
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.query_facts.lookup import get_query_facts
+from hansa.core.query_facts.record import QueryFacts
+from hansa.core.study import Definition
+from hansa.core.study.definitions import fold_name
+from hansa.core.tensor import Array
 from hansa.errors import ConfigError, DataError, RunError, nearest
+from hansa.presentation.effects import MODEL_KINDS
+from hansa.presentation.exposure_terms import is_term_of, list_stated_terms
 
 THREAT_MODEL: Final = ThreatModel(
     "Each analysis of a study passes the output checker on its own. If the sums of two differ in fewer than ``min_rows``"
@@ -58,12 +65,16 @@ class Study(CompoundQuery):
         analyses: the queries, by name.
         variables: further columns that the sites compute from a fitted regression of the study, by name. An analysis that
             names one waits for that regression. If its ``weights`` are propensity weights, its standard errors are robust,
-            or a remark says that they are not valid.
+            or a remark says that they are not valid. A variable may also be a SQL expression of other variables and of
+            columns, such as ``"ipw * censoring"``, whose value is a number. As ``weights``, it counts as a propensity weight.
+        exposure: the variable whose effect the study estimates. The report then opens with one table and one forest plot of
+            its estimates in all models and subgroups, for each outcome. It changes no number.
     """
 
     analyses: Mapping[str, Query] = field(hash=False)
     _: KW_ONLY
-    variables: Mapping[str, ModelVariable] = field(default_factory=dict, hash=False)
+    variables: Mapping[str, ModelVariable | str] = field(default_factory=dict, hash=False)
+    exposure: str | None = None
 
     has_independent_parts: ClassVar[bool] = True
 
@@ -72,12 +83,109 @@ class Study(CompoundQuery):
         if not self.analyses:
             raise ConfigError("Study: analyses must name at least one query")
 
-        for name in self.variables:
+        for name in self.model_variables:
             self._require_valid_variable(name)
+        self._require_valid_expressions()
+        self._require_valid_exposure()
         self.list_stages()
 
+    @cached_property
+    def model_variables(self) -> Mapping[str, ModelVariable]:
+        """The variables that come straight from a model."""
+        return {name: variable for name, variable in self.variables.items() if not isinstance(variable, str)}
+
+    @cached_property
+    def expressions(self) -> Mapping[str, Definition]:
+        """The variables that are expressions."""
+        return {name: parse_variable(name, text) for name, text in self.variables.items() if isinstance(text, str)}
+
+    def facts(self) -> QueryFacts:
+        # The owners approve an expression as they do a plan's variable, and the policy judges the columns that it reads.
+        expressions = {
+            f"{name} = {each.expression.text}": self.trace_columns(name) for name, each in self.expressions.items()
+        }
+        columns = tuple(dict.fromkeys(column for columns in expressions.values() for column in columns))
+        return QueryFacts(non_column_settings=("exposure",), further_columns=columns, expressions=expressions)
+
+    def _require_valid_exposure(self) -> None:
+        if self.exposure is None:
+            return
+
+        models = [schema.write(model) for query in self.analyses.values() for model in _list_fitted_models(query)]
+        terms = [term for model in models for term in list_stated_terms(model)]
+        if not any(is_term_of(self.exposure, term) for term in terms):
+            raise ConfigError(
+                f"Study: the exposure '{self.exposure}' is a covariate of none of the models; {nearest(self.exposure, terms)}"
+            )
+
+    def _require_valid_expressions(self) -> None:
+        for name in self.expressions:
+            if not self._list_operands(name):
+                raise ConfigError(
+                    f"Study: the variable '{name}' reads none of the study's variables; correct their names, or define it"
+                    " under the plan's [variables]"
+                )
+
+        try:
+            graphlib.TopologicalSorter({name: self._list_operands(name) for name in self.expressions}).prepare()
+        except graphlib.CycleError as error:
+            raise ConfigError(f"Study: these variables need each other: {' -> '.join(error.args[1])}") from None
+
+    def _list_operands(self, name: str) -> list[str]:
+        """Return the study's variables that a variable's expression names; none if it comes from a model."""
+        if name not in self.expressions:
+            return []
+
+        keys = set(map(fold_name, self.expressions[name].expression.columns))
+        return [variable for variable in self.variables if fold_name(variable) in keys]
+
+    def _expand(self, names: Iterable[str]) -> list[str]:
+        """Return some variables, each after those that its expression reads, directly or through others."""
+        ordered: dict[str, None] = {}
+
+        def visit(name: str) -> None:
+            if name not in ordered:
+                for operand in self._list_operands(name):
+                    visit(operand)
+                ordered[name] = None
+
+        for name in names:
+            visit(name)
+        return list(ordered)
+
+    def trace_columns(self, name: str) -> list[str]:
+        """Return the columns and the plan's variables that an expression reads, directly or through other expressions."""
+        definitions = [self.expressions[each] for each in self._expand([name]) if each in self.expressions]
+        columns = dict.fromkeys(column for definition in definitions for column in definition.expression.columns)
+        own_keys = set(map(fold_name, self.variables))
+        return [column for column in columns if fold_name(column) not in own_keys]
+
+    def list_weight_factors(self, analysis: str) -> list[str]:
+        """Return the propensity weights whose product or quotient weights an analysis; none if it reads anything more.
+
+        Such a product treats all people by the same formula, and so is as safe as a single weight. Any other expression
+        could make an exception of one person.
+        """
+        named = self._named_variables[analysis]
+        if len(named) != 1 or named[0] not in self.expressions or self.trace_columns(named[0]):
+            return []
+
+        parts = self._expand(named)
+        factors = [name for name in parts if name in self.model_variables]
+        are_weights = all(self.model_variables[name].is_weight for name in factors)
+        are_products = all(is_product(self.expressions[name]) for name in parts if name in self.expressions)
+        return factors if are_weights and are_products and _only_weights_by(self.analyses[analysis], named[0]) else []
+
+    def add_placeholders(self, table: Table) -> Table:
+        """Return a table with the study's variables before any model is fitted. A constant stands for each model's value."""
+        table = table.with_columns(dict.fromkeys(self.model_variables, np.full(len(table), 0.5)))
+        for name in self._expand(self.expressions):
+            if name in self.expressions:
+                table = table.with_columns({name: compute_expression(table, self.expressions[name])})
+        return table
+
     def _require_valid_variable(self, name: str) -> None:
-        variable = self.variables[name]
+        variable = self.model_variables[name]
         source = f"Study: the variable '{name}' needs"
         if variable.model not in self.analyses:
             raise ConfigError(f"{source} the analysis '{variable.model}'; {nearest(variable.model, self.analyses)}")
@@ -104,7 +212,7 @@ class Study(CompoundQuery):
         return stages
 
     def check(self, table: Table) -> None:
-        with_variables = table.with_columns({name: np.zeros(0) for name in self.variables})
+        with_variables = self.add_placeholders(table)
         for name, query in self.analyses.items():
             try:
                 query.resolve().check(with_variables)
@@ -123,16 +231,27 @@ class Study(CompoundQuery):
     def make_part(self, name: str, inputs: Inputs) -> Part:
         fits = msgspec.convert(inputs, dict[str, Fit])
 
-        columns = {}
+        factors = self.list_weight_factors(name)
+        operands = {operand for variable in self.list_variables(name) for operand in self._list_operands(variable)}
+
+        columns: dict[str, Callable[[Table], Array]] = {}
+        definitions = []
         for variable_name in self.list_variables(name):
-            variable = self.variables[variable_name]
+            if variable_name in self.expressions:
+                definitions.append(self.expressions[variable_name])
+                columns[variable_name] = partial(compute_expression, definition=definitions[-1])
+                continue
+
+            variable = self.model_variables[variable_name]
             regression = self.analyses[variable.model]
             assert isinstance(regression, Regression)
             is_only_weight = variable.is_weight and _only_weights_by(self.analyses[name], variable_name)
+            if variable_name in operands:
+                is_only_weight = variable_name in factors
             compute = variable.compute_weights if is_only_weight else variable.compute
             columns[variable_name] = partial(compute, regression=regression, fit=fits[variable.model])
 
-        return Part(self._make_robust(self.analyses[name]), columns=columns)
+        return Part(self._make_robust(self.analyses[name]), columns=columns, definitions=definitions)
 
     def combine(self, outcomes: Outcomes) -> Answer:
         failures = dict(outcomes.failures)
@@ -170,8 +289,10 @@ class Study(CompoundQuery):
     def list_variables(self, analysis: str) -> list[str]:
         """Return the variables that an analysis needs, each after those from which its own model is computed."""
         ordered = []
-        for name in self._named_variables[analysis]:
-            ordered += [*self.list_variables(self.variables[name].model), name]
+        for name in self._expand(self._named_variables[analysis]):
+            if name in self.model_variables:
+                ordered += self.list_variables(self.model_variables[name].model)
+            ordered.append(name)
         return list(dict.fromkeys(ordered))
 
     def _list_models(self, analysis: str) -> list[str]:
@@ -179,16 +300,16 @@ class Study(CompoundQuery):
         models: list[str] = []
         waiting = [analysis]
         while waiting:
-            for name in self._named_variables[waiting.pop()]:
-                model = self.variables[name].model
-                if model not in models:
-                    models.append(model)
-                    waiting.append(model)
+            for name in self._expand(self._named_variables[waiting.pop()]):
+                variable = self.model_variables.get(name)
+                if variable is not None and variable.model not in models:
+                    models.append(variable.model)
+                    waiting.append(variable.model)
         return models
 
     def _has_propensity_weights(self, query: Query) -> bool:
         variable = self.variables.get(get_query_facts(query).weight_column or "")
-        return variable is not None and variable.is_weight
+        return variable is not None and (isinstance(variable, str) or variable.is_weight)
 
     def _has_invalid_errors(self, query: Query) -> bool:
         """Return whether a query, or one within it, bases tests on propensity weights without having sandwich errors."""
@@ -211,6 +332,16 @@ def _find_inner_queries(query: Any) -> dict[str, Query]:
     """Return the settings of a query that are queries themselves."""
     settings = {setting.name: getattr(query, setting.name) for setting in dataclasses.fields(query)}
     return {name: value for name, value in settings.items() if isinstance(value, Query)}
+
+
+def _list_fitted_models(query: Query) -> list[Query]:
+    """Return the models whose coefficients a query reports. A validation reports none."""
+    name = schema.display_name(type(query))
+    if name in MODEL_KINDS:
+        return [query]
+
+    inner_queries = () if name == "validation" else _find_inner_queries(query).values()
+    return [model for inner in inner_queries for model in _list_fitted_models(inner)]
 
 
 def _only_weights_by(query: Any, variable: str) -> bool:

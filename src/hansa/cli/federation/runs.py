@@ -298,12 +298,25 @@ def _describe_unfinished_model(saved: SavedRun, node: str) -> str:
 
 def _find_answer(saved: SavedRun | None, fetched: Download) -> str:
     """Return the text of an analysis's answer, from the run's status or else the server's result; empty if there is none."""
-    from hansa.artifacts.result_table import describe_answer, get_answer
+    from hansa.artifacts.result_table import describe_answer
 
-    answer: str = "" if saved is None else get_answer(saved.status, "text")
+    answer = "" if saved is None else _format_saved_answer(saved)
     if not answer:
         answer = describe_answer(fetched.tables.get("server")).get("text", "")
     return answer
+
+
+def _format_saved_answer(saved: SavedRun) -> str:
+    """Return the main table of a study that names its exposure, and otherwise the whole answer; empty if there is none."""
+    from hansa.artifacts.result_table import get_answer
+
+    text = get_answer(saved.status, "text")
+    if not text:
+        return ""
+
+    from hansa.reporting.exposure.main_table import summarize_exposure
+
+    return "\n".join(summarize_exposure(saved)) or text
 
 
 def show_next_steps(credentials: Credentials, run: str, home: Path | None) -> None:
@@ -329,7 +342,6 @@ def show_next_steps(credentials: Credentials, run: str, home: Path | None) -> No
 
 
 def _print_result(credentials: Credentials, run: str) -> None:
-    from hansa.artifacts.result_table import get_answer
     from hansa.deployment.outputs.fetching import read_without_model
     from hansa.reporting.quality import summarize_saved
 
@@ -339,7 +351,7 @@ def _print_result(credentials: Credentials, run: str) -> None:
         hint(f"the result could not be fetched: {printable(str(error), 1000)}")
         return
 
-    for line in get_answer(saved.status, "text").splitlines() or summarize_saved(saved):
+    for line in _format_saved_answer(saved).splitlines() or summarize_saved(saved):
         show(printable(line, 4000))
 
 

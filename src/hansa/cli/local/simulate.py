@@ -363,9 +363,23 @@ def finish(run: Run, folder: Path, json: bool, resume_command: str = "", resumed
         omitted = _list_omitted_lines(run, resumed)
         results = [line for line in results if line.strip() not in omitted]
         show("\n  ".join([describe_end(run).capitalize(), *results]))
+        _show_exposure(run, folder)
         show(f"Wrote {folder / 'report.html'}")
         _suggest_next(run, folder, resume_command, resumed)
     raise typer.Exit(_EXIT_CODES[run.status])
+
+
+def _show_exposure(run: Run, folder: Path) -> None:
+    """Print the main table of a study that names its exposure."""
+    if run.plan.protocol.question is None:
+        return
+
+    from hansa.artifacts.saved_run import read_tail
+    from hansa.core.escaping import printable
+    from hansa.reporting.exposure.main_table import summarize_exposure
+
+    for line in summarize_exposure(read_tail(folder)):
+        show(printable(line, 4000))
 
 
 def _list_omitted_lines(run: Run, resumed: bool) -> set[str]:

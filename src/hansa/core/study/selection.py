@@ -105,7 +105,7 @@ def add_variables(variables: Sequence[Definition], table: Table) -> Table:
 
         # A variable that replaces a column takes that column's spelling, so that the table does not have both.
         name = earlier.resolve(variable.name)
-        readers[name] = _make_variable_reader(variable, earlier)
+        readers[name] = make_variable_reader(variable, earlier)
         if _is_untyped(variable, earlier):
             untyped |= {name}
 
@@ -123,7 +123,8 @@ def _is_untyped(variable: Definition, table: Table) -> bool:
     return bool(inputs) and inputs <= table.untyped
 
 
-def _make_variable_reader(variable: Definition, table: Table) -> Callable[[], Column]:
+def make_variable_reader(variable: Definition, table: Table) -> Callable[[], Column]:
+    """Return the function that computes a variable for the rows of a table."""
     link = variable.link
     if link is None:
         read_column = make_column_reader(variable, "variable", table)
@@ -132,7 +133,7 @@ def _make_variable_reader(variable: Definition, table: Table) -> Callable[[], Co
 
     from hansa.core.study.link_evaluation import evaluate_link
 
-    around = _make_variable_reader(Definition(variable.name, link.around), table)() if link.around else None
+    around = make_variable_reader(Definition(variable.name, link.around), table)() if link.around else None
     column = evaluate_link(variable.name, link, table, around)
     return lambda: column
 

@@ -45,6 +45,7 @@ _REPLACEMENTS: Final = {
     "∞": r"$\infty$",
     "−": "$-$",
     "×": r"$\times$",
+    "†": r"\dag{}",
     "±": r"$\pm$",
     "α": r"$\alpha$",
     "β": r"$\beta$",

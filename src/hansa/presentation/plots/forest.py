@@ -26,6 +26,7 @@ from hansa.presentation.effects import (
 )
 from hansa.presentation.incomplete_answers import states_omission
 from hansa.presentation.number_formats import DASH, format_decimals, format_estimate, state_p_value
+from hansa.presentation.paper_numbers import DAGGER, ROUNDING_NOTE, replace_marks, unmark_effect
 from hansa.presentation.plain_words import drop_advice
 from hansa.presentation.plots.chart import (
     BLUE,
@@ -37,7 +38,6 @@ from hansa.presentation.plots.chart import (
 )
 from hansa.presentation.plots.effect_axis import choose_range, draw_effect_axis
 from hansa.presentation.plots.splines import plot_splines
-from hansa.presentation.rounded_numbers import MARK
 from hansa.presentation.svg_charts import estimate_width, is_plottable
 
 if TYPE_CHECKING:
@@ -94,6 +94,14 @@ def plot_subgroups(answer: AnswerView, _: Mapping[str, Any]) -> list[Chart]:
     return [_make_forest(models[0], title, rows, "p", footer)]
 
 
+def plot_effects(model: AnswerView, title: str, effects: Sequence[Effect]) -> Chart:
+    """Plot lines of several models, on the scale of ``model``. The p-value of a heading is its test of interaction."""
+    rows = []
+    for effect in effects:
+        rows.append(_Row(effect._replace(text="interaction") if effect.is_heading else effect, effect.p_text))
+    return _make_forest(model, title, rows, "p", [])
+
+
 def plot_meta_analysis(answer: AnswerView, settings: Mapping[str, Any]) -> list[Chart]:
     """Plot each site as a square whose area grows with its weight, and each pooled estimate as a diamond."""
     weights = answer.get_column("weight")
@@ -142,17 +150,25 @@ def _make_forest(
     if not any(is_plottable(row.effect.coefficient) for row in rows):
         return make_empty_chart(title)
 
-    footer = [*footer, *_explain_protection(answer, rows)]
+    rows = [_unmark_row(row, is_ratio=bool(name_ratio(answer))) for row in rows]
+    footer = list(map(replace_marks, footer))
+    if any(DAGGER in text for text in (*footer, *(row.effect.label + row.last_cell for row in rows))):
+        footer.append(ROUNDING_NOTE)
+
+    footer += _explain_protection(answer, rows)
     description = "; ".join(f"{row.effect.label}: {row.effect.text}" for row in rows[:10])
     size = (_PLOT_WIDTH, _ROW_HEIGHT * (len(rows) + 0.7))
     return Chart(title, description, size, partial(_draw, answer, rows, last_heading, footer))
 
 
+def _unmark_row(row: _Row, *, is_ratio: bool) -> _Row:
+    effect = unmark_effect(row.effect._replace(p_text=row.last_cell), is_ratio=is_ratio)
+    return row._replace(effect=effect, last_cell=effect.p_text)
+
+
 def _explain_protection(answer: AnswerView, rows: Sequence[_Row]) -> list[str]:
     """Return the footnotes on disclosure control, since a figure is often read without its table."""
     notes = []
-    if any(MARK in row.effect.text for row in rows):
-        notes.append(f"{MARK} Rounded to protect individuals.")
     if any(DASH in (row.effect.text, *row.effect.counts) for row in rows):
         notes.append(f"{DASH} Hidden to protect individuals, or not available.")
     if any(_APPROXIMATE in remark for remark in answer.remarks):

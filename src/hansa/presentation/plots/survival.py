@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from hansa.presentation.answer_view import FULL_CURVE, AnswerView
 from hansa.presentation.number_formats import format_cell, state_p_value
+from hansa.presentation.paper_numbers import ROUNDING_NOTE, replace_marks
 from hansa.presentation.plots.chart import (
     FAINT,
     Chart,
@@ -19,7 +20,7 @@ from hansa.presentation.plots.chart import (
     write_below,
 )
 from hansa.presentation.risk_table import choose_columns, lay_out_axis
-from hansa.presentation.rounded_numbers import MARK, Rounded
+from hansa.presentation.rounded_numbers import Rounded
 from hansa.presentation.svg_charts import STYLES, estimate_width, is_plottable, number
 
 if TYPE_CHECKING:
@@ -33,6 +34,8 @@ _MIN_COLUMN_WIDTH: Final = 36
 _ROW_HEIGHT: Final = 15
 _MAX_NAME_LENGTH: Final = 60
 _MAX_MARKERS: Final = 25
+_WEIGHTED: Final = ("Weights count as frequencies", "with the weights as sampling weights")
+"""Parts of the remarks on a weighted curve. The weights may be a site's own, so the query's settings do not tell."""
 
 
 class _Curve(NamedTuple):
@@ -106,7 +109,8 @@ def _draw(
         axes.annotate(f"{kind.test} {state_p_value(p_value)}", (8, height), xycoords="axes points")
 
     table = [(name, answer.get_column(f"{prefix}at_risk")) for prefix, name in groups.items()]
-    _draw_numbers_at_risk(axes, times, table, note)
+    is_weighted = any(words in remark for remark in answer.remarks for words in _WEIGHTED)
+    _draw_numbers_at_risk(axes, times, table, "Weighted number at risk" if is_weighted else "Number at risk", note)
 
 
 def _choose_style(answer: AnswerView, kind: _Curve, prefixes: Sequence[str]) -> tuple[bool, str]:
@@ -134,7 +138,7 @@ def _read_points(answer: AnswerView, column: str) -> tuple[list[float], list[flo
 
 
 def _draw_numbers_at_risk(
-    axes: Axes, times: Sequence[float], table: Sequence[tuple[str, Sequence[float]]], note: str
+    axes: Axes, times: Sequence[float], table: Sequence[tuple[str, Sequence[float]]], heading: str, note: str
 ) -> None:
     """Draw the time axis, and the table below it."""
     round_times, end = lay_out_axis([*times, axes.dataLim.x1])  # the curves may go on after the table
@@ -157,16 +161,16 @@ def _draw_numbers_at_risk(
 
     left = -24 - max(estimate_width(name) for name, _ in table)
     depth = 50
-    write_below(axes, left, depth, "Number at risk", weight="bold")
+    write_below(axes, left, depth, heading, weight="bold")
     for name, values in table:
         depth += _ROW_HEIGHT
         write_below(axes, left, depth, name)
         for column in columns:
-            write_below(axes, positions[column], depth, format_cell(values[column], 4), ha="center")
+            write_below(axes, positions[column], depth, replace_marks(format_cell(values[column], 4)), ha="center")
 
     notes = [note] if note else []
     if any(isinstance(values[column], Rounded) for _, values in table for column in columns):
-        notes.append(f"{MARK} Rounded to protect individuals.")
+        notes.append(ROUNDING_NOTE)
     for line in notes:
         depth += _ROW_HEIGHT
         write_below(axes, left, depth + 4, line, color=FAINT)

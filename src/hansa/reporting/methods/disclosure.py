@@ -111,10 +111,14 @@ def _shows_sites(analysis: Analysis, sites: Sequence[str]) -> bool:
     if not sites:
         return False
     names = "|".join(map(re.escape, sites))
-    reads_site = re.search(r"\bsite\b", str(analysis.query), re.IGNORECASE) is not None
-    pattern = re.compile(rf"(?<!\w)({names})(?!\w)", re.IGNORECASE)
     labels = [label for _, table in analysis.answer.walk() for label in (*table.rows, *table.names)]
-    return reads_site and any(map(pattern.search, labels))
+
+    # Another column may have a level that is called like a site, so the name counts only as a level of "site".
+    pattern = rf"\bsite\b(?:[^][]*\[(?:T\.)?|[ =:]+)(?:{names})(?!\w)"
+    grouping = [list_names(analysis.query.get(key)) for key in ("by", "rows", "column", "columns", "treatment")]
+    if any(column.casefold() in SITE_COLUMNS for columns in grouping for column in columns):
+        pattern += rf"|^(?:{names})(?!\w)"  # the groups of some queries are named by their level alone
+    return any(re.search(pattern, label, re.IGNORECASE) for label in labels)
 
 
 def _is_cox_by_site(query: Settings) -> bool:

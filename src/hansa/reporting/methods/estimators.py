@@ -58,7 +58,8 @@ def describe_estimator(query: Settings, variables: Settings) -> str:
 
     # A study gives sandwich errors to every analysis with propensity weights, whatever that analysis's own setting is.
     weights = query.get("weights")
-    if get_table(variables, str(weights)).get("value") in _PROPENSITY_WEIGHTS:
+    is_expression = isinstance(variables.get(str(weights)), str)
+    if is_expression or get_table(variables, str(weights)).get("value") in _PROPENSITY_WEIGHTS:
         query = {**query, "robust": True}
 
     if name in _DESCRIBERS:

@@ -49,6 +49,8 @@ def write_methods(run: SavedRun) -> list[str]:
         definition = facts.get_table(variables, variable)
         if definition.get("model") in answered:
             methods.append(describe_variable(variable, definition))
+        elif isinstance(variables[variable], str):
+            methods.append(f"Each site computed {variable} as {variables[variable]}.")
 
     methods.append("The remarks below each table say where a result is approximate, incomplete or did not converge.")
     return [" ".join(methods), " ".join(describe_disclosure(run, run.statement, analyses))]

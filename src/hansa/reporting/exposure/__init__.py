@@ -1,0 +1,1 @@
+"""The main table and the main figure of a study that names its exposure."""

@@ -1,0 +1,122 @@
+"""A study that names its exposure opens with one table and one figure of it, in which no estimate goes missing."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+import hansa as hs
+from hansa import analytics as an
+from hansa.artifacts.saved_run import read_run
+from hansa.deployment.wire.plan_features import find_wire_needs
+from hansa.errors import ConfigError
+from hansa.reporting.exposure.estimates import list_panels
+from hansa.reporting.exposure.main_table import summarize_exposure, tabulate_panel
+from tests.analytics.compound.cohort import PATIENTS, load, make_plan
+
+
+def logistic(formula, **settings):
+    return an.Regression(formula=formula, family="logistic", **settings)
+
+
+def simulate(folder, analyses, exposure="treated", frame=PATIENTS, min_rows=1, **settings):
+    plan = make_plan(an.Study(analyses, exposure=exposure), min_rows=min_rows, **settings)
+    hs.simulate(plan, load(frame), folder=folder, replace=True, progress=False).raise_if_failed()
+    return [tabulate_panel(panel) for panel in list_panels(read_run(folder))]
+
+
+def read_column(table, name):
+    index = next(index for index, heading in enumerate(table.head) if name in heading)
+    return {row.label: row.cells[index] for row in table.rows if row.cells[index]}
+
+
+def test_exposure_must_be_a_covariate_and_needs_a_wire_feature():
+    study = an.Study({"crude": logistic("ill ~ treated")})
+    assert "exposure" not in make_plan(study).to_toml()
+    assert "STUDY_EXPOSURE" not in find_wire_needs(make_plan(study))[1]
+    assert "STUDY_EXPOSURE" in find_wire_needs(make_plan(replace(study, exposure="Treated")))[1]
+
+    for name in ("treat", "ill"):
+        with pytest.raises(ConfigError, match="covariate of none"):
+            replace(study, exposure=name)
+
+
+@pytest.mark.slow
+def test_table_has_the_estimates_of_statsmodels(tmp_path):
+    smf = pytest.importorskip("statsmodels.formula.api")
+    analyses = {
+        "by sex": logistic("ill ~ treated + age", by="sex"),
+        "crude": logistic("ill ~ treated"),
+        "propensity": logistic("treated ~ age"),
+        "pressure": an.Regression(("treated", "age"), "pressure"),
+        "pooled": an.MetaAnalysis(logistic("ill ~ treated + age")),
+    }
+    ill, pressure = simulate(tmp_path, analyses)
+
+    def describe(formula, rows):
+        fit = smf.logit(formula, rows).fit(disp=0)
+        return "{:.2f} ({:.2f} to {:.2f})".format(*np.exp([fit.params.treated, *fit.conf_int().loc["treated"]]))
+
+    estimates = read_column(ill, "Odds ratio")
+    assert list(estimates) == [
+        "crude",
+        "pooled, fixed effect",
+        "pooled, random effects (REML)",
+        "sex=female",
+        "sex=male",
+    ]
+    assert estimates["crude"] == describe("ill ~ treated", PATIENTS)
+    for sex, rows in PATIENTS.groupby("sex"):
+        assert estimates[f"sex={sex}"] == describe("ill ~ treated + age", rows)
+
+    joint = smf.logit("ill ~ sex * (treated + age)", PATIENTS).fit(disp=0)
+    assert read_column(ill, "interaction") == {"by sex": f"{joint.pvalues['sex[T.male]:treated']:.3f}"}
+    assert list(read_column(pressure, "Coefficient")) == ["pressure"]
+
+    page = (tmp_path / "report.html").read_text(encoding="utf-8")
+    assert page.index(estimates["crude"]) < page.index("Appendix") < page.index('id="analysis-1"')
+    for name in ("main-table.tex", "main-figure.svg"):
+        assert estimates["crude"] in (tmp_path / "answer" / name).read_text(encoding="utf-8")
+    assert len(summarize_exposure(read_run(tmp_path))) < 25
+
+
+@pytest.mark.slow
+def test_refused_and_hidden_estimates_keep_their_lines(tmp_path):
+    events = PATIENTS.index[(PATIENTS.sex == "male") & (PATIENTS.treated == 1) & (PATIENTS.ill == 1)]
+    frame = PATIENTS.assign(ill=PATIENTS.ill.mask(PATIENTS.index.isin(events[2:]), 0))
+    analyses = {
+        "crude": logistic("ill ~ treated"),
+        "oldest": logistic("ill ~ treated", where="age > 200"),
+        "by sex": logistic("ill ~ treated", by="sex"),
+        "modified": logistic("ill ~ treated * age"),
+    }
+    (table,) = simulate(tmp_path, analyses, frame=frame, min_rows=5)
+
+    estimates = read_column(table, "Odds ratio")
+    assert estimates["oldest"] == "no answer" and estimates["sex=male"] == "hidden or undefined"
+
+    notes = {row.label: " ".join(table.footnotes.get(mark, "") for mark in row.marks.split(",")) for row in table.rows}
+    assert "Too few rows" in notes["oldest"] and "hidden" in notes["sex=male"]
+    assert any("interaction with the exposure" in text for label, text in notes.items() if label.startswith("modified"))
+
+
+@pytest.mark.slow
+def test_each_level_of_an_exposure_has_a_line(tmp_path):
+    (table,) = simulate(tmp_path, {"crude": logistic("ill ~ C(ward, Treatment('b'))")}, "ward")
+    assert [row.label for row in table.rows] == ["crude, ward: a vs b", "crude, ward: c vs b"]
+
+
+@pytest.mark.slow
+def test_weighted_curve_says_so_and_a_level_named_like_a_site_is_no_site(tmp_path):
+    frame = PATIENTS.assign(race=np.where(PATIENTS.sex == "male", PATIENTS.hospital[0], "white"))
+    analyses = {
+        "weighted": an.Survival("age", "ill", weights="pressure"),
+        "plain": an.Survival("age", "ill"),
+        "hazard": an.Cox(("treated",), "age", "ill", strata="site", by="race"),
+    }
+    assert not simulate(tmp_path, analyses, None, frame)
+
+    files = {path.name: path.read_bytes() for path in (tmp_path / "answer").iterdir()}
+    assert b"Weighted number at risk" in files["weighted.svg"] and b"Number at risk" in files["plain.svg"]
+    assert b"single sites" not in files["methods.txt"]
+    assert not [name for name in files if name.startswith("main-")]
