@@ -15,6 +15,8 @@ import hansa as hs
 from bench.figure import Disagreement, Figure, Figures, Size
 from bench.public_data import find_data
 from examples.study import network
+from hansa.artifacts.result_table import get_answer
+from hansa.artifacts.saved_run import read_tail
 
 PLAN: Final = Path(network.__file__).with_name("heart.toml")
 
@@ -40,8 +42,10 @@ def measure(size: Size) -> Figures:
 
         with network.start_federation(folder, plan, {"per_site_output": True}) as sites:
             start = time.perf_counter()
-            printed = network.run_study(folder, plan, sites, folder / "results")
+            network.run_study(folder, plan, sites, folder / "results")
             network_seconds = time.perf_counter() - start
+
+        printed = get_answer(read_tail(folder / "results").status, "text")
 
     main_model = str(simulated.tables["main model"]).splitlines()[:10]
     if "\n".join(main_model) not in printed:

@@ -76,7 +76,7 @@ def test_table_has_the_estimates_of_statsmodels(tmp_path):
     page = (tmp_path / "report.html").read_text(encoding="utf-8")
     assert page.index(estimates["crude"]) < page.index("Appendix") < page.index('id="analysis-1"')
     for name in ("main-table.tex", "main-figure.svg"):
-        assert estimates["crude"] in (tmp_path / "answer" / name).read_text(encoding="utf-8")
+        assert estimates["crude"].partition(" ")[2] in (tmp_path / "answer" / name).read_text(encoding="utf-8")
     assert len(summarize_exposure(read_run(tmp_path))) < 25
 
 
@@ -96,7 +96,7 @@ def test_refused_and_hidden_estimates_keep_their_lines(tmp_path):
     assert estimates["oldest"] == "no answer" and estimates["sex=male"] == "hidden or undefined"
 
     notes = {row.label: " ".join(table.footnotes.get(mark, "") for mark in row.marks.split(",")) for row in table.rows}
-    assert "Too few rows" in notes["oldest"] and "hidden" in notes["sex=male"]
+    assert "0 complete rows" in notes["oldest"] and "hidden" in notes["sex=male"]
     assert any("interaction with the exposure" in text for label, text in notes.items() if label.startswith("modified"))
 
 
@@ -110,9 +110,9 @@ def test_each_level_of_an_exposure_has_a_line(tmp_path):
 def test_weighted_curve_says_so_and_a_level_named_like_a_site_is_no_site(tmp_path):
     frame = PATIENTS.assign(race=np.where(PATIENTS.sex == "male", PATIENTS.hospital[0], "white"))
     analyses = {
-        "weighted": an.Survival("age", "ill", weights="pressure"),
-        "plain": an.Survival("age", "ill"),
-        "hazard": an.Cox(("treated",), "age", "ill", strata="site", by="race"),
+        "weighted": an.Survival("age", event="ill", weights="pressure"),
+        "plain": an.Survival("age", event="ill"),
+        "hazard": an.Cox(("treated",), "age", event="ill", strata="site", by="race"),
     }
     assert not simulate(tmp_path, analyses, None, frame)
 

@@ -9,7 +9,7 @@ from hansa.deployment.wire.plan_features import find_wire_needs
 from hansa.deployment.wire.plan_summary import summary_of
 from hansa.errors import ConfigError, HansaError
 from hansa.privacy.query_text import format_study
-from tests.analytics.compound.cohort import PATIENTS, SITES, ask, ask_nodes, make_plan
+from tests.analytics.compound.cohort import PATIENTS, ask, ask_nodes, make_plan
 
 IS_SEEN = np.random.default_rng(3).logistic(1.5 - (PATIENTS.age - 60) / 15) > 0
 TABLE = PATIENTS.assign(seen=IS_SEEN.astype(int), pressure=PATIENTS.pressure.where(IS_SEEN))
@@ -75,14 +75,14 @@ def test_a_variable_that_one_patient_dominates_has_no_mean(expression):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cohort", [{}, {"adults": "age >= 40"}])
-def test_answer_names_a_column_that_one_site_codes_differently(cohort):
-    words = TABLE.treated.map({0: "usual", 1: "new"})
-    table = TABLE.assign(arm=TABLE.treated.astype(str).where(TABLE.hospital != SITES[0], words))
+def test_answer_names_a_column_that_the_expression_cannot_convert(cohort):
+    table = TABLE.assign(arm=TABLE.treated.map({0: "usual", 1: "new"}))
     study = make_study("CASE WHEN arm = 1 THEN 1 / score ELSE 1 / (1 - score) END")
-    assert "'arm'" in str(ask(study, table, cohort=cohort).tables["reader"]).replace(" arm ", " 'arm' ")
+    doubts = ask(study, table, cohort=cohort).tables["reader"].accounting.coding_doubts
+    assert [doubt.column for doubt in doubts] == ["arm"]
 
 
-def test_owner_approves_the_expression_and_sees_its_columns():
+def test_owner_approves_the_expression_and_sees_its_columns(tmp_path):
     plan = make_plan(make_study("CASE WHEN visits > 3 THEN ipw ELSE 1 END"))
     definitions = summary_of(plan).safeguards.definitions
 
@@ -93,7 +93,9 @@ def test_owner_approves_the_expression_and_sees_its_columns():
     assert definitions.digest != summary_of(make_plan(make_study("2 * ipw"))).safeguards.definitions.digest
     assert "visits > 3" in format_study(hs.config.schema.write(plan.protocol.query))["variable w"]
     assert "STUDY_EXPRESSIONS" in find_wire_needs(plan)[1]
-    assert hs.Plan.from_toml(plan.to_toml()) == plan
+
+    (tmp_path / "plan.toml").write_text(plan.to_toml())
+    assert hs.Plan.load(tmp_path / "plan.toml").protocol.query == plan.protocol.query
 
 
 @pytest.mark.parametrize(

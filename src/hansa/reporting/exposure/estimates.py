@@ -10,6 +10,8 @@ import math
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from hansa.artifacts import result_table
 from hansa.artifacts.saved_run import SavedRun
 from hansa.presentation.answer_view import INTERACTION, AnswerView
@@ -24,6 +26,7 @@ from hansa.presentation.effects import (
     split_term,
 )
 from hansa.presentation.exposure_terms import is_term_of, list_stated_terms
+from hansa.presentation.incomplete_answers import select_gaps
 from hansa.presentation.model_layout import arrange_model
 from hansa.presentation.number_formats import DASH, format_cell, format_p_value
 from hansa.presentation.plain_words import PlainWords
@@ -203,7 +206,7 @@ class _Collector:
             if not is_term_of(self._exposure, term):
                 continue
 
-            remarks = self._word_remarks(table)
+            remarks = self._word_remarks(replace(table, remarks=[*select_gaps(answer.remarks), *table.remarks]))
             for row, effect, rows in zip(table.rows, list_effects(table), table.get_column("rows"), strict=True):
                 if row in _POOLED_ESTIMATES:
                     pooled = effect._replace(label=f"{name}, {_POOLED_ESTIMATES[row]}")

@@ -63,8 +63,8 @@ class MainTable(NamedTuple):
         return AnswerView(rows=labels, names=self.head, values=values, texts=texts, remarks=[*remarks, *self.methods])
 
 
-def tabulate_panel(panel: Panel) -> MainTable:
-    """Return a panel's table, without the columns that no line fills."""
+def tabulate_panel(panel: Panel, *, has_counts: bool = True) -> MainTable:
+    """Return a panel's table, without the columns that no line fills. ``has_counts`` adds each arm's people and events."""
     scale = "Estimate" if panel.model is None else name_scale(panel.model)
     is_ratio = panel.model is not None and bool(name_ratio(panel.model))
     unit = "events/N" if any("/" in line.effect.counts[0] for line in panel.lines) else "N"
@@ -76,7 +76,8 @@ def tabulate_panel(panel: Panel) -> MainTable:
         effect = unmark_effect(line.effect, is_ratio=is_ratio)
         p_values = ["", effect.p_text] if effect.is_heading else [effect.p_text, ""]
         letters = [marks.setdefault(remark, _make_mark(len(marks))) for remark in dict.fromkeys(line.remarks)]
-        cells = [line.rows, *effect.counts, effect.text, *p_values]
+        counts = effect.counts if has_counts else ("", "")
+        cells = [line.rows, *counts, effect.text, *p_values]
         rows.append(Row(effect.label, ",".join(sorted(letters)), cells, effect.is_heading, line.is_nested))
 
     footnotes = {mark: remark.replace(f"({MARK})", f"({DAGGER})") for remark, mark in marks.items()}
@@ -116,7 +117,7 @@ def _name_omissions(line: Line) -> list[str]:
 
 def summarize_exposure(run: SavedRun) -> list[str]:
     """Return the main table for a terminal, with as many footnotes as fit a screen; nothing if the run has no exposure."""
-    tables = [tabulate_panel(panel) for panel in list_panels(run)]
+    tables = [tabulate_panel(panel, has_counts=False) for panel in list_panels(run)]
     if not tables:
         return []
 
