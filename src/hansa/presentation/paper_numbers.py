@@ -9,7 +9,7 @@ import re
 from typing import Final
 
 from hansa.presentation.effects import Effect
-from hansa.presentation.number_formats import format_interval
+from hansa.presentation.number_formats import format_interval, format_p_value
 from hansa.presentation.rounded_numbers import MARK
 
 DAGGER: Final = "†"
@@ -46,4 +46,8 @@ def unmark_effect(effect: Effect, *, is_ratio: bool) -> Effect:
         # Further zeros would claim digits that the rounding has removed.
         shortest = [min(own, other, key=len) for own, other in zip(interval.groups(), usual, strict=True)]
         text = "{} ({} to {})".format(*shortest)
-    return effect._replace(label=f"{effect.label} {DAGGER}", text=text, p_text=effect.p_text.replace(MARK, ""))
+
+    p_text = effect.p_text.replace(MARK, "")
+    if re.fullmatch(r"0\.\d{4,}", p_text):
+        p_text = format_p_value(float(p_text))
+    return effect._replace(label=f"{effect.label} {DAGGER}", text=text, p_text=p_text)

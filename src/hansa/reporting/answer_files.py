@@ -80,9 +80,16 @@ def _render_exposure_files(run: SavedRun, figure_stems: Sequence[str]) -> dict[s
         return {}
 
     titles = make_unique(panel.title for panel in panels)
-    views = {title: tabulate_panel(panel).to_view() for title, panel in zip(titles, panels, strict=True)}
-    tables = AnswerView(rows=[], names=[], values=[], tables=views)
-    files = {"main-table.xlsx": render_workbook(tables), "main-table.tex": render_latex(tables).encode()}
+
+    def collect_tables(*, has_counts: bool) -> AnswerView:
+        views = [tabulate_panel(panel, has_counts=has_counts).to_view() for panel in panels]
+        return AnswerView(rows=[], names=[], values=[], tables=dict(zip(titles, views, strict=True)))
+
+    # The arms' counts would not fit the width of an article, and the figure has them too.
+    files = {
+        "main-table.xlsx": render_workbook(collect_tables(has_counts=True)),
+        "main-table.tex": render_latex(collect_tables(has_counts=False)).encode(),
+    }
 
     plots = [Plot((), chart) for chart in plot_panels(panels)]
     if plots:

@@ -38,6 +38,7 @@ from hansa.presentation.plots.chart import (
 )
 from hansa.presentation.plots.effect_axis import choose_range, draw_effect_axis
 from hansa.presentation.plots.splines import plot_splines
+from hansa.presentation.rounded_numbers import MARK
 from hansa.presentation.svg_charts import estimate_width, is_plottable
 
 if TYPE_CHECKING:
@@ -162,7 +163,9 @@ def _make_forest(
 
 
 def _unmark_row(row: _Row, *, is_ratio: bool) -> _Row:
-    effect = unmark_effect(row.effect._replace(p_text=row.last_cell), is_ratio=is_ratio)
+    # A long label is cut, and must still have room for its dagger.
+    label = make_label(row.effect.label, _MAX_LABEL_LENGTH - 2) if MARK in row.effect.text else row.effect.label
+    effect = unmark_effect(row.effect._replace(label=label, p_text=row.last_cell), is_ratio=is_ratio)
     return row._replace(effect=effect, last_cell=effect.p_text)
 
 
