@@ -204,9 +204,16 @@ def _check_labels(plan: Plan, role_data: Mapping[str, FederatedData]) -> list[st
     if plan.protocol.question is None:
         return ["note: only the report of an analysis shows labels, so those of this plan have no effect"]
 
-    columns = [column for data in role_data.values() for column in list_queried_columns(plan, data)]
-    mentions = fold_name(" ".join([str(schema.write(plan.protocol)), *plan.variables, *columns]))
-    unused = [name for name in plan.labels if not re.search(rf"(?<!\w){re.escape(fold_name(name))}(?!\w)", mentions)]
+    def list_unused(texts: Sequence[str]) -> list[str]:
+        mentions = fold_name(" ".join(texts))
+        return [name for name in plan.labels if not re.search(rf"(?<!\w){re.escape(fold_name(name))}(?!\w)", mentions)]
+
+    # Only a label that the plan does not mention needs the data, of which a query may read all columns.
+    stated = [str(schema.write(plan.protocol)), *plan.variables]
+    unused = list_unused(stated)
+    if unused:
+        columns = [column for data in role_data.values() for column in list_queried_columns(plan, data)]
+        unused = list_unused([*stated, *columns])
     return [f"check: no analysis uses {join_names(unused)}; correct the name in [labels]"] if unused else []
 
 

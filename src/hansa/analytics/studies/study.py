@@ -105,7 +105,10 @@ class Study(CompoundQuery):
             f"{name} = {each.expression.text}": self.trace_columns(name) for name, each in self.expressions.items()
         }
         columns = tuple(dict.fromkeys(column for columns in expressions.values() for column in columns))
-        return QueryFacts(non_column_settings=("exposure",), further_columns=columns, expressions=expressions)
+
+        # The exposure only chooses what the report shows first, so the query does not read it.
+        settings = () if self.exposure is None else ("exposure",)
+        return QueryFacts(non_column_settings=settings, further_columns=columns, expressions=expressions)
 
     def _require_valid_exposure(self) -> None:
         if self.exposure is None:
