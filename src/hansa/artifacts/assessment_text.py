@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from hansa.artifacts.metric_text import format_metric, get_label
+from hansa.artifacts.paper_figures import describe_subgroups
 from hansa.core.assessment import Assessment, Difference
 from hansa.core.escaping import printable
 from hansa.core.plurals import format_count
@@ -30,7 +31,7 @@ def describe_assessment(assessment: Assessment, classes: Sequence[object] = ()) 
         assessment: the model's results.
         classes: the names of the model's classes, or of a multi-label model's targets, if they are known.
     """
-    return [state_headline(assessment), *list_remarks(assessment, classes)]
+    return [state_headline(assessment), *list_remarks(assessment, classes), *describe_subgroups(assessment)]
 
 
 def state_headline(assessment: Assessment) -> str:

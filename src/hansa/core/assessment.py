@@ -82,6 +82,43 @@ class CalibrationBin(msgspec.Struct, frozen=True):
     observed: float
 
 
+class Coefficient(msgspec.Struct, frozen=True):
+    """An estimate with its 95% confidence interval, which is None if the rows have weights or share people."""
+
+    value: float
+    interval: tuple[float, float] | None = None
+
+
+class NetBenefit(msgspec.Struct, frozen=True):
+    """A point of a decision curve: the net benefit of acting where the risk reaches ``threshold``, and of acting always."""
+
+    threshold: float
+    model: float
+    treat_all: float
+
+
+class RiskFigures(msgspec.Struct, frozen=True, kw_only=True):
+    """How good the probabilities of the second of two classes are; see :mod:`hansa.learners.evaluation.risk_figures`.
+
+    Args:
+        brier: the Brier score.
+        intercept, slope: the calibration intercept and slope; None if the rows do not define one.
+        net_benefit: the decision curve, in ascending order of the threshold.
+    """
+
+    brier: float
+    intercept: Coefficient | None = None
+    slope: Coefficient | None = None
+    net_benefit: list[NetBenefit] = []
+
+
+class Subgroup(msgspec.Struct, frozen=True):
+    """The results of the people with one value of a column, or with several rare ones, without ROC curves and tables."""
+
+    name: str
+    assessment: Assessment
+
+
 class WithinSites(msgspec.Struct, frozen=True):
     """A model's headline among the people of one site, averaged over the sites.
 
@@ -139,6 +176,10 @@ class Assessment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         difference: the comparison with a second model, if one was scored on the same rows.
         by_label: for a multi-label model, the results of each output as a binary classifier, without curves and tables.
             The other figures are then means over the labels that have an AUC.
+        people: the number of people whose rows these are; 0 if it is withheld or unknown.
+        events: those of them who have a row of the second of two classes; None if it is withheld or unknown.
+        risks: the figures of that class's probabilities, if there are any.
+        by, subgroups: the column that divides the people, and the results of each part.
     """
 
     source: Source
@@ -162,6 +203,11 @@ class Assessment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     within_sites: WithinSites | None = None
     difference: Difference | None = None
     by_label: list[Assessment] = []
+    people: int = 0
+    events: int | None = None
+    risks: RiskFigures | None = None
+    by: str = ""
+    subgroups: list[Subgroup] = []
 
     def __post_init__(self) -> None:
         n_classes = len(self.class_shares)

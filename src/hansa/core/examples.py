@@ -476,6 +476,7 @@ class Shard(msgspec.Struct, frozen=True, gc=False):
         row_problems: what did not fit, if the rows were encoded for a finished model; otherwise None.
         people_left_out: the number of people whom that check has left out; 0 if it has replaced their values instead.
         for_other_model: the same rows as a second finished model reads them, if the plan compares two; otherwise None.
+        subgroup_values: if an evaluation has subgroups, the text of their column in each entry of the examples' arrays.
         bends: the indices of the features that get a bend in the run's initial model; see :mod:`hansa.core.model.bends`.
         indicator_groups: for the server of proposed trees, the first feature and the width of each one-hot encoded column.
     """
@@ -501,6 +502,7 @@ class Shard(msgspec.Struct, frozen=True, gc=False):
     for_other_model: Shard | None = None
     bends: tuple[int, ...] = ()
     indicator_groups: tuple[tuple[int, int], ...] = ()
+    subgroup_values: Array | None = None
 
 
 def attach_site(shard: Shard, site: Site) -> Shard:

@@ -124,6 +124,8 @@ class WireFeature(Enum):
     OWN_METRICS = 7, "the evaluation of a script's or a bundle's finished model"
     BANDED_EVALUATION = 7, "an evaluation that sums the outcomes in bands of ten people"
     """``hansa evaluate`` at several sites, because earlier releases let the hub read single people's outcomes"""
+    SUBGROUP_EVALUATION = 7, "an evaluation by subgroup"
+    """``hansa evaluate --by``"""
     CLIPPING_NOTES = 7, "a clip without reports_clipping = false"
     """a ``clip`` that reports when it changes an update (avoid with ``reports_clipping = false``)"""
     REPEATED_IDS = 6, 'a plan without duplicates = "refuse"'

@@ -9,6 +9,8 @@ To compare two models, the server sends both. A site scores them on the same row
 difference of their scores; see :mod:`hansa.learners.evaluation.within_sites`. The second model has no bands of its own,
 because two overlapping bands could differ by one person.
 
+Subgroups replace the totals of the whole with their own; see :mod:`hansa.horizontal.subgroup_evaluation`.
+
 A script or a bundled model is scored by its own code instead; see :mod:`hansa.horizontal.own_metrics`.
 """
 
@@ -19,6 +21,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, Literal, TypeAlias, final
 
+import numpy as np
 from msgspec import structs
 
 from hansa._compat.wire.evaluations import read_entries, write_entries
@@ -55,16 +58,18 @@ from hansa.core.site import list_programs, uses_site
 from hansa.core.terms import Terms, share_of
 from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError, PlanError, QuorumNotReached, RunError, join_names
-from hansa.horizontal import own_metrics
+from hansa.horizontal import own_metrics, subgroup_evaluation
 from hansa.horizontal.engine.packed_totals import Packing
 from hansa.horizontal.engine.scoring import EvaluateTask
 from hansa.horizontal.engine.secure_scores import send_banded_totals, sum_banded_totals
+from hansa.horizontal.subgroup_evaluation import OpenSubgroups, SubgroupValues, SumSubgroups
 from hansa.learners.evaluation import pooled_totals
 from hansa.learners.evaluation.finished_models import add_difference, sum_site_scores
 from hansa.learners.evaluation.score_bands import MIN_PEOPLE, band_own_totals
 from hansa.learners.evaluation.score_totals import ScoreTotals
 from hansa.learners.evaluation.site_evaluation import SiteEvaluation, make_empty_evaluation
 from hansa.learners.evaluation.site_totals import SiteTotals, list_cells
+from hansa.learners.evaluation.subgroups import score_by_value
 
 
 def _sums_in_bands(run: Situation) -> bool:
@@ -113,6 +118,10 @@ Rows: TypeAlias = Literal["auto", "held_out", "all"]
 _DIFFERENCING: Final = (
     "Two evaluations that differ by one site or a few rows, or that score different models on the same rows, can reveal a"
     " site's figures or a person's values."
+)
+_SUBGROUP_DIFFERENCING: Final = (
+    "The subgroups' totals overlap with those of the training and of other evaluations on the same rows. By comparing these"
+    " runs, the server may work out the outcomes of fewer than ten people."
 )
 _PROBLEMS: Final = (
     "left out {} without a label, or with an empty cell that the model cannot fill",
@@ -225,6 +234,7 @@ class ModelEvaluation(Protocol):
         other_name: the name of the model of ``[inputs] other_model``, with which the first is compared; empty for none.
         other_weights, other_signature: as ``weights`` and ``signature``, for that model.
         other_learner: its learner, if that is not the plan's.
+        by: a column or a variable, each of whose frequent values also gets results of its own; empty for none.
         uses_own_metrics: whether the learner computes its own metrics. The plan sets this, and it never appears in a plan file.
     """
 
@@ -242,6 +252,7 @@ class ModelEvaluation(Protocol):
     other_weights: str = field(default="", repr=False)
     other_signature: str = field(default="", repr=False)
     other_learner: Learner | None = field(default=None, repr=False)
+    by: str = field(default="", repr=False)
     uses_own_metrics: bool = field(default=False, compare=False, repr=False, metadata={ASIDE: True})
 
     def __post_init__(self) -> None:
@@ -258,9 +269,12 @@ class ModelEvaluation(Protocol):
 
     @property
     def privacy_warnings(self) -> tuple[str, ...]:
+        warnings = []
         if self.site:
-            return ("Only one site evaluates, so the submitter gets that site's own figures.", _DIFFERENCING)
-        return (_DIFFERENCING,)
+            warnings.append("Only one site evaluates, so the submitter gets that site's own figures.")
+        if self.by:
+            warnings.append(_SUBGROUP_DIFFERENCING)
+        return (*warnings, _DIFFERENCING)
 
     def adapt_to(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> ModelEvaluation:
         return replace(self, uses_own_metrics=own_metrics.computes_own_metrics(learner))
@@ -283,13 +297,14 @@ class ModelEvaluation(Protocol):
             WireFeature.MODEL_EVALUATION: True,
             WireFeature.SPLIT_KEYS: self.keeps_parts,
             WireFeature.MODEL_COMPARISON: other is not None,
+            WireFeature.SUBGROUP_EVALUATION: bool(self.by),
             WireFeature.OWN_METRICS: self.uses_own_metrics,
         }
         return ProtocolFacts(
             lowest_quorum=self.quorum,
             waits_for="all_if_secure",
             batches=BatchFacts(sampling="full"),
-            scored_model=ScoredModel(weights=self.weights, signature=self.signature, other=other),
+            scored_model=ScoredModel(weights=self.weights, signature=self.signature, other=other, by=self.by),
             wire_features=frozenset(feature for feature, needed in is_needed.items() if needed),
         )
 
@@ -300,12 +315,21 @@ class ModelEvaluation(Protocol):
             if getattr(self, name) and not self.other_name:
                 raise ConfigError(f"ModelEvaluation.{name} describes a second model, so it needs other_name")
 
+    def _check_subgroups(self, aggregation: Aggregation[Any, Any]) -> None:
+        if not self.by:
+            return
+        if not self.signature or self.other_name:
+            raise ConfigError("ModelEvaluation.by needs a single model of a table, with its signature")
+        if aggregation.is_secure == bool(self.site):
+            raise ConfigError("ModelEvaluation.by needs either secure_sum at several sites, or mean and one site")
+
     def holds_out(self, site: str) -> bool:
         """Return whether a site scores only its held-out rows."""
         return self.rows == "held_out" or (self.rows == "auto" and site in self.trained_sites)
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         self._check_other_model()
+        self._check_subgroups(aggregation)
 
         names = [schema.display_name(type(stage)) for stage in stages(aggregation)]
         if names not in (["mean"], ["clip", "secure_sum"]):
@@ -331,6 +355,9 @@ class ModelEvaluation(Protocol):
         if aggregation.is_secure:
             requests = (invitation, EvaluateTask, *aggregation.answers)
             answers = (ModelEvaluated, Withdraw, *aggregation.messages)
+        if self.by:
+            requests += (SubgroupValues, SumSubgroups) if aggregation.is_secure else ()
+            answers += (SubgroupValues if aggregation.is_secure else OpenSubgroups,)
 
         return {
             "server": Role(server, sent_by("client", kinds=answers), starts=True),
@@ -373,11 +400,24 @@ async def _answer(
     task: ScoreModel | ScoreModels,
 ) -> None:
     """Score a model, and send the server what the site's rules allow."""
-    exact = await _score(protocol, learner, me, task)
+    _check_task(protocol, me, task)
+    grouped = None
+    if protocol.by:
+        grouped = await me.compute(score_by_value, (learner, task.params), me.data, protocol.holds_out(me.name))
+        exact = grouped.sum_rows(np.ones(len(grouped.values), bool))
+    else:
+        exact = await _score(protocol, learner, me, task)
+
     checker = me.data.output_checker
     site = SiteTotals(exact, means={}, checker=checker, replaced=[], withholds_others=False)
     is_unchanged = str(me.data.data_version) == protocol.trained_sites.get(me.name)
     problems = _release_problems(me.data, is_summed=aggregation.is_secure)
+
+    if not aggregation.is_secure and grouped is not None:
+        release = partial(_make_open_evaluation, is_only_site=True)
+        await me.send(server, ModelEvaluated(1, make_empty_evaluation(1), is_unchanged, problems))
+        await me.send(server, subgroup_evaluation.make_open_subgroups(site, grouped, release))
+        return
 
     if not aggregation.is_secure:
         evaluation = _make_open_evaluation(site, is_only_site=bool(protocol.site))
@@ -388,7 +428,9 @@ async def _answer(
     offer, totals = site.release(is_summed=True)
     outline = structs.replace(make_empty_evaluation(1), offer=offer)
     await me.send(server, ModelEvaluated(1, outline, is_unchanged))
-    if totals is not None:
+    if totals is not None and grouped is not None:
+        await subgroup_evaluation.send_subgroups(aggregation, me, server, site, grouped, problems, protocol.deadline)
+    elif totals is not None:
         await send_banded_totals(aggregation, me, server, site, problems, protocol.deadline)
 
 
@@ -406,12 +448,15 @@ def _make_open_evaluation(site: SiteTotals, *, is_only_site: bool) -> SiteEvalua
     return structs.replace(make_empty_evaluation(1), offer=offer, cells=list(list_cells(totals).items()))
 
 
-async def _score(protocol: ModelEvaluation, learner: Learner, me: Party, task: ScoreModel | ScoreModels) -> ScoreTotals:
-    """Return the site's exact totals, once it has checked that the models are those of the plan."""
+def _check_task(protocol: ModelEvaluation, me: Party, task: ScoreModel | ScoreModels) -> None:
+    """Check that the model is that of the plan, and that the site has encoded its rows for it."""
     _require_digest(task.params, protocol.weights)
     if protocol.signature and me.data.row_problems is None:
         raise ConfigError("only a node applies a model's signature; for a local table, use hansa evaluate RUN TABLE")
 
+
+async def _score(protocol: ModelEvaluation, learner: Learner, me: Party, task: ScoreModel | ScoreModels) -> ScoreTotals:
+    """Return the site's exact totals, with those of any second model if that is the plan's."""
     other = None
     if isinstance(task, ScoreModels):
         _require_digest(task.other, protocol.other_weights)
@@ -465,6 +510,8 @@ async def _serve(protocol: ModelEvaluation, learner: Learner, aggregation: Aggre
         assessment = add_difference(assessment, pooled.totals, protocol.other_name, min_sites)
 
     caveats = [*assessment.caveats, *describe_problems(problems, assessment.min_rows)]
+    if protocol.by and len(pooled.offers) < len(answers):
+        caveats.append(f"it covers {len(pooled.offers)} of {len(answers)} sites, because the others withheld their scores")
     if len(answers) < len(sites):
         caveats.append(f"{len(sites) - len(answers)} of {len(sites)} sites did not answer")
 
@@ -530,6 +577,12 @@ async def _pool(
     reports = {site: answer.evaluation for site, answer in answers.items()}
     offers = pooled_totals.select_offers(reports)
 
+    if protocol.by and protocol.site:
+        by_subgroup = await subgroup_evaluation.read_open_subgroups(me, protocol.site, protocol.by, protocol.deadline)
+        if by_subgroup is None:
+            raise too_few
+        return by_subgroup, answers[protocol.site].problems or RowProblems()
+
     if not aggregation.is_secure:
         min_sites = 1 if protocol.site else max((offer.min_parties for offer in offers.values()), default=1)
         pooled = pooled_totals.pool_open_totals(reports, "parties", min_sites)
@@ -540,6 +593,9 @@ async def _pool(
 
     if not pooled_totals.hides_each_site(offers.values()):
         raise too_few
+
+    if protocol.by:
+        return await subgroup_evaluation.sum_subgroups(aggregation, me, offers, protocol.by, protocol.deadline)
 
     min_people = max(MIN_PEOPLE, *(offer.min_rows for offer in offers.values()))
     totals, problems = await sum_banded_totals(

@@ -6,6 +6,7 @@ therefore holds out the same rows as it did in training.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -43,6 +44,7 @@ from hansa.privacy.data_versions import list_data_versions
 from hansa.privacy.dp_sgd import ForwardsDPSGD
 from hansa.privacy.lineage import load_lineage
 
+_OPERATOR_WORDS: Final = {">=": "at least", "<=": "at most", "<>": "not", "!=": "not", ">": "above", "<": "below", "=": "is"}
 _ENCODING_KEYS: Final = ("encode", "categories", "drop_first", "missing", "codebook")
 """The reader options that say how columns become the model's features. The others only describe the training files."""
 
@@ -205,6 +207,38 @@ def make_plan(model: FinishedModel, *, rows: Rows = "auto", target: str = "", si
         preparation=preparation,
         **definitions,
     )
+
+
+def add_subgroup_column(plan: Plan, by: str) -> Plan:
+    """Return an evaluation's plan with subgroups by a column, a variable or a condition; unchanged if ``by`` is empty.
+
+    Raises:
+        ConfigError: the model has several targets.
+    """
+    if not by:
+        return plan
+    if plan.targets:
+        raise ConfigError("--by needs a model with one target, but this one has several")
+
+    assert isinstance(plan.protocol, ModelEvaluation)
+    is_condition = by not in plan.features and any(operator in by for operator in "<>=")
+    if not is_condition:
+        return replace(plan, protocol=replace(plan.protocol, by=by))
+
+    # As a variable, the condition is among the definitions that each owner reviews.
+    name = _name_condition(by)
+    return replace(plan, protocol=replace(plan.protocol, by=name), variables={**plan.variables, name: by})
+
+
+def _name_condition(condition: str) -> str:
+    """Return a variable's name that reads like a condition.
+
+    >>> _name_condition("age >= 65")
+    'age_at_least_65'
+    """
+    for operator, words in _OPERATOR_WORDS.items():
+        condition = condition.replace(operator, f" {words} ")
+    return "_".join(re.findall(r"\w+", condition))
 
 
 def omit_dp_sgd(learner: Any) -> Learner:

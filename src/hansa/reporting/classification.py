@@ -24,6 +24,8 @@ from hansa.reporting.assessments import list_assessments
 from hansa.reporting.headline import strip_split
 
 ROC_AXES: Final = ("false positive rate", "true positive rate")
+_MAX_DECISION_THRESHOLD: Final = 0.8
+"""Above this, a few false positives decide the net benefit."""
 _NOTABLE_ERROR: Final = 0.005
 _MAX_LOST_AREA: Final = 0.05
 """A curve whose steps enclose an area further than this from its AUC would contradict its own label."""
@@ -83,6 +85,26 @@ def draw_calibration(assessment: Assessment, classes: Sequence[str]) -> Markup:
         has_dots=True,
     )
     return captioned(chart, "Each dot is a group of rows. On the diagonal, a probability can be taken at face value.")
+
+
+def draw_decision_curve(assessment: Assessment, title: str = "Decision curve") -> Markup:
+    """Return the chart of the net benefit by threshold, with its caption."""
+    curve = [] if assessment.risks is None else assessment.risks.net_benefit
+    curve = [point for point in curve if point.threshold <= _MAX_DECISION_THRESHOLD]
+    prevalence = assessment.class_shares[-1] if curve and assessment.class_shares else None
+    if len(curve) < 2 or prevalence is None:
+        return EMPTY
+
+    # Treating everybody soon does great harm, so that line ends at zero, lest it flatten the model's.
+    last = curve[-1].threshold
+    thresholds = np.linspace(0, min(prevalence, last), 20).tolist()
+    series = [
+        Series("model", [(0.0, prevalence), *((point.threshold, point.model) for point in curve)]),
+        Series("treat all", [(cut, max(0.0, (prevalence - cut) / (1 - cut))) for cut in thresholds]),
+        Series("treat none", [(0.0, 0.0), (last, 0.0)]),
+    ]
+    chart = svg_charts.lines(f"{title}: net benefit", series, "threshold probability")
+    return captioned(chart, "The model is useful at the thresholds where its line is the highest.")
 
 
 def render_thresholds(assessment: Assessment, classes: Sequence[str]) -> Markup:

@@ -8,10 +8,11 @@ from typing import Final
 from markupsafe import Markup
 
 from hansa.artifacts.assessment_text import format_headline, list_remarks, name_classes, state_headline
+from hansa.artifacts.paper_figures import list_subgroup_caveats, tabulate_figures
 from hansa.artifacts.saved_run import SavedRun
 from hansa.core.assessment import Assessment
 from hansa.presentation import svg_charts
-from hansa.presentation.html_blocks import EMPTY, captioned, chart_grid, paragraph
+from hansa.presentation.html_blocks import EMPTY, captioned, chart_grid, paragraph, table
 from hansa.presentation.templating import render_macro
 from hansa.reporting import classification, facts, quality
 from hansa.reporting.importance import render_importance
@@ -35,7 +36,36 @@ def render_headline(run: SavedRun, assessments: Sequence[Assessment]) -> Markup:
         lines += quality.state_penalty(run.records[-1])
     if run.records and quality.has_short_summary(run):
         lines += quality.state_unassessed(run.records[-1], assessments)
-    return html + EMPTY.join(paragraph(f"{line}.") for line in lines)
+    return html + EMPTY.join(paragraph(f"{line}.") for line in lines) + _render_figures(run, first)
+
+
+def _render_figures(run: SavedRun, assessment: Assessment) -> Markup:
+    """Render the table that a paper prints. An assessment of an earlier release or with DP noise lacks its figures."""
+    if not assessment.people:
+        return EMPTY
+
+    notes = ["Brackets hold 95% confidence intervals."]
+    if assessment.events is not None:
+        event = name_classes(quality.read_classes(run), 2)[1]
+        notes.append(f"Events are the people with {event!r}.")
+    if assessment.risks is not None:
+        notes.append(
+            "A slope below 1 means that the risks are too extreme, and an intercept below 0 that they are too high. The Brier"
+            " score is their mean squared error."
+        )
+    notes += [f"{line}." for line in list_subgroup_caveats(assessment)]
+
+    return table(*tabulate_figures(assessment)) + paragraph(" ".join(notes), "faint")
+
+
+def render_subgroup_curves(assessments: Sequence[Assessment]) -> Markup:
+    """Render the decision curve of each subgroup that has one."""
+    charts = [
+        classification.draw_decision_curve(group.assessment, f"{assessment.by} = {group.name}")
+        for assessment in assessments
+        for group in assessment.subgroups
+    ]
+    return chart_grid(filter(None, charts)) if any(charts) else EMPTY
 
 
 def explain_headline(run: SavedRun, assessment: Assessment) -> list[str]:
@@ -67,11 +97,12 @@ def explain_headline(run: SavedRun, assessment: Assessment) -> list[str]:
 
 
 def draw_curves(run: SavedRun, assessment: Assessment) -> list[Markup]:
-    """Return a classifier's ROC and calibration charts, or a regression's error beside that of a constant."""
+    """Return a classifier's ROC, calibration and decision curves, or a regression's error beside that of a constant."""
     classes = name_classes(quality.read_classes(run), len(assessment.class_shares))
     charts = [
         classification.draw_roc(assessment, classes),
         classification.draw_calibration(assessment, classes),
+        classification.draw_decision_curve(assessment),
         _draw_errors(assessment),
     ]
     return [chart for chart in charts if chart]

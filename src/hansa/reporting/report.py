@@ -50,6 +50,7 @@ from hansa.privacy.query_text import format_study
 from hansa.reporting import classification, facts, fleet, model_quality, quality
 from hansa.reporting.assessments import SPLITS, list_assessments
 from hansa.reporting.attacks import render_attacks
+from hansa.reporting.column_effects import render_effects
 from hansa.reporting.details import DETAILS
 from hansa.reporting.disclosures import render_disclosures
 from hansa.reporting.facts import get_table
@@ -168,6 +169,8 @@ def render_sections(run: SavedRun, at: str = "") -> dict[str, Markup]:
     return {
         "head": _render_header(run, live=bool(at)),
         "result": section("Result", result),
+        "subgroups": section("Decision curves by subgroup", model_quality.render_subgroup_curves(assessments)),
+        "effects": section("The effect of each column", render_effects(run)),
         "predictions": section("How the model predicts", model_quality.render_predictions(run, assessments)),
         "withheld": section("Withheld results", withheld),
         "methods": section("Methods", methods),

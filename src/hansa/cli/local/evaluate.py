@@ -29,7 +29,7 @@ from hansa.horizontal.own_metrics import computes_own_metrics
 from hansa.plan import Plan
 from hansa.remote.code_evaluation_plan import make_code_evaluation_plan
 from hansa.remote.comparison_plan import make_comparison_plan
-from hansa.remote.evaluation_plan import FinishedModel, attach_model, make_plan, read_finished_model
+from hansa.remote.evaluation_plan import FinishedModel, add_subgroup_column, attach_model, make_plan, read_finished_model
 
 
 def evaluate(
@@ -59,6 +59,10 @@ def evaluate(
     target: Annotated[
         str, typer.Option(metavar="COLUMN", help="The column with the labels, if the run's plan does not name it.")
     ] = "",
+    by: Annotated[
+        str,
+        typer.Option(metavar="COLUMN", help='Also score the subgroups of a column, or of a condition like "age >= 65".'),
+    ] = "",
     best: Best = False,
     trust_code: TrustCode = False,
     home: Home = None,
@@ -78,11 +82,14 @@ def evaluate(
     if parties is not None and not data:
         raise ConfigError("--parties names sites, so it needs --data in place of a TABLE")
 
+    if by and len(references) > 1:
+        raise ConfigError("--by scores one model; evaluate each of the two by itself")
+
     with TemporaryDirectory(prefix="hansa-") as scratch:
         paths = [path if path.exists() else _fetch(str(path), Path(scratch), home) for path in references]
         if data and (code_run := _find_run_with_own_code(paths, trust_code)) is not None:
-            if rows != "auto" or target:
-                raise ConfigError("this model's own code chooses its test rows and labels; remove --rows and --target")
+            if rows != "auto" or target or by:
+                raise ConfigError("this model's own code chooses its test rows and labels; remove --rows, --target and --by")
             _submit(
                 partial(make_code_evaluation_plan, code_run, best=best),
                 data=data,
@@ -101,12 +108,12 @@ def evaluate(
             models[1] = replace(models[1], name=references[1].resolve().name)
 
         if local_table is None:
-            make = partial(_plan_at_sites, models, Path(scratch), rows=rows, target=target)
+            make = partial(_plan_at_sites, models, Path(scratch), rows=rows, target=target, by=by)
             _submit(make, data=data, parties=parties, home=home, json=json)
             return
 
         model, *others = models
-        assessment = evaluate_file(model, local_table, rows=rows, target=target, other=others[0] if others else None)
+        assessment = evaluate_file(model, local_table, rows=rows, target=target, other=others[0] if others else None, by=by)
 
     classes = model.artifact.signature.output_names
     if json:
@@ -173,7 +180,7 @@ def _find_run_with_own_code(paths: Sequence[Path], trust_code: bool) -> SavedRun
 
 
 def _plan_at_sites(
-    models: Sequence[FinishedModel], scratch: Path, sites: Sequence[str], *, rows: Rows, target: str
+    models: Sequence[FinishedModel], scratch: Path, sites: Sequence[str], *, rows: Rows, target: str, by: str
 ) -> Plan:
     """Return the evaluation of one model of a table, or the comparison of two."""
     model, *others = models
@@ -181,7 +188,7 @@ def _plan_at_sites(
         plan = make_comparison_plan(model, others[0], rows=rows, target=target, sites=sites)
         plan = attach_model(plan, others[0], scratch, OTHER_MODEL)
     else:
-        plan = make_plan(model, rows=rows, target=target, sites=sites)
+        plan = add_subgroup_column(make_plan(model, rows=rows, target=target, sites=sites), by)
     return attach_model(plan, model, scratch)
 
 

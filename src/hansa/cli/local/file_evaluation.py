@@ -30,16 +30,18 @@ from hansa.errors import ConfigError, DataError, join_names
 from hansa.horizontal.model_evaluation import ModelEvaluation, Rows, describe_problems
 from hansa.learners.evaluation.assessing import assess_scores
 from hansa.learners.evaluation.finished_models import add_difference, predict_rows, sum_site_scores
+from hansa.learners.evaluation.score_bands import MIN_PEOPLE
+from hansa.learners.evaluation.subgroups import GroupedScores, add_subgroups, score_by_value
 from hansa.plan import Plan
 from hansa.plan.preparation import get_stated_options, has_site_keys, read_source_options
 from hansa.remote.comparison_plan import make_comparison_plan
-from hansa.remote.evaluation_plan import FinishedModel, make_plan
+from hansa.remote.evaluation_plan import FinishedModel, add_subgroup_column, make_plan
 
 
 def evaluate_file(
-    model: FinishedModel, file: Path, *, rows: Rows = "auto", target: str = "", other: FinishedModel | None = None
+    model: FinishedModel, file: Path, *, rows: Rows = "auto", target: str = "", other: FinishedModel | None = None, by: str = ""
 ) -> Assessment:
-    """Return a model's results on a table, with its difference from ``other``.
+    """Return a model's results on a table, with its difference from ``other`` or its subgroups ``by`` a column.
 
     The options are those of :func:`~hansa.remote.evaluation_plan.make_plan`.
 
@@ -47,7 +49,7 @@ def evaluate_file(
         HansaError: the target is unknown, or the table does not fit the model.
     """
     if other is None:
-        plan = make_plan(model, target=target)
+        plan = add_subgroup_column(make_plan(model, target=target), by)
     else:
         plan = make_comparison_plan(model, other, rows=rows, target=target)
 
@@ -70,6 +72,10 @@ def evaluate_file(
         raise DataError(f"the plan's split holds out no row of {file}; use --rows all")
 
     assessment = assess_scores(layout, examples, scores, "file")
+    if by:
+        assert isinstance(plan.protocol, ModelEvaluation)
+        assessment = _add_subgroups(assessment, score_by_value(scored_model, shard, is_held_out), plan.protocol.by)
+
     overlaps = [_describe_overlap(model, file, is_held_out)]
     if other is not None:
         other_model = (other.artifact.learner, other.artifact.params)
@@ -87,6 +93,15 @@ def evaluate_file(
     if model.training is None:
         caveats.append("a model file records no study cohort, so none was applied")
     return structs.replace(assessment, is_held_out=is_held_out, caveats=caveats)
+
+
+def _add_subgroups(assessment: Assessment, scored: GroupedScores, column: str) -> Assessment:
+    """Return the assessment with its subgroups, which have at least ten people as they do at the sites."""
+    grouping = scored.choose_own_grouping(lambda totals: totals.people >= MIN_PEOPLE)
+    masks = list(grouping.divide(scored.values))
+
+    results = [assess_scores(scored.layout, scored.examples.subset(mask), scored.scores[mask], "file") for mask in masks]
+    return add_subgroups(assessment, column, grouping, list(map(scored.sum_rows, masks)), results)
 
 
 def _name_site(plan: Plan, file: Path) -> str:

@@ -81,11 +81,13 @@ class ScoredModel:
         weights: the digest against which each site checks it; empty if they accept any model.
         signature: its signature as JSON, by which each site encodes its table; empty if they encode as for a training.
         other: a second model, with which it is compared on the same rows.
+        by: the column whose values divide the rows into subgroups; empty for none.
     """
 
     weights: str = ""
     signature: str = ""
     other: ScoredModel | None = None
+    by: str = ""
 
 
 class NoiseBudget(typing.Protocol):

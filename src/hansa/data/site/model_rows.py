@@ -37,6 +37,7 @@ from hansa.data.signature.signature import Signature
 from hansa.errors import DataError, join_names
 
 _NAME: Final = "the labelled cohort"
+_MAX_SUBGROUP_VALUES: Final = 60
 
 
 class _Encoded(NamedTuple):
@@ -56,14 +57,9 @@ def encode_for_models(data: FederatedData, signatures: Sequence[str]) -> tuple[l
     Raises:
         DataError: the data is no table, lacks one of a model's columns, or has no row that the models can score.
     """
-    raw = data.origin.raw
-    if not isinstance(data, Packed) or raw.table is None:
-        raise DataError("a model is evaluated on a table, and these data are none; bind a table with its columns")
-
-    study = data.origin.study
-    table = add_variables(study.variables, raw.table.hide_auxiliary())
-    cohort_size = int(np.count_nonzero(find_exclusions(study.cohort, table) == IN_COHORT))
-    labelled = table if raw.kept is None else table.take(raw.kept)
+    table, labelled = _read_tables(data)
+    assert isinstance(data, Packed)
+    cohort_size = int(np.count_nonzero(find_exclusions(data.origin.study.cohort, table) == IN_COHORT))
 
     encodings = [_encode(labelled, data, signature) for signature in signatures]
     is_readable = np.all([encoding.is_readable for encoding in encodings], axis=0)
@@ -80,6 +76,33 @@ def encode_for_models(data: FederatedData, signatures: Sequence[str]) -> tuple[l
         unknown_value=int((is_scored & has_unknown_value).sum()),
     )
     return [_keep_rows(encoding.data, is_scored) for encoding in encodings], problems
+
+
+def read_subgroup_values(data: FederatedData, column: str) -> Array:
+    """Return the text of a column or a variable in each row of ``data.x``; it is empty for a missing value.
+
+    Raises:
+        DataError: the table lacks the column, or it has too many values.
+    """
+    _, labelled = _read_tables(data)
+    cells = labelled[labelled.resolve(column)]
+    values = np.array([str(cell).strip() for cell in to_cells(cells)])
+    if len(np.unique(values)) > _MAX_SUBGROUP_VALUES:
+        raise DataError(
+            f"{column!r} has more than {_MAX_SUBGROUP_VALUES} values, which are too many for subgroups; name a column"
+            ' that groups them, or a condition such as "age >= 65"'
+        )
+    return values
+
+
+def _read_tables(data: FederatedData) -> tuple[Table, Table]:
+    """Return the site's table with the plan's variables, and the rows of it that ``data.x`` holds."""
+    raw = data.origin.raw
+    if not isinstance(data, Packed) or raw.table is None:
+        raise DataError("a model is evaluated on a table, and these data are none; bind a table with its columns")
+
+    table = add_variables(data.origin.study.variables, raw.table.hide_auxiliary())
+    return table, table if raw.kept is None else table.take(raw.kept)
 
 
 def _encode(labelled: Table, data: Packed, signature_json: str) -> _Encoded:

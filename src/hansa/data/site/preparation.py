@@ -27,6 +27,7 @@ from hansa.core.protocol import get_protocol_facts
 from hansa.core.study import list_unapplied, restrict_study
 from hansa.core.table import Table
 from hansa.core.table.spelling import fold
+from hansa.core.tensor import Array
 from hansa.data.dataset import Dataset, bind_keys_to_site, forget_persons
 from hansa.data.federated import FederatedData
 from hansa.data.folds import hold_out
@@ -58,6 +59,7 @@ class PreparedSite:
         secret: the key from which the split is derived under DP.
         row_problems: what did not fit, if the rows were encoded for a finished model.
         for_other_model: ``divided`` as a second finished model reads it, if the plan compares two.
+        subgroup_values: each row's value of the column that divides an evaluation, if the plan names one.
     """
 
     binding: Binding
@@ -66,6 +68,7 @@ class PreparedSite:
     secret: bytes
     row_problems: RowProblems | None = None
     for_other_model: FederatedData | None = None
+    subgroup_values: Array | None = None
 
     @cached_property
     def examples(self) -> FederatedData:
@@ -110,7 +113,7 @@ class PreparedSite:
         if self.request.form == "table":
             return self.get_query_shard()
 
-        shard = structs.replace(encoded.shard(self.index), row_problems=self.row_problems)
+        shard = structs.replace(encoded.shard(self.index), row_problems=self.row_problems, subgroup_values=self.subgroup_values)
         if self.for_other_model is not None:
             other_examples = replace(self, divided=self.for_other_model).examples
             shard = structs.replace(shard, for_other_model=other_examples.shard(self.index))
@@ -165,11 +168,12 @@ def prepare_site(
     if not request.model_signature or request.uses_stand_ins:
         return PreparedSite(binding, request, divided, secret)
 
-    from hansa.data.site.model_rows import encode_for_models  # few plans need it
+    from hansa.data.site.model_rows import encode_for_models, read_subgroup_values  # few plans need them
 
+    values = read_subgroup_values(divided, request.subgroup_column) if request.subgroup_column else None
     signatures = [signature for signature in (request.model_signature, request.other_signature) if signature]
     (divided, *others), row_problems = encode_for_models(divided, signatures)
-    return PreparedSite(binding, request, divided, secret, row_problems, others[0] if others else None)
+    return PreparedSite(binding, request, divided, secret, row_problems, others[0] if others else None, values)
 
 
 def review_vertical_data(plan: Plan, data: FederatedData) -> list[str]:

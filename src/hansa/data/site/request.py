@@ -60,6 +60,7 @@ class DataRequest:
         task: the learner's task, or ``"auto"`` if it has both, for a plan with DP that chooses its rows; otherwise empty.
         model_signature: the JSON signature of a finished model, for which the rows are encoded; otherwise empty.
         other_signature: the same for a second model, with which that one is compared.
+        subgroup_column: the column by whose values that model's results are divided; otherwise empty.
         follows_source: whether the run is a service that is approved for the source's later rows too.
         setup: the plan's private setup, if it has one.
         surveys: whether the data is read for that setup's survey, because the codebook is yet to be learned.
@@ -94,6 +95,7 @@ class DataRequest:
     uses_stand_ins: bool = False
     follows_source: bool = False
     site: str = ""
+    subgroup_column: str = ""
 
     @staticmethod
     def of(plan: Plan, role: str = "", party: str = "") -> DataRequest:
@@ -140,6 +142,7 @@ class DataRequest:
         if scored_model is not None:
             other_signature = "" if scored_model.other is None else scored_model.other.signature
             request = replace(request, model_signature=scored_model.signature, other_signature=other_signature)
+            request = replace(request, subgroup_column=scored_model.by)
         if plan.dp_unit and (plan.study.cohort or plan.study.variables or plan.preparation):
             request = replace(request, task=_find_task(plan.learner))
         if not plan.preparation:

@@ -499,6 +499,26 @@ async def sum_banded_totals(
     return totals, [int(count) for count in terms]
 
 
+async def sum_scores_without_classes(
+    aggregation: Aggregation[Any, Any],
+    me: Party,
+    offers: Mapping[str, Offer],
+    round: int,
+    seconds: float,
+    *,
+    n_row_counts: int,
+) -> tuple[ScoreTotals, list[int]]:
+    """Do as :func:`sum_banded_totals` does, but return the totals of its first sum. The second has only the counts."""
+    sites = list(offers)
+    request = _Request(parties=len(sites), row_counts=n_row_counts)
+    hidden = await _sum_hidden(aggregation, me, sites, request, round, seconds, _choose_packing(offers, len(sites)))
+
+    terms, _, contributors = await _run_sums(aggregation, me, sites, {}, request, round, seconds, min_people=0)
+    if len(contributors) < len(sites):
+        raise QuorumNotReached(f"only {len(contributors)} of {len(sites)} sites stayed for their secure sum")
+    return hidden, [int(count) for count in terms]
+
+
 def _count_needed(aggregation: Aggregation[Any, Any]) -> int:
     return max(get_stage_facts(stage).min_parties for stage in stages(aggregation))
 
@@ -551,20 +571,11 @@ async def _run_sums(
     min_people: int,
 ) -> tuple[Array, ScoreTotals | None, list[str]]:
     """Run a request's sum, after the one that chooses any bands, and return its terms, totals and contributors."""
-    from hansa.horizontal.engine.packed_totals import choose_packing
-
-    packing = None
-    if offers:
-        max_rows = sum(offer.max_rows for offer in offers.values())
-        packing = choose_packing(get_common_layout(offers), max_rows, len(sites))
+    packing = _choose_packing(offers, len(sites)) if offers else None
 
     bands = None
     if packing is not None and min_people:
-        first_request = dataclasses.replace(request, hides_classes=True)
-        first_task = first_request.to_task(2 * _FIRST_NUMBER + round, packing)
-        _, packed, _ = await _run_sum(aggregation, me, sites, first_request, first_task, seconds, packing)
-
-        hidden = packing.unpack(packed)
+        hidden = await _sum_hidden(aggregation, me, sites, request, round, seconds, packing)
         if hidden.people < min_people:
             await dismiss(me, sites, round)
             raise QuorumNotReached(f"the sites together hold out fewer than {min_people} people")
@@ -588,6 +599,29 @@ async def _run_sums(
     if bands is not None:
         add_rank_correction(totals, rank_sums, hides_weights=_has_current_bands(me))
     return terms, totals, contributors
+
+
+def _choose_packing(offers: Mapping[str, Offer], n_sites: int) -> Packing:
+    from hansa.horizontal.engine.packed_totals import choose_packing
+
+    max_rows = sum(offer.max_rows for offer in offers.values())
+    return choose_packing(get_common_layout(offers), max_rows, n_sites)
+
+
+async def _sum_hidden(
+    aggregation: Aggregation[Any, Any],
+    me: Party,
+    sites: Sequence[str],
+    request: _Request,
+    round: int,
+    seconds: float,
+    packing: Packing,
+) -> ScoreTotals:
+    """Run the sum that precedes a request's own, and return the totals without their classes."""
+    first_request = dataclasses.replace(request, hides_classes=True)
+    first_task = first_request.to_task(2 * _FIRST_NUMBER + round, packing)
+    _, packed, _ = await _run_sum(aggregation, me, sites, first_request, first_task, seconds, packing)
+    return packing.unpack(packed)
 
 
 async def _run_sum(

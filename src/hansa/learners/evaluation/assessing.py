@@ -33,6 +33,7 @@ from hansa.learners.evaluation.intervals import (
     compute_r2_interval,
 )
 from hansa.learners.evaluation.label_means import average_labels
+from hansa.learners.evaluation.risk_figures import measure_risks
 from hansa.learners.evaluation.score_grid import list_tasks
 from hansa.learners.evaluation.score_totals import ScoreLayout, ScoreTotals, sum_scores
 from hansa.learners.evaluation.within_sites import WithinSums, assess_within_sites
@@ -79,7 +80,7 @@ def assess(
     if not totals.rows:
         return replace(result, caveats=["there are no rows to score"])
 
-    result = replace(result, rows=totals.rows)
+    result = replace(result, rows=totals.rows, people=totals.people)
     if totals.layout.is_multilabel:
         by_label = [
             assess(part, source, min_rows=min_rows, ranks=ranks[label : label + 1], min_sites=min_sites)
@@ -175,6 +176,9 @@ def _assess_classifier(totals: ScoreTotals, result: Assessment, ranks: Sequence[
     if not is_hidden.any():
         constant["average_precision"] = float(shares[1]) if n_classes == 2 else 1 / len(tasks)
 
+    if n_classes == 2 and not is_hidden.any():
+        result = replace(result, events=int(people[1]))
+
     result = replace(result, class_shares=_hide(shares, is_hidden), constant=constant)
     result = _add_ranking_metrics(totals, result, tasks, ranks)
     return _add_tables(totals, result, tasks, is_hidden, ranks)
@@ -255,6 +259,10 @@ def _add_tables(
 
     # The last histogram is that of the only task, or that of the most probable class.
     cuts = score_tables.choose_cuts(counts[-1], min_count)
+    if result.events is not None:
+        has_independent_rows = totals.people == totals.rows and not layout.is_weighted
+        result = replace(result, risks=measure_risks(histograms[-1], cuts, has_independent_rows=has_independent_rows))
+
     return replace(
         result,
         metrics={**result.metrics, "calibration_error": score_tables.compute_calibration_error(histograms[-1])},

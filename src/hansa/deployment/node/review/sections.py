@@ -100,6 +100,7 @@ def _describe_submission(request: PendingRun, statement: Statement | None, facts
     if facts is not None and facts.scored_weights:
         items = [item for item in items if item.label != "Builds on"]
         items += _describe_scored_models(facts)
+        items += _describe_subgroups(statement)
     if facts is not None:
         items += _describe_participation(facts)
         if facts.driver:
@@ -132,6 +133,17 @@ def _describe_scored_models(facts: RunFacts) -> list[Item]:
         Item("Compared with", f"{escape(facts.other_weights)} (SHA-256). {only}"),
         _describe_origin(facts.other_trained_run),
     ]
+
+
+def _describe_subgroups(statement: Statement | None) -> Iterator[Item]:
+    """Yield the column by which an evaluation divides this site's people, if it has one."""
+    column = statement.settings.get("protocol", {}).get("by") if statement else None
+    if column:
+        text = (
+            f"The results are also given for each value of '{unmistakable(str(column))}'. This site names the values that at"
+            " least ten of its people have, and each subgroup has at least ten people."
+        )
+        yield Item("Subgroups", text)
 
 
 def _describe_origin(trained_run: str) -> Item:
