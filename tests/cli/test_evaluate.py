@@ -112,6 +112,26 @@ def test_untidy_file_matches_scikit_learn(learner, target):
     assert f"found {(is_counted & (truth.ward == 'C')).sum()} rows with a category" in str(result["caveats"])
 
 
+@pytest.mark.parametrize(("learner", "target"), [("boosted_trees", "grade"), ("mlp", "cost")])
+def test_subgroups_match_scikit_learn(learner, target):
+    train(learner, target)
+    table = make_table(9)
+    table["sex"] = np.where(table.patient % 3, "f", "m")
+    table.loc[::50, "sex"] = "x"  # such a patient has two values, and so belongs to neither
+    table.to_csv("new.csv", index=False)
+
+    is_adult = table.age >= 18
+    is_male = is_adult & ~table.patient.isin(table.patient[is_adult & (table.sex != "m")])
+    subgroups = {group["name"]: group["assessment"] for group in evaluate("run", "new.csv", "--by", "sex")["subgroups"]}
+
+    assert list(subgroups) == ["m", "f and others"]
+    for result, mask in zip(subgroups.values(), (is_male, is_adult & ~is_male), strict=True):
+        assert result["people"] == table.patient[mask].nunique()
+        assert result["metrics"][result["headline"]] == score_predictions("new.csv", table[target], mask)
+
+    assert "too many for subgroups" in hansa("evaluate", "run", "new.csv", "--by", "dose", code=2)
+
+
 def test_classes_are_matched_by_name():
     train(target="grade")
     table = make_table(9).query("age >= 18").reset_index(drop=True)

@@ -147,6 +147,12 @@ def test_weights_that_follow_the_class_do_not_show_it():
     assert assess(totals, "parties").metrics["roc_auc"] == pytest.approx(expected, abs=3e-4)
 
 
+def test_subgroups_need_current_machines():
+    plan = hs.Plan(ModelEvaluation(by="sex", signature="{}", site="north"), hs.learners.Softmax(), hs.mean())
+
+    assert "SUBGROUP_EVALUATION" in find_wire_needs(plan)[1]
+
+
 def test_only_the_secure_sum_needs_current_machines():
     plan = hs.Plan(ModelEvaluation(), hs.learners.Softmax(), hs.secure_sum())
 

@@ -19,7 +19,7 @@ def tabulate_figures(assessment: Assessment) -> tuple[list[str], list[list[str]]
 
     head = [label for label in cells[0] if any(row[label] for row in cells)]
     rows = [[name, *(row[label] or _ABSENT for label in head)] for (name, _), row in zip(named, cells, strict=True)]
-    return ["", *head], rows
+    return ["group", *head], rows
 
 
 def list_subgroup_caveats(assessment: Assessment) -> list[str]:

@@ -511,7 +511,9 @@ async def _serve(protocol: ModelEvaluation, learner: Learner, aggregation: Aggre
 
     caveats = [*assessment.caveats, *describe_problems(problems, assessment.min_rows)]
     if protocol.by and len(pooled.offers) < len(answers):
-        caveats.append(f"it covers {len(pooled.offers)} of {len(answers)} sites, because the others withheld their scores")
+        caveats.append(
+            f"it covers {len(pooled.offers)} of {len(answers)} sites, because the others withheld their scores"
+        )
     if len(answers) < len(sites):
         caveats.append(f"{len(sites) - len(answers)} of {len(sites)} sites did not answer")
 

@@ -153,7 +153,9 @@ async def sum_subgroups(
 
     parts = []
     for round, _ in enumerate(grouping.names, _FIRST_SUBGROUP_ROUND):
-        part, _ = await sum_banded_totals(aggregation, me, offers, round, seconds, min_people=min_people, n_row_counts=1)
+        part, _ = await sum_banded_totals(
+            aggregation, me, offers, round, seconds, min_people=min_people, n_row_counts=1
+        )
         parts.append(part)
 
     pooled = _assess(parts, offers, column, grouping)

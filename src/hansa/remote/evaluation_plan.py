@@ -44,7 +44,15 @@ from hansa.privacy.data_versions import list_data_versions
 from hansa.privacy.dp_sgd import ForwardsDPSGD
 from hansa.privacy.lineage import load_lineage
 
-_OPERATOR_WORDS: Final = {">=": "at least", "<=": "at most", "<>": "not", "!=": "not", ">": "above", "<": "below", "=": "is"}
+_OPERATOR_WORDS: Final = {
+    ">=": "at least",
+    "<=": "at most",
+    "<>": "not",
+    "!=": "not",
+    ">": "above",
+    "<": "below",
+    "=": "is",
+}
 _ENCODING_KEYS: Final = ("encode", "categories", "drop_first", "missing", "codebook")
 """The reader options that say how columns become the model's features. The others only describe the training files."""
 

@@ -181,7 +181,7 @@ HORIZONTAL = {
     "protocols:evaluate:knows_sites": Change(aspect="assessments"),
     "protocols:evaluate:chose_round": Change(aspect="assessments", given={".trained_sites": {"north": ""}}),
     "protocols:evaluate:weights|signature": Change("another model's", "course"),
-    "protocols:evaluate:other_name|other_weights|other_signature": Change("another model's"),
+    "protocols:evaluate:other_name|other_weights|other_signature|by": Change("another model's"),
     "protocols:evaluate:other_learner": Change(hs.learners.Softmax()),
     "protocols:evaluate:keeps_parts": Change(aspect="assessments", given={".trained_sites": {"north": ""}}),
     "protocols:fedbuff:deadline": Change(10.0, "course", _slow_down() | FULL_BUFFER),

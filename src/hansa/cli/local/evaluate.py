@@ -29,7 +29,13 @@ from hansa.horizontal.own_metrics import computes_own_metrics
 from hansa.plan import Plan
 from hansa.remote.code_evaluation_plan import make_code_evaluation_plan
 from hansa.remote.comparison_plan import make_comparison_plan
-from hansa.remote.evaluation_plan import FinishedModel, add_subgroup_column, attach_model, make_plan, read_finished_model
+from hansa.remote.evaluation_plan import (
+    FinishedModel,
+    add_subgroup_column,
+    attach_model,
+    make_plan,
+    read_finished_model,
+)
 
 
 def evaluate(
@@ -61,7 +67,9 @@ def evaluate(
     ] = "",
     by: Annotated[
         str,
-        typer.Option(metavar="COLUMN", help='Also score the subgroups of a column, or of a condition like "age >= 65".'),
+        typer.Option(
+            metavar="COLUMN", help='Also score the subgroups of a column, or of a condition like "age >= 65".'
+        ),
     ] = "",
     best: Best = False,
     trust_code: TrustCode = False,
@@ -89,7 +97,9 @@ def evaluate(
         paths = [path if path.exists() else _fetch(str(path), Path(scratch), home) for path in references]
         if data and (code_run := _find_run_with_own_code(paths, trust_code)) is not None:
             if rows != "auto" or target or by:
-                raise ConfigError("this model's own code chooses its test rows and labels; remove --rows, --target and --by")
+                raise ConfigError(
+                    "this model's own code chooses its test rows and labels; remove --rows, --target and --by"
+                )
             _submit(
                 partial(make_code_evaluation_plan, code_run, best=best),
                 data=data,
@@ -113,7 +123,9 @@ def evaluate(
             return
 
         model, *others = models
-        assessment = evaluate_file(model, local_table, rows=rows, target=target, other=others[0] if others else None, by=by)
+        assessment = evaluate_file(
+            model, local_table, rows=rows, target=target, other=others[0] if others else None, by=by
+        )
 
     classes = model.artifact.signature.output_names
     if json:

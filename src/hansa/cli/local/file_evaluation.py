@@ -39,7 +39,13 @@ from hansa.remote.evaluation_plan import FinishedModel, add_subgroup_column, mak
 
 
 def evaluate_file(
-    model: FinishedModel, file: Path, *, rows: Rows = "auto", target: str = "", other: FinishedModel | None = None, by: str = ""
+    model: FinishedModel,
+    file: Path,
+    *,
+    rows: Rows = "auto",
+    target: str = "",
+    other: FinishedModel | None = None,
+    by: str = "",
 ) -> Assessment:
     """Return a model's results on a table, with its difference from ``other`` or its subgroups ``by`` a column.
 
@@ -100,7 +106,9 @@ def _add_subgroups(assessment: Assessment, scored: GroupedScores, column: str) -
     grouping = scored.choose_own_grouping(lambda totals: totals.people >= MIN_PEOPLE)
     masks = list(grouping.divide(scored.values))
 
-    results = [assess_scores(scored.layout, scored.examples.subset(mask), scored.scores[mask], "file") for mask in masks]
+    results = [
+        assess_scores(scored.layout, scored.examples.subset(mask), scored.scores[mask], "file") for mask in masks
+    ]
     return add_subgroups(assessment, column, grouping, list(map(scored.sum_rows, masks)), results)
 
 

@@ -113,7 +113,9 @@ class PreparedSite:
         if self.request.form == "table":
             return self.get_query_shard()
 
-        shard = structs.replace(encoded.shard(self.index), row_problems=self.row_problems, subgroup_values=self.subgroup_values)
+        shard = structs.replace(
+            encoded.shard(self.index), row_problems=self.row_problems, subgroup_values=self.subgroup_values
+        )
         if self.for_other_model is not None:
             other_examples = replace(self, divided=self.for_other_model).examples
             shard = structs.replace(shard, for_other_model=other_examples.shard(self.index))

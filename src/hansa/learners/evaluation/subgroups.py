@@ -169,7 +169,9 @@ def add_subgroups(
         if index in hidden:
             reason = f"withheld, so that no count of a class below {whole.min_rows} people follows"
             result = Assessment(source=result.source, people=result.people, headline=result.headline, caveats=[reason])
-        subgroups.append(Subgroup(name, structs.replace(result, curves=[], thresholds=[], confusion=[], calibration=[])))
+        subgroups.append(
+            Subgroup(name, structs.replace(result, curves=[], thresholds=[], confusion=[], calibration=[]))
+        )
 
     caveats = list(whole.caveats)
     if grouping.rest:

@@ -1,0 +1,115 @@
+"""The figures of predicted risks against statsmodels and scikit-learn, and the rules for subgroups."""
+
+import msgspec
+import numpy as np
+import pytest
+from scipy.special import expit, logit
+from sklearn.metrics import brier_score_loss, roc_auc_score
+
+from hansa.learners.evaluation.assessing import assess
+from hansa.learners.evaluation.score_bands import band_own_totals
+from hansa.learners.evaluation.score_totals import make_layout, sum_scores
+from hansa.learners.evaluation.subgroups import UNNAMED, Grouping, add_subgroups, add_up_subgroups, choose_grouping
+
+
+def fit_calibration(events, risks, weights=None):
+    import statsmodels.api as sm
+
+    options = {"family": sm.families.Binomial(), "freq_weights": weights}
+    slope = sm.GLM(1.0 * events, sm.add_constant(logit(risks)), **options).fit()
+    return slope, sm.GLM(1.0 * events, np.ones(len(risks)), offset=logit(risks), **options).fit()
+
+
+def compute_figures(events, risks):
+    slope, intercept = fit_calibration(events, risks)
+    return {
+        "people": len(events),
+        "events": events.sum(),
+        "auc": roc_auc_score(events, risks),
+        "brier": brier_score_loss(events, risks),
+        "slope": slope.params[1],
+        "intercept": intercept.params[0],
+    }
+
+
+def read_figures(assessment):
+    risks = assessment["risks"]
+    return {
+        "people": assessment["people"],
+        "events": assessment["events"],
+        "auc": assessment["metrics"]["roc_auc"],
+        "brier": risks["brier"],
+        "slope": risks["slope"]["value"],
+        "intercept": risks["intercept"]["value"],
+    }
+
+
+def draw(rows=2000, shift=0.0, seed=0):
+    rng = np.random.default_rng(seed)
+    scores = rng.normal(-1.5, 1.5, rows)
+    return rng.random(rows) < expit(0.7 * scores), expit(scores + shift)
+
+
+@pytest.mark.parametrize("shift", [0.0, -6.0, 5.0])
+def test_figures_of_one_machine(shift):
+    events, risks = draw(shift=shift)
+    result = assess(sum_scores(make_layout(2), events, risks), "file")
+
+    assert read_figures(msgspec.to_builtins(result)) == pytest.approx(compute_figures(events, risks), abs=1e-3)
+    slope, intercept = fit_calibration(events, risks)
+    assert result.risks.slope.interval == pytest.approx(slope.conf_int()[1], abs=1e-3)
+    assert result.risks.intercept.interval == pytest.approx(intercept.conf_int()[0], abs=1e-3)
+
+    assert len(result.risks.net_benefit) > 10
+    for point in result.risks.net_benefit:
+        worth = np.where(events, 1, -point.threshold / (1 - point.threshold))
+        assert point.model == pytest.approx(np.mean(worth * (risks >= point.threshold)), abs=1e-6)
+        assert point.treat_all == pytest.approx(worth.mean(), abs=1e-6)
+
+
+def test_figures_of_bands():
+    events, risks = draw()
+    result = assess(band_own_totals(sum_scores(make_layout(2), events, risks)), "site", min_rows=5)
+
+    assert read_figures(msgspec.to_builtins(result)) == pytest.approx(compute_figures(events, risks), abs=0.01)
+
+
+def test_weighted_rows_have_no_intervals():
+    events, risks = draw()
+    weights = np.where(events, 3.0, 1.0)
+    figures = assess(sum_scores(make_layout(2, is_weighted=True), events, risks, weights), "file").risks
+
+    assert figures.brier == pytest.approx(brier_score_loss(events, risks, sample_weight=weights), abs=1e-4)
+    assert figures.intercept.value == pytest.approx(fit_calibration(events, risks, weights)[1].params[0], abs=1e-3)
+    assert figures.slope.interval is None
+
+
+@pytest.mark.parametrize("risks", [[0.1, 0.2, 0.7, 0.8], [0.3, 0.3, 0.3, 0.3]], ids=["separated", "constant"])
+def test_an_undefined_slope_is_left_out(risks):
+    figures = assess(sum_scores(make_layout(2), np.array([0, 0, 1, 1]), np.array(risks)), "file").risks
+
+    assert figures.slope is None and figures.intercept is not None
+
+
+def test_subgroups_are_a_partition_into_ten_people_or_more():
+    rng = np.random.default_rng(0)
+    for _ in range(200):
+        values = rng.choice([UNNAMED, *"abcde"], rng.integers(10, 150), p=rng.dirichlet(np.full(6, 0.5)))
+        sizes = {value: int(sum(values == value)) for value in set(values.tolist())}
+        grouping = choose_grouping(sizes, lambda some, sizes=sizes: sum(map(sizes.get, some)) >= 10)
+
+        masks = np.array(list(grouping.divide(values)))
+        assert (masks.sum(axis=0) == 1).all() and masks.sum(axis=1).min() >= 10
+
+
+def test_the_whole_does_not_give_away_a_subgroups_few_events():
+    risks = np.linspace(0.1, 0.9, 60)
+    parts = [
+        sum_scores(make_layout(2), np.arange(rows) < events, risks[:rows])
+        for rows, events in [(30, 2), (40, 9), (60, 20)]
+    ]
+    results = [assess(part, "parties", min_rows=5) for part in parts]
+    whole = assess(add_up_subgroups(parts), "parties", min_rows=5)
+
+    subgroups = add_subgroups(whole, "ward", Grouping(["a", "b", "c"]), parts, results).subgroups
+    assert [group.assessment.events for group in subgroups] == [None, None, 20]
