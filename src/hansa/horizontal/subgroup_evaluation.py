@@ -105,7 +105,7 @@ async def send_subgroups(
     await me.send(server, SubgroupValues(1, list_frequent_values(me.data, max(MIN_PEOPLE, offer.min_rows))))
     _, named = await me.recv(SubgroupValues, within=3 * seconds, sender=server)
 
-    tallies = []
+    tallies: list[int] = []
     for mask in Grouping(named.values, "others").divide(scored.values):
         _, released = replace(site, exact=scored.sum_rows(mask)).release(is_summed=True)
         people = 0 if released is None else released.people

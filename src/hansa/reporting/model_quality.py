@@ -55,7 +55,10 @@ def _render_figures(run: SavedRun, assessment: Assessment) -> Markup:
         )
     notes += [f"{line}." for line in list_subgroup_caveats(assessment)]
 
-    return table(*tabulate_figures(assessment)) + paragraph(" ".join(notes), "faint")
+    # A narrow cell may break before its interval, but not within it.
+    head, rows = tabulate_figures(assessment)
+    rows = [[name, *(cell.replace(" to ", "\u00a0to\u00a0") for cell in cells)] for name, *cells in rows]
+    return table(head, rows) + paragraph(" ".join(notes), "faint")
 
 
 def render_subgroup_curves(assessments: Sequence[Assessment]) -> Markup:
