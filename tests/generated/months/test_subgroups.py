@@ -48,7 +48,7 @@ def test_subgroups_at_the_sites_and_on_a_file(tmp_path):
 
     def read_and_approve(run, sites):
         until(lambda: run in consortium.hansa("north", "pending", "--json")[0], "north is asked")
-        screens.append(consortium.hansa("north", "pending", run)[0])
+        screens.append(" ".join(consortium.hansa("north", "pending", run)))
         approve(run, sites)
 
     with contextlib.chdir(tmp_path), contextlib.ExitStack() as stack:
