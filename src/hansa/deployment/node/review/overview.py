@@ -82,6 +82,7 @@ def _summarize_request(section: Section, statement: Statement) -> Section:
         "Weights",
         "Compared with",
         "Origin",
+        "Subgroups",
         "Pretrained models",
         "Builds on",
         "Approved by",
