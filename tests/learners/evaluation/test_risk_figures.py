@@ -3,45 +3,14 @@
 import msgspec
 import numpy as np
 import pytest
-from scipy.special import expit, logit
-from sklearn.metrics import brier_score_loss, roc_auc_score
+from scipy.special import expit
+from sklearn.metrics import brier_score_loss
 
 from hansa.learners.evaluation.assessing import assess
 from hansa.learners.evaluation.score_bands import band_own_totals
 from hansa.learners.evaluation.score_totals import make_layout, sum_scores
 from hansa.learners.evaluation.subgroups import UNNAMED, Grouping, add_subgroups, add_up_subgroups, choose_grouping
-
-
-def fit_calibration(events, risks, weights=None):
-    import statsmodels.api as sm
-
-    options = {"family": sm.families.Binomial(), "freq_weights": weights}
-    slope = sm.GLM(1.0 * events, sm.add_constant(logit(risks)), **options).fit()
-    return slope, sm.GLM(1.0 * events, np.ones(len(risks)), offset=logit(risks), **options).fit()
-
-
-def compute_figures(events, risks):
-    slope, intercept = fit_calibration(events, risks)
-    return {
-        "people": len(events),
-        "events": events.sum(),
-        "auc": roc_auc_score(events, risks),
-        "brier": brier_score_loss(events, risks),
-        "slope": slope.params[1],
-        "intercept": intercept.params[0],
-    }
-
-
-def read_figures(assessment):
-    risks = assessment["risks"]
-    return {
-        "people": assessment["people"],
-        "events": assessment["events"],
-        "auc": assessment["metrics"]["roc_auc"],
-        "brier": risks["brier"],
-        "slope": risks["slope"]["value"],
-        "intercept": risks["intercept"]["value"],
-    }
+from tests.learners.evaluation.risk_oracle import compute_figures, fit_calibration, read_figures
 
 
 def draw(rows=2000, shift=0.0, seed=0):
