@@ -20,7 +20,7 @@ from hansa.core.examples import LocalData
 from hansa.deployment.guard.offer_checks import list_offer_obstacles
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.wire.packets import Offer
-from hansa.deployment.worker.data.binding import Binding
+from hansa.deployment.worker.data.binding import PARTY, Binding
 from hansa.deployment.worker.data.loading import load_serialized
 from hansa.deployment.worker.description import describe
 from hansa.deployment.worker.setup import add_plan_entries
@@ -111,8 +111,14 @@ def list_examples(examples):
 
 
 def assert_same_examples(plan, binding, **worker):
-    simulated = prepare_data(plan, load_data(plan)).shard(0)
-    at_node = load_serialized(add_plan_entries(binding.plain(plan.codebook), plan, **worker), many=True)
+    data = prepare_data(plan, load_data(plan))
+    simulated = data.shard(0)
+
+    # If the data names its sites, the split of the newest edition depends on that name, which the node must bear too.
+    entries = binding.plain(plan.codebook)
+    if "party" in plan.data.options:
+        entries = {**entries, PARTY: ("client", data.names[0])}
+    at_node = load_serialized(add_plan_entries(entries, plan, **worker), many=True)
 
     assert (at_node.features, at_node.classes) == (simulated.features, simulated.classes)
     np.testing.assert_equal(list_examples(at_node.train), list_examples(simulated.train))

@@ -36,7 +36,7 @@ WARDS = ["medicine", "surgery", "cardiology"]
 
 def make_tables(rare_ward, outcome="binary", shares=(0.4, 0.35, 0.25), blanks=0):
     rng = np.random.default_rng(1)
-    table = pd.DataFrame({"ward": rng.choice(WARDS, 900, p=shares), "age": rng.normal(65, 10, 900).round()})
+    table = pd.DataFrame({"ward": rng.choice(WARDS, 900, p=shares), "age": rng.normal(65, 10, 900).round(3)})
     table.loc[900 - blanks :, "ward"] = None
 
     # The ward changes the effect of age, so that the sites propose splits of it.
