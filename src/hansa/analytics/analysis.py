@@ -34,7 +34,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, partial
-from typing import Any, Final, final
+from typing import Any, Final, Literal, final
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -159,8 +159,8 @@ class Analysis(Protocol):
       aggregation it restarts only in the first round; a later dropout ends the run, because the old and new sums would
       differ by exactly that party's.
     - Small cells are suppressed: no count or mean in an answer is based on 1 to ``min_rows - 1`` rows, and the margins of
-      its table do not reveal one (complementary suppression). A regression or PCA goes on without a variable that
-      singles out so few rows, alone or with other flags.
+      its table do not reveal one (complementary suppression). A regression or PCA is refused if a variable
+      singles out so few rows, alone or with other flags; see ``rare_terms``.
     - An exact answer has an :class:`~hansa.analytics.Accounting` of its rows and sites, and a remark on each label of the plan
       that some party lacks. The numbers of excluded rows and of missing values are no secret.
     - With ``mean()``, where the server sees local sums, each party applies these rules to its own rows, and sends zeros for
@@ -192,6 +192,9 @@ class Analysis(Protocol):
         max_abs_sum: a strict bound on the magnitude of any local sum. Secure aggregation encodes this range in 96 bits, so
             its sums are as precise as plaintext ones. At the default, built-in queries use a range of their own.
         tight_noise: whether ``record_level_dp`` adds the smallest noise that meets its budget, as with ``defaults = "0.8"``.
+        rare_terms: what a model does with a flag, a level or a part of an interaction that fewer than ``min_rows`` people
+            have. ``"refuse"`` withholds the fit and names all such terms. With ``"omit"``, each fit keeps all people, omits
+            its rare flags, and counts a rare level as the most frequent one. That changes the estimate, so a remark says so.
 
     Raises:
         PlanError: a stage of the plan's aggregation would alter the sums, or reveal what the query needs hidden.
@@ -204,6 +207,7 @@ class Analysis(Protocol):
     record_level_dp: RecordLevelDP | None = None
     max_abs_sum: float = DEFAULT_MAX_ABS_SUM
     tight_noise: bool = field(default=False, repr=False)
+    rare_terms: Literal["refuse", "omit"] = field(default="refuse", repr=False)
 
     uses = frozenset({"aggregation"})
     sums = True
@@ -213,6 +217,7 @@ class Analysis(Protocol):
         validation.count("Analysis.min_rows", self.min_rows)
         validation.positive("Analysis.deadline", self.deadline)
         validation.positive("Analysis.max_abs_sum", self.max_abs_sum)
+        validation.choice("Analysis.rare_terms", self.rare_terms, ("refuse", "omit"))
         validation.in_unit("Analysis.quorum", self.quorum, zero=False)
 
     def requirements(self) -> Requirements:
@@ -224,7 +229,11 @@ class Analysis(Protocol):
         return Terms(rounds=2 * self._rounds, timeout=self.deadline, cohort=None, quorum=self.quorum)
 
     def facts(self) -> ProtocolFacts:
-        is_used = {WireFeature.COMPOUND_QUERIES: self.is_compound, WireFeature.TIGHT_NOISE: self.tight_noise}
+        is_used = {
+            WireFeature.COMPOUND_QUERIES: self.is_compound,
+            WireFeature.TIGHT_NOISE: self.tight_noise,
+            WireFeature.RARE_TERMS: self.rare_terms == "omit",
+        }
         return ProtocolFacts(
             lowest_quorum=self.quorum,
             waits_for="all" if self.is_compound else "all_if_secure",
@@ -409,6 +418,7 @@ class Analysis(Protocol):
             has_row_noise=self.record_level_dp is not None,
             derived_terms=count_derived_terms(self.query, self.study_outline),
             codes=CodeAgreement.of(self.subqueries),
+            omits_rare_terms=self.rare_terms == "omit",
         )
 
     def _has_noise(self, aggregation: Aggregation[Any, Any]) -> bool:

@@ -38,8 +38,9 @@ def make_patients():
 PATIENTS = make_patients()
 
 
-def run(query, patients=PATIENTS, policy=POLICY, **options):
-    return simulate_at_nodes(make_plan(query), hs.data.load(divide_among_sites(patients), **options), policy)
+def run(query, patients=PATIENTS, policy=POLICY, rare_terms="refuse", **options):
+    plan = make_plan(query, rare_terms=rare_terms)
+    return simulate_at_nodes(plan, hs.data.load(divide_among_sites(patients), **options), policy)
 
 
 def ask(query, **options):

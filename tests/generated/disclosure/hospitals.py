@@ -108,9 +108,9 @@ def load_sites(world, secrets, layout):
     return hs.data.load(make_tables(world, secrets, layout), target="died", **options)
 
 
-def make_plan(query, is_secure=True, **study):
+def make_plan(query, is_secure=True, rare_terms="refuse", **study):
     aggregation = hs.clip(1.0) | hs.secure_sum() if is_secure else hs.mean()
-    return hs.Plan(Analysis(query=query, min_rows=MIN_ROWS), aggregation=aggregation, **study)
+    return hs.Plan(Analysis(query=query, min_rows=MIN_ROWS, rare_terms=rare_terms), aggregation=aggregation, **study)
 
 
 def simulate_at_nodes(plan, data, policy=POLICY, **options):

@@ -17,14 +17,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.essential]
 
 TABLE = Contingency("female", "positive")
 WORLDS = range(3)
-ONE_OF_SEVERAL_LEVELS = (
-    "a rare level beside several frequent ones is left out, and rounding does not hide the difference"
-)
 HER_TERMS = [
     "rare",
     "common",
     "C(rare)",
-    pytest.param("ward", marks=pytest.mark.xfail(strict=True, reason=ONE_OF_SEVERAL_LEVELS)),
+    "ward",
     "ward_c",
     "factor(dose)",
     "recorded_female",
@@ -80,14 +77,15 @@ def test_reader_is_always_right_if_the_model_lacks_her():
 
 
 @pytest.mark.filterwarnings("ignore:.*ward never equals")
+@pytest.mark.parametrize("rare_terms", ["refuse", "omit"])
 @pytest.mark.parametrize("policy", POLICIES)
 @pytest.mark.parametrize("term", HER_TERMS)
-def test_reader_is_no_better_than_a_coin(term, policy):
+def test_reader_is_no_better_than_a_coin(term, policy, rare_terms):
     study = Study({"table": TABLE, "model": make_model(f"female + {term}")})
     variables = {"ward_c": "CASE WHEN ward = 'c' THEN 'yes' ELSE 'no' END"} if term == "ward_c" else {}
 
     def get_tables(world, secrets):
-        answer = ask(study, world, secrets, policy=POLICIES[policy], variables=variables)
+        answer = ask(study, world, secrets, policy=POLICIES[policy], variables=variables, rare_terms=rare_terms)
         assert isinstance(answer, Answer), answer
         if "p_value" not in answer.tables["model"].names:
             return None

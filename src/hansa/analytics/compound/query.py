@@ -100,10 +100,10 @@ class Outcomes:
         """Return the answers of these parts. That of a failed one is empty, of the kind ``withheld``, and gives the reason.
 
         Raises:
-            RunError: all of them have failed. It is the error of the first.
+            RunError: all of them have failed. It is the error of the first, with any other causes.
         """
         if all(name in self.failures for name in names):
-            raise self.failures[names[0]]
+            raise self.summarize_failures(names)
 
         answers = {}
         for name in names:
@@ -112,6 +112,18 @@ class Outcomes:
             else:
                 answers[name] = self.answers[name]
         return answers
+
+    def summarize_failures(self, names: Sequence[str]) -> RunError:
+        """Return the error of the first of these failed parts. A refusal names the other refusals too, to save a submission."""
+        first = self.failures[names[0]]
+        refusals = {
+            name: self.failures[name].what for name in names if isinstance(self.failures[name], DisclosureError)
+        }
+        if not isinstance(first, DisclosureError) or len(set(refusals.values())) == 1:
+            return first
+
+        causes = "; ".join(f"for {name}: {cause}" for name, cause in refusals.items())
+        return DisclosureError(causes, round=first.round, remedy=first.remedy)
 
     def describe_failures(self, names: Sequence[str]) -> list[str]:
         """Return a remark on each of these parts that has failed."""

@@ -136,14 +136,15 @@ class FootprintLayout:
         if query.reveals == "no sums":
             return []
 
-        named = [name for name in dict.fromkeys(self._facts.analysed_columns) if name != SITE]
+        omitted = query.list_omitted_covariates(self.state) if isinstance(query, FactorQuery) else []
+        named = [name for name in dict.fromkeys(self._facts.analysed_columns) if name not in (SITE, *omitted)]
         columns = [name for name in named if name != self._grouping]
         sums = [_Sum(name) for name in (named if query.reveals == "lines" else columns)]
 
         others = [self._grouping] if self._grouping else list(self._levels)
         if self._facts.list_covariates is not None:
             # Only a linear or a saturated model can be solved for the products of its outcome with its covariates.
-            covariates = list(self._facts.list_covariates())
+            covariates = [name for name in self._facts.list_covariates() if name not in omitted]
             is_solvable = self._facts.is_linear_model or len(covariates) == 1
             columns = [name for name in columns if name not in covariates]
             others = covariates if is_solvable else []

@@ -197,13 +197,15 @@ class PublicState:
         )
 
 
-def list_supports(query: Query, study: StudyOutline, state: State, indicators: Sequence[str]) -> list[Support[Table]]:
+def list_supports(
+    query: Query, study: StudyOutline, state: State, indicators: Sequence[str], unsummed: Sequence[str] = ()
+) -> list[Support[Table]]:
     """Return the supports of a round: the query's own, and unless it declares none, those of its study and indicators."""
     declared = [support for support in query.supports(state) if not _compares_stored_means(support, study)]
     if not declared:
         return []
 
-    for_study = declare_study(query, study, declared) if study.has_expressions else []
+    for_study = declare_study(query, study, declared, unsummed) if study.has_expressions else []
     return [*for_study, *declare_indicators(indicators), *declared]
 
 

@@ -6,7 +6,7 @@ Every exact query of such a plan gets these supports in addition to its own, so 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 
 import numpy as np
@@ -22,8 +22,13 @@ from hansa.core.table import ColumnError, StudyOutline
 from hansa.core.tensor import Array
 
 
-def declare_study(query: Query, study: StudyOutline, declared: Sequence[Support[Table]]) -> list[Support[Table]]:
-    """Return the supports of the cohort, and of the variables that a query names, given the query's own supports."""
+def declare_study(
+    query: Query, study: StudyOutline, declared: Sequence[Support[Table]], unsummed: Collection[str] = ()
+) -> list[Support[Table]]:
+    """Return the supports of the cohort, and of the variables that a query names, given the query's own supports.
+
+    ``unsummed`` are the columns of which the round only asks whether a row has a value, so that they isolate no site.
+    """
     names = get_query_facts(query).analysed_columns
     labels = ["rows of the cohort"]
     labels += [f"values of '{name}'" for name in names]
@@ -37,7 +42,7 @@ def declare_study(query: Query, study: StudyOutline, declared: Sequence[Support[
         subsets = []
 
     def count_contributors(table: Table) -> Array:
-        return _count_contributors(table, names)[counted]
+        return _count_contributors(table, names, unsummed)[counted]
 
     supports: list[Support[Table]] = [
         *_declare_cohorts(study),
@@ -83,7 +88,7 @@ def _count_excluded_people(table: Table, criteria: Sequence[int]) -> int:
     return count_people(attrition.before.persons, np.isin(attrition.excluded_by, criteria))
 
 
-def _count_contributors(table: Table, names: Sequence[str]) -> Array:
+def _count_contributors(table: Table, names: Sequence[str], unsummed: Collection[str]) -> Array:
     """Count a site's people, those with a value in each column, and those who differ from the most common value of each.
 
     The last are counted only for the plan's variables: one that is constant at the other sites isolates a site as well as
@@ -101,7 +106,8 @@ def _count_contributors(table: Table, names: Sequence[str]) -> Array:
         column = table.read_column(name)
         with_values.append(count_people(table.persons, column.valid))
 
-        unlike_most, *_ = tally_variation(column.to_float64(), table.persons) if table.is_variable(name) else [0]
+        is_judged = table.is_variable(name) and name not in unsummed
+        unlike_most, *_ = tally_variation(column.to_float64(), table.persons) if is_judged else [0]
         with_other_values.append(unlike_most)
 
     return np.array([everyone, *with_values, *with_other_values])

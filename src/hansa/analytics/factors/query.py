@@ -33,7 +33,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from hansa.analytics import spelling_votes
-from hansa.analytics.exclusions import ExclusionRule
+from hansa.analytics.exclusions import ExclusionRule, list_merged_factors
 from hansa.analytics.factors.labels import (
     Label,
     encode_levels,
@@ -87,6 +87,7 @@ class Design(msgspec.Struct, frozen=True):
         has_votes: whether the spell stage has the votes, which a party of 0.3.0 cannot cast.
         first_bytes: if the spell stage's hashes are guessed, each column's prefixes after the first round of the search.
         exclusions: the rules by which a model leaves out a few people, in the order in which they apply.
+        rare_factors: the columns whose rare levels will refuse a model, once its other rare terms are known too.
     """
 
     stage: Literal["types", "prefix", "spell", "count", "query"]
@@ -97,6 +98,7 @@ class Design(msgspec.Struct, frozen=True):
     has_votes: bool | msgspec.UnsetType = msgspec.UNSET
     first_bytes: dict[str, list[int]] | msgspec.UnsetType = msgspec.UNSET
     exclusions: list[ExclusionRule] | msgspec.UnsetType = msgspec.UNSET
+    rare_factors: list[str] | msgspec.UnsetType = msgspec.UNSET
 
     def to_state(self, arrays: State | None = None) -> State:
         """Return the public state with this design and a query's own arrays."""
@@ -161,6 +163,10 @@ class FactorQuery(Query):
     def get_levels(self, state: State) -> Mapping[str, Sequence[Label]]:
         """Return each categorical column's levels, as far as they are settled."""
         return self._read_design(state).levels
+
+    def list_omitted_covariates(self, state: State) -> list[str]:
+        """Return the columns of which no sum is sent, because a model omits all their terms as rare."""
+        return []
 
     def is_discovering(self, state: State) -> bool:
         """Return whether a round searches for the levels, so that it sums only counts, bytes and votes."""
@@ -352,16 +358,29 @@ class FactorQuery(Query):
     def _count_levels(self, table: Table, design: Design) -> Sums:
         """Count the complete rows of each level, and flag the columns that have a value outside their levels."""
         is_complete = self._find_complete_rows(table, design)
-        codes = {name: encode_levels(table, name, levels)[is_complete] for name, levels in design.levels.items()}
+        codes = {name: self._encode_factor(table, design, name)[is_complete] for name in design.levels}
         is_listed = np.min(list(codes.values()), axis=0) >= 0  # in every column
 
         counts = [np.bincount(codes[name][is_listed], minlength=len(levels)) for name, levels in design.levels.items()]
         has_unlisted = [(column_codes < 0).any() for column_codes in codes.values()]
         return {"level rows": np.concatenate(counts), "unlisted": np.array(has_unlisted)}
 
+    def _encode_factor(self, table: Table, design: Design, name: str) -> Array:
+        """Return each row's index among a column's levels, or -1. A model may count a rare level as another one."""
+        levels = design.levels[name]
+        codes = encode_levels(table, name, levels)
+
+        target = list_merged_factors(design.exclusions or ()).get(name)
+        if target is None or target not in levels:
+            return codes
+
+        declared = self._declare_levels().get(name)
+        is_allowed = encode_levels(table, name, declared) >= 0 if declared else table.read_column(name).valid
+        return np.where(is_allowed & (codes < 0), levels.index(target), codes)
+
     def _select_rows(self, table: Table, design: Design) -> tuple[Array, dict[str, Array], Array]:
         """Return the mask of the rows that the query covers, with their level indices by column and their weights."""
-        codes = {name: encode_levels(table, name, levels) for name, levels in design.levels.items()}
+        codes = {name: self._encode_factor(table, design, name) for name in design.levels}
         mask = self._find_complete_rows(table, design)
         for column_codes in codes.values():
             mask = mask & (column_codes >= 0)

@@ -19,10 +19,10 @@ from hansa.analytics.formulas.coding import DesignColumn
 from hansa.analytics.formulas.splines import Spline
 from hansa.analytics.formulas.variables import Variable
 from hansa.analytics.inference import level_counts
-from hansa.analytics.inference.excluding_model import ExcludingModel
 from hansa.analytics.inference.model_cells import FLAG_VALUES, Finding, ModelCells, Outcome
 from hansa.analytics.inference.model_display import MODELS_RISK, add_risk_ratios, add_term_order
 from hansa.analytics.inference.model_output import protect
+from hansa.analytics.inference.rare_terms import RareTermsModel
 from hansa.analytics.query import CHECKS_INFERENCE, Answer, State, Sums, get_min_rows, read_peers
 from hansa.analytics.table import SITE, SITE_ALIAS, Table
 from hansa.analytics.wide_sums import decode_moments
@@ -61,7 +61,7 @@ _NOT_CHECKED: Final = (
 )
 
 
-class CheckedModel(ExcludingModel):
+class CheckedModel(RareTermsModel):
     """A regression whose answer implies no small count, and shows no site without its consent.
 
     The subclass's summary round has the sum ``moments``, which begins with the design matrix's columns and the response,
@@ -122,7 +122,12 @@ class CheckedModel(ExcludingModel):
 
         result = self._complete_round(state, total, super().next(state, total))
         if isinstance(result, Answer):
-            answer = protect(self._add_curves(result, state), Finding.read(state), is_fine=allows_fine_rounding(total))
+            answer = protect(
+                self._add_curves(result, state),
+                Finding.read(state),
+                is_fine=allows_fine_rounding(total),
+                merged_lines=self._list_merged_lines(self._read_design(state)),
+            )
             return self._prepare_display(answer, state)
 
         is_summary_round = "centre" in result and "centre" not in state
@@ -158,7 +163,7 @@ class CheckedModel(ExcludingModel):
             scale=state["scale"],
             knots={spline: self._get_knots(spline) for spline in self._formula.splines},
             levels={factor: list(map(format_level, design.levels[factor.columns[0]])) for factor in factors},
-            hidden={*finding.sparse_lines, *finding.site_lines},
+            hidden={*finding.sparse_lines, *finding.site_lines, *self._list_merged_lines(design)},
         )
         return curves.add_to(answer)
 

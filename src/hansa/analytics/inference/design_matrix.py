@@ -18,10 +18,9 @@ from typing import ClassVar, NamedTuple, Self
 import numpy as np
 
 from hansa.analytics.disclosure.declarations import declare_products
-from hansa.analytics.exclusions import ExclusionRule
+from hansa.analytics.exclusions import ExclusionRule, list_merged_factors, list_omitted_columns
 from hansa.analytics.factors.labels import (
     Label,
-    encode_levels,
     find_level,
     format_level,
     normalize_label,
@@ -403,13 +402,53 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
         return not needs_intercept and not shares_penalty
 
     def _list_redundant(self, design: Design) -> list[str]:
-        """Return the names of the formula's columns that add nothing to the others in the rows used."""
+        """Return the names of the formula's columns that are omitted, or add nothing to the others in the rows used."""
         if not design.exclusions:
             return []
 
         names = {column.name for column in list_design_columns(self._fitted_formula, self._code_variables(design))}
         identities = [identity for identity in _list_identities(design) if set(identity.labels) <= names]
-        return [identity.labels[-1] for identity in identities if self._is_redundant(identity)]
+        determined = [identity.labels[-1] for identity in identities if self._is_redundant(identity)]
+        return [*determined, *self._list_omitted(design)]
+
+    def _list_omitted(self, design: Design) -> list[str]:
+        """Return the names of the formula's columns that are or contain one that a rule omits as rare."""
+        labels = list_omitted_columns(design.exclusions or ())
+        if not labels:
+            return []
+
+        # The rules are those of the full model, even in the smaller model of a test.
+        codings = {variable: self._code_variable(design, variable) for variable in self._formula.variables}
+        all_columns = list_design_columns(self._formula, codings)
+        judged = (*all_columns, *list_margins(all_columns, codings))
+        rare_parts = [set(column.parts) for column in judged if column.name in labels]
+
+        columns = list_design_columns(self._fitted_formula, codings)
+        return [column.name for column in columns if any(parts <= set(column.parts) for parts in rare_parts)]
+
+    def _list_omitted_variables(self, design: Design) -> list[Variable]:
+        """Return the variables that remain in no column, because they are rare or occur only with a rare one."""
+        omitted = self._list_omitted(design)
+        if not omitted:
+            return []
+
+        columns = list_design_columns(self._fitted_formula, self._code_variables(design))
+        remaining = {variable for column in columns if column.name not in omitted for variable, _ in column.parts}
+        affected = [variable for column in columns if column.name in omitted for variable, _ in column.parts]
+        return [variable for variable in dict.fromkeys(affected) if variable not in remaining]
+
+    def list_omitted_covariates(self, state: State) -> list[str]:
+        design = self._read_design(state)
+        omitted = self._list_omitted_variables(design) if design.stage == "query" else []
+        read = {name for variable in self._formula.variables if variable not in omitted for name in variable.columns}
+        read |= {name for offset in self._formula.offsets for name in offset.columns}
+        return [name for name in self.list_covariates() if name not in read]
+
+    def list_omitted_interactions(self, fit: Fit, name: str) -> list[str]:
+        """Return the rare interactions that a fit omits, and without which a coefficient has another meaning."""
+        design = Design(stage="query", levels=fit.levels, exclusions=fit.exclusions)
+        variables = self.find_variables(fit, name)
+        return [other for other in self._list_omitted(design) if variables < self.find_variables(fit, other)]
 
     def _list_contrasts(self, design: Design) -> list[str]:
         """Return the contrasts that name no redundant column."""
@@ -432,7 +471,14 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
     def _find_reference(self, design: Design, variable: Lookup | Categorical) -> int | None:
         """Return the index of a factor's reference level; None if the plan's is not among its levels."""
         reference = self._get_reference(variable)
-        return 0 if reference is None else find_level(reference, design.levels[variable.column])
+        if reference is None:
+            return 0
+
+        # No line shows the reference of a factor that has a single level, or whose levels are merged.
+        levels = design.levels[variable.column]
+        index = find_level(reference, levels)
+        has_no_lines = len(levels) == 1 or variable.column in list_merged_factors(design.exclusions or ())
+        return 0 if index is None and has_no_lines else index
 
     def _code_variable(self, design: Design, variable: Variable) -> Coding:
         """Return a variable's columns, named as in statsmodels: ``arm[T.drug]``, ``C(ward)[T.2]``, ``bs(age, df=4)[0]``."""
@@ -525,6 +571,7 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
             return mask
 
         constant = [identity.labels[0] for identity in _list_identities(design) if len(identity.labels) == 1]
+        constant += [variable.name for variable in self._list_omitted_variables(design)]
         settled = [term.argument for term in formula.variables if isinstance(term, Computed) and term.name in constant]
         computed = [number for number in formula.computed if number not in settled]
         knots = {spline: self._get_knots(spline) for spline in formula.splines}
@@ -695,7 +742,8 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
         Raises:
             RunError: the fit belongs to another query.
         """
-        design = Design(stage="query", levels=fit.levels)
+        omissions = [rule for rule in fit.exclusions if rule.merged]
+        design = Design(stage="query", levels=fit.levels, exclusions=omissions)
         has_intercept = fit.names[:1] == [INTERCEPT]
         n_intercepts = int(has_intercept)
 
@@ -707,7 +755,7 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
         if not is_consistent or fit.names[n_intercepts:] != [column.name for column in columns]:
             raise RunError(f"the fitted coefficients do not belong to this {type(self).__name__}")
 
-        codes = {name: encode_levels(table, name, levels) for name, levels in fit.levels.items()}
+        codes = {name: self._encode_factor(table, design, name) for name in fit.levels}
         x = self.vary(knots=fit.knots)._fill_matrix(table, design, columns, np.ones(len(table), bool), codes)
 
         intercept = fit.coefficients[0] if has_intercept else 0.0

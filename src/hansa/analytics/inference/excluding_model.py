@@ -1,11 +1,10 @@
-"""How a model goes on after a finding of the output checker: without a few people, but never without a term.
+"""How a model goes on after a finding of the output checker: without a few people, and with all of its terms.
 
 Removing a covariate would change what the other coefficients mean. So if someone has too much leverage, the server makes
 an :class:`~hansa.analytics.exclusions.ExclusionRule`, and the model starts again, with all checks, on the remaining rows.
 A column that is then constant, or a combination of the others, has no coefficient, as in R.
 
-Any other finding refuses the model. In particular, the few people with a rare flag are never left out: a model of flags
-is a function of a few counts, so comparing it with a table that has those people would give their outcomes.
+The few people with a rare flag or level are never left out; see :mod:`.rare_terms`. Any other finding refuses the model.
 """
 
 from __future__ import annotations
@@ -99,7 +98,7 @@ class ExcludingModel(RegressionQuery):
         earlier_rules = design.exclusions or []
         rules = [*earlier_rules, rule]
         leverage_rules = sum(bool(each.grams) for each in rules)
-        if rule in earlier_rules or len(rules) > _MAX_RULES or leverage_rules > _MAX_LEVERAGE_RULES:
+        if rule in earlier_rules or _count_exclusions(rules) > _MAX_RULES or leverage_rules > _MAX_LEVERAGE_RULES:
             return None
         if self._variant.omitted:  # the smaller model of a test must have the full model's rows
             return None
@@ -168,7 +167,7 @@ class ExcludingModel(RegressionQuery):
 
     def select_rows(self, state: State) -> RowSelection | None:
         design = self._read_design(state)
-        selection = super().select_rows(replace(design, exclusions=[]).to_state(state))
+        selection = super().select_rows(_keep_everyone(design).to_state(state))
         if selection is None or not design.exclusions:
             return selection
 
@@ -194,7 +193,7 @@ class ExcludingModel(RegressionQuery):
 
         design = self._read_design(state)
         is_used, _, _ = self._select_rows(table, design)
-        is_eligible, _, _ = self._select_rows(table, replace(design, exclusions=[]))
+        is_eligible, _, _ = self._select_rows(table, _keep_everyone(design))
         people = [count_people(table.persons, mask) for mask in (is_eligible & ~is_used, is_used)]
         return {**sums, _PEOPLE: np.array(people, np.float64)}
 
@@ -203,19 +202,7 @@ class ExcludingModel(RegressionQuery):
         if self._counts_people(state):
             state = _report_people(self._read_design(state), total).to_state()
 
-        following = super().next(state, total)
-        if not isinstance(following, Answer) and self._read_design(state).stage != "query":
-            self._refuse_rare_flags(self._read_design(following), get_min_rows(total))
-        return following
-
-    def _refuse_rare_flags(self, design: Design, min_rows: int) -> None:
-        """Refuse a rare flag that is written in words, as the output checker refuses one that is written as 0 and 1."""
-        for name in filter(design.is_rare_flag, self._list_covariates()):
-            raise DisclosureError(
-                f"'{name}' has the same value in all but a few rows, whose values each occur in fewer than min_rows ="
-                f" {min_rows} rows, so a model without those rows would reveal their outcomes",
-                remedy="remove it from the query, or choose a broader category",
-            )
+        return super().next(state, total)
 
     # A party's side.
 
@@ -245,13 +232,13 @@ class ExcludingModel(RegressionQuery):
 
     def _select_rows(self, table: Table, design: Design) -> tuple[Array, dict[str, Array], Array]:
         rules = design.exclusions
-        if not rules:
+        if not rules or all(map(_is_omission, rules)):
             return super()._select_rows(table, design)
 
         is_excluded = table.remember(
             "excluded rows", (self, self._variant, rules), lambda: self._apply_rules(table, rules, self._variant.knots)
         )
-        mask, codes, weights = super()._select_rows(table, replace(design, exclusions=[]))
+        mask, codes, weights = super()._select_rows(table, _keep_everyone(design))
         remains = ~is_excluded[mask]
         return mask & ~is_excluded, {name: column[remains] for name, column in codes.items()}, weights[remains]
 
@@ -267,12 +254,15 @@ class ExcludingModel(RegressionQuery):
         Raises:
             MessageRefused: the rules do not suit this model.
         """
-        if len(rules) > _MAX_RULES + 1:  # sum_without_isolated adds one
+        # Rules that omit rare terms may stand between the others, and sum_without_isolated adds one.
+        if _count_exclusions(rules) > _MAX_RULES + 1 or len(rules) > 2 * _MAX_RULES + 2:
             raise MessageRefused("the server leaves people out of a model too often")
 
         full_model = self.vary(knots=knots, omitted=frozenset())
         is_excluded = np.zeros(len(table), bool)
         for index, rule in enumerate(rules):
+            if _is_omission(rule):
+                continue
             design = Design(stage="query", levels=rule.levels, exclusions=list(rules[:index]))
             is_excluded |= full_model._apply_rule(table, design, rule, weights)
 
@@ -294,6 +284,20 @@ class ExcludingModel(RegressionQuery):
     def _index_columns(self, design: Design) -> dict[str, DesignColumn]:
         """Return the columns that the output checker judges, other than the outcome, by name."""
         return {column.name: column for column in (*self._list_design_columns(design), *self._list_margins(design))}
+
+
+def _is_omission(rule: ExclusionRule) -> bool:
+    """Return whether a rule omits rare terms, and so leaves out nobody."""
+    return bool(rule.omitted or rule.merged)
+
+
+def _count_exclusions(rules: Sequence[ExclusionRule]) -> int:
+    return sum(not _is_omission(rule) for rule in rules)
+
+
+def _keep_everyone(design: Design) -> Design:
+    """Return the design without the rules that leave people out."""
+    return replace(design, exclusions=list(filter(_is_omission, design.exclusions or ())))
 
 
 def describe_excluded_people(model: Answer, place: str) -> list[str]:

@@ -136,12 +136,16 @@ def _test_coefficients(
     """Return the p-values, and a remark on the coefficients that cannot be compared."""
     p_values = {}
     incomparable = []
+    redefined = []
     revealing = []
     for name, labels in groups_by_name.items():
         fits = [get_exact(models[label]) for label in labels]
         codings = [_read_coding(query, fit, name) for fit in fits]
+        omissions = {tuple(query.list_omitted_interactions(fit.fit, name)) for fit in fits if fit.fit}
         if any(coding != codings[0] for coding in codings):
             incomparable.append(name)
+        elif len(omissions) > 1:
+            redefined.append(name)
         elif any(is_infinite(model, name) and is_rounded(model) for model in models.values()):
             revealing.append(name)  # the test would have to name the group with the empty cell
         elif len(fits) > 1:
@@ -155,6 +159,11 @@ def _test_coefficients(
         " or knots. Set those in the plan."
     )
     remarks = [remark] if incomparable else []
+    if redefined:
+        remarks.append(
+            f"There is no test of interaction for {', '.join(redefined)}, because only some groups omit a rare interaction"
+            " with it, which changes its meaning."
+        )
     if revealing:
         remarks.append(
             f"There is no test of interaction for {', '.join(revealing)}, because a group has too few people with or"

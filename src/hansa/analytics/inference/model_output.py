@@ -40,14 +40,17 @@ CHOSEN_CLUSTERS: Final = "the difference from a fit with slightly different clus
 _SMALLEST_P_VALUE: Final = 0.0005
 
 
-def protect(exact: Answer, finding: Finding, *, is_fine: bool = False) -> Answer:
-    """Return the answer without what a finding forbids, and with remarks on that."""
-    if finding == Finding():
+def protect(exact: Answer, finding: Finding, *, is_fine: bool = False, merged_lines: Collection[str] = ()) -> Answer:
+    """Return the answer without what a finding forbids, and with remarks on that.
+
+    ``merged_lines`` are hidden too. They are the coefficients of factors in which a rare level has joined another.
+    """
+    if finding == Finding() and not merged_lines:
         return exact
 
     answer = exact
-    if finding.sparse_lines or finding.site_names:
-        answer = _hide_coefficients(answer, {INTERCEPT, *finding.sparse_lines, *finding.site_lines})
+    if finding.sparse_lines or finding.site_names or merged_lines:
+        answer = _hide_coefficients(answer, {INTERCEPT, *finding.sparse_lines, *finding.site_lines, *merged_lines})
     if finding.site_names:
         answer = _remove_sites(answer, finding)
     if finding.sparse_lines:

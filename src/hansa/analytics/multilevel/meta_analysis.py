@@ -192,6 +192,9 @@ class MetaAnalysis(Selectable, CompoundQuery):
         if any(variables <= set(term) for term in list_omitted_terms(self._regression, site_fit.omitted)):
             return f"that coefficient has another meaning without {', '.join(site_fit.omitted)}"
 
+        if interactions := site_fit.model.list_omitted_interactions(site_fit.fit, name):
+            return f"that coefficient has another meaning without {', '.join(interactions)}"
+
         factors, splines = site_fit.model.list_coding_dependencies(site_fit.fit, name)
         if splines:
             return f"it chooses its own knots for {splines[0]}; give the knots and their bounds in the formula"

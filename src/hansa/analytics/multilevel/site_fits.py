@@ -25,6 +25,7 @@ from hansa.core.tensor import Array
 from hansa.core.wire_features import WireFeature
 from hansa.errors import MessageRefused, RunError
 
+_OMIT: Final = 'rare_terms = "omit"'
 _SURVEY: Final = "covariates of "
 _REFIT: Final = "second fit of "
 """The prefixes of the names of a site's later parts."""
@@ -151,10 +152,13 @@ class SiteFits:
         if not outcomes.peers.support(feature):
             remedy += f". If a site lacks a covariate, upgrade every machine to {feature.release}"
 
-        site, error = next(iter(withheld.items()))
+        if any(_OMIT in error.remedy for error in withheld.values()):
+            remedy += f". With {_OMIT} in the analysis, each site omits its rare terms"
+
+        causes = "; ".join(f"at {site}: {error.what}" for site, error in withheld.items())
         return DisclosureError(
             f"no fit may be released for {', '.join(withheld)}, and pooling only the other sites could bias the estimate"
-            f" (at {site}: {error.what})",
+            f" ({causes})",
             remedy=remedy,
         )
 

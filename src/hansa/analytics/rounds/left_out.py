@@ -15,7 +15,9 @@ from msgspec.structs import replace
 from hansa.analytics.disclosure.absent_people import AT_ABSENT_SITE, read_absent_people
 from hansa.analytics.disclosure.leverage_checks import HighLeverage
 from hansa.analytics.disclosure.output_checks import PARTIAL, PublicState
+from hansa.analytics.inference.constant_terms import ConstantTermsModel
 from hansa.analytics.inference.excluding_model import SMALL_SITES_REMEDY, ExcludingModel, require_small_share
+from hansa.analytics.inference.rare_terms import RareTermsModel
 from hansa.analytics.inference.site_levels import hide_site_levels
 from hansa.analytics.query import Answer, State, Sums
 from hansa.analytics.rounds.setup import QuerySetup
@@ -68,6 +70,15 @@ def drop_redundant_columns(setup: QuerySetup, state: PublicState) -> PublicState
 
     gram = state.findings.get("leverage")
     query_state = None if gram is None else setup.query.drop_redundant_columns(state.query, gram)
+    return state if query_state is None else _restart(state, query_state)
+
+
+def drop_constant_columns(setup: QuerySetup, state: PublicState, total: Sums) -> PublicState:
+    """Return the state, restarted if a round's sums show that the selection of rows makes a model's column constant."""
+    if not isinstance(setup.query, ConstantTermsModel) or not state.peers.support(WireFeature.EXCLUDED_PEOPLE):
+        return state
+
+    query_state = setup.query.drop_constant_columns(state.query, total, setup.study)
     return state if query_state is None else _restart(state, query_state)
 
 
@@ -131,10 +142,19 @@ def _restart(state: PublicState, query_state: State) -> PublicState:
 
 def mark_left_out(setup: QuerySetup, state: PublicState, answer: Answer) -> Answer:
     """Return a query's answer with a remark on each variable that is left out, or that has no coefficient."""
+    omitted = []
+    if isinstance(setup.query, RareTermsModel):
+        omitted = [_hide_sites(setup, label) for label in setup.query.list_omitted_lines(state.query)]
+        omissions = [_hide_sites(setup, remark) for remark in setup.query.describe_omissions(state.query)]
+        answer = replace(answer, remarks=[*omissions, *answer.sentences] or UNSET)
+
     redundant = setup.query.list_redundant_columns(state.query) if isinstance(setup.query, ExcludingModel) else []
     for name in dict.fromkeys(_hide_sites(setup, label) for label in redundant):
-        remark = f"{name} has no estimate, because in the rows used it is constant or follows from the other terms."
-        answer = replace(answer, notes={**answer.notes, _EMPTY_LINE + name: 0.0}).with_remarks(remark)
+        answer = replace(answer, notes={**answer.notes, _EMPTY_LINE + name: 0.0})
+        if name not in omitted:
+            answer = answer.with_remarks(
+                f"{name} has no estimate, because in the rows used it is constant or follows from the other terms."
+            )
 
     for name in setup.left_out:
         reason = "it would single out fewer than min_rows people"

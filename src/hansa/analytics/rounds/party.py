@@ -18,6 +18,7 @@ from hansa.analytics.disclosure.leverage_checks import select_designs, select_un
 from hansa.analytics.disclosure.output_checks import FLAGS, PARTIAL, PublicState
 from hansa.analytics.disclosure.roll_call import COVERAGE, ROLL_CALL, SMALL_SITES, answer_roll_call
 from hansa.analytics.inference.excluding_model import ExcludingModel
+from hansa.analytics.inference.rare_terms import RareTermsModel
 from hansa.analytics.rounds.person_sums import sum_over_persons
 from hansa.analytics.rounds.setup import SPELLING_FLAGS, QuerySetup, RoundSetup
 from hansa.analytics.rounds.small_sites import may_join_secure_sum, trusts_secure_sum
@@ -249,6 +250,8 @@ def _admit(setup: QuerySetup, state: PublicState, checker: OutputChecker) -> Out
     """
     if isinstance(setup.query, ExcludingModel):
         setup.query.check_exclusions(state.query, allows_extreme_values=not checker.rules.check_implied_counts)
+    if isinstance(setup.query, RareTermsModel):
+        setup.query.check_omissions(state.query, is_allowed=setup.omits_rare_terms)
 
     return _without_site_limit(checker) if setup.admits_small_sites(state) else checker
 

@@ -35,6 +35,7 @@ from hansa.analytics.noise import Noise, describe_noise
 from hansa.analytics.query import (
     MERGES_SPELLINGS,
     NOISY,
+    OMITS_RARE_TERMS,
     PUBLIC_LABELS,
     REPEATED_PEOPLE,
     Answer,
@@ -43,6 +44,7 @@ from hansa.analytics.query import (
 )
 from hansa.analytics.rounds.left_out import (
     describe_absent_people,
+    drop_constant_columns,
     drop_redundant_columns,
     leave_out,
     mark_left_out,
@@ -50,6 +52,7 @@ from hansa.analytics.rounds.left_out import (
     require_few_absent_people,
 )
 from hansa.analytics.rounds.person_sums import PERSONS_COUNT_ONCE
+from hansa.analytics.rounds.rare_terms import settle_rare_terms
 from hansa.analytics.rounds.setup import SPELLING_FLAGS, QuerySetup
 from hansa.analytics.spelling_rules import SpellingRule
 from hansa.analytics.vectors import snap_to_integers
@@ -111,7 +114,7 @@ def add_findings(setup: QuerySetup, state: PublicState, tallies: Sums) -> Public
         DisclosureError: the pooled tallies allow no sums.
     """
     if not setup.pools_tallies:
-        return state
+        return settle_rare_terms(setup, state, [], tallies, _read_criteria(setup, tallies))
 
     state = _settle_codes(setup, state, tallies)
     if state.is_restarted:
@@ -135,7 +138,9 @@ def add_findings(setup: QuerySetup, state: PublicState, tallies: Sums) -> Public
     try:
         findings |= assess(tallied, tallies, criteria)
     except SingledOut as finding:
-        return leave_out(setup, state, finding)
+        narrowed = settle_rare_terms(setup, state, tallied, tallies, criteria)
+        return narrowed if narrowed.is_restarted else leave_out(setup, state, finding)
+    settle_rare_terms(setup, state, [], tallies, criteria)  # rare levels may be the only finding
 
     requested = tuple(design.name for design in select_designs(unknown)) if criteria.check_inference else ()
     return dataclasses.replace(state, findings={**state.findings, **findings}, requested=requested)
@@ -225,6 +230,10 @@ def finish_round(
             may_exclude = not _read_criteria(setup, total).check_implied_counts
             return NextRound(leave_out(setup, state, finding, may_exclude=may_exclude), accounting)
         state = dataclasses.replace(state, findings=findings)
+
+    state = drop_constant_columns(setup, state, total)
+    if state.is_restarted:
+        return NextRound(dataclasses.replace(state, spelling_rules=rules), accounting)
 
     accounting = accounting or _build_accounting(setup, state, total, len(sites))
     require_few_absent_people(setup, accounting, total)
@@ -356,6 +365,8 @@ def _prepare_totals(
         sums[MERGES_SPELLINGS] = np.ones(())
         categories = [label for _, label in setup.study.categories]
         sums[PUBLIC_LABELS] = encode_labels([*sites, *categories, *setup.study.strings])
+    if setup.omits_rare_terms:
+        sums[OMITS_RARE_TERMS] = np.ones(())
     sums |= write_peers(state.peers)
 
     declared = setup.declare(state)

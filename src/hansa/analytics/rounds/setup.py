@@ -25,7 +25,9 @@ from hansa.analytics.disclosure.footprints import FootprintLayout
 from hansa.analytics.disclosure.leverage_checks import select_unflagged
 from hansa.analytics.disclosure.output_checks import PublicState
 from hansa.analytics.disclosure.roll_call import COVERAGE, ROLL_CALL, ROLL_CALL_SIZE, SMALL_SITES, Coverage
+from hansa.analytics.inference.constant_terms import ConstantTermsModel
 from hansa.analytics.inference.excluding_model import ExcludingModel
+from hansa.analytics.inference.rare_terms import RareTermsModel
 from hansa.analytics.query import Query, State
 from hansa.analytics.rounds.size import add_derived_terms
 from hansa.analytics.spelling_rules import SpellingRule
@@ -78,7 +80,14 @@ class _Declarations:
             redundant = setup.query.list_redundant_columns(self._state)
             indicators = [name for name in indicators if name not in redundant]
 
-        supports = output_checks.list_supports(setup.query, setup.study, self._state, indicators)
+        unsummed = []
+        if setup.omits_rare_terms and isinstance(setup.query, RareTermsModel):
+            unsummed = setup.query.list_unsummed_covariates(self._state)
+            indicators = [name for name in indicators if name not in unsummed]
+
+        supports = output_checks.list_supports(setup.query, setup.study, self._state, indicators, unsummed)
+        if isinstance(setup.query, ConstantTermsModel):
+            supports = setup.query.allow_constants(supports, self._state, setup.study)
         if setup.derived_terms:
             return add_derived_terms(supports, setup.query, setup.study, setup.derived_terms)
         return supports
@@ -101,6 +110,7 @@ class QuerySetup:
         has_siblings: whether the same approval covers other queries. Only the server needs to know.
         analysis: the outermost compound query, other than a study, of which ``query`` is a part, and then its kinds of parts.
         codes: the agreement on labelled columns, which covers all queries of the plan.
+        omits_rare_terms: whether the plan has ``rare_terms = "omit"``.
     """
 
     query: Query
@@ -115,6 +125,7 @@ class QuerySetup:
     has_siblings: bool = False
     analysis: tuple[Query, ...] = ()
     codes: CodeAgreement = field(default_factory=CodeAgreement)
+    omits_rare_terms: bool = False
 
     def __getstate__(self) -> dict[str, Any]:
         # The declarations hold local functions, so a worker process derives them again.

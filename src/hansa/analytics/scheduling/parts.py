@@ -10,6 +10,7 @@ from typing import NamedTuple
 import msgspec
 
 from hansa.analytics.accounting.absent_labels import add_criterion_labels
+from hansa.analytics.compound.groups import ByGroup
 from hansa.analytics.compound.query import CompoundQuery, Inputs, Part
 from hansa.analytics.compound.selected import Selected
 from hansa.analytics.query import Query
@@ -48,6 +49,8 @@ def resolve_part(parent: QuerySetup, step: PartName) -> ResolvedPart:
     study = parent.study
     if part.rows is not None:
         study = study.add_selection(part.rows_label)
+        if isinstance(parent.query, ByGroup):
+            study = dataclasses.replace(study, group_columns=(*study.group_columns, parent.query.column))
     if isinstance(parent.query, Selected):
         study = add_criterion_labels(study, parent.query.criterion)
     if part.columns or part.weights is not None:

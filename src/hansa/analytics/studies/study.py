@@ -19,6 +19,7 @@ from hansa.analytics.fit import Fit
 from hansa.analytics.inference.balance import Balance
 from hansa.analytics.inference.excluding_model import describe_excluded_people
 from hansa.analytics.inference.model_output import get_exact
+from hansa.analytics.inference.rare_terms import describe_omitted_terms
 from hansa.analytics.inference.regression import Regression
 from hansa.analytics.query import Answer, Query
 from hansa.analytics.studies.predictions import ModelVariable
@@ -145,13 +146,16 @@ class Study(CompoundQuery):
         names = list(self.analyses)
         outcomes = dataclasses.replace(outcomes, failures=failures)
         if not outcomes.answers:
-            raise next(iter(failures.values()))
+            raise outcomes.summarize_failures(list(failures))
 
         tables = outcomes.collect(names)
         for name in outcomes.answers:
             for model in self._list_models(name):
                 place = f"the model '{model}' and of the variables that it defines"
                 tables[name] = tables[name].with_remarks(*describe_excluded_people(outcomes[model], place))
+                tables[name] = tables[name].with_remarks(
+                    *describe_omitted_terms(outcomes[model], f"the model '{model}'")
+                )
             if self._has_invalid_errors(self.analyses[name]):
                 tables[name] = tables[name].with_remarks(_NO_ROBUST_ERRORS)
 

@@ -25,6 +25,7 @@ from hansa.analytics.factors.labels import encode_levels
 from hansa.analytics.fit import Fit
 from hansa.analytics.inference.excluding_model import describe_excluded_people
 from hansa.analytics.inference.model_output import get_exact, list_shown
+from hansa.analytics.inference.rare_terms import describe_omitted_terms
 from hansa.analytics.inference.regression import Regression
 from hansa.analytics.performance.query import Performance
 from hansa.analytics.query import Answer, Query
@@ -234,6 +235,7 @@ class Validation(Selectable, CompoundQuery):
                 )
             else:
                 remarks += describe_excluded_people(outcomes[_FIT + label], "one or more of the folds' fits")
+                remarks += describe_omitted_terms(outcomes[_FIT + label], f"the fit without {label}")
         remarks += outcomes.describe_failures(labels)
         if any(_FIT + label in outcomes.failures for label in labels):
             remarks.append(f"The row '{_ALL}' covers only the folds that have predictions.")

@@ -407,6 +407,8 @@ class Variation(Support[Source]):
             ``labels`` then names its rows, and the function ``values`` returns each column alone: entry (i, j) is column i
             in the rows where column j has a value.
         may_be_flags: whether a variable that is always 0, or always 1, stands for an empty cell.
+        may_be_constant: the labels for which it does not, because the plan selects the rows by them. This has no effect
+            where even inner zeros are hidden.
         n_groups: the number of consecutive variables that are one variable in disjoint groups, and so form a two-way table.
     """
 
@@ -417,6 +419,7 @@ class Variation(Support[Source]):
     is_pairwise: bool = False
     may_be_flags: bool = True
     n_groups: int = 1
+    may_be_constant: frozenset[str] = frozenset()
 
     @property
     def tally_shape(self) -> tuple[int, ...]:
@@ -446,15 +449,18 @@ class Variation(Support[Source]):
             is_hidden_zero = spread.is_constant_flag
             if self.n_groups > 1 and not criteria.hide_inner_zeros:
                 is_hidden_zero = is_hidden_zero & ~self._find_whole_tables(tally, hidden, criteria.min_rows)
+            if self.may_be_constant and not criteria.hide_inner_zeros:
+                is_hidden_zero = is_hidden_zero & ~np.isin(self.labels, list(self.may_be_constant))
             hidden = hidden | is_hidden_zero
         if self.is_pairwise:
             hidden = hidden | hidden.T
 
         if self.is_required and hidden.any():
             labels = [self.labels[index] for index in np.nonzero(hidden)[0].tolist()]
+            others = ", ".join(f"'{label}'" for label in dict.fromkeys(labels) if label != labels[0])
             raise SingledOut(
                 f"'{labels[0]}' has the same value in all but fewer than min_rows = {criteria.min_rows} rows, so the result"
-                " would single those rows out",
+                " would single those rows out" + (f" (likewise {others})" if others else ""),
                 remedy="remove it from the query, or choose a broader category",
                 choices=[labels],
             )

@@ -70,6 +70,7 @@ class StudyOutline:
         has_optional_columns: whether the plan lets some sites lack a column.
         monomials: pairs of a variable's folded name and its form, which is None unless it is a unit conversion or a ratio.
         definitions: the variables, the criteria and the queries' ``where``.
+        group_columns: the columns of those selections that are one group of a query's ``by``.
     """
 
     criteria: tuple[str, ...] = ()
@@ -83,6 +84,7 @@ class StudyOutline:
     has_optional_columns: bool = False
     monomials: tuple[tuple[str, Monomial | None], ...] = field(default=(), kw_only=True)
     definitions: tuple[OutlinedDefinition, ...] = field(default=(), kw_only=True)
+    group_columns: tuple[str, ...] = field(default=(), kw_only=True)
 
     def add_selection(self, label: str) -> StudyOutline:
         """Return the outline with one more selection, which messages call ``label``."""
