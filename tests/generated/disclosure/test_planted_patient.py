@@ -24,6 +24,8 @@ from hansa.analytics import (
     Survival,
     TableOne,
 )
+from hansa.analytics.inference.rare_terms import RareTermsModel
+from hansa.analytics.scheduling.parts import walk_queries
 from hansa.config import registry
 from hansa.config.schema import SHARED
 from tests.generated.disclosure.attempts import ATTEMPTS, DAILY, PERCENTILES
@@ -85,6 +87,23 @@ def test_patient_is_not_singled_out(name, layout, aggregation):
         assert isinstance(outcome, Answer), outcome
     else:
         assert isinstance(outcome, Answer) or re.search(REFUSALS, outcome), outcome
+
+
+def has_model(query):
+    return any(isinstance(part, RareTermsModel) for part in walk_queries(query))
+
+
+@pytest.mark.slow
+@pytest.mark.grid(cover=["name", lambda name, layout: (type(ATTEMPTS[name]), layout)])
+@pytest.mark.parametrize(
+    ("name", "layout"), [(name, layout) for name in ATTEMPTS if has_model(ATTEMPTS[name]) for layout in LAYOUTS]
+)
+def test_patient_is_not_singled_out_by_omitting_her_terms(name, layout):
+    def ask_in(worlds):
+        query = ATTEMPTS[name]
+        return [[ask(query, world, secrets, layout, rare_terms="omit") for world in worlds] for secrets in (0, 1)]
+
+    assert not (find_leak(ask_in(WORLDS)) and find_leak(ask_in(range(10))))
 
 
 @pytest.mark.parametrize("layout", ["visits", "weights"])
