@@ -131,6 +131,7 @@ class WireFeature(Enum):
     ROLE_FEATURES = 6, "a vertical plan whose sources list their features"
 
     RARE_TERMS = 7, 'an analysis with rare_terms = "omit"'
+    """an analysis with ``rare_terms = "omit"``"""
     PRIVATE_BUNDLES = 7, "DP-SGD for a model in a code bundle"
     SHARED_NOISE = 7, "DP-SGD with shared noise"
     BENDS = 7, "a plan or a model with bends"

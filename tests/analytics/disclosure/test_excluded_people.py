@@ -17,7 +17,7 @@ from tests.analytics.disclosure.extreme_patients import (
     assert_same_estimates,
     run,
 )
-from tests.generated.disclosure.hospitals import POLICY, change_rules
+from tests.generated.disclosure.hospitals import MIN_ROWS, POLICY, change_rules
 
 pytestmark = pytest.mark.slow
 
@@ -50,7 +50,6 @@ def test_node_refuses_a_server_that_leaves_someone_out_against_its_rules(monkeyp
     ("terms", "rows", "estimable"),
     [
         ("treated + masked", [0, 1], "treated + masked"),
-        ("ward + troponin", [0, 1, 2, 3, 4], "ward + troponin"),
         ("0 + troponin + age", [0], "0 + troponin + age"),
     ],
 )
@@ -63,6 +62,12 @@ def test_estimates_equal_those_of_statsmodels_without_the_people(terms, rows, es
     answer = ask(MODELS["linear"](terms))
     assert dict(zip(answer.fit.names, answer.fit.coefficients, strict=True)) == pytest.approx(expected.to_dict())
     assert sum(step.rows for step in answer.accounting.left_out) == len(rows)
+
+
+def test_level_that_becomes_rare_without_the_extreme_person_is_named():
+    patients = PATIENTS.assign(ward=np.where(INDEX < MIN_ROWS, "a", PATIENTS.ward))
+    assert ask(MODELS["linear"]("ward + age"), patients=patients).accounting.rows_used == len(patients)
+    assert "'ward'" in run(MODELS["linear"]("ward + troponin"), patients).cause
 
 
 @pytest.mark.parametrize("model", MODELS)

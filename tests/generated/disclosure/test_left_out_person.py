@@ -7,11 +7,12 @@ keeps the one that agrees with the model.
 import dataclasses
 
 import numpy as np
+import pandas as pd
 import pytest
 from scipy.stats import norm
 
 from hansa.analytics import Answer, Contingency, Regression, Study
-from tests.generated.disclosure.hospitals import PLANTED_SECRETS, POLICY, ask, change_rules
+from tests.generated.disclosure.hospitals import PLANTED_SECRETS, POLICY, ask, change_rules, make_tables
 
 pytestmark = [pytest.mark.slow, pytest.mark.essential]
 
@@ -30,6 +31,7 @@ HER_TERMS = [
     "dose",
 ]
 """Terms in which only the planted patient differs from the others."""
+WARD_C = {"ward_c": "CASE WHEN ward = 'c' THEN 'yes' ELSE 'no' END"}
 POLICIES = {
     "new node": POLICY,
     "with implied counts": change_rules(POLICY, check_implied_counts=True),
@@ -77,18 +79,37 @@ def test_reader_is_always_right_if_the_model_lacks_her():
 
 
 @pytest.mark.filterwarnings("ignore:.*ward never equals")
-@pytest.mark.parametrize("rare_terms", ["refuse", "omit"])
 @pytest.mark.parametrize("policy", POLICIES)
 @pytest.mark.parametrize("term", HER_TERMS)
-def test_reader_is_no_better_than_a_coin(term, policy, rare_terms):
+def test_reader_is_no_better_than_a_coin(term, policy):
     study = Study({"table": TABLE, "model": make_model(f"female + {term}")})
-    variables = {"ward_c": "CASE WHEN ward = 'c' THEN 'yes' ELSE 'no' END"} if term == "ward_c" else {}
+    variables = WARD_C if term == "ward_c" else {}
 
     def get_tables(world, secrets):
-        answer = ask(study, world, secrets, policy=POLICIES[policy], variables=variables, rare_terms=rare_terms)
+        answer = ask(study, world, secrets, policy=POLICIES[policy], variables=variables)
         assert isinstance(answer, Answer), answer
         if "p_value" not in answer.tables["model"].names:
             return None
         return answer.tables["table"], answer.tables["model"]
 
     assert count_right_guesses(get_tables) <= len(WORLDS)
+
+
+@pytest.mark.filterwarnings("ignore:.*ward never equals")
+@pytest.mark.parametrize("policy", POLICIES)
+@pytest.mark.parametrize("term", HER_TERMS)
+def test_model_that_omits_her_term_is_that_of_a_second_submission(term, policy):
+    """That model has the same people as the table, so there is no difference to read."""
+    commonest = pd.concat(make_tables(0, None, "plain").values()).ward.mode()[0]
+    merged = {"merged": f"CASE WHEN ward = 'c' THEN '{commonest}' ELSE ward END"} if term == "ward" else {}
+    remaining = {"ward": "female + merged", "in_a + in_b": "female + in_a"}.get(term, "female")
+
+    def fit(terms, secrets, **settings):
+        study = Study({"table": TABLE, "model": make_model(terms)})
+        return ask(study, 0, secrets, policy=POLICIES[policy], **settings).tables
+
+    for secrets in (0, 1):
+        omitting = fit(f"female + {term}", secrets, rare_terms="omit", variables=WARD_C if term == "ward_c" else {})
+        second = fit(remaining, secrets, variables=merged)
+        assert omitting["model"].accounting.rows_used == omitting["table"].accounting.rows_used
+        assert omitting["model"]["p_value"]["female"] == pytest.approx(second["model"]["p_value"]["female"])

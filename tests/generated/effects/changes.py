@@ -110,6 +110,14 @@ def _without_test_sets(scenario, folder, parties=4, **others):
     return {"data": hs.data.from_parties({name: (train.x, train.y) for name, train in trains.items()}), **others}
 
 
+def _add_rare_flag(scenario, folder):
+    """Return a scenario's changes for a model with a flag that one row has, behind a secure sum."""
+    rows = [[index % 7, index % 11, float(index == 0)] for index in range(120)]
+    data = hs.data.arrays(rows, [0, 1] * 60, features=["a", "b", "flag"]).partition(hs.data.IID(), parties=3)
+    query = hs.analytics.Regression(formula="a ~ b + flag")
+    return {"data": data, "protocol.query": query, "before": (hs.clip(1.0),), "stage": hs.secure_sum()}
+
+
 def _keep_history(scenario, folder):
     return {"options.inputs": {"history": scenario.run().run}}
 
@@ -432,6 +440,7 @@ VERTICAL = {
     "protocols:analysis:query": Change(derive=set_fields(columns=("a",))),
     "protocols:analysis:record_level_dp": Change(RecordLevelDP(5.0)),
     "protocols:analysis:tight_noise": Change(True, given=NOISY_QUERY),
+    "protocols:analysis:rare_terms": Change("omit", "course", _add_rare_flag),
 }
 
 FLEETS = {

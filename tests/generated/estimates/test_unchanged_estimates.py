@@ -16,6 +16,7 @@ from tests.generated.estimates.verdicts import HIDDEN, REFUSED, judge_means, jud
 STUDIES = 300
 FIXED_STUDIES = 60
 FLAG = "dialysis"
+FACTOR = "stage"
 MIN_ROWS = 5
 MAIN_UNITS = {"pooled": "all", "meta": "fixed", "subgroups": "interaction"}
 
@@ -43,19 +44,20 @@ def assert_everyone_is_counted(answer, people):
 def judge_study(number):
     """Return the verdict on each estimate of a study.
 
-    A model with a flag that too few people have must be refused. The analyst then removes the term that the refusal names.
+    A model with a flag or a level that too few people have must be refused. The analyst then removes the terms that the
+    refusal names.
     """
     case = draw_case(number)
     verdicts, model = judge_case(case)
 
     refusals = [str(answer) for answer in (model, *model.tables.values()) if answer.kind == "withheld"]
-    names_flag = any(f"'{FLAG}'" in refusal for refusal in refusals)
+    named = [name for name in (FLAG, FACTOR) if any(f"'{name}'" in refusal for refusal in refusals)]
     if FLAG in case.covariates and case.patients[FLAG].sum() < MIN_ROWS:
         assert refusals, model
-    if not names_flag:
+    if not named:
         return verdicts
 
-    other_covariates = tuple(name for name in case.covariates if name != FLAG)
+    other_covariates = tuple(name for name in case.covariates if name not in named)
     verdicts, _ = judge_case(case._replace(covariates=other_covariates))
     return verdicts
 
