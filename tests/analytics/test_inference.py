@@ -276,8 +276,12 @@ def test_variant_spelling_counts_as_the_event(ask):
 @pytest.mark.slow
 def test_rare_level_is_neither_named_nor_fitted(ask):
     frame = COHORT.assign(arm=COHORT.arm.mask(COHORT.index < 3, "secret"))
-    answer = ask(Regression(("arm",), "pressure", reference={"arm": "placebo"}), frame, secure=True)
-    assert "secret" not in str(answer) and "fewer than min_rows" in str(answer)
+    model = Regression(("arm",), "pressure", reference={"arm": "placebo"})
+    with pytest.raises(RunError, match="'arm' has a value that fewer than min_rows") as refusal:
+        ask(model, frame, secure=True)
+    assert "secret" not in str(refusal.value)
+
+    answer = ask(model, frame[3:], secure=True)
     levels = {"arm": ("placebo", "drug", "absent", "sürgery")}
     listed = ask(Regression(("arm",), "pressure", levels=levels), frame)
     assert_same(answer, listed)

@@ -20,7 +20,7 @@ from hansa.analytics import (
     Validation,
 )
 from hansa.core.wire_features import Peers, WireFeature
-from hansa.errors import HansaError
+from hansa.errors import HansaError, RunError
 from hansa.privacy.threat_models import Situation, find_threat_model
 from tests.analytics.sparse_trial import CHECKED, PER_SITE, ROWS, TRUSTED, ask, draw_trial, in_both_profiles, logistic
 from tests.generated.disclosure.hospitals import SITES, change_rules
@@ -184,15 +184,18 @@ def test_a_meta_analysis_hides_lines_of_its_sparse_term_only():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("query", [Regression(formula="age ~ ward"), GroupComparison("age", by="ward")])
-def test_a_rare_level_counts_as_missing(query):
+def test_a_rare_level_counts_as_missing_in_a_comparison_and_refuses_a_model():
     trial = draw_trial()
     trial.loc[0, "ward"] = "isolation"
-    answer = ask(query, trial)
+    answer = ask(GroupComparison("age", by="ward"), trial)
 
     assert len(answer.rows) == 4
     assert "Rows whose ward" in " ".join(answer.sentences)
     assert "isolation" not in repr(answer)
+
+    with pytest.raises(RunError, match="'ward' has a value") as refusal:
+        ask(Regression(formula="age ~ ward"), trial)
+    assert "isolation" not in str(refusal.value)
 
 
 @pytest.mark.slow
