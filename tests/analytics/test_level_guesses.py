@@ -25,7 +25,7 @@ def find_lookalike(label):
 
 
 def fit(frame, folder):
-    plan = hs.Plan(Analysis(query=Regression(("sex", "site"), "pressure")), aggregation=SECURE)
+    plan = hs.Plan(Analysis(query=Regression(("sex", "site"), "pressure"), rare_terms="omit"), aggregation=SECURE)
     run = hs.simulate(plan, load(frame, folder)).raise_if_failed()
     return run.results["server"], len(run.history)
 
