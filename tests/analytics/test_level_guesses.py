@@ -37,7 +37,7 @@ def test_a_guess_changes_only_the_number_of_rounds(tmp_path, monkeypatch, lookal
 
     monkeypatch.setattr(factors, "list_known_keys", lambda total, labels: set())
     expected, searched_rounds = fit(cohort, tmp_path)
-    assert answer == expected
+    assert repr(answer) == repr(expected)  # a hidden line is NaN, which differs from itself
     assert searched_rounds - rounds == saved_rounds
 
 
