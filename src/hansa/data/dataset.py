@@ -232,7 +232,7 @@ class Dataset:
         self, assignment: Assignment, sizes: IntArray, test: float, seed: int, rng: Key
     ) -> tuple[Array, IntArray]:
         """Return the rows with each party's training rows first, and each party's number of training rows."""
-        row_keys = get_row_keys(self)
+        row_keys = get_row_keys(self, keeps_sites=assignment.names is not None)
         if row_keys is not None and not assignment.drawn:
             return split_by_keys(assignment.rows, assignment.offsets, row_keys, test, seed)
 
@@ -265,7 +265,7 @@ class Dataset:
             test=0.0 if kind == "column" else test,
             seed=seed,
             groups=self.columns[column] if kind == "group" else None,
-            row_keys=None if assignment.drawn else get_row_keys(self),
+            row_keys=None if assignment.drawn else get_row_keys(self, keeps_sites=assignment.names is not None),
             unstable_split=f"{fitted_steps.SPLIT_BY}={self.split_by}" if kind == "time" else "",
             natural=assignment.names is not None and kind == "random",
             pooled_by=self.pooled_by,
@@ -286,13 +286,16 @@ def get_person_hashes(dataset: Dataset) -> Array | None:
     return dataset.raw.person_hashes if dataset.has_table and dataset.split_by == "random" else None
 
 
-def get_row_keys(dataset: Dataset) -> Array | None:
-    """Return the keys that decide which of a dataset's rows are held out; None if it has none."""
+def get_row_keys(dataset: Dataset, *, keeps_sites: bool = True) -> Array | None:
+    """Return the keys that decide which of a dataset's rows are held out; None if it has none.
+
+    Without ``keeps_sites``, a simulation deals the rows to new parties, so the sites that the table names play no part.
+    """
     if not dataset.has_table or dataset.raw.row_keys is None:
         return None
 
     # The equal rows of a single table have different keys already, however a simulation divides that table.
-    if not (dataset.raw.keys_need_site and dataset.party):
+    if not (dataset.raw.keys_need_site and dataset.party and keeps_sites):
         return dataset.raw.row_keys
 
     sites, site_of_row = np.unique(dataset.columns[dataset.party], return_inverse=True)
