@@ -84,7 +84,13 @@ class OpenSubgroups(Numbered, frozen=True):
 
 
 class _Tally(NamedTuple):
-    """What the sites add up for one value: its people in whole units, the sites with any, and those with ``min_rows``."""
+    """What the sites add up for one value of the column.
+
+    Args:
+        units: its people divided by :data:`_COUNT_UNIT`, which each site rounds down.
+        sites: the sites that have anybody with the value, even if their rules withhold these people's totals.
+        large_sites: the sites that release the totals of at least their own ``min_rows`` such people.
+    """
 
     units: int
     sites: int

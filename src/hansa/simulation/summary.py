@@ -192,7 +192,11 @@ def _select_notes(records: Sequence[RoundRecord], topic: str) -> list[str]:
 
 
 def _is_short(run: FinishedRun) -> bool:
-    """Return whether the summary leaves the details to the report; see :func:`hansa.reporting.quality.has_short_summary`."""
+    """Return whether the plan leaves the choice of metrics open, so that the summary leaves the details to the report.
+
+    This is independent of ``is_brief``, which the caller chooses. For a saved run, see
+    :func:`hansa.reporting.quality.has_short_summary`.
+    """
     return get_learner_facts(run.plan.learner).metrics == AUTO_METRICS
 
 

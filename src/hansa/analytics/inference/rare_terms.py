@@ -71,7 +71,8 @@ class RareTermsModel(ConstantTermsModel):
             return []
 
         if not design.rare_factors and design.exclusions and not self._list_design_columns(design):
-            # A rare flag in words was the only term. The smaller model of a test needs no term.
+            # The only term was a factor, such as yes/no, that has one level left after the merge. That refuses the
+            # model, unless it is the smaller model of a likelihood-ratio test, which needs no term.
             return [] if self._variant.omitted else list(list_merged_factors(design.exclusions))
         return list(design.rare_factors or ())
 
@@ -97,7 +98,7 @@ class RareTermsModel(ConstantTermsModel):
 
     def omit_columns(self, state: State, names: Sequence[str]) -> State | None:
         """Return the state from which the model starts again without these columns; None if it cannot do without them."""
-        if self._variant.omitted:  # the smaller model of a test must omit exactly what the full model does
+        if self._variant.omitted:  # the smaller model of a likelihood-ratio test must omit what the full model does
             return None
 
         narrowed = _extend_rules(self._read_design(state), omitted=names)

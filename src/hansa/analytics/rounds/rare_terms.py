@@ -40,7 +40,8 @@ def settle_rare_terms(
 
     columns: list[str] = []
     for finding in _find_all(supports, tallies, criteria):
-        # A combination offers a choice of one column. One that includes the outcome must not decide on the terms.
+        # A rare combination has several choices, and omitting the column of any one removes it. A label that is no
+        # covariate's, such as the outcome's, refuses the model, because the outcomes must not decide on its terms.
         labels = [label for choice in finding.choices for label in choice]
         found = [model.find_column(state.query, label) for label in labels]
         can_omit = can_omit and None not in found

@@ -28,6 +28,8 @@ def parse_variable(name: str, text: str) -> Definition:
 def is_product(definition: Definition) -> bool:
     """Return whether a definition only multiplies and divides, so that it has no condition and no difference.
 
+    Such a definition treats all people by the same formula, whereas any other could make an exception of one person.
+
     >>> [is_product(parse_variable("w", text)) for text in ("2 * a / b", "a - b", "LEAST(a, 10)")]
     [True, False, False]
     """

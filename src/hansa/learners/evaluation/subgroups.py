@@ -148,7 +148,8 @@ def add_up_subgroups(parts: Sequence[ScoreTotals]) -> ScoreTotals:
     """
     whole = sum(parts[1:], parts[0] + ScoreTotals.zeros(parts[0].layout))
     if whole.layout.classes:
-        # A subgroup's correction applies only to the pairs within it, whose share is about the square of its own.
+        # The correction is what the ties within bands have taken from the AUC. A subgroup's applies only to the pairs
+        # of rows within it, whose share of all pairs is about the square of its share of the rows.
         shares = np.array([part.rows for part in parts]) / max(whole.rows, 1)
         lost = [part.correction[0] / max(part.correction[1], 1.0) for part in parts]
         whole.correction[:] = shares**2 @ lost, 1.0

@@ -112,6 +112,8 @@ def plot_panels(panels: Sequence[Panel]) -> list[Chart]:
 
 
 def _name_omissions(line: Line) -> list[str]:
+    """Return a line's remarks, with its label before those that say which people or covariates its estimate lacks."""
+    # The prefix in the test keeps a remark that opens with ``INCOMPLETE`` from matching by that opening alone.
     return [f"{line.effect.label}: {remark}" if states_omission(f": {remark}") else remark for remark in line.remarks]
 
 
