@@ -114,9 +114,8 @@ async def send_subgroups(
     tallies: list[int] = []
     for mask in Grouping(named.values, "others").divide(scored.values):
         _, released = replace(site, exact=scored.sum_rows(mask)).release(is_summed=True)
-        people = 0 if released is None else released.people
-        is_withheld = released is None and mask.any()
-        tallies += _Tally(people // _COUNT_UNIT, int(people > 0 or is_withheld), int(people >= offer.min_rows))
+        people = 0 if released is None else released.people  # a site that withholds its rows hides no other site
+        tallies += _Tally(people // _COUNT_UNIT, int(people > 0), int(people >= offer.min_rows))
     await send_banded_totals(aggregation, me, server, site, [*problems, *tallies], seconds)
 
     _, task = await me.recv(SumSubgroups, within=3 * seconds, sender=server)

@@ -179,7 +179,7 @@ def aim_at_views():
     yield "per site", PerSite(Statistics(("cd4",)))
 
     analyses = {"model": Regression(("dose",), target="room"), "link": Correlation(("fitted", "cd4"))}
-    yield "prediction", Study(analyses, variables={"fitted": ModelVariable("model")})
+    yield "prediction", Study(analyses, variables={"fitted": ModelVariable("model")}, exposure="dose")
 
     model = Regression(("age",), target="cd4")
     yield "folds by ward", Validation(model, by="ward")
