@@ -366,3 +366,21 @@ def test_u_shaped_effects_are_learned_as_by_pooled_splines_and_also_by_one_site_
     rows = Examples(x[:ROWS], y[:ROWS])
     local = train_alone(bent.plan.learner, bent.params, rows, Key.root(0), 8, starts_additive=True, additive_bends=True)
     assert score(bent, local.params) > expected - 0.02
+
+
+def test_withholding_an_extreme_level_costs_no_accuracy(monkeypatch):
+    rng = np.random.default_rng(0)
+    effects = np.append(25.0, rng.uniform(3, 14, 39))
+    levels = rng.choice(40, ROWS + NEW_ROWS, p=np.append(3.0, np.ones(39)) / 42)
+    table = pd.DataFrame(
+        {"code": [f"c{level:02}" for level in levels], "days": effects[levels] + rng.normal(size=len(levels))}
+    )
+    sites = {f"site-{site}": table[site:ROWS:3] for site in range(3)}
+
+    def score():
+        run = hs.simulate(make_plan(rounds=24), hs.data.load(sites, target="days"), progress=False).raise_if_failed()
+        return r2_score(table.days[ROWS:], run.artifact().predict(table[ROWS:]))
+
+    withheld = score()
+    monkeypatch.setattr("hansa.learners.boosting.bands._hide_small_remainder", lambda *arguments: None)
+    assert withheld == pytest.approx(score(), abs=0.005)

@@ -10,6 +10,9 @@ A step is short, so the penalty prefers a line, and bends it only as far as the 
 Many short steps are needed for a U-shaped effect, so the basis may also have a *bend*: the line's absolute value.
 The gradient of a slope is taken as if each row had its band's mean value. That costs a little precision, but no further total.
 
+A level whose bands are withheld keeps its coefficient, because the penalty would otherwise pull all other levels towards that
+one. Its totals are those of all people less those of the other levels, and its effect is written into their trees.
+
 Newton's method would need the people in each pair of bands of two columns, who can be very few. The fit therefore uses
 L-BFGS (Liu and Nocedal, Mathematical Programming 45, 1989), preconditioned by each column's own Hessian. In a
 federation each gradient costs a secure sum, so there is no line search: a step is shortened only if the next gradient shows that it went too far.
@@ -119,6 +122,12 @@ class AdditiveModel:
             self.fine_bands.split_by_column(fine_people) / self._spread_to_fine_bands(band_people[None])[0]
         )
 
+        # A reference level is a flag, whose band 1 holds its people and whose band 0 holds those of the other levels.
+        self._references = bands.references
+        for column, others in bands.references:
+            share = 1 - band_people[others, 1].sum() / bin_people[0].sum()
+            self._bases[column, :2, 0] = math.sqrt(2) * (np.arange(2) - share)
+
         # The intercept acts on all bands of one column, and any column's bands hold all rows.
         self._bases[-1, :, 0] = bands.exists[0]
 
@@ -133,7 +142,13 @@ class AdditiveModel:
         """Return what a point adds to the score in each of the :attr:`fine_bands`. The first column carries the intercept."""
         by_block = _multiply(self._bases, point)
         by_band = by_block[:, :-1]
-        by_band[:, 0] += by_block[:, -1]
+        constant = np.zeros((len(point), 1))
+        for column, others in self._references:
+            other_score, own_score = by_band[:, column, :1].copy(), by_band[:, column, 1:2].copy()
+            by_band[:, others, 1] += other_score - own_score
+            by_band[:, column] = 0.0
+            constant += own_score
+        by_band[:, 0] += by_block[:, -1] + constant
 
         # The line and the bend come first in a basis, and go on changing within a band.
         scores = self._spread_to_fine_bands(by_band)
@@ -204,6 +219,8 @@ class AdditiveModel:
         """Return each column's own smoothed Newton step by band, and the fall of the loss that each promises."""
         gradient = self._project(gradients)
         step = -_multiply(self._invert_blocks(hessians), gradient)
+        for reference in self._references:  # it has no tree of its own
+            step[:, reference.column] = 0.0
 
         scores = np.clip(_multiply(self._bases, step)[:, :-1], -self._max_change, self._max_change)
         promised = -(gradient * step).sum(axis=2)[:, :-1] / 2
@@ -211,20 +228,24 @@ class AdditiveModel:
 
     def _project(self, gradients: Array) -> Array:
         """Return the loss's gradient with respect to the coefficients."""
-        projected: Array = (_append_first_column(gradients)[..., None, :] @ self._bases)[..., 0, :]
+        projected: Array = (self._list_block_sums(gradients)[..., None, :] @ self._bases)[..., 0, :]
         return projected
 
     def _invert_blocks(self, hessians: Array) -> Array:
         """Return the inverse of each block's own Hessian, with the penalty."""
-        weighted_bases = _append_first_column(np.maximum(hessians, 0.0))[..., None] * self._bases
+        weighted_bases = np.maximum(self._list_block_sums(hessians), 0.0)[..., None] * self._bases
         blocks = self._bases.swapaxes(1, 2) @ weighted_bases
         blocks += self._penalties[..., None] * np.eye(self._penalties.shape[1])
         return np.linalg.inv(blocks)
 
-
-def _append_first_column(sums: Array) -> Array:
-    """Return the sums for each block, given those for each column."""
-    return np.concatenate([sums, sums[:, :1]], axis=1)
+    def _list_block_sums(self, sums: Array) -> Array:
+        """Return the sums for each block, given those for each column. The intercept's block has the first column's."""
+        by_block = np.concatenate([sums, sums[:, :1]], axis=1)
+        for column, others in self._references:
+            of_others = sums[:, others, 1].sum(axis=1)
+            by_block[:, column, 0] = of_others
+            by_block[:, column, 1] = sums[:, column, 0] - of_others
+        return by_block
 
 
 def _multiply(blocks: Array, vector: Array) -> Array:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Final, final
+from typing import Final, NamedTuple, final
 
 import numpy as np
 
@@ -22,6 +22,18 @@ _MIN_BANDS: Final = 4
 _MAX_BANDS: Final = 32
 
 
+class ReferenceLevel(NamedTuple):
+    """The level of a categorical column whose bands are withheld. It stands for all people who have no other level's band.
+
+    Args:
+        column: its indicator.
+        others: the indicators of the column's other levels, whose band 1 holds their people.
+    """
+
+    column: int
+    others: Array
+
+
 @final
 @dataclass(frozen=True, eq=False)
 class Bands:
@@ -32,9 +44,11 @@ class Bands:
 
     Args:
         of_bin: the band of each bin, shape (columns, bins). The last bin holds the missing values.
+        references: the levels whose bands :meth:`choose` has withheld. Only the server needs them.
     """
 
     of_bin: Array
+    references: tuple[ReferenceLevel, ...] = ()
 
     @staticmethod
     def choose(bin_people: Array, min_people: int, *, indicator_groups: Iterable[Sequence[int]] = ()) -> Bands:
@@ -48,10 +62,17 @@ class Bands:
         n_bands = int(np.clip(bin_people[0].sum() // _PEOPLE_PER_BAND, _MIN_BANDS, _MAX_BANDS))
         of_bin = np.array([_group_bins(people, n_bands, min_people) for people in bin_people], np.uint8)
 
+        references = []
         for first, width in indicator_groups:
             group = slice(first, first + width)
+            had_level_band = of_bin[group, -2] > 0
             _hide_small_remainder(of_bin[group], bin_people[group], min_people)
-        return Bands(of_bin)
+
+            withheld = first + np.flatnonzero(had_level_band & (of_bin[group, -2] == 0))
+            others = first + np.flatnonzero(of_bin[group, -2] == 1)
+            if len(withheld) and len(others):
+                references.append(ReferenceLevel(int(withheld[0]), others))
+        return Bands(of_bin, tuple(references))
 
     def refine(self, bin_people: Array) -> Bands:
         """Return a band for each bin of values that anyone has. The missing values stay apart, or with the median."""
