@@ -111,6 +111,17 @@ def test_a_columns_totals_single_out_nobody(answers, edition, outcome, rare_ward
     assert find_smallest_exposed_group(answers) >= 10
 
 
+def test_levels_that_are_rare_at_single_sites_do_not_pass_for_a_large_remainder(answers):
+    """If the sites counted these few patients as lacking their ward, the remainder would seem large enough."""
+    tables = make_tables("psychiatry")
+    for site in ("south", "west"):
+        table = tables[site] = tables[site].copy()
+        table.loc[table.index[table.ward == "cardiology"][9:], "ward"] = "surgery"
+
+    simulate(tables)
+    assert find_smallest_exposed_group(answers) >= 10
+
+
 def test_the_hub_of_real_nodes_knows_which_indicators_share_a_column(answers, tmp_path):
     async def run():
         async with start_hospitals(tmp_path, make_tables("psychiatry"), ANYTHING, missing="keep") as fed:

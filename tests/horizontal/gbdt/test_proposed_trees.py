@@ -378,7 +378,8 @@ def test_withholding_an_extreme_level_costs_no_accuracy(monkeypatch):
     sites = {f"site-{site}": table[site:ROWS:3] for site in range(3)}
 
     def score():
-        run = hs.simulate(make_plan(rounds=24), hs.data.load(sites, target="days"), progress=False).raise_if_failed()
+        plan = make_plan(aggregation=hs.secure_sum(), rounds=24)
+        run = hs.simulate(plan, hs.data.load(sites, target="days"), progress=False).raise_if_failed()
         return r2_score(table.days[ROWS:], run.artifact().predict(table[ROWS:]))
 
     withheld = score()
