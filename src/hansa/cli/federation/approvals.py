@@ -146,7 +146,7 @@ def _summarize_findings(request: PendingRun) -> str:
     definitions = request.facts.definitions if request.facts else None
     findings = None if definitions is None else definitions.findings
     if request.facts and request.facts.budget and request.facts.budget.differencing:
-        return "close to an earlier run" if request.facts.budget.differs_from_model else "close to an earlier query"
+        return "close to an earlier run" if request.facts.differs_from_model else "close to an earlier query"
     return "warnings" if data.warnings or (findings is not None and findings.problems) else ""
 
 

@@ -102,7 +102,6 @@ class BudgetFacts(msgspec.Struct, frozen=True):
         weakness: why ``after`` protects little or nothing; empty if it is strong.
         gap: why the ledger may lack runs, so that ``before`` may be too low; empty if it is complete.
         differencing: what the run would reveal together with earlier ones, in one line for each cause.
-        differs_from_model: whether a model is on either side of one of those differences.
     """
 
     cost: float | None
@@ -114,7 +113,6 @@ class BudgetFacts(msgspec.Struct, frozen=True):
     weakness: str = ""
     gap: str = ""
     differencing: str = ""
-    differs_from_model: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class DefinitionFacts(msgspec.Struct, frozen=True):
@@ -149,7 +147,6 @@ class RiskFacts(msgspec.Struct, frozen=True):
         related_version: the version of the data in the related run; empty if there is none, or it is not known.
         confinement: what the plan's code bundle can reach on this node; empty if it has none.
         bounds_persons: whether the plan's noise covers all rows of a person.
-        is_model_compared: whether the node has compared the rows of the run's model with those of the related run.
     """
 
     promise: str
@@ -158,7 +155,6 @@ class RiskFacts(msgspec.Struct, frozen=True):
     related_version: str
     confinement: str = ""
     bounds_persons: bool = False
-    is_model_compared: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class RunFacts(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -190,6 +186,8 @@ class RunFacts(msgspec.Struct, frozen=True, omit_defaults=True):
         min_rows: the threshold of the policy for this run; 0 if unknown.
         requires_release: whether the result waits until this node's owner releases it.
         risks: unset for a node or a command of 0.4.0.
+        differs_from_model: whether a model is on either side of one of the differences in ``budget``.
+        is_model_compared: whether the node has compared the rows of the run's model with those of the related run.
     """
 
     node: str
@@ -220,6 +218,8 @@ class RunFacts(msgspec.Struct, frozen=True, omit_defaults=True):
     scored_weights: str = ""
     trained_run: str = ""
     other_weights: str = ""
+    differs_from_model: bool = False
+    is_model_compared: bool = False
     other_trained_run: str = ""
 
     @property
@@ -266,7 +266,6 @@ def collect_facts(
         has_open_sums=owns_data and has_open_sums(plan),
         shows_small_counts=policy.disclosure.scope != "site",
         related_version=str(related_data.version) if related_data else "",
-        is_model_compared=(is_compared and not summary.only_queries) or msgspec.UNSET,
         confinement=settings.bundles.describe_confinement() if plan.bundle else "",
         bounds_persons=bounds_persons(summary, plan.statement),
     )
@@ -289,6 +288,8 @@ def collect_facts(
         scored_weights=scored_weights,
         trained_run=runs.find_trained_run(scored_weights),
         other_weights=other_weights,
+        differs_from_model=budget is not None and budgets.query_history.differs_from_model(offer),
+        is_model_compared=is_compared and not summary.only_queries,
         other_trained_run=runs.find_trained_run(other_weights),
         is_vertical="guest" in roles,
         reports_metrics=reports_metrics,
@@ -391,7 +392,6 @@ def _describe_budget(budgets: DataBudgets, offer: Offer, summary: PlanSummary, l
         weakness=after.weakness,
         gap=describe_gaps(gaps) if gaps else "",
         differencing=budgets.query_history.describe_differences(offer),
-        differs_from_model=budgets.query_history.differs_from_model(offer) or msgspec.UNSET,
     )
 
 

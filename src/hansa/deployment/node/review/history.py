@@ -27,14 +27,14 @@ _BEFORE_RETRAINING: Final = (
 )
 
 
-def describe_history(budget: BudgetFacts | None, dataset: str) -> list[Section]:
+def describe_history(budget: BudgetFacts | None, dataset: str, *, differs_from_model: bool = False) -> list[Section]:
     """Return the warnings that follow from a dataset's earlier runs; nothing if there are none."""
     if budget is None:
         return []
 
     sections = []
     if budget.differencing:
-        sections.append(_describe_differencing(budget))
+        sections.append(_describe_differencing(budget, differs_from_model))
 
     if budget.gap:
         remedy = f"Review the missed runs with hansa budget, then run: hansa budget confirm {unmistakable(dataset)}"
@@ -47,8 +47,8 @@ def describe_history(budget: BudgetFacts | None, dataset: str) -> list[Section]:
     return sections
 
 
-def _describe_differencing(budget: BudgetFacts) -> Section:
-    if budget.differs_from_model:
+def _describe_differencing(budget: BudgetFacts, differs_from_model: bool) -> Section:
+    if differs_from_model:
         title = "Together with earlier runs"
         method = "Comparing this run's result with an earlier one"
         advice = [Item("What two models reveal", _TWO_MODELS), Item("Before you approve", _BEFORE_RETRAINING)]

@@ -229,8 +229,7 @@ def _describe_protection(statement: Statement, facts: RunFacts, sections: Mappin
     yield from _describe_encryption(statement)
 
     # An owner who read this before every monthly training would learn to ignore it.
-    is_compared = facts.risks and facts.risks.is_model_compared
-    if facts.has_new_data and not is_compared and not statement.dp and "differencing" not in sections:
+    if facts.has_new_data and not facts.is_model_compared and not statement.dp and "differencing" not in sections:
         text = (
             "A related run used another version of this data. Together, the two results can reveal who was added,"
             " changed or removed."

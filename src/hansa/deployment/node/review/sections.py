@@ -67,7 +67,7 @@ def review_run(request: PendingRun) -> list[Section]:
         _describe_data(request, statement, facts),
         *describe_definitions(facts.definitions, is_vertical=facts.is_vertical),
         *findings.describe_findings(facts.data),
-        *describe_history(facts.budget, request.data),
+        *describe_history(facts.budget, request.data, differs_from_model=facts.differs_from_model),
         flows.describe_outflow(statement, facts),
         flows.describe_audience(statement, facts, unmistakable(request.submitter)),
         guarantee.describe_guarantee(statement, facts),
