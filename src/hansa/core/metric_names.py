@@ -144,8 +144,8 @@ class Spread:
     """How a metric varies among the parties. Each statistic is NaN unless all nodes allow output per site.
 
     Args:
-        mean, median: those of the parties' values.
-        worst_decile: the mean over the worst tenth of the parties; NaN too if the metric's direction is unknown.
+        mean, median: the mean and the median of the parties' values.
+        worst_decile: the mean over the worst decile of the parties; NaN too if the metric's direction is unknown.
         sites: the number of parties in the metric's group; 0 if it is unknown.
     """
 

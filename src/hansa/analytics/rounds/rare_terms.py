@@ -1,4 +1,4 @@
-"""How the server finds all rare terms of a model in one exchange of tallies, and then refuses it or omits them.
+"""How the server finds all rare terms of a model in one communication round of tallies, and then refuses it or omits them.
 
 :mod:`hansa.analytics.inference.rare_terms` has the model's side.
 """

@@ -69,7 +69,7 @@ def _has_two_values(entry: Mapping[str, Any]) -> bool:
     if not entry.keys() >= {"range", "mean", "deviation"}:
         return False
 
-    # A plan without a deviation gets that of a uniform distribution, which says nothing about the column.
+    # A plan that states no standard deviation gets that of a uniform distribution, which says nothing about the column.
     low, high = entry["range"]
     if math.isclose(entry["deviation"], (high - low) / math.sqrt(12)):
         return False
