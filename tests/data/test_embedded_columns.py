@@ -269,3 +269,18 @@ def test_folders_and_single_images_are_predicted():
     assert hs.simulate(hs.Plan.load("eye.toml")).predict("new/east/light") == ["light", "light"]
     with pytest.raises(HansaError, match=r"other \[embeddings\]"):
         hs.simulate(hs.Plan.load("other-eye.toml"))
+
+
+@pytest.mark.parametrize(("embeddings", "warns"), [({"note": "ear"}, True), ({"path": "eye"}, False)])
+def test_equal_texts_cause_the_warning_of_equal_rows_but_equal_file_names_do_not(embeddings, warns):
+    tables = {site: write_site(site) for site in SITES}
+    for site in SITES:
+        tables["north"][["note", "label"]].to_csv(f"sites/{site}.csv", index=False)
+
+    source = "sites/*.csv" if "note" in embeddings else "folder:sites/*/"
+    plan = make_plan(source=source, embeddings=embeddings, edition="0.7")
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        hs.simulate(plan, progress=False).raise_if_failed()
+
+    assert any("100% of the rows equal" in str(warning.message) for warning in caught) == warns

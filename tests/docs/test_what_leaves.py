@@ -238,7 +238,7 @@ def test_every_row_names_true_senders_and_readers(folder, on_nodes):
         ("`SessionKey`, ", ""),
         ("secure_scores:_contribute", "secure_scores:send_scores"),
         ("secure_scores:_contribute`", "secure_scores:_contribute`, `horizontal.engine.client:gone`"),
-        ("secure_scores:_contribute`", "secure_scores:_contribute`, `horizontal.engine.client:evaluate`"),
+        ("secure_scores:_contribute`", "secure_scores:_contribute`, `horizontal.engine.client_evaluation:evaluate`"),
         ("`Scores` | server |", "`Scores` | server, as a sum |"),
         ("`Scores` | server |", "`Scores` | sites |"),
         ("`Scores` | server |", "`Scores` | server, sites |"),

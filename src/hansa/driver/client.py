@@ -32,6 +32,7 @@ from hansa.errors import ConfigError, MessageRefused
 from hansa.horizontal.engine import client as engine
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, fedavg_step
 from hansa.horizontal.engine.client import TrainTask
+from hansa.horizontal.engine.client_evaluation import compute_scores, finish_script
 from hansa.horizontal.engine.evaluation import EvaluateTask
 from hansa.horizontal.engine.local_training import add_local_tensors
 from hansa.horizontal.engine.party_state import PartyState
@@ -204,7 +205,7 @@ async def _evaluate(limits: Limits, me: Party, server: str, call: EvaluateCall) 
     nested = NestedParty(me, saved=_get_state(me).training)
     try:
         task = EvaluateTask(call.after_round, call.params)
-        scores = await engine.compute_scores(make_algorithm(learner), learner, None, nested, task)
+        scores = await compute_scores(make_algorithm(learner), learner, None, nested, task)
     except Exception as error:
         await me.send(server, Withdraw(call.round, type(error).__name__))
         raise
@@ -220,7 +221,7 @@ async def _finish_script(limits: Limits, me: Party, server: str, task: EvaluateT
     """Give the party's script the driver's final model, once. The answer is a constant, so it releases nothing."""
     if await claim_number(me, server, "finish", 1, range(1, 2), _digest_call(task.params, b"")):
         nested = NestedParty(me, saved=_get_state(me).training)
-        await engine.finish_script(make_algorithm(limits.learner), limits.learner, nested, server, task, reports=False)
+        await finish_script(make_algorithm(limits.learner), limits.learner, nested, server, task, reports=False)
 
 
 async def _hold_metrics(me: Party, server: str, held: HeldMetrics) -> None:

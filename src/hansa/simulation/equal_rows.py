@@ -13,6 +13,7 @@ import numpy as np
 from hansa.core.row_keys import SITE_AND_CONTENT
 from hansa.data import FederatedData
 from hansa.data.federated import Packed
+from hansa.data.readers.derived.embeddings import reads_images
 from hansa.plan import Plan
 from hansa.plan.preparation import has_site_keys, is_keyed_by_content
 
@@ -29,10 +30,6 @@ def list_equal_row_warnings(plan: Plan, data: FederatedData) -> list[str]:
     if not is_keyed_by_content(plan) or has_site_keys(plan) or plan.dp_unit or not isinstance(data, Packed):
         return []
 
-    # An image's key is its file name, which many sites share although their images differ.
-    if plan.embeddings:
-        return []
-
     origin = data.origin
     if origin.row_keys is None or origin.persons is not None or not origin.test:
         return []
@@ -41,6 +38,10 @@ def list_equal_row_warnings(plan: Plan, data: FederatedData) -> list[str]:
     _, counts = np.unique(origin.row_keys[data.rows], return_counts=True)
     mean_copies = np.average(counts, weights=counts)
     if mean_copies <= _MAX_MEAN_COPIES:
+        return []
+
+    # An image's key is its file name, which many sites share although their images differ.
+    if any(reads_images(backbone) for _, backbone in plan.study.embeddings):
         return []
 
     share = counts[counts > 1].sum() / counts.sum()

@@ -24,6 +24,8 @@ from tests.generated.usefulness.tasks import fit_alone
 pytestmark = pytest.mark.slow
 
 KEPT_SHARE = 0.75
+SHORTFALL_SEEDS = range(5)
+"""The tables on which a stage must pass before it loses its shortfall. Krum keeps 49% of the gain on one, and 97% on another."""
 COLUMNS = [f"x{index}" for index in range(12)]
 SITES = (300, 150, 100, *[40] * 12)
 DEVICES = (40, *[20] * 9) * 40
@@ -79,9 +81,9 @@ def list_required(kind):
 
 
 @cache
-def make_tables(sizes):
+def make_tables(sizes, seed):
     """Return each party's rows and some new rows, from three classes that overlap."""
-    rng = np.random.default_rng(0)
+    rng = np.random.default_rng(seed)
     rows = sum(sizes) + 2000
     classes = rng.integers(0, 3, rows)
     z = 0.45 * rng.normal(size=(3, len(COLUMNS)))[classes] + rng.normal(size=(rows, len(COLUMNS)))
@@ -94,24 +96,29 @@ def make_tables(sizes):
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
-    """A folder with one table for each tuple of sizes, whose column ``site`` names the parties."""
-    folder = tmp_path_factory.mktemp("stages")
-    for sizes in (SITES, DEVICES):
-        parties, _ = make_tables(sizes)
-        table = pd.concat([rows.assign(site=site) for site, rows in parties.items()])
-        table.to_csv(folder / f"{len(sizes)}.csv", index=False)
-    return folder
+    return tmp_path_factory.mktemp("stages")
 
 
-def train(folder, aggregation, sizes, has_codebook):
+@cache
+def write_table(folder, sizes, seed):
+    """Write all parties' rows to one file, whose column ``site`` names the parties, and return its path."""
+    parties, _ = make_tables(sizes, seed)
+    table = pd.concat([rows.assign(site=site) for site, rows in parties.items()])
+
+    path = folder / f"{len(sizes)}-{seed}.csv"
+    table.to_csv(path, index=False)
+    return path
+
+
+def train(folder, aggregation, sizes, seed, has_codebook):
     """Return the accuracy on the new rows."""
-    _, new = make_tables(sizes)
+    _, new = make_tables(sizes, seed)
     codebook = {"kind": {"categories": ["a", "b", "c"]}} | {column: {"mean": 1000, "std": 50} for column in COLUMNS}
     plan = hs.Plan(
         make_protocol(aggregation),
         hs.learners.Softmax(),
         aggregation,
-        data=DataSpec(f"csv:{folder}/{len(sizes)}.csv?party=site"),
+        data=DataSpec(f"csv:{write_table(folder, sizes, seed)}?party=site"),
         target="kind",
         codebook=codebook if has_codebook else {},
         defaults=LATEST_EDITION,
@@ -121,11 +128,26 @@ def train(folder, aggregation, sizes, has_codebook):
 
 
 @cache
-def measure_references(folder, sizes):
+def measure_references(folder, sizes, seed):
     """Return the parties' mean accuracy alone, and their accuracy under the plain mean."""
-    parties, new = make_tables(sizes)
+    parties, new = make_tables(sizes, seed)
     alone = [fit_alone(rows, COLUMNS, "kind").score(new[COLUMNS], new["kind"]) for rows in list(parties.values())[:20]]
-    return np.mean(alone), train(folder, hs.mean(), sizes, has_codebook=False)
+    return np.mean(alone), train(folder, hs.mean(), sizes, seed, has_codebook=False)
+
+
+def measure_kept_share(folder, name, seed):
+    """Return the share of the plain mean's gain over training alone that remains with a stage."""
+    pipeline = make_pipeline(name)
+    is_private = any(map(is_mechanism, stages(pipeline)))
+    sizes = DEVICES if is_private else SITES
+
+    # The manual says that these plans take their scales from a codebook.
+    has_codebook = is_private or name in ("secure_groups", "verifiable_sum")
+    accuracy = train(folder, pipeline, sizes, seed, has_codebook)
+
+    alone, plain = measure_references(folder, sizes, seed)
+    assert plain > alone + 0.05
+    return (accuracy - alone) / (plain - alone)
 
 
 NAMES = [name for name in registry.names("stages") if name not in FOR_FLEETS]
@@ -134,19 +156,8 @@ NAMES = [name for name in registry.names("stages") if name not in FOR_FLEETS]
 @pytest.mark.essential(cover=[stable_stage])
 @pytest.mark.parametrize("name", NAMES)
 def test_stage_leaves_honest_training_useful(folder, name):
-    pipeline = make_pipeline(name)
-    is_private = any(map(is_mechanism, stages(pipeline)))
-    sizes = DEVICES if is_private else SITES
-
-    # The manual says that these plans take their scales from a codebook.
-    has_codebook = is_private or name in ("secure_groups", "verifiable_sum")
-    accuracy = train(folder, pipeline, sizes, has_codebook)
-
-    alone, plain = measure_references(folder, sizes)
-    assert plain > alone + 0.05
-
-    kept_share = (accuracy - alone) / (plain - alone)
     if find_evidence("stages", name).shortfall:
-        assert kept_share < KEPT_SHARE + 0.1, "the stage passes, so remove its shortfall"
+        falls_short = any(measure_kept_share(folder, name, seed) < KEPT_SHARE for seed in SHORTFALL_SEEDS)
+        assert falls_short, "the stage passes on every table, so remove its shortfall"
     else:
-        assert kept_share >= KEPT_SHARE
+        assert measure_kept_share(folder, name, seed=0) >= KEPT_SHARE

@@ -1,7 +1,8 @@
-"""The client's side of a synchronous round: train the global model, contribute the update, and evaluate.
+"""The client's side of a synchronous round: train the global model, and contribute the update.
 
 :mod:`hansa.horizontal.engine.server` has the server's side and the threat model. Its protocol calls
-:func:`make_client_role` to declare the client.
+:func:`make_client_role` to declare the client. A request to evaluate a model is passed on to
+:mod:`hansa.horizontal.engine.client_evaluation`.
 
 A client has no loop over rounds. The runtime starts its program again for each *invitation*, a task from the server, so
 whatever it must remember is in its saved :class:`~hansa.horizontal.engine.party_state.PartyState`. Start reading at
@@ -23,7 +24,7 @@ resumption of a run to its interruption, and ``me.agreement`` is the digest that
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache, partial
 from itertools import takewhile
@@ -47,7 +48,7 @@ from hansa.core.examples import Examples
 from hansa.core.extra_tensors import Payload, SentExtra, WithExtras
 from hansa.core.learner import Learner, LocalWork, has_local_statistics, uses_dp_sgd
 from hansa.core.learner.optional import keeps_statistics
-from hansa.core.learner.script_reports import ENDING, Ending, RunsScripts, is_script_report
+from hansa.core.learner.script_reports import RunsScripts
 from hansa.core.message import Message
 from hansa.core.model.roles import has_local_tensors
 from hansa.core.model.scaling import Scaling
@@ -68,23 +69,22 @@ from hansa.core.protocol import (
 from hansa.core.rng import Key
 from hansa.core.tensor import HALF_DTYPES, Tensor
 from hansa.core.update import Update, reclip_half, sanitize_update
-from hansa.errors import MessageError, PlanError
+from hansa.errors import PlanError
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Slots, count_update_elements
+from hansa.horizontal.engine.client_evaluation import evaluate, finish_script
 from hansa.horizontal.engine.commit import prepare_contribution
-from hansa.horizontal.engine.deflated_tasks import inflate
 from hansa.horizontal.engine.emulation import needs_emulation
 from hansa.horizontal.engine.encoded_buffers import extract_carried, insert_carried
 from hansa.horizontal.engine.equal_steps import can_set_steps, needs_equal_steps, with_local_steps
 from hansa.horizontal.engine.evaluation import EvaluateTask
 from hansa.horizontal.engine.finishing import is_finish_task
-from hansa.horizontal.engine.local_baselines import PersonalizationBaselines, evaluate_baselines, list_baselines
+from hansa.horizontal.engine.local_baselines import PersonalizationBaselines, list_baselines
 from hansa.horizontal.engine.local_tensors import omit_local_tensors, omit_model, reduce_update
 from hansa.horizontal.engine.local_training import (
     assemble_model,
     fine_tune,
     list_cohort_works,
     make_client_round,
-    personalize,
     train,
     train_with_extras,
 )
@@ -98,17 +98,11 @@ from hansa.horizontal.engine.party_state import (
     load_initial_state,
     make_attempt,
     roll_back,
+    to_arrays,
 )
 from hansa.horizontal.engine.roster_change import discard_coupled_state, has_coupled_state
-from hansa.horizontal.engine.scoring import NO_SCORES, TYPED_MARK, send_evaluation
-from hansa.horizontal.engine.secure_scores import decline_sum, is_sum_request, require_offer, send_scores
 from hansa.horizontal.engine.single_client import can_send_model, is_model_requested, send_model
-from hansa.learners.evaluation.metric_checks import check_metrics, check_training_metrics
-from hansa.learners.evaluation.metric_distribution import add_total_weight
-from hansa.learners.evaluation.site_evaluation import SiteEvaluation, make_empty_evaluation, make_evaluation
-from hansa.learners.evaluation.site_metrics import add_site_facts
-from hansa.learners.evaluation.site_totals import measure_totals
-from hansa.learners.metrics import own_metrics, split_count
+from hansa.learners.evaluation.metric_checks import check_training_metrics
 
 if TYPE_CHECKING:
     from hansa.horizontal.engine.shared_steps import SharedSteps
@@ -159,6 +153,8 @@ class ChangeTask(Message, frozen=True):
 
 
 _INVITATIONS: Final[Any] = (TrainTask, ChangeTask, EvaluateTask, MomentsTask, NoisedScoresTask)
+_SHARED_PREFIX: Final = "shared/"
+"""The prefix of the algorithm's broadcast state among the hints of a :class:`RoundContext`."""
 
 
 def make_client_role(
@@ -209,7 +205,7 @@ def make_client_role(
             return None
 
         shared = {name: server_state.slots[name] for name in algorithm.broadcast_state if name in server_state.slots}
-        local = ClientRound(state.round, server_state.params, _to_arrays(shared), _to_arrays(state.slots))
+        local = ClientRound(state.round, server_state.params, to_arrays(shared), to_arrays(state.slots))
         model = assemble_model(algorithm, learner, local)
         return None if model is server_state.params else model
 
@@ -225,7 +221,7 @@ def make_client_role(
         broadcast=broadcast,
         comparison=comparison,
         origin=origin,
-        agreement=agreement,
+        scaling_agreement=agreement,
         evaluator=evaluator,
         pools_scores=pools_scores,
         expects_sum=expects_sum,
@@ -361,7 +357,7 @@ class _Client(CohortProgram):
     broadcast: Codec[Any, Any] | None
     comparison: PersonalizationBaselines | None
     origin: Origin | None
-    agreement: ScalingAgreement | None = None
+    scaling_agreement: ScalingAgreement | None = None
     evaluator: NoisedEvaluator | None = None
     pools_scores: bool = False
     expects_sum: bool = False
@@ -469,7 +465,7 @@ class _Client(CohortProgram):
         if any(cohort.saved) and any(isinstance(state, PartyState) and state.slots for state in cohort.saved):
             return None
 
-        works = list_cohort_works(algorithm, cohort, task.round, task.params, _to_arrays(task.shared))
+        works = list_cohort_works(algorithm, cohort, task.round, task.params, to_arrays(task.shared))
         if works is None:
             return None
         if not algorithm.has_default_work and needs_emulation(self.learner, works):
@@ -646,12 +642,12 @@ async def _answer_moments_task(client: _Client, me: Party, server: str, saved: P
 
     Repeating that sum over other parties would reveal the difference between the two sums.
     """
-    if client.agreement is None or saved.round or has_answered(saved, 0, me.agreement):
+    if client.scaling_agreement is None or saved.round or has_answered(saved, 0, me.agreement):
         return
 
     if client.once:
         await me.save(replaced(saved, memory_before=make_attempt(me.agreement)))
-    await client.agreement.contribute(me, server)
+    await client.scaling_agreement.contribute(me, server)
 
 
 def _is_plain_round(client: _Client, me: Party, task: TrainTask, previous: PartyState) -> bool:
@@ -701,7 +697,7 @@ async def _train_and_contribute(client: _Client, me: Party, server: str, task: T
     learner = client.learner
     aggregation = client.aggregation
     context = make_round_context(me, algorithm, learner, task, aggregation=aggregation)
-    local = make_client_round(me, task.round, task.params, _to_arrays(task.shared), _to_arrays(previous.slots))
+    local = make_client_round(me, task.round, task.params, to_arrays(task.shared), to_arrays(previous.slots))
 
     # The only client of a run may send its trained model, which needs no aggregation.
     if is_model_requested(task.told) and can_send_model(algorithm, learner, aggregation, task.params):
@@ -802,153 +798,3 @@ async def _train_or_zero(
     size = count_update_elements(algorithm, local.params.layout)
     zeros = np.zeros(size, local.params.flat.dtype)
     return Update(Tensor(zeros), 1.0, {}), local.client_state, ()
-
-
-async def finish_script(
-    algorithm: Algorithm,
-    learner: Learner,
-    me: Party,
-    server: str,
-    task: EvaluateTask,
-    *,
-    reports: bool,
-    has_budget: bool = False,
-) -> None:
-    """Give the client's script the final model with its own personal layers.
-
-    With ``reports``, the client tells the server how the script ended. With ``has_budget``, the run has no
-    federated evaluation, so a simulation has the script evaluate the model first.
-    """
-    model = task.params
-    if algorithm.personal_layers(model.layout):
-        slots = _to_arrays(me.saved.slots if isinstance(me.saved, PartyState) else {})
-        model = assemble_model(algorithm, learner, make_client_round(me, task.round, model, {}, slots))
-
-    async def answer(ending: Ending | None) -> None:
-        if reports:
-            await send_evaluation(me, server, task, replaced(make_empty_evaluation(task.round), ending=ending))
-        else:
-            await me.send(server, Withdraw(task.round, NO_SCORES))
-
-    if not isinstance(learner, RunsScripts):
-        await answer(None)
-        return
-
-    async def measure() -> tuple[Mapping[str, float], int]:
-        test = me.data.test.after_round(task.round)
-        metrics, examples = split_count(await me.compute(learner.evaluate, model, test), test)
-        return {name: value for name, value in metrics.items() if not is_script_report(name)}, examples
-
-    try:
-        if has_budget and isinstance(me, Party):  # a user's stand-in for a party need not be one
-            me.note_trained_model(task.params)  # no evaluation has done so
-            await me.score_in_rehearsal(measure)
-        report = await me.compute(learner.finish_script, model, me.data.train.after_round(task.round))
-    except Exception:
-        await answer(Ending.FAILED)
-        raise
-
-    await answer(Ending(int(report[ENDING])) if ENDING in report else None)
-
-
-async def evaluate(
-    algorithm: Algorithm,
-    learner: Learner,
-    comparison: PersonalizationBaselines | None,
-    me: Party,
-    server: str,
-    task: EvaluateTask,
-    aggregation: Aggregation[Any, Any],
-    *,
-    is_private: bool = False,
-    pools_scores: bool = False,
-    expects_sum: bool = False,
-    min_people: int = 0,
-) -> None:
-    """Answer a request to evaluate a model on this client's test examples.
-
-    The answer has the client's metrics, as far as its output checker releases them. It may also have *score totals*:
-    sums over its rows, such as the histograms from which the server computes a pooled AUC.
-
-    ``is_private`` says that the protocol adds DP noise of its own. No exact score totals leave a run with any noise.
-    ``expects_sum`` says that the protocol's server adds up the metrics securely wherever the run allows that.
-    ``min_people`` is as for :class:`~hansa.learners.evaluation.site_totals.SiteTotals`.
-    """
-    # The request for a secure sum of the scores is meant for the program that computed them. If it starts a new
-    # program, that one has ended, and the scores are gone.
-    if is_sum_request(task):
-        await decline_sum(me, server, task)
-        return
-
-    try:
-        task = inflate(task)  # the model may have been sent compressed
-    except MessageError:
-        await me.send(server, Withdraw(task.round, NO_SCORES))  # so that the server does not wait
-        raise
-
-    if expects_sum:
-        await require_offer(me, server, task, aggregation)
-
-    try:
-        if isinstance(me, Party):  # a user's stand-in for a party need not be one
-            me.note_trained_model(task.params)
-
-        model, metrics, examples = await _measure_model(algorithm, learner, comparison, me, task)
-        evaluation = _release_scores(learner, me, task, metrics, examples)
-        totals = None
-        if not (is_private or is_noisy(aggregation)):
-            totals = await measure_totals(me, learner, model, metrics, pools_scores=pools_scores, min_people=min_people)
-    except Exception:
-        # An empty answer stops the server from waiting.
-        await send_scores(aggregation, me, server, task, make_empty_evaluation(task.round))
-        raise
-
-    await send_scores(aggregation, me, server, task, add_site_facts(evaluation, me.data), totals)
-
-
-async def compute_scores(
-    algorithm: Algorithm, learner: Learner, comparison: PersonalizationBaselines | None, me: Party, task: EvaluateTask
-) -> SiteEvaluation:
-    """Return this client's metrics of a model, as far as its output checker releases them."""
-    _, metrics, examples = await _measure_model(algorithm, learner, comparison, me, task)
-    return _release_scores(learner, me, task, metrics, examples)
-
-
-async def _measure_model(
-    algorithm: Algorithm, learner: Learner, comparison: PersonalizationBaselines | None, me: Party, task: EvaluateTask
-) -> tuple[Params, dict[str, float], int]:
-    """Return the model that this client uses, its unchecked metrics, and their number of examples."""
-    slots = _to_arrays(me.saved.slots if isinstance(me.saved, PartyState) else {})
-    shared = {name: tensor for name, tensor in task.shared.items() if name != TYPED_MARK}
-    local = make_client_round(me, task.round, task.params, _to_arrays(shared), slots)
-
-    metrics: dict[str, float] = {}
-    examples = 0
-    model = task.params
-    if me.data.test.total:
-        model = await personalize(algorithm, learner, me, local) if len(me.data.train) else task.params
-        test = me.data.test if algorithm.nested else me.data.test.after_round(task.round)
-        metrics, examples = split_count(await me.compute(learner.evaluate, model, test), test)
-        if comparison is not None and len(me.data.train):
-            metrics |= await evaluate_baselines(comparison, learner, me, task)
-
-    return model, add_total_weight(metrics, me.data.test), examples
-
-
-def _release_scores(
-    learner: Learner, me: Party, task: EvaluateTask, metrics: Mapping[str, float], examples: int
-) -> SiteEvaluation:
-    released, examples = check_metrics(
-        me.data.output_checker, metrics, me.data.test, examples, declared=own_metrics(learner)
-    )
-    return make_evaluation(task.round, released, examples)
-
-
-def _to_arrays(tensors: Mapping[str, Tensor]) -> Slots:
-    if tensors:
-        return {name: tensor.array for name, tensor in tensors.items()}
-    return {}  # a new dict for each client, because a hook may add to it
-
-
-_SHARED_PREFIX: Final = "shared/"
-"""The prefix of the algorithm's broadcast state among the hints of a :class:`RoundContext`."""

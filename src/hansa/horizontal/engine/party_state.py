@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final
 
 import numpy as np
@@ -11,7 +12,7 @@ from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.party import Party
 from hansa.core.privacy.allowance import Allowance
-from hansa.core.tensor import Tensor
+from hansa.core.tensor import Array, Tensor
 from hansa.errors import MessageRefused
 
 _ATTEMPT: Final = "attempt"
@@ -86,3 +87,10 @@ def check_budget(saved: PartyState, round: int, allowance: Allowance) -> None:
         )
     if round > allowance.rounds:
         raise MessageRefused(f"the server asks for round {round}, and the privacy budget allows {allowance.rounds}")
+
+
+def to_arrays(tensors: Mapping[str, Tensor]) -> dict[str, Array]:
+    """Return saved or received state in the form that an algorithm's hooks take."""
+    if tensors:
+        return {name: tensor.array for name, tensor in tensors.items()}
+    return {}  # a new dict for each client, because a hook may add to it

@@ -29,7 +29,7 @@ from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import DeadlineExpired, MessageError
 from hansa.horizontal.engine.algorithm import Algorithm
-from hansa.horizontal.engine.client import evaluate
+from hansa.horizontal.engine.client_evaluation import evaluate
 from hansa.horizontal.engine.evaluation import EvaluateTask
 from hansa.horizontal.engine.local_baselines import PersonalizationBaselines
 from hansa.horizontal.engine.noised_evaluation import NoisedEvaluator, NoisedScoresTask

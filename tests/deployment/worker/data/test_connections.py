@@ -58,6 +58,11 @@ def test_worker_reads_its_database_without_the_variable(tmp_path, monkeypatch):
     asyncio.run(scenario())
 
 
+def test_workers_inherit_the_choice_of_numerical_kernels():
+    settings = {"OPENBLAS_CORETYPE", "MKL_CBWR", "NPY_DISABLE_CPU_FEATURES", "ATEN_CPU_CAPABILITY"}
+    assert set(select_environment(dict.fromkeys(settings, "value"))) == settings
+
+
 def test_workers_inherit_the_settings_of_database_drivers_without_passwords():
     settings = {"PGSSLMODE", "PGSSLKEY", "TNS_ADMIN", "NLS_LANG", "KRB5CCNAME", "ODBCINI"}
     passwords = {"PGPASSWORD", "PGSSLPASSWORD", "PGP_PASSPHRASE", "MYSQL_PWD", "ORACLE_PWD"}
