@@ -439,7 +439,7 @@ class _Client(CohortProgram):
         return get_stage_facts(stage).make_plaintext_input if self._clips else None
 
     @cached_property
-    def _is_plain(self) -> bool:
+    def _allows_vectorization(self) -> bool:
         """Whether the plan allows the vectorized form."""
         # The mean and the robust rules send an update unchanged, and so does any stage that inherits their method.
         first_other_stage = stages(self.aggregation)[len(self._clips)]
@@ -473,7 +473,7 @@ class _Client(CohortProgram):
         return CohortTraining(self.learner, task.params, works, cohort.derive_keys("fit", task.round))
 
     def can_vectorize(self, invitation: Message) -> bool:
-        if not (self._is_plain and self.can_predict_training(invitation)):
+        if not (self._allows_vectorization and self.can_predict_training(invitation)):
             return False
 
         assert isinstance(invitation, TrainTask)

@@ -18,24 +18,14 @@ from hansa.core.learner import Learner
 from hansa.core.learner.script_reports import ENDING, Ending, RunsScripts, is_script_report
 from hansa.core.params import Params
 from hansa.core.party import Party
-from hansa.core.protocol import (
-    Aggregation,
-    Withdraw,
-)
+from hansa.core.protocol import Aggregation, Withdraw
 from hansa.errors import MessageError
 from hansa.horizontal.engine.algorithm import Algorithm
 from hansa.horizontal.engine.deflated_tasks import inflate
 from hansa.horizontal.engine.evaluation import EvaluateTask
 from hansa.horizontal.engine.local_baselines import PersonalizationBaselines, evaluate_baselines
-from hansa.horizontal.engine.local_training import (
-    assemble_model,
-    make_client_round,
-    personalize,
-)
-from hansa.horizontal.engine.party_state import (
-    PartyState,
-    to_arrays,
-)
+from hansa.horizontal.engine.local_training import assemble_model, make_client_round, personalize
+from hansa.horizontal.engine.party_state import PartyState, to_arrays
 from hansa.horizontal.engine.scoring import NO_SCORES, TYPED_MARK, send_evaluation
 from hansa.horizontal.engine.secure_scores import decline_sum, is_sum_request, require_offer, send_scores
 from hansa.learners.evaluation.metric_checks import check_metrics
@@ -58,8 +48,10 @@ async def finish_script(
 ) -> None:
     """Give the client's script the final model with its own personal layers.
 
-    With ``reports``, the client tells the server how the script ended. With ``has_budget``, the run has no
-    federated evaluation, so a simulation has the script evaluate the model first.
+    Args:
+        reports: whether the client tells the server how the script ended. Otherwise it withdraws from the round.
+        has_budget: whether the run has a privacy budget. That does not cover exact metrics, so the run has no federated
+            evaluation. A simulation that rehearses the run then has the script evaluate the model, and sends nothing.
     """
     model = task.params
     if algorithm.personal_layers(model.layout):
@@ -83,7 +75,8 @@ async def finish_script(
 
     try:
         if has_budget and isinstance(me, Party):  # a user's stand-in for a party need not be one
-            me.note_trained_model(task.params)  # no evaluation has done so
+            # A node remembers the models that it evaluates, so that its owner can recognize them. This run evaluates none.
+            me.note_trained_model(task.params)
             await me.score_in_rehearsal(measure)
         report = await me.compute(learner.finish_script, model, me.data.train.after_round(task.round))
     except Exception:
@@ -112,12 +105,15 @@ async def evaluate(
     The answer has the client's metrics, as far as its output checker releases them. It may also have *score totals*:
     sums over its rows, such as the histograms from which the server computes a pooled AUC.
 
-    ``is_private`` says that the protocol adds DP noise of its own. No exact score totals leave a run with any noise.
-    ``expects_sum`` says that the protocol's server adds up the metrics securely wherever the run allows that.
-    ``min_people`` is as for :class:`~hansa.learners.evaluation.site_totals.SiteTotals`.
+    Args:
+        comparison: the baseline models that the client also evaluates, if any.
+        is_private: whether the protocol adds DP noise of its own. No exact score totals leave a run with any noise.
+        pools_scores: whether the client offers its score totals, whichever metrics the learner has.
+        expects_sum: whether the protocol's server adds up the metrics securely wherever the run allows that.
+        min_people: as for :class:`~hansa.learners.evaluation.site_totals.SiteTotals`.
     """
-    # The request for a secure sum of the scores is meant for the program that computed them. If it starts a new
-    # program, that one has ended, and the scores are gone.
+    # The program that computed the scores waits for the request to sum them. If the request arrives here instead, that
+    # program has ended, and the scores are gone.
     if is_sum_request(task):
         await decline_sum(me, server, task)
         return
@@ -128,6 +124,7 @@ async def evaluate(
         await me.send(server, Withdraw(task.round, NO_SCORES))  # so that the server does not wait
         raise
 
+    # A server that left the secure sum out of its task would see this site's own metrics, so such a task is refused.
     if expects_sum:
         await require_offer(me, server, task, aggregation)
 
@@ -161,6 +158,8 @@ async def _measure_model(
 ) -> tuple[Params, dict[str, float], int]:
     """Return the model that this client uses, its unchecked metrics, and their number of examples."""
     slots = to_arrays(me.saved.slots if isinstance(me.saved, PartyState) else {})
+
+    # The mark only chooses the kind of answer, and is no part of the algorithm's broadcast state.
     shared = {name: tensor for name, tensor in task.shared.items() if name != TYPED_MARK}
     local = make_client_round(me, task.round, task.params, to_arrays(shared), slots)
 
@@ -169,6 +168,9 @@ async def _measure_model(
     model = task.params
     if me.data.test.total:
         model = await personalize(algorithm, learner, me, local) if len(me.data.train) else task.params
+
+        # The examples tell the learner which round's local state to use. Under an edge aggregator, the client's
+        # rounds are numbered differently from the task's.
         test = me.data.test if algorithm.nested else me.data.test.after_round(task.round)
         metrics, examples = split_count(await me.compute(learner.evaluate, model, test), test)
         if comparison is not None and len(me.data.train):
