@@ -33,9 +33,9 @@ data.source = "csv:*.csv"
 """
 
 
-def ask(query, *, node="", west=60, **settings):
+def ask(query, *, node="", west=60, tables=None, **settings):
     plan = hs.Plan(Analysis(query=query), aggregation=SECURE, **settings)
-    return hs.simulate(plan, hs.data.load(make_tables(west)), node=node)
+    return hs.simulate(plan, hs.data.load(tables or make_tables(west)), node=node)
 
 
 def make_training(**settings):
@@ -84,13 +84,25 @@ def test_plan_without_obstacles_gets_one_line():
 
 @pytest.mark.slow
 def test_study_names_what_is_rounded_and_merged(tmp_path):
-    lenient = ask(STUDY)
+    # With one grade missing, the two models differ by one person, so nodes round the one that lacks her.
+    tables = make_tables()
+    tables["north"]["grade"] = tables["north"]["grade"].replace(3, np.nan)
+
+    lenient = ask(STUDY, tables=tables)
     assert lenient.results["server"].tables["model"].kind == "regression"
     assert lenient.rehearsal == (find_line(lenient, f'defaults = "{LATEST_EDITION}"'),)
 
-    for run in (ask(STUDY, defaults="0.5"), ask(STUDY, node=write_node(tmp_path))):
+    for run in (ask(STUDY, tables=tables, defaults="0.5"), ask(STUDY, tables=tables, node=write_node(tmp_path))):
         assert run.results["server"].tables["model"].kind == "regression"
         assert find_line(run, "changed: model", "rounded") and find_line(run, "changed: cox", "grid")
+
+
+@pytest.mark.slow
+def test_study_names_the_model_that_a_rare_level_withholds():
+    run = ask(STUDY, defaults="0.5")
+
+    assert run.results["server"].tables["model"].kind == "withheld"
+    assert find_line(run, "withheld: model", "'grade'", "rare_terms")
 
 
 @pytest.mark.slow

@@ -192,4 +192,5 @@ def test_init_readme_report_and_card_have_the_same_sentence(tmp_path, capsys):
 
     sentence = run.raise_if_failed().statement.exposure[0].removeprefix("the server's")
     for text in (printed, readme.read_text(), html.unescape(render_disclosures(saved)), model_card(saved)):
-        assert sentence in " ".join(text.split()).replace("hub's", "server's") and "hansa init --private" in text
+        unwrapped = " ".join(text.split())  # the command wraps its output at the terminal's width
+        assert sentence in unwrapped.replace("hub's", "server's") and "hansa init --private" in unwrapped
