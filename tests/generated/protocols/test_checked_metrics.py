@@ -94,7 +94,7 @@ def test_no_metric_leaves_unchecked(name, folder, monkeypatch):
     ("check", "skip", "leak"),
     [
         (
-            "client.check_metrics",
+            "client_evaluation.check_metrics",
             lambda checker, metrics, examples, count, **_: (metrics, count),
             ("SiteEvaluation", "loss"),
         ),
