@@ -71,11 +71,11 @@ def test_checkpoint_on_folders_is_the_plan_with_embeddings(images):
 @pytest.mark.parametrize("suffix", [".csv", ".jsonl"])
 def test_checkpoint_on_texts_predicts(tmp_path, suffix):
     save_text_model(tmp_path / "model")
-    rows = [(f"{word} " * length + "food", word) for length in range(2, 18) for word in ("good", "bad")]
-    lines = [json.dumps({"note": note, "label": label}) for note, label in rows]
-    if suffix == ".csv":
-        lines = ["note,label", *map(",".join, rows)]
-    for site in ("north", "south"):
+    for site, ending in (("north", "food"), ("south", "food food")):
+        rows = [(f"{word} " * length + ending, word) for length in range(2, 18) for word in ("good", "bad")]
+        lines = [json.dumps({"note": note, "label": label}) for note, label in rows]
+        if suffix == ".csv":
+            lines = ["note,label", *map(",".join, rows)]
         (tmp_path / f"{site}{suffix}").write_text("\n".join(lines))
     (tmp_path / "new.csv").write_text("note\nbad bad bad bad\ngood good good good\n")
 
