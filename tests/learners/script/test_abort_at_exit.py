@@ -1,9 +1,11 @@
 """A script whose code has run to its end has finished, even if Python's shutdown aborts. Its own failures still count."""
 
 import sys
+import time
 
 import pytest
 
+from hansa.learners.script.process import ScriptProcess
 from tests.learners.script.scripts import simulate
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="scripts need POSIX")]
@@ -61,6 +63,23 @@ def run_script(folder, code, command=("python", "train.py")):
 def test_abort_counts_only_if_the_code_has_not_completed(tmp_path, code, ending):
     summary, log = run_script(tmp_path, code)
     assert "exit status 134" in log
+    assert ending in summary, log
+
+
+@pytest.mark.parametrize(("code", "status", "ending"), [("train()", 0, FINISHED), ("train(); sys.exit(3)", 3, FAILED)])
+def test_late_request_to_stop_does_not_replace_the_status(tmp_path, monkeypatch, code, status, ending):
+    """A script that ends quickly can be asked to stop while its guardian is already shutting down."""
+    signal_stop = ScriptProcess.signal_stop
+
+    def signal_until_ended(process):
+        while process.is_running and process._guardian.poll() is None:
+            signal_stop(process)
+            time.sleep(0.0001)
+
+    monkeypatch.setattr(ScriptProcess, "signal_stop", signal_until_ended)
+
+    summary, log = run_script(tmp_path, code)
+    assert f"the script ended with exit status {status}\n" in log
     assert ending in summary, log
 
 

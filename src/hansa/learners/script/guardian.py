@@ -34,7 +34,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -250,15 +250,20 @@ def _run(spec: Mapping[str, Any], signals: list[int]) -> int:
     return status
 
 
+def _set_stop_handler(handler: Callable[[int, object], None] | signal.Handlers) -> None:
+    """Set the handler of the signals that ask the guardian to stop. Windows has none of them."""
+    if sys.platform != "win32":
+        for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+            signal.signal(signum, handler)
+
+
 def main() -> int:
     """Read the launch from standard input, where ``ps`` does not show it, and run it."""
     signals: list[int] = []
+    _set_stop_handler(lambda number, _: signals.append(number))
+
     if sys.platform == "win32":
         windows_processes.kill_descendants_at_exit()
-    else:
-        for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-            signal.signal(signum, lambda number, _: signals.append(number))
-
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
@@ -266,6 +271,10 @@ def main() -> int:
     try:
         return _run(spec, signals)
     finally:
+        # Python removes its handlers when it shuts down. A late signal would then end this process, and the worker would
+        # read that as the script's failure. An ignored signal stays ignored.
+        _set_stop_handler(signal.SIG_IGN)
+
         if _has_parent_died(spec):  # otherwise the parent may still read the last answer
             _get_exchange_folder(spec).delete()
 
