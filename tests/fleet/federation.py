@@ -156,6 +156,12 @@ class FleetFederation(Cluster):
         for gateway in gateways:
             self._wait_for_http_server(gateway)
 
+    def wait_for_release(self, run):
+        """Wait until a run has completed, and the gateways' HTTP servers, which poll, have seen any model it has released."""
+        self.wait(run)
+        for gateway in self.gateway_urls:
+            self._wait_for_http_server(gateway)
+
     def _wait_for_http_server(self, gateway):
         """Wait until a gateway's HTTP server has read its database again, which it does whenever it stores a count."""
         database = self.folder / gateway / FOLDER / DATABASE

@@ -27,7 +27,7 @@ def submit(fed, folder, source="phones.csv", **settings):
 def complete(fed, run):
     for name in ("first", "second"):
         report(fed.make_device(name, POPULATION, examples=make_examples), run, 1)
-    fed.wait(run)
+    fed.wait_for_release(run)
     return run
 
 
@@ -104,6 +104,7 @@ def test_apps_get_a_file_a_better_model_and_any_round_but_nothing_worse(tmp_path
             report(fed.make_device(name, POPULATION, examples=lambda _: (np.ones((2, 3)), [1, 3])), failed, 1)
         with pytest.warns(UserWarning, match=f"2 of the 2 devices.*hansa fleet release {failed[:6]}"):
             fed.connect().job(failed).result(progress=False)
+        fed.wait_for_release(failed)
         assert get_run(app) is None
 
         with pytest.raises(CommandFailed, match="may not"):
@@ -115,7 +116,7 @@ def test_apps_get_a_file_a_better_model_and_any_round_but_nothing_worse(tmp_path
         assert labels == list(pretrained.predict(dict(zip(FEATURES, x.T, strict=True))))
 
         warm, notes = train(fed, inputs={"model": f"file:{model_file}"})
-        fed.wait(warm)
+        fed.wait_for_release(warm)
         assert "afresh" not in notes
         assert get_run(app) == warm
 
@@ -125,7 +126,7 @@ def test_apps_get_a_file_a_better_model_and_any_round_but_nothing_worse(tmp_path
         fed.machines["hub"].process.kill()
         until(lambda: fed.machines["hub"].kills, "the hub restarts")
         Phones(fed, plan_file).report(worse, 2)
-        fed.wait(worse)
+        fed.wait_for_release(worse)
         assert get_run(app) == warm
         for output, _ in (fed.hansa(SUBMITTER, "logs", worse), fed.hansa("hub", "fleet", "release")):
             assert "the served model has device_accuracy" in output
