@@ -18,6 +18,7 @@ from hansa.config.source_strings import Source
 from hansa.core.examples import Examples
 from hansa.core.study import Study
 from hansa.core.table import Column, Table
+from hansa.core.table.matrices import SourceMatrix
 from hansa.core.tensor import Array
 from hansa.data.read_context import ReadContext
 
@@ -245,9 +246,29 @@ class SourceArrays:
             columns[weight] = Column.from_numbers(np.concatenate(weights))
 
         num_rows = sum(len(part.x) for part in self.parts)
-        table = Table(columns, num_rows, target=target, weight=weight)
+        table = Table(columns, num_rows, target=target, weight=weight, matrix=self._describe_matrix())
         has_test_set = len(self.parts) > 1
         return table.take(np.arange(len(first.x))) if has_test_set else table
+
+    def _describe_matrix(self) -> SourceMatrix | None:
+        """Return the features as a matrix; None for a data frame, whose columns each have a type of their own."""
+        if not all(isinstance(part.x, np.ndarray) and part.x.ndim == 2 for part in self.parts):
+            return None
+
+        positions = {name: index for index, name in enumerate(self.features) if name != _WEIGHT}
+        return SourceMatrix(positions, self._read_features)
+
+    def _read_features(self, indices: Sequence[int]) -> Array:
+        """Return several features over the rows of all parts, with the values that :meth:`_read_feature` gives each."""
+        pieces = []
+        for part in self.parts:
+            piece = np.asarray(part.x)[:, indices]
+            if self.scale != 1:
+                piece = piece / self.scale
+            if piece.dtype.kind in "iub":  # a column holds every integer as int64
+                piece = piece.astype(np.int64)
+            pieces.append(piece.astype(np.float64))
+        return np.concatenate(pieces)
 
     def _read_feature(self, index: int) -> Column:
         """Return one feature over the rows of all parts."""

@@ -6,7 +6,7 @@ parties with twenty rows and a hundred columns each, that would be nearly all th
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import Final, NamedTuple, final
 
@@ -39,6 +39,18 @@ class NumericMatrix(NamedTuple):
     is_date: Array
     is_float32: Array
     shows_labels: Array
+
+
+class SourceMatrix(NamedTuple):
+    """The columns of a source that is a matrix already, so that many of them can be read without converting each.
+
+    Args:
+        positions: the index of each column in the matrix, by its name.
+        read: returns the columns at some indices as float64 of shape (source rows, indices), with NaN for a missing value.
+    """
+
+    positions: Mapping[str, int]
+    read: Callable[[Sequence[int]], Array]
 
 
 @final

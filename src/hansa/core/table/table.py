@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from operator import attrgetter
@@ -13,7 +13,7 @@ from typing import Final, Protocol, final
 import numpy as np
 
 from hansa.core.table.column import Column
-from hansa.core.table.matrices import SMALL_TABLE_ROWS, MatrixCache, NumericMatrix
+from hansa.core.table.matrices import SMALL_TABLE_ROWS, MatrixCache, NumericMatrix, SourceMatrix
 from hansa.core.tensor import Array
 from hansa.errors import DataError, nearest
 
@@ -23,6 +23,8 @@ LINKED_ROWS: Final = "(rows)"
 """Stands among a linked table's columns for the rows themselves, which a count reads even if it names no column."""
 OPTIONAL_HINT: Final = "if only some sites have it, list it in the plan's optional_columns"
 """The remedy for a column that a site lacks."""
+_BLOCK_CELLS: Final = 1 << 18
+"""A source's matrix is read in blocks of about this many values, so that it is never copied as a whole."""
 
 
 class ColumnError(DataError):
@@ -103,6 +105,7 @@ class Table:
         outcomes: the event and exposure columns, which belong to the target.
         omitted: the source's columns that are not among ``columns``, each with the option that omits it.
         absent: the plan's optional columns that the source lacks. They are among ``columns``, without any value.
+        matrix: another way to read those of ``columns`` that the source holds as one matrix.
 
     Attributes:
         peers: the tables of all parties, if they were read separately in one process.
@@ -121,6 +124,7 @@ class Table:
         "_rows",
         "_size",
         "_source_columns",
+        "_source_matrix",
         "_source_size",
         "absent",
         "attrition",
@@ -156,9 +160,11 @@ class Table:
         outcomes: frozenset[str] = frozenset(),
         omitted: Mapping[str, str] | None = None,
         absent: frozenset[str] = frozenset(),
+        matrix: SourceMatrix | None = None,
     ) -> None:
         self._columns = dict(columns)  # shared with selections of rows, so each column is converted once
         self._source_columns = self._columns  # those before any variable
+        self._source_matrix = matrix
         self._source_size = size
         self._matrices = MatrixCache(size)  # shared with every selection that shares the columns
         self.source_key = object()
@@ -232,6 +238,22 @@ class Table:
         column = stored if isinstance(stored, Column) else stored()
         return column if self._rows is None else column.take(self._rows)
 
+    def read_source_matrix(self, names: Iterable[str]) -> Iterator[tuple[list[str], Array]]:
+        """Yield those of some columns that the source holds as a matrix, and leave out the others.
+
+        Each block is a list of names with their float64 values, of shape (rows, names) and with NaN for a missing value.
+        """
+        matrix = self._source_matrix
+        if matrix is None:
+            return
+
+        held = [name for name in names if name in matrix.positions and name not in self.variables]
+        width = max(1, _BLOCK_CELLS // max(1, self._source_size))
+        for start in range(0, len(held), width):
+            block = held[start : start + width]
+            values = matrix.read([matrix.positions[name] for name in block])
+            yield block, values if self._rows is None else values[self._rows]
+
     def request_matrix(self, names: tuple[str, ...]) -> NumericMatrix | None:
         """Return columns of the whole source as a matrix, which :attr:`source_rows` index; None if that saves no time."""
         if self._size > SMALL_TABLE_ROWS or len(names) < 2:
@@ -300,8 +322,12 @@ class Table:
 
     def with_empty_columns(self, names: Iterable[str]) -> Table:
         """Return a source's table with a column of missing values for each of these names that it lacks."""
+        lacking = [name for name in names if self.resolve(name) not in self]
+        if not lacking:  # adding variables takes time for each column of the table
+            return copy.copy(self)
+
         make_empty = partial(Column.from_numbers, np.broadcast_to(np.nan, self._source_size))
-        extended = self.with_variables({name: make_empty for name in names if self.resolve(name) not in self})
+        extended = self.with_variables(dict.fromkeys(lacking, make_empty))
         extended._source_columns = extended._columns
         extended.variables = self.variables
         return extended

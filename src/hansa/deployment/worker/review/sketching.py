@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import json
 import zlib
@@ -271,11 +270,28 @@ def _evaluate_condition(condition: Expression, table: Table) -> Array:
 def _hash_rows(table: Table, names: Sequence[str]) -> Array:
     """Return a hash of each row's values in some columns, whatever their order."""
     hashes = np.zeros(len(table), np.uint64)
-    for name in names:
-        with contextlib.suppress(DataError):  # no query reads a column that cannot be parsed
-            bits = _to_numbers(table[name]).view(np.uint64)
-            hashes += mix_bits(bits ^ np.uint64(_hash_text(fold_name(name))))
+    for block, numbers in _read_blocks(table, names):
+        name_hashes = np.array([_hash_text(fold_name(name)) for name in block], np.uint64)
+        hashes += mix_bits(numbers.view(np.uint64) ^ name_hashes).sum(axis=1, dtype=np.uint64)
     return hashes
+
+
+def _read_blocks(table: Table, names: Sequence[str]) -> Iterator[tuple[list[str], Array]]:
+    """Yield the names of some columns at a time, with what :func:`_to_numbers` gives for each, in shape (rows, names)."""
+    # A node must answer an offer in time, and a matrix may have far too many columns to convert them one by one.
+    done: set[str] = set()
+    for block, values in table.read_source_matrix(names):
+        done.update(block)
+        yield block, np.where(np.isnan(values), np.nan, values + 0.0)  # one pattern of bits for NaN, and one for zero
+
+    for name in names:
+        if name in done:
+            continue
+        try:
+            column = table[name]
+        except DataError:  # no query reads a column that cannot be parsed
+            continue
+        yield [name], _to_numbers(column)[:, None]
 
 
 def _to_numbers(column: Column) -> Array:
