@@ -6,13 +6,13 @@ import { build } from "esbuild";
 
 const RUNTIME = "node_modules/onnxruntime-web";
 
-async function bundle(platform) {
+async function bundle(platform, target) {
   const { metafile } = await build({
     entryPoints: [`src/${platform}/index.ts`, `src/${platform}/worker.ts`],
     outdir: `dist/${platform}`,
     platform,
     format: "esm",
-    target: "es2022",
+    target,
     bundle: true,
     minify: platform === "browser",
     sourcemap: platform === "browser",
@@ -47,7 +47,7 @@ async function describeLicence(folder) {
 }
 
 await rm("dist", { recursive: true, force: true });
-const inputs = [...(await bundle("browser")), ...(await bundle("node"))];
+const inputs = [...(await bundle("browser", "es2022")), ...(await bundle("node", "node26"))];
 await bundleForPhones();
 
 // The script gets the ending .js, because many web servers send .mjs with a type that browsers refuse to run.
