@@ -45,15 +45,13 @@ export function readInvitation(token: string): Invitation {
   if (kind !== "node" || !federation || !name) {
     throw new HansaError("IdentityError", "that invitation is not for a node; ask for one with: hansa invite NAME");
   }
-  // RFC 5915: version 1, the private key, and the curve P-256.
-  const sec1 = Buffer.concat([Buffer.from("30310201010420", "hex"), scalar, Buffer.from("a00a06082a8648ce3d030107", "hex")]);
-  const key = pem(createPrivateKey({ key: sec1, format: "der", type: "sec1" }));
+  const key = pem(createPrivateKey({ key: scalar, format: "raw-private", asymmetricKeyType: "ec", namedCurve: "P-256" }));
   return { addresses, federation, name, authority: new X509Certificate(authority).toString(), certificate: certificate.toString(), key };
 }
 
 /** Return a new identity with fresh keys. It uses the invitation's certificate until the hub issues its own. */
 export function newIdentity(invitation: Invitation): Identity {
-  const seed = (one: KeyObject) => one.export({ type: "pkcs8", format: "der" }).subarray(-32).toString("hex");
+  const seed = (one: KeyObject) => one.export({ format: "raw-private" }).toString("hex");
   return {
     ...invitation,
     key: pem(generateKeyPairSync("ec", { namedCurve: "P-256" }).privateKey),

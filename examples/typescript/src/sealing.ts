@@ -46,23 +46,22 @@ export class SealError extends Error {
   }
 }
 
-const OIDS = { ed25519: "70", x25519: "6e" };
+type KeyKind = "ed25519" | "x25519";
+
 const TAG = 16;
 const SIGNATURE = 64;
 
-export function privateKey(kind: keyof typeof OIDS, seed: Uint8Array): KeyObject {
-  const key = Buffer.concat([Buffer.from(`302e020100300506032b65${OIDS[kind]}04220420`, "hex"), seed]);
-  return createPrivateKey({ key, format: "der", type: "pkcs8" });
+export function privateKey(kind: KeyKind, seed: Uint8Array): KeyObject {
+  return createPrivateKey({ key: seed, format: "raw-private", asymmetricKeyType: kind });
 }
 
-function publicKey(kind: keyof typeof OIDS, raw: Uint8Array): KeyObject {
-  const key = Buffer.concat([Buffer.from(`302a300506032b65${OIDS[kind]}032100`, "hex"), raw]);
-  return createPublicKey({ key, format: "der", type: "spki" });
+function publicKey(kind: KeyKind, raw: Uint8Array): KeyObject {
+  return createPublicKey({ key: raw, format: "raw-public", asymmetricKeyType: kind });
 }
 
 /** Return the raw 32-byte public key of an Ed25519 or X25519 key. */
 export function raw(key: KeyObject): Buffer {
-  return createPublicKey(key).export({ type: "spki", format: "der" }).subarray(-32);
+  return createPublicKey(key).export({ format: "raw-public" });
 }
 
 export function publicKeys(own: PrivateKeys): PublicKeys {

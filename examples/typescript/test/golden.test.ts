@@ -9,8 +9,11 @@ import { type Tag, messages } from "../src/messages.js";
 import { type Context, type PrivateKeys, SealError, open, privateKey, publicKeys, seal } from "../src/sealing.js";
 
 const GOLDEN = new URL("../../../../tests/deployment/wire/golden/", import.meta.url);
-/** JavaScript's JSON parser has no 64-bit integers, so large ones are read as strings. */
-const golden = (name: string) => JSON.parse(readFileSync(new URL(name, GOLDEN), "utf8").replace(/: ?(\d{16,})/g, ': "$1"'));
+/** A number cannot hold every 64-bit integer, so large ones are read as their source text. */
+const golden = (name: string) =>
+  JSON.parse(readFileSync(new URL(name, GOLDEN), "utf8"), (_key, value, { source }) =>
+    /^\d{16,}$/.test(source ?? "") ? source : value,
+  );
 const failure = (call: () => unknown) => {
   try {
     call();
