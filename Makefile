@@ -1,8 +1,10 @@
 # Each target installs what it needs into .venv; stamp files skip the installation on later calls.
 VENV   ?= .venv
 BIN    := $(VENV)/bin
-PYTHON ?= $(shell for p in python3.11 python3.12 python3.13 python3.14 python3; do \
-  "$$p" -c 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 14))' 2>/dev/null && echo "$$p" && break; done)
+# Ray, ONNX Runtime and others have no build for a later Python yet.
+PYTHON_VERSION := $(shell cat .python-version)
+PYTHON ?= $(shell for p in python$(PYTHON_VERSION) python3; do \
+  "$$p" --version 2>/dev/null | grep -qF 'Python $(PYTHON_VERSION).' && echo "$$p" && break; done)
 WORKERS ?= 2
 # Compiling all modules would take most of pip's time; Python compiles the ones it needs on first import. Many containers
 # forbid it to keep that bytecode, and each of a demo's dozen processes would then compile its modules again.
@@ -28,7 +30,7 @@ demo: $(VENV)/.hansa-base ## go from four hospitals' CSV files to predictions, w
 
 demo-private: demo
 
-demo-devices: $(SDK) $(VENV)/.hansa-devices ## train a keyboard on virtual phones, and join from your browser; needs Node.js 20
+demo-devices: $(SDK) $(VENV)/.hansa-devices ## train a keyboard on virtual phones, and join from your browser; needs Node.js 26
 	@cd examples/keyboards && exec $(abspath $(BIN))/python -m demo
 
 # With xdist, each worker would import every test file and every library. Two processes with their own folders do most of
@@ -82,7 +84,7 @@ types: $(VENV)/.hansa-dev
 docs: $(VENV)/.hansa-dev ## build the documentation into site/; a warning is an error
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict  # not --quiet, which hides the warnings from --strict too
 
-sdk: $(SDK) ## lint, type-check and test the TypeScript SDK; needs Node.js 20
+sdk: $(SDK) ## lint, type-check and test the TypeScript SDK; needs Node.js 26
 	@npm run --silent --prefix sdk check
 
 phone: $(SDK) ## bundle the Expo example for Android and iOS, and run the golden vectors under Hermes; installs React Native
@@ -106,7 +108,7 @@ clean: ## remove the virtual environment, the built site and caches
 	rm -rf $(VENV) site .mypy_cache .ruff_cache .pytest_cache .hypothesis sdk/dist sdk/node_modules
 
 $(BIN)/python:
-	@test -n "$(PYTHON)" || { echo "Hansa needs Python 3.11 to 3.14 on the PATH, or: make PYTHON=/path/to/python"; exit 1; }
+	@test -n "$(PYTHON)" || { echo "Hansa needs Python $(PYTHON_VERSION) on the PATH, or: make PYTHON=/path/to/python"; exit 1; }
 	@echo "making $(VENV) with $(PYTHON)"
 	@$(PYTHON) -m venv $(VENV)
 
@@ -138,10 +140,10 @@ $(VENV)/.hansa-dev: pyproject.toml constraints.txt | $(BIN)/uv
 # The tests of scripts also run with earlier versions, and with Hydra.
 $(VENV)/flower/.installed: Makefile | $(VENV)/.hansa-dev
 	@echo "installing Flower into $(VENV)/flower"
-	@$(PIP) --no-deps --upgrade --target $(VENV)/flower flwr==1.42.0 iterators==0.0.2
+	@$(PIP) --no-deps --upgrade --target $(VENV)/flower flwr==1.47.0 iterators==0.0.2
 	@for version in 1.0 1.9 1.11 1.18; do \
 	  $(PIP) --no-deps --upgrade --target $(VENV)/flower/extras/flwr-$$version flwr==$$version.0 || exit 1; done
-	@$(PIP) --no-deps --upgrade --target $(VENV)/flower/extras/hydra hydra-core==1.3.2 omegaconf==2.3.0 antlr4-python3-runtime==4.9.3
+	@$(PIP) --no-deps --upgrade --target $(VENV)/flower/extras/hydra hydra-core==1.3.8 omegaconf==2.3.1 antlr4-python3-runtime==4.9.3
 	@touch $@
 
 # Tests contact no other host, so the pretrained models that they use are downloaded here. Without them, those tests skip.
@@ -158,10 +160,10 @@ $(VENV)/.model: Makefile | $(VENV)/.hansa-dev
 $(VENV)/windows/.installed: pyproject.toml constraints.txt tests/windows/process_prng.c | $(VENV)/.hansa-dev
 	@echo "installing a Windows Python into $(@D)"
 	@rm -rf $(@D)
-	@micromamba create --quiet --yes --prefix $(abspath $(@D))/python --platform win-64 --channel conda-forge python=3.12
+	@micromamba create --quiet --yes --prefix $(abspath $(@D))/python --platform win-64 --channel conda-forge python=$(PYTHON_VERSION)
 	@rm $(@D)/python/DLLs/_wmi.pyd
 	@x86_64-w64-mingw32-gcc -shared -o $(@D)/python/bcryptprimitives.dll tests/windows/process_prng.c
-	@$(BIN)/uv pip install --quiet --python $(BIN)/python --python-platform windows --python-version 3.12 \
+	@$(BIN)/uv pip install --quiet --python $(BIN)/python --python-platform windows --python-version $(PYTHON_VERSION) \
 	  --target $(@D)/python/Lib/site-packages --constraint constraints.txt --editable '.[site]'
 	@$(BIN)/python -m tests.windows.wine $(abspath $(@D))
 	@touch $@
@@ -173,7 +175,7 @@ $(VENV)/packaging/.linters: packaging/linters.txt constraints.txt | $(BIN)/pytho
 	@touch $@
 
 sdk/node_modules/.package-lock.json: sdk/package-lock.json
-	@command -v npm >/dev/null || { echo "the TypeScript SDK needs Node.js 20.19 or later, with npm, on the PATH"; exit 1; }
+	@command -v npm >/dev/null || { echo "the TypeScript SDK needs Node.js 26 or later, with npm, on the PATH"; exit 1; }
 	@echo "installing the packages of sdk/"
 	@npm ci --silent --ignore-scripts --no-audit --prefix sdk
 

@@ -36,7 +36,7 @@ def read_memory(pid: int) -> tuple[int, int]:
             line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text(encoding="ascii").splitlines()
         )
         return int(lines["RssAnon"].split()[0]) << 10, int(lines["VmRSS"].split()[0]) << 10
-    except (OSError, KeyError):
+    except OSError, KeyError:
         return 0, 0
 
 

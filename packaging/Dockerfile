@@ -1,7 +1,7 @@
 # One image for a hub, nodes and gateways. Build it from the repository's root:
 #   docker build --file packaging/Dockerfile --tag hansa:0.8.0 .
 # For more extras, add --build-arg EXTRAS=torch,xgboost.
-FROM python:3.12-slim-bookworm AS build
+FROM python:3.14-slim-bookworm AS build
 
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
 WORKDIR /source
@@ -16,11 +16,11 @@ ARG EXTRAS=""
 RUN /opt/hansa/bin/python -m pip install --compile --constraint constraints.txt \
     ".[site,sklearn${EXTRAS:+,$EXTRAS}]"
 
-FROM python:3.12-slim-bookworm
+FROM python:3.14-slim-bookworm
 
 # The base image has no bytecode of the standard library, and no process may write any, so each would compile it again.
 # pip has already compiled Hansa and its libraries.
-RUN python -m compileall -q -j 0 -x '/(site-packages|test)/' /usr/local/lib/python3.12
+RUN python -m compileall -q -j 0 -x '/(site-packages|test)/' /usr/local/lib/python3.14
 
 RUN groupadd --system --gid 10001 hansa \
  && useradd --system --uid 10001 --gid hansa --home-dir /var/lib/hansa --shell /usr/sbin/nologin hansa \

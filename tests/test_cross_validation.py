@@ -67,7 +67,7 @@ def test_table_equals_scikit_learn(folds: Any, aggregation: Any) -> None:
         train = TABLE.drop(rows)
         is_uniform = folds == 2  # the secure sum gives every site the same weight
         weights = 1 / train.groupby("site").sick.transform("size") if is_uniform else None
-        model = LogisticRegression(C=1e9, tol=1e-10).fit(train[FEATURES], train.sick, weights)
+        model = LogisticRegression(alpha=1e-9, tol=1e-10).fit(train[FEATURES], train.sick, weights)
         predicted[rows] = model.predict_proba(TABLE[FEATURES].iloc[rows])[:, 1]
 
     for label, rows in rows_by_label.items():
@@ -79,7 +79,7 @@ def test_table_equals_scikit_learn(folds: Any, aggregation: Any) -> None:
 
     briers = list(table["brier"].values())[: len(parts)]
     assert (table["brier"]["mean"], table["brier"]["std"]) == pytest.approx((np.mean(briers), np.std(briers, ddof=1)))
-    observed, mean_predicted = calibration_curve(TABLE.sick, predicted, n_bins=BINS)
+    observed, mean_predicted = calibration_curve(TABLE.sick, predicted, n_bins=BINS, strategy="uniform")
     np.testing.assert_allclose(table.tables["calibration"].columns["observed"], observed)
     np.testing.assert_allclose(table.tables["calibration"].columns["predicted"], mean_predicted, atol=1e-3)
 
@@ -185,7 +185,9 @@ def test_calibration_error_of_several_classes_is_that_of_the_most_likely_class()
     labels = rng.integers(0, 3, 200)
     confidence = probabilities.max(axis=1)
 
-    observed, predicted = calibration_curve(probabilities.argmax(axis=1) == labels, confidence, n_bins=BINS)
+    observed, predicted = calibration_curve(
+        probabilities.argmax(axis=1) == labels, confidence, n_bins=BINS, strategy="uniform"
+    )
     counts, _ = np.histogram(confidence, BINS, (0, 1))
     expected = np.average(np.abs(observed - predicted), weights=counts[counts > 0])
     assert calibration_error(labels, probabilities) == pytest.approx(expected)

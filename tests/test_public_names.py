@@ -106,7 +106,7 @@ def home_file(package: str, name: str) -> Path | None:
 
 def described_somewhere(cls: type, method: str) -> bool:
     """Return whether a method, or one that it overrides, has a docstring."""
-    return any(getattr(vars(parent).get(method), "__doc__", None) for parent in cls.__mro__)
+    return any(vars(parent)[method].__doc__ for parent in cls.__mro__ if method in vars(parent))
 
 
 def undocumented(package: str, module: types.ModuleType) -> Iterator[str]:

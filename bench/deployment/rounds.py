@@ -40,7 +40,7 @@ _SHM: Final = Path("/dev/shm")  # noqa: S108 - only randomly named folders are c
 _MEMORY: Final = _SHM if _SHM.is_dir() else None
 
 
-def iterate(figures: AsyncGenerator[Figure, None]) -> Iterator[Figure]:
+def iterate(figures: AsyncGenerator[Figure]) -> Iterator[Figure]:
     """Yield the figures of an asynchronous suite as they come."""
 
     async def advance() -> Figure | None:
@@ -152,7 +152,7 @@ def measure_idle_nodes(size: Size) -> Iterator[Figure]:
     rounds = size.of(4, 2)
     name = "deployment/idle_nodes"
 
-    async def run() -> AsyncGenerator[Figure, None]:
+    async def run() -> AsyncGenerator[Figure]:
         # Real nodes do not share a disk, so their homes are in memory. The hub uses the disk.
         with tempfile.TemporaryDirectory(prefix="hansa-bench-", dir=_MEMORY, ignore_cleanup_errors=True) as homes:
             async with _federation() as deployed:

@@ -62,7 +62,9 @@ async def _sample_round(deployed: Federation, parameters: int) -> list[int]:
 
     async def sample() -> None:
         while True:
-            peaks[:] = map(max, peaks, (_read_machine_memory(process.pid) for process in deployed.processes))
+            peaks[:] = map(
+                max, peaks, (_read_machine_memory(process.pid) for process in deployed.processes), strict=True
+            )
             await asyncio.sleep(_SAMPLE_SECONDS)
 
     async with hub_client.calling(deployed.credentials) as operator, asyncio.TaskGroup() as tasks:

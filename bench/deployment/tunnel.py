@@ -28,7 +28,7 @@ def measure(size: Size) -> Iterator[Figure]:
     return iterate(_measure(size))
 
 
-async def _measure(size: Size) -> AsyncGenerator[Figure, None]:
+async def _measure(size: Size) -> AsyncGenerator[Figure]:
     nodes = size.of(NODES, 2)
     port, tunnel_port = free_ports(2)
     async with contextlib.AsyncExitStack() as stack:

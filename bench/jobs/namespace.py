@@ -26,7 +26,7 @@ def measure_in_namespace(measure: Callable[[], Figures]) -> Figures:
     """
     try:
         subprocess.run([*_ENTER, "true"], capture_output=True, check=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         raise Unavailable("a network namespace needs unshare, ip, and the right to create user namespaces") from None
 
     with tempfile.TemporaryDirectory() as folder:

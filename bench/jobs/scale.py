@@ -93,7 +93,7 @@ def _write_plan(services: Services) -> Path:
 def _read_machine_time(pid: int) -> float:
     try:
         return sum(read_cpu_time(process, with_ended_children=True) for process in list_process_tree(pid))
-    except (FileNotFoundError, ProcessLookupError):  # a worker has just ended, and its time has passed to its parent
+    except FileNotFoundError, ProcessLookupError:  # a worker has just ended, and its time has passed to its parent
         return _read_machine_time(pid)
 
 

@@ -55,7 +55,7 @@ def make_model() -> nn.Module:
     widths = (64, 64, 64, 128, 128, 256, 256, 512, 512)
     stem = _convolve(3, 64, 7, 2), nn.ReLU(), nn.MaxPool2d(3, 2, 1)
     return nn.Sequential(
-        *stem, *map(Block, widths, widths[1:]), nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(512, 10)
+        *stem, *map(Block, widths, widths[1:], strict=False), nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(512, 10)
     )
 
 

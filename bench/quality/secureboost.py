@@ -92,5 +92,5 @@ def _infer_labels(run: hs.Run, y: Array, known: Array, others: Array) -> float:
             indicators += [np.isin(np.arange(len(y)), leaf) for leaf in leaves]
 
     membership = np.stack(indicators, axis=1).astype(np.float32)
-    attack = LogisticRegression(C=0.1, max_iter=500).fit(membership[known], y[known])
+    attack = LogisticRegression(alpha=10.0, max_iter=500).fit(membership[known], y[known])
     return roc_auc(y[others], attack.predict_proba(membership[others])[:, 1])

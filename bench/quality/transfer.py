@@ -178,7 +178,7 @@ def score_sample(columns: list[Array], y: Array, shared: int, is_rare: bool, see
     def predict_baseline(x: Array, training: slice, inverse_penalty: float) -> Array:
         if not x.shape[1] or not y[training].any():
             return np.full(OTHERS, y[guest].mean())
-        model = make_pipeline(StandardScaler(), LogisticRegression(C=inverse_penalty, max_iter=1000))
+        model = make_pipeline(StandardScaler(), LogisticRegression(alpha=1 / inverse_penalty, max_iter=1000))
         probabilities: Array = model.fit(x[training], y[training]).predict_proba(x[others])[:, 1]
         return probabilities
 

@@ -81,7 +81,7 @@ def fit_logistic(x: Array, y: Array) -> Any:
         from sklearn.preprocessing import StandardScaler
     except ImportError as error:
         raise Unavailable("scikit-learn is not installed") from error
-    return make_pipeline(StandardScaler(), LogisticRegression(C=1.0, max_iter=1000)).fit(x, y)
+    return make_pipeline(StandardScaler(), LogisticRegression(max_iter=1000)).fit(x, y)
 
 
 def train_regression(guest: Array, host: Array, y: Array, **settings: Any) -> Mapping[str, RegressionPart]:

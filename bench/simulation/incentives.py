@@ -51,7 +51,7 @@ def measure_gtg(size: Size) -> Figures:
                     evaluated.append(len(seen))
 
                 runs.append(rank_correlation(np.sum(exact, axis=0), np.sum(estimates, axis=0)))
-                rounds += map(rank_correlation, exact, estimates)
+                rounds += map(rank_correlation, exact, estimates, strict=True)
 
     name = "incentives/gtg_shapley"
     unit = "correlation"

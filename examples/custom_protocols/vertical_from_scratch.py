@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, TypeVar, final
+from typing import Any, final
 
 import numpy as np
 
@@ -28,8 +28,6 @@ from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.data import from_parties
 from hansa.errors import QuorumNotReached
-
-N = TypeVar("N", bound=Numbered)
 
 
 class StartRound(Numbered, frozen=True):
@@ -195,7 +193,9 @@ class VerticalLinear(Protocol):
         }
 
 
-async def _receive_reply(me: Party, kinds: tuple[type[Residual], type[N]], round: int, seconds: float) -> Residual | N:
+async def _receive_reply[N: Numbered](
+    me: Party, kinds: tuple[type[Residual], type[N]], round: int, seconds: float
+) -> Residual | N:
     """Return the coordinator's message for this round, skipping late or duplicate ones from earlier rounds."""
     until = me.now() + seconds
     while True:

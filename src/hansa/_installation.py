@@ -188,5 +188,5 @@ def _uv_tool_extras(prefix: Path) -> list[str] | None:
     try:
         (requirement,) = tomllib.loads((prefix / "uv-receipt.toml").read_text("utf-8"))["tool"]["requirements"]
         return list(requirement.get("extras", ()))
-    except (OSError, ValueError, KeyError, AttributeError):
+    except OSError, ValueError, KeyError, AttributeError:
         return None

@@ -65,7 +65,9 @@ def simulate(model, aggregation, protocol=FEDAVG):
 )
 def test_constant_buffers_stay_unchanged(stage, protocol):
     run = simulate(Positions, STAGES[stage], protocol).raise_if_failed()
-    assert all(map(torch.equal, run.model().buffers(), Positions().buffers())) and "test_loss" in run.metrics
+    assert (
+        all(map(torch.equal, run.model().buffers(), Positions().buffers(), strict=True)) and "test_loss" in run.metrics
+    )
 
 
 @pytest.mark.slow(except_for=["True-encrypted_sum"])

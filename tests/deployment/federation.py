@@ -32,7 +32,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequenc
 from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -91,10 +91,9 @@ name = "softmax"
 batch_size = 8
 optimizer = {{ name = "sgd", learning_rate = 0.1 }}
 """
-T = TypeVar("T")
 
 
-def drive(scenario: Coroutine[Any, Any, T], patience: float = PATIENCE) -> T:
+def drive[T](scenario: Coroutine[Any, Any, T], patience: float = PATIENCE) -> T:
     """Run a scenario with a timeout, and return its result."""
 
     async def bounded() -> T:

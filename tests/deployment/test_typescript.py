@@ -71,7 +71,7 @@ def test_wire_docs_list_round_message_fields_in_order() -> None:
 @pytest.mark.slow
 def test_typescript_node_trains_with_python_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     if shutil.which("node") is None or not (FOLDER / "node_modules").is_dir():
-        pytest.skip("needs Node.js 20, and `npm ci` in examples/typescript")
+        pytest.skip("needs Node.js 26, and `npm ci` in examples/typescript")
     data = iris(2)
     simulated = hansa.simulate(parse(PLAN, {})[0], data).raise_if_failed()
     assert simulated.params is not None

@@ -410,7 +410,7 @@ def is_close(left: Any, right: Any) -> bool:
     if isinstance(left, dict) and isinstance(right, dict):
         return left.keys() == right.keys() and all(is_close(left[key], right[key]) for key in left)
     if isinstance(left, list) and isinstance(right, list):
-        return len(left) == len(right) and all(map(is_close, left, right))
+        return len(left) == len(right) and all(map(is_close, left, right, strict=True))
     if isinstance(left, float) and isinstance(right, float):
         return math.isclose(left, right, rel_tol=1e-6, abs_tol=1e-15)
     return left == right

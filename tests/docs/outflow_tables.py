@@ -173,5 +173,5 @@ def find_false_claims(rows, outflow, declared):
 def _read_source(function):
     try:
         return inspect.getsource(pkgutil.resolve_name(f"hansa.{function}"))
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return ""

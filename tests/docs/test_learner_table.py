@@ -15,7 +15,7 @@ PAGE = Path(__file__).parents[2] / "docs" / "train" / "models.md"
 def is_accepted(protocol, learner):
     try:
         hs.Plan(protocol, learner)
-    except (ConfigError, PlanError):
+    except ConfigError, PlanError:
         return False
     return True
 

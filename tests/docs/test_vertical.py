@@ -86,7 +86,7 @@ def test_regression_predicts_as_a_pooled_fit(tmp_path: Path, monkeypatch: pytest
     alignment = runs["linear"].results["guest"].alignment
     training = people.iloc[alignment.sort_training_first()[: alignment.count_training_rows(0.2)]]
     features = ["income", "debt", "bill", "reminders", "calls"]
-    pooled = LogisticRegression(C=np.inf, tol=1e-10).fit(training[features], training["defaulted"])
+    pooled = LogisticRegression(alpha=0, tol=1e-10).fit(training[features], training["defaulted"])
     expected = pooled.predict_proba(people[features][600:])[:, 1]
 
     batch = read_risks(tmp_path / "runs" / "batch" / "result-guest.csv")

@@ -29,7 +29,7 @@ def pause(folder):
 def read_pause_point(folder):
     try:
         return json.loads((folder / "pause").read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -53,7 +53,7 @@ def is_valid_plan(*parts):
     try:
         with warnings.catch_warnings(action="error"):  # a protocol that ignored its stages in 0.1.0 only warns
             make_plan(*parts)
-    except (ConfigError, UserWarning):
+    except ConfigError, UserWarning:
         return False
     return True
 

@@ -77,7 +77,7 @@ def test_head_equals_one_vs_rest_regressions():
     scaled = x / x.std(axis=0)
     for name, labels in zip(TARGETS, y.T, strict=True):
         is_known = labels >= 0
-        expected = LogisticRegression(C=1 / (run.metrics["chosen_l2"] * len(x))).fit(scaled[is_known], labels[is_known])
+        expected = LogisticRegression(alpha=run.metrics["chosen_l2"] * len(x)).fit(scaled[is_known], labels[is_known])
         np.testing.assert_allclose(probabilities[name], expected.predict_proba(scaled)[:, 1], atol=0.02)
 
     assert "Target 'Edema': AUC" in run.summary()

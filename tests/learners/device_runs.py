@@ -241,7 +241,7 @@ def test_every_algorithm_gives_the_same_loss(learner, model, backend):
         try:
             protocol = kind(rounds=1, cohort=2, **settings.get(name, {}))
             expected = simulate(protocol, LEARNERS[learner](model=model)).metrics
-        except (TypeError, HansaError):  # it needs other settings, data or learners
+        except TypeError, HansaError:  # it needs other settings, data or learners
             continue
         if "learner" not in protocol.uses:
             continue

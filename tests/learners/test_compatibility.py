@@ -176,7 +176,7 @@ def test_pair_completes_or_is_rejected_before_round_one(name, is_lazy, tmp_path,
             continue
         try:
             run = hs.simulate(hs.Plan(protocol, learner), data, workers=1, progress=False, programs=programs)
-        except (ConfigError, DataError):
+        except ConfigError, DataError:
             continue
         if run.status == "failed" and "head" in run.cause and not run.history:
             continue  # the server finds no head to personalize in the initial model

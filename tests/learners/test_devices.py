@@ -133,6 +133,17 @@ os._exit(0)
     assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == ["False", "True"]
 
 
+@pytest.mark.skipif(not CAN_FORK, reason="no fork")
+@pytest.mark.parametrize("has_gpu", [False, True])
+def test_looking_for_a_gpu_prevents_a_fork_only_if_there_is_one(has_gpu, monkeypatch):
+    from hansa.simulation.workers.fork_safety import explain_unsafe_fork
+
+    monkeypatch.setattr("hansa.simulation.workers.torch_fork_check.is_in_bad_fork", lambda: True)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: has_gpu)
+
+    assert bool(explain_unsafe_fork(None)) == has_gpu
+
+
 def test_engine_trials_run_without_tf32(monkeypatch):
     from hansa.learners.torch.accelerators import trial
 

@@ -43,7 +43,7 @@ def test_fit_and_metrics_equal_one_vs_rest_on_the_known_labels(engine):
 
     logits = learner.predict(model, x)
     for labels, column in zip(y.T, logits.T, strict=True):
-        expected = LogisticRegression(C=1 / (0.05 * 200), tol=1e-10).fit(x[labels >= 0], labels[labels >= 0])
+        expected = LogisticRegression(alpha=0.05 * 200, tol=1e-10).fit(x[labels >= 0], labels[labels >= 0])
         np.testing.assert_allclose(column, expected.decision_function(x), atol=1e-5)
 
     measured = learner.evaluate(model, data)

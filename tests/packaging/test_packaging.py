@@ -44,7 +44,7 @@ def test_image_has_two_stages_on_pinned_slim_bases() -> None:
     bases = [rest.split()[0] for name, rest in instructions() if name == "FROM"]
     assert len(bases) == 2
     for base in bases:
-        assert re.fullmatch(r"python:3\.1[123]-slim-[a-z]+", base), base
+        assert re.fullmatch(r"python:3\.14-slim-[a-z]+", base), base
 
 
 def test_image_installs_pinned_versions() -> None:

@@ -121,7 +121,9 @@ def test_workbook_keeps_text_as_text(tmp_path: Path) -> None:
     workbook.close()
 
     # openpyxl decodes only some of Excel's escape sequences.
-    cells = CalamineWorkbook.from_path(tmp_path / "hostile.xlsx").get_sheet_by_index(0).to_python()
+    cells = (
+        CalamineWorkbook.from_path(tmp_path / "hostile.xlsx").get_sheet_by_index(0, load_merged_cells=False).to_python()
+    )
     assert [row[0] for row in cells[1 : len(texts) + 1]] == texts
 
     with zipfile.ZipFile(tmp_path / "hostile.xlsx") as archive:

@@ -18,14 +18,13 @@ import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias
 
 from safetensors.numpy import load_file
 
 from hansa import cli
 
 Table: TypeAlias = dict[str, Any]
-T = TypeVar("T")
 
 HERE: Final = Path(__file__).resolve().parent
 ROOT: Final = HERE.parent.parent
@@ -176,7 +175,7 @@ def _get_last_line(text: str) -> str:
 # Federations
 
 
-def wait_for(condition: Callable[[], T], what: str = "a condition") -> T:
+def wait_for[T](condition: Callable[[], T], what: str = "a condition") -> T:
     """Return the first true value of ``condition()``.
 
     Raises:

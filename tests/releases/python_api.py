@@ -64,7 +64,7 @@ def list_parameters(function: Any, is_bound: bool = False) -> list[str] | None:
     """Return the parameters of a function or class as they are written; None where Python does not know them."""
     try:
         return describe_signature(inspect.signature(function), is_bound)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
 
 

@@ -162,7 +162,7 @@ def test_head_equals_the_pooled_penalized_fit(classes):
     penalty = run.metrics["chosen_l2"] * len(x)
     if classes:
         rows_of_weights = 2 if classes == 2 else 1  # scikit-learn fits only the difference of two classes
-        reference = LogisticRegression(C=rows_of_weights / penalty, max_iter=1000).fit(x, y)
+        reference = LogisticRegression(alpha=penalty / rows_of_weights, max_iter=1000).fit(x, y)
         expected = reference.predict_proba(x)
         predicted = softmax(predicted, axis=1)
     else:

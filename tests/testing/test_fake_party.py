@@ -77,7 +77,7 @@ def test_endless_wait_and_foreign_await_raise() -> None:
         await me.recv(TrainTask, within=None)
 
     @types.coroutine
-    def elsewhere() -> Generator[None, None, None]:
+    def elsewhere() -> Generator[None]:
         yield
 
     async def foreign(me: Party) -> None:

@@ -6,7 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -24,7 +24,6 @@ from tests.vertical.secureboost.cases import SMALL_TREES, data
 
 pytestmark = pytest.mark.slow
 
-M = TypeVar("M", bound=Message)
 
 TABLES = {
     "guest": hs.data.Columns({"guest": table(BANK, labelled=True)}),
@@ -50,7 +49,7 @@ def deployed(
     return asyncio.run(run())
 
 
-def result(owner: Owner, name: str, kind: type[M]) -> M:
+def result[M: Message](owner: Owner, name: str, kind: type[M]) -> M:
     assert not owner.troubles and not owner.failures, (owner.troubles, owner.failures)
     (outcome,) = [event for event in owner.parties[name].reports if isinstance(event, Ended)]
     assert outcome.result is not None

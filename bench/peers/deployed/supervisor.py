@@ -15,13 +15,16 @@ import sys
 from pathlib import Path
 
 _PR_SET_CHILD_SUBREAPER = 36
+_SYS_PIDFD_OPEN = 434
 
 
 def main(command: list[str]) -> int:
     """Return the command's exit status, or 1 if it had to be killed."""
-    ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    libc = ctypes.CDLL(None)
+    libc.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     process = subprocess.Popen(command, stdin=subprocess.DEVNULL)
-    select.select([sys.stdin, os.pidfd_open(process.pid)], [], [])
+    pidfd = libc.syscall(_SYS_PIDFD_OPEN, process.pid, 0)  # portable builds of Python lack os.pidfd_open
+    select.select([sys.stdin, pidfd], [], [])
     status = process.poll()
 
     # The children of each killed process become this one's, and are killed in the next pass.

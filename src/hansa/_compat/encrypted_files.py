@@ -48,7 +48,7 @@ def decrypt(encrypted: BinaryIO, plain: BinaryIO, secret: bytes) -> None:
         next_chunk = encrypted.read(_CHUNK + _TAG_BYTES)
         try:
             plain.write(cipher.decrypt(_nonce(index, last=not next_chunk), chunk, None))
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             raise SealError(f"the encrypted file was modified or truncated at chunk {index + 1:,}") from None
 
         if not next_chunk:

@@ -155,7 +155,7 @@ def _is_subset(part: Any, whole: Any) -> bool:
     if isinstance(part, Mapping) and isinstance(whole, Mapping):
         return all(key in whole and _is_subset(value, whole[key]) for key, value in part.items())
     if isinstance(part, list) and isinstance(whole, list):
-        return len(part) == len(whole) and all(map(_is_subset, part, whole))
+        return len(part) == len(whole) and all(map(_is_subset, part, whole, strict=True))
     return bool(part == whole)
 
 
@@ -178,7 +178,7 @@ def _settings_match(text: str, settings: Simulation) -> bool:
 
     try:
         return _describes_all(ast.parse(text, mode="eval").body, values)
-    except (SyntaxError, ValueError, RecursionError):
+    except SyntaxError, ValueError, RecursionError:
         return False
 
 
@@ -201,10 +201,12 @@ def _describes(node: ast.expr, value: Any) -> bool:
         case ast.Call(func=ast.Attribute(value=ast.Name(id="np")), args=[number]):  # np.float64(0.5)
             return _describes(number, value)
         case ast.Tuple(elts=items) | ast.List(elts=items) if isinstance(value, tuple | list):
-            return len(items) == len(value) and all(map(_describes, items, value))
+            return len(items) == len(value) and all(map(_describes, items, value, strict=True))
         case ast.Dict(keys=keys, values=items) if isinstance(value, Mapping):
             names = [None if key is None else ast.literal_eval(key) for key in keys]
-            return set(names) == set(value) and all(map(_describes, items, (value[name] for name in names)))
+            return set(names) == set(value) and all(
+                map(_describes, items, (value[name] for name in names), strict=True)
+            )
         case ast.Name(id="inf"):
             return bool(value == math.inf)
 

@@ -8,15 +8,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
 from hansa.core.message import ContentKind
 from hansa.core.privacy.facts import Fact
 from hansa.privacy.statement_fields import Disclosure, StatementFields
-
-_Statement = TypeVar("_Statement", bound=StatementFields)
 
 _EXPOSURE: Final = "In this run, "
 _REMEDY: Final = "The remedy is "
@@ -52,7 +50,7 @@ _TEST_METRICS: Final = re.compile(r"one (party|peer)'s metrics .*test.*")
 """The disclosure of a party's test metrics."""
 
 
-def add_facts(statement: _Statement) -> _Statement:
+def add_facts[Statement: StatementFields](statement: Statement) -> Statement:
     """Return a statement of an earlier release with the fields that follow from its sentences."""
     leaks = _list_threats_after(statement, _EXPOSURE)
     own_guarantee, separator, _ = statement.guarantee.partition(_WITH_ANCESTORS)

@@ -205,7 +205,7 @@ def _read_offered(table: Table, stored: str, checker: OutputChecker) -> Column |
         if stored not in table.variables:
             checker.require_allowed_columns({stored})
         return table[stored]
-    except (DataError, DisclosureRefusal):
+    except DataError, DisclosureRefusal:
         return None
 
 

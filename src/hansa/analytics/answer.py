@@ -129,7 +129,7 @@ class Answer(Message, frozen=True, omit_defaults=True):
             table[name] = np.array(values)
 
         for name, texts in (self.texts or {}).items():
-            cells = list(map(read_cell, columns[name], texts))
+            cells = list(map(read_cell, columns[name], texts, strict=True))
             if any(isinstance(cell, str) for cell in cells):
                 table[name] = np.array(cells, object)
         return table

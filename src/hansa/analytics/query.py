@@ -105,7 +105,7 @@ def format_date(days: float) -> str:
     try:
         # Rounded to 10 microseconds, of which a day has 8,640,000,000.
         moment = _EPOCH + timedelta(microseconds=10 * round(days * 8_640_000_000))
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         return ""
     return moment.isoformat().removesuffix("T00:00:00")
 

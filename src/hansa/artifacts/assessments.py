@@ -25,5 +25,5 @@ def read_assessments(status: Mapping[str, Any]) -> list[Assessment]:
     """Return the assessments in a run's status; none if they are missing or malformed."""
     try:
         return msgspec.convert(status.get(_KEY, []), list[Assessment])
-    except (msgspec.ValidationError, UnicodeEncodeError):
+    except msgspec.ValidationError, UnicodeEncodeError:
         return []

@@ -203,5 +203,5 @@ def read_results(status: Mapping[str, Any]) -> list[Classification]:
     """Return the entry ``classification`` of a run's status; nothing if it is missing or malformed."""
     try:
         return msgspec.convert(status.get("classification", []), list[Classification])
-    except (msgspec.ValidationError, UnicodeEncodeError):
+    except msgspec.ValidationError, UnicodeEncodeError:
         return []

@@ -23,5 +23,5 @@ def read_own_comparison(folder: Path) -> OwnComparison | None:
     """Return the owner's comparison in a folder; None if it is missing or damaged."""
     try:
         return msgspec.json.decode((folder / FILE).read_bytes(), type=OwnComparison)
-    except (OSError, ValueError, msgspec.DecodeError):
+    except OSError, ValueError, msgspec.DecodeError:
         return None

@@ -97,7 +97,7 @@ class _LazyTable(Mapping[str, V]):
         return self._decoded().items()
 
 
-def _lazy_table(raw: msgspec.Raw | None, decode: Callable[[msgspec.Raw], dict[str, V]]) -> Mapping[str, V]:
+def _lazy_table[V](raw: msgspec.Raw | None, decode: Callable[[msgspec.Raw], dict[str, V]]) -> Mapping[str, V]:
     """Return a table that is decoded on first access, or a plain empty dict if there is nothing to decode."""
     if raw is None or len(raw) == len("{}"):
         return {}
@@ -108,7 +108,7 @@ def _parse_line(line: bytes) -> RoundRecord | None:
     """Parse one line, falling back to lenient parsing if it does not match the schema; return None if it is malformed."""
     try:
         entry = _line_decoder.decode(line)
-    except (msgspec.MsgspecError, UnicodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeError, RecursionError:
         return _parse_leniently(line)
 
     formats.METRICS.check(entry.format, "metrics.jsonl")
@@ -137,7 +137,7 @@ def _parse_leniently(line: bytes) -> RoundRecord | None:
         fields = _fields_decoder.decode(line)
         tables = {name: fields.pop(name, None) for name in ("parties", "verdicts", "invited", "credits")}
         data = {name: msgspec.json.decode(raw) for name, raw in fields.items()}
-    except (msgspec.MsgspecError, UnicodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeError, RecursionError:
         return None
 
     formats.METRICS.check(data.get("format"), "metrics.jsonl")

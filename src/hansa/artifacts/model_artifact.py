@@ -375,7 +375,7 @@ def _build_learner(path: Path, settings: str, trust_code: bool) -> Learner:
 
     try:
         table = json.loads(settings)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ConfigError(f"{path} is not a valid Hansa model file: its learner is damaged") from None
 
     untrusted = [name for name in _list_references(table) if not registry.is_listed(name, _TRUSTED_CODE)]

@@ -182,7 +182,7 @@ def read_lineage(file: IO[bytes] | mmap) -> str:
 
     try:
         lineage = json.loads(file.read(size))["__metadata__"][_LINEAGE]
-    except (ValueError, KeyError, TypeError, RecursionError):
+    except ValueError, KeyError, TypeError, RecursionError:
         return ""
 
     # JSON can hold lone surrogates, which could not be written anywhere later.

@@ -84,7 +84,7 @@ def read(folder: Path, kinds: Iterable[type[Message]]) -> SavedStates:
 
     try:
         view = map_file(folder / FILE)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise ConfigError(
             f"{folder} holds no party states: the run has not finished, or no party saved a state"
         ) from None

@@ -134,7 +134,7 @@ def read_answer(status: Mapping[str, object]) -> AnswerView | None:
         fields["values"] = [[_null_to_nan(value) for value in column] for column in fields["values"]]
         fields["notes"] = {name: _null_to_nan(value) for name, value in fields.get("notes", {}).items()}
         return msgspec.convert(fields, AnswerView)
-    except (ValueError, TypeError, LookupError, AttributeError, RecursionError):
+    except ValueError, TypeError, LookupError, AttributeError, RecursionError:
         return None
 
 

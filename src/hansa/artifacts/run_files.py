@@ -34,7 +34,7 @@ def read_json_object(path: Path) -> dict[str, Any]:
 
     try:
         value = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ConfigError(f"{path} is not valid JSON; the run folder is damaged") from None
 
     if not isinstance(value, dict):

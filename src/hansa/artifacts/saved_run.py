@@ -558,7 +558,7 @@ class SavedRun(NotAnEstimator):
         declared = {name: MetricTraits(better=better) for name, better in self.directions.items()}
         try:
             return declared | msgspec.convert(self.table("metric_traits"), dict[str, MetricTraits])
-        except (msgspec.ValidationError, UnicodeEncodeError):  # a damaged entry must not make the run unreadable
+        except msgspec.ValidationError, UnicodeEncodeError:  # a damaged entry must not make the run unreadable
             return declared
 
     @property
@@ -582,7 +582,7 @@ class SavedRun(NotAnEstimator):
         """The plan's privacy statement, or None if the folder has none, as in earlier versions."""
         try:
             statement = load_statement(self.status)
-        except (msgspec.ValidationError, UnicodeEncodeError):  # the latter for a lone surrogate
+        except msgspec.ValidationError, UnicodeEncodeError:  # the latter for a lone surrogate
             return None
 
         if statement is not None and self.virtual:  # releases up to 0.6.0 did not record that

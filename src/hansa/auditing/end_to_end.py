@@ -345,4 +345,4 @@ def _train_attack(on_data: Floats, on_neighbour: Floats) -> _LinearAttack:
 
     # The threshold lies midway between the two datasets' mean scores.
     threshold = (on_data + on_neighbour).mean(axis=0) @ weights / 2
-    return _LinearAttack(weights, threshold)
+    return _LinearAttack(weights, float(threshold))

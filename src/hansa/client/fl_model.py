@@ -8,7 +8,7 @@ from enum import Enum
 from typing import Any
 
 
-class ParamsType(str, Enum):  # noqa: UP042 - the script's Python may be 3.9
+class ParamsType(str, Enum):
     """Whether ``params`` holds the trained model, or its difference from the received one."""
 
     FULL = "FULL"

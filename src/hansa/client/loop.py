@@ -304,7 +304,7 @@ def _save_objects(task: Task, objects: Sequence[Any]) -> None:
 def _restore_objects(task: Task, objects: Sequence[Any]) -> None:
     """Load what :func:`_save_objects` saved in an earlier round, if anything."""
     if objects:
-        for stateful, state in zip(objects, read_kept_states(task)):  # noqa: B905 - the script's Python may be 3.9
+        for stateful, state in zip(objects, read_kept_states(task)):
             stateful.load_state_dict(state)
 
 

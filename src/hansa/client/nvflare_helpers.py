@@ -110,7 +110,7 @@ class PTFedProxLoss:
         self.mu = mu
 
     def __call__(self, input: Any, target: Any) -> Any:
-        pairs = zip(input.parameters(), target.parameters())  # noqa: B905 - the script's Python may be 3.9
+        pairs = zip(input.parameters(), target.parameters())
         return self.mu / 2 * sum((local - origin).square().sum() for local, origin in pairs)
 
 
@@ -119,7 +119,7 @@ def make_keras_fedprox_loss(local_model_weights: Any, global_model_weights: Any,
     tensorflow = import_module("tensorflow")
 
     def fedprox_loss(y_true: Any, y_pred: Any) -> Any:
-        pairs = zip(local_model_weights, global_model_weights)  # noqa: B905
+        pairs = zip(local_model_weights, global_model_weights)
         half_squared_distance = sum(tensorflow.nn.l2_loss(local - origin) for local, origin in pairs)
         return loss_fun(y_true, y_pred) + mu * half_squared_distance
 

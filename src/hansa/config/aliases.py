@@ -27,14 +27,13 @@ from hansa.core.renames.classes import list_former_fields
 from hansa.core.renames.keywords import accept_former_keywords
 from hansa.errors import ConfigError
 
-T = TypeVar("T")
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 _IS_ADAPTED: Final = "__hansa_adapted__"
 """The attribute that marks a class whose own ``__init__`` and ``__repr__`` have been adapted."""
 
 
-def accepts_former_spellings(cls: type[T]) -> type[T]:
+def accepts_former_spellings[T](cls: type[T]) -> type[T]:
     """Add the former keywords, attributes and values to a class and its subclasses.
 
     Place it above ``@dataclass``.

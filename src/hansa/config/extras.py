@@ -16,7 +16,7 @@ from hansa.errors import ConfigError, MissingExtra
 MODULES: Final[Mapping[str, tuple[str, ...]]] = {
     "site": (
         *("grpc", "prometheus_client", "requests", "h11", "uvicorn", "websockets", "cbor2", "pyrage"),  # deployment
-        *("dp_accounting", "gmpy2", "rbcl", "zstandard"),  # protocols and stages
+        *("dp_accounting", "gmpy2", "rbcl", "btclib_secp256k1", "zstandard"),  # protocols and stages
         *("scipy", "formulaic", "pandas"),  # analytics
         *("python_calamine", "pyreadstat", "sqlalchemy", "psycopg", "pymysql"),  # readers
         *("obstore", "botocore", "opentelemetry", "starlette", "authlib", "joserfc", "aiohttp", "uvloop"),  # services
@@ -36,7 +36,7 @@ MODULES: Final[Mapping[str, tuple[str, ...]]] = {
     "tensorboard": ("tensorboard",),
     "mlflow": ("mlflow",),
     "wandb": ("wandb",),
-    "secp256k1": ("coincurve", "Crypto", "rlp"),
+    "secp256k1": ("btclib_secp256k1", "Crypto", "rlp"),
     "ray": ("ray",),
     "search": ("optuna",),
     "export": ("onnx", "onnxruntime", "onnxscript", "skl2onnx", "skops"),

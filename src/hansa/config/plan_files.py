@@ -88,7 +88,7 @@ def _find_module_file(name: str) -> Path | None:
     """Return the file from which Python imports a module, or has imported it."""
     try:
         spec = find_spec(name)
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return None
 
     if spec is None or not spec.has_location or spec.origin is None:

@@ -59,7 +59,7 @@ def format_sequence(values: Sequence[float]) -> str | None:
         step = (second - first).normalize()
         text = f"{first:f} to {last:f} by {step:f}"
         is_exact = parse_sequence(text) == tuple(values)
-    except (ArithmeticError, ConfigError):
+    except ArithmeticError, ConfigError:
         return None
     return text if is_exact else None
 

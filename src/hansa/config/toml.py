@@ -283,7 +283,7 @@ def respell_text(text: str, spelling: Spelling) -> str:
         # The text is untrusted, and an owner approves what is shown, so check that the result means the same.
         written = to_toml(respelled)
         return written if tables_of(written) == respelled else text
-    except (ConfigError, AttributeError, TypeError):  # to_toml expects a plan's types, and no dates
+    except ConfigError, AttributeError, TypeError:  # to_toml expects a plan's types, and no dates
         return text
 
 

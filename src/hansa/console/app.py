@@ -249,7 +249,7 @@ class Console:
         if session.principal is not None and session.principal.certificate and self._guests is not None:
             try:
                 self._guests.kind(session.principal.certificate)  # raises if the guest is no longer a member
-            except (IdentityError, NotAuthorized):
+            except IdentityError, NotAuthorized:
                 self._sessions.close(token)
                 raise
 

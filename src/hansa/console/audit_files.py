@@ -48,7 +48,7 @@ def parse_record(line: bytes) -> StoredRecord:
     """Parse a line that may have been tampered with."""
     try:
         return msgspec.json.decode(line, type=StoredRecord)
-    except (msgspec.MsgspecError, RecursionError, UnicodeError):
+    except msgspec.MsgspecError, RecursionError, UnicodeError:
         return StoredRecord()
 
 

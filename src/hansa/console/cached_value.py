@@ -5,9 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from typing import Final, Generic, NamedTuple, TypeVar, final
-
-T = TypeVar("T")
+from typing import Final, NamedTuple, final
 
 PERIOD: Final = 1.0
 """Minimum TTL, in seconds."""
@@ -15,13 +13,13 @@ _TTL_FACTOR: Final = 30
 """The TTL as a multiple of the CPU time of a refresh, which limits refreshes to 1/30 of a core."""
 
 
-class _Entry(NamedTuple, Generic[T]):
+class _Entry[T](NamedTuple):
     value: T
     expires: float
 
 
 @final
-class CachedValue(Generic[T]):
+class CachedValue[T]:
     """A value that is recomputed on demand once its TTL has expired. Concurrent callers share one computation.
 
     >>> clock, results = iter([0.0, 0.1, 2.0, 2.0, 2.0]), iter(["first", "second"])

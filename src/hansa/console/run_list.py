@@ -247,6 +247,6 @@ def _format_metric(row: RunRow, name: str) -> tuple[str, str]:
 def _format_time(seconds: float) -> tuple[str, str]:
     try:
         moment = datetime.fromtimestamp(seconds, UTC)
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return "", ""
     return f"{moment:%Y-%m-%d}", f"{moment:%H:%M} UTC"

@@ -9,7 +9,6 @@ a code can therefore still show its sentence.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TypeVar
 
 import msgspec
 
@@ -20,9 +19,6 @@ class Code(msgspec.Struct, frozen=True, tag_field="code"):
     Codes are stored and sent to other releases, so a released code keeps its name and its fields. It may gain a field
     with a default, because readers ignore the fields that they do not know.
     """
-
-
-C = TypeVar("C", bound=Code)
 
 
 class _Header(msgspec.Struct):
@@ -36,7 +32,7 @@ def encode_code(code: Code | None) -> bytes:
     return msgspec.json.encode(code)
 
 
-def decode_code(detail: bytes, kinds: Iterable[type[C]]) -> C | None:
+def decode_code[C: Code](detail: bytes, kinds: Iterable[type[C]]) -> C | None:
     """Return the code in ``detail`` if it is one of ``kinds``, and otherwise None.
 
     This never raises: the code may come from a newer release, and a message must not be rejected because of it.
@@ -56,6 +52,6 @@ def decode_code(detail: bytes, kinds: Iterable[type[C]]) -> C | None:
         for kind in kinds:
             if kind.__struct_config__.tag == name:
                 return msgspec.json.decode(detail, type=kind)
-    except (msgspec.MsgspecError, UnicodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeError, RecursionError:
         return None
     return None

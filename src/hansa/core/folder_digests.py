@@ -47,7 +47,7 @@ def find_damage(folder: Path, listing: Path) -> str:
 
     try:
         recorded = dict(json.loads(listing.read_bytes()))
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return f"{listing} is damaged"
 
     try:

@@ -1,29 +1,20 @@
 """Inspect a user's functions and classes without requiring that their annotations can be evaluated.
 
-From Python 3.14 on, annotations are lazy (PEP 649), so a valid program may name a type that it imports only for type
+Annotations are lazy (PEP 649), so a valid program may name a type that it imports only for type
 checkers. By default, :mod:`inspect` then raises a ``NameError``.
 """
 
 from __future__ import annotations
 
 import inspect
-import sys
+from annotationlib import Format
 from collections.abc import Callable
 from dataclasses import fields, is_dataclass
 from functools import cache, partial
-from typing import Any, TypeGuard, TypeVar
+from typing import Any, TypeGuard
 
-Record = TypeVar("Record")
-Interface = TypeVar("Interface")
-
-if sys.version_info >= (3, 14):
-    from annotationlib import Format
-
-    get_signature = partial(inspect.signature, annotation_format=Format.FORWARDREF)
-    get_annotations = partial(inspect.get_annotations, format=Format.FORWARDREF)
-else:
-    get_signature = inspect.signature
-    get_annotations = inspect.get_annotations
+get_signature = partial(inspect.signature, annotation_format=Format.FORWARDREF)
+get_annotations = partial(inspect.get_annotations, format=Format.FORWARDREF)
 
 
 def get_field_values(component: object) -> dict[str, Any]:
@@ -38,7 +29,7 @@ def is_built_in(component: object) -> bool:
     return type(component).__module__.startswith("hansa.")
 
 
-def implements(component: object, interface: Callable[..., Interface]) -> TypeGuard[Interface]:
+def implements[Interface](component: object, interface: Callable[..., Interface]) -> TypeGuard[Interface]:
     """Return whether a component has every method and property that a ``typing.Protocol`` defines, and none is None.
 
     ``isinstance`` on such a class is too slow to call for every client. From Python 3.12 on, it also misses the members that
@@ -57,7 +48,7 @@ def _list_members(interface: object) -> tuple[str, ...]:
     return members
 
 
-def find_declaration(component: Any, method: str, kind: type[Record]) -> Record | None:
+def find_declaration[Record](component: Any, method: str, kind: type[Record]) -> Record | None:
     """Return the record that a method of the component's class returns, or None if it has no such method.
 
     A class that predates the contract may use the method's name for a field, or for a method with another purpose.

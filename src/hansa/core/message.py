@@ -37,7 +37,7 @@ import struct
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
-from typing import Any, ClassVar, Final, Literal, TypeAlias, TypeVar, overload
+from typing import Any, ClassVar, Final, Literal, TypeAlias, overload
 
 import msgspec
 import numpy as np
@@ -107,8 +107,6 @@ class Message(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     content_kind: ClassVar[ContentKind] = "data"
 
 
-M = TypeVar("M", bound=Message)
-_S = TypeVar("_S", bound=msgspec.Struct)
 Frame: TypeAlias = bytes | bytearray | memoryview
 
 
@@ -176,7 +174,7 @@ def parts(message: Message) -> list[bytes | memoryview]:
 
 
 @overload
-def decode(frame: Frame, kinds: type[M], max_bytes: int = MAX_FRAME, own: bool = False) -> M: ...
+def decode[M: Message](frame: Frame, kinds: type[M], max_bytes: int = MAX_FRAME, own: bool = False) -> M: ...
 @overload
 def decode(frame: Frame, kinds: Iterable[type[Message]], max_bytes: int = MAX_FRAME, own: bool = False) -> Message: ...
 def decode(
@@ -280,7 +278,7 @@ def open_fields(frame: Frame) -> dict[str, Any]:
     return fields
 
 
-def from_fields(fields: Mapping[str, Any], kind: type[_S]) -> _S:
+def from_fields[S: msgspec.Struct](fields: Mapping[str, Any], kind: type[S]) -> S:
     """Build a message, or a struct with some of its fields, from the result of :func:`open_fields`. Missing fields take their defaults."""
     return msgspec.convert(fields, kind, dec_hook=_decode_custom)
 
@@ -361,9 +359,9 @@ def _shorten_headers(encoded: bytes) -> bytes:
 def _are_equivalent(sent: Any, expected: Any) -> bool:
     """Return whether two decoded bodies are equal, allowing an int in ``sent`` for an equal float in ``expected``."""
     if isinstance(sent, dict) and isinstance(expected, dict):
-        return list(sent) == list(expected) and all(map(_are_equivalent, sent.values(), expected.values()))
+        return list(sent) == list(expected) and all(map(_are_equivalent, sent.values(), expected.values(), strict=True))
     if isinstance(sent, list) and isinstance(expected, list):
-        return len(sent) == len(expected) and all(map(_are_equivalent, sent, expected))
+        return len(sent) == len(expected) and all(map(_are_equivalent, sent, expected, strict=True))
     if type(sent) is int and type(expected) is float:
         return sent == expected
     if type(sent) is not type(expected):

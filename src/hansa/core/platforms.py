@@ -12,14 +12,13 @@ import time
 from collections.abc import Callable, Iterator
 from io import BufferedReader
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from hansa.errors import ConfigError
 
 if TYPE_CHECKING or sys.platform == "win32":
     from hansa.core.windows import files as windows_files
 
-T = TypeVar("T")
 
 WINDOWS: Final = sys.platform == "win32"
 MACOS: Final = sys.platform == "darwin"
@@ -87,7 +86,7 @@ def fsync(descriptor: int) -> None:
     os.fsync(descriptor)
 
 
-def retry_while_in_use(operation: Callable[[], T], *, refusal: type[OSError] = PermissionError) -> T:
+def retry_while_in_use[T](operation: Callable[[], T], *, refusal: type[OSError] = PermissionError) -> T:
     """Return the result of an operation on a file, such as renaming or deleting it.
 
     Windows refuses while another process, such as the console or a virus scanner, has the file open. The operation is retried there

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable
 from hashlib import blake2b
-from typing import Any, Generic, Literal, Protocol, TypeAlias, TypeVar, final
+from typing import Any, Literal, Protocol, TypeAlias, final
 
 import numpy as np
 
@@ -36,11 +36,8 @@ class Recorded(Protocol):
         ...
 
 
-S = TypeVar("S", bound=Recorded)
-
-
 @final
-class Replay(Generic[S]):
+class Replay[S: Recorded]:
     """The logged results of one program, and the number of messages that it had sent.
 
     The program is recovering while results remain. It diverges if it requests a different kind of result than the log

@@ -16,13 +16,11 @@ mypy checks both sides::
 from __future__ import annotations
 
 from importlib import import_module
-from typing import Generic, TypeVar, final
-
-T = TypeVar("T")
+from typing import final
 
 
 @final
-class Service(Generic[T]):
+class Service[T]:
     """A function, or a dataclass of functions, that an optional part or ``hansa._compat`` provides.
 
     Args:

@@ -20,11 +20,9 @@ import functools
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import InitVar, dataclass
-from typing import Any, Final, Self, SupportsIndex, TypeVar, cast, final
+from typing import Any, Final, Self, SupportsIndex, cast, final
 
 from hansa.core.introspection import get_signature
-
-Function = TypeVar("Function", bound=Callable[..., Any])
 
 _RECORD: Final = "_stated_settings"
 """The name of the record, as an attribute and as the keyword under which ``dataclasses.replace`` passes it on."""
@@ -77,7 +75,7 @@ def set_stated_names(component: object, names: Iterable[str]) -> None:
         vars(component)[_RECORD] = tuple(names)
 
 
-def records_own_arguments(factory: Function) -> Function:
+def records_own_arguments[Function: Callable[..., Any]](factory: Function) -> Function:
     """Make a function that passes all its parameters to a component record only those that its own caller gave."""
     parameters = list(get_signature(factory).parameters)
 

@@ -11,11 +11,8 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import lru_cache
-from typing import TypeVar
 
 from threadpoolctl import ThreadpoolController
-
-T = TypeVar("T")
 
 
 def _get_import_state() -> tuple[int, str]:
@@ -58,7 +55,7 @@ def has_address_space_limit() -> bool:
     return any(resource.getrlimit(kind)[0] != resource.RLIM_INFINITY for kind in kinds)
 
 
-def call_ahead(calls: Iterable[Callable[[], T]], *, threads: int) -> Generator[T, None, None]:
+def call_ahead[T](calls: Iterable[Callable[[], T]], *, threads: int) -> Generator[T]:
     """Yield the results of the calls in their order. Close the generator to end its threads."""
     if threads <= 1:
         yield from (call() for call in calls)
@@ -77,7 +74,7 @@ def call_ahead(calls: Iterable[Callable[[], T]], *, threads: int) -> Generator[T
             yield get_result()
 
 
-def _submit(pool: ThreadPoolExecutor, call: Callable[[], T]) -> Callable[[], T]:
+def _submit[T](pool: ThreadPoolExecutor, call: Callable[[], T]) -> Callable[[], T]:
     """Start a call, and return the function that waits for its result."""
     try:
         return pool.submit(call).result

@@ -9,14 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 import msgspec
 import numpy as np
 
 from hansa.core.tensor import Array, Tensor, is_half
-
-U = TypeVar("U")
 
 
 class Update(msgspec.Struct, frozen=True, gc=False):
@@ -85,7 +83,7 @@ class Randomized(msgspec.Struct, frozen=True, gc=False):
 V = TypeVar("V", Update, Bounded, Randomized)
 
 
-class Encoded(msgspec.Struct, Generic[V], frozen=True, gc=False):
+class Encoded[V: (Update, Bounded, Randomized)](msgspec.Struct, frozen=True, gc=False):
     """An update that only its codec can decode. The type argument is the type before encoding."""
 
     parts: Mapping[str, Tensor]
@@ -114,7 +112,7 @@ class Discretized(msgspec.Struct, frozen=True, gc=False):
 
 
 @dataclass(frozen=True, slots=True)
-class Mean(Generic[U]):
+class Mean[U]:
     """The average of a round's contributions.
 
     Args:

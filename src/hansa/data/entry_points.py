@@ -12,12 +12,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import wraps
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from hansa.data.read_context import WITHOUT_DP, ReadContext
 from hansa.data.read_report import Loaded, ReadReport
-
-Data = TypeVar("Data")
 
 
 class _Caller(NamedTuple):
@@ -47,7 +45,7 @@ def get_caller_context() -> ReadContext:
     return WITHOUT_DP if caller is None else caller.context
 
 
-def return_to_user(loaded: Loaded[Data]) -> Data:
+def return_to_user[Data](loaded: Loaded[Data]) -> Data:
     """Return the data of a public entry point, and leave its report with the reader that called the user's code."""
     caller = _CALLER.get()
     if caller is not None:
@@ -55,7 +53,7 @@ def return_to_user(loaded: Loaded[Data]) -> Data:
     return loaded.data
 
 
-def make_entry_point(name: str, read: Callable[..., Loaded[Data]]) -> Callable[..., Data]:
+def make_entry_point[Data](name: str, read: Callable[..., Loaded[Data]]) -> Callable[..., Data]:
     """Return the public function ``name(rest, **options)`` of a dataset's reader ``read(rest, context, **options)``."""
 
     @wraps(read)

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Generic, NamedTuple, TypeVar, final
-
-Data_co = TypeVar("Data_co", covariant=True)
+from typing import NamedTuple, final
 
 
 @final
@@ -31,7 +29,7 @@ class ReadReport:
     skipped_features: bool = False
 
 
-class Loaded(NamedTuple, Generic[Data_co]):
+class Loaded[Data_co](NamedTuple):
     """A source's data, and the report on reading it."""
 
     data: Data_co

@@ -141,7 +141,8 @@ def neutralize_features(shard: Shard, declared: Collection[str]) -> Shard:
     _, persons = np.unique(rows if train.persons is None else train.persons[rows], return_inverse=True)
 
     is_changed = np.zeros(train.shape[0], bool)
-    n_parts = min(math.ceil(len(rows) * min(len(is_changed), _MAX_JOINT_FEATURES) / _MAX_CELLS), persons.max() + 1)
+    n_persons = int(persons.max()) + 1
+    n_parts = min(math.ceil(len(rows) * min(len(is_changed), _MAX_JOINT_FEATURES) / _MAX_CELLS), n_persons)
     for part in range(n_parts):
         is_in_part = persons % n_parts == part
         before = _fill_gaps(x[rows[is_in_part]])

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar, final
+from typing import Any, Final, final
 
 import msgspec
 import numpy as np
@@ -91,9 +91,6 @@ class MassState(PeerState, frozen=True):
     owed: dict[str, Owed] = {}
 
 
-M = TypeVar("M", bound=MassState)
-
-
 @final
 @dataclass(frozen=True, kw_only=True)
 class PushSum(Gossip):
@@ -163,7 +160,7 @@ async def _run_peer(protocol: PushSum, learner: Learner, me: Party) -> Params:
     return get_full_model(learner, state.params, me.data.train)
 
 
-async def push_mass(
+async def push_mass[M: MassState](
     protocol: Gossip, me: Party, state: M, mass: Array, targets: Sequence[str], round: int
 ) -> tuple[Array, M]:
     """Split ``mass`` among the responsive ``targets`` and this peer; return the retained part and the new state."""
@@ -184,7 +181,9 @@ async def push_mass(
     return share, replace(state, given=given, owed=owed)
 
 
-async def accept_mass(me: Party, state: M, messages: Mapping[str, RunningSum]) -> tuple[dict[str, Array], M]:
+async def accept_mass[M: MassState](
+    me: Party, state: M, messages: Mapping[str, RunningSum]
+) -> tuple[dict[str, Array], M]:
     """Acknowledge the neighbours' running sums; return the new mass in each, and the new state."""
     taken = dict(state.taken)
     shares = dict[str, Array]()

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, Generic, Literal, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
 import msgspec
 import numpy as np
@@ -133,7 +133,6 @@ class PeerState(Message, frozen=True):
 
 
 S = TypeVar("S", bound=PeerState)
-L = TypeVar("L", bound=Numbered)
 
 
 @accepts_former_spellings
@@ -308,7 +307,7 @@ async def init_shared_model(protocol: Gossip, learner: Learner, me: Party) -> Pa
     return params
 
 
-async def rejoin(protocol: Gossip, me: Party, state: S) -> S:
+async def rejoin[S: PeerState](protocol: Gossip, me: Party, state: S) -> S:
     """Return the state to continue from. In a resumed run, first tell the other peers which rounds this one has passed.
 
     Messages in flight are lost when a run stops, so a peer that is behind would wait for them until its timeout.
@@ -328,7 +327,7 @@ async def rejoin(protocol: Gossip, me: Party, state: S) -> S:
     return state
 
 
-def skip_released_round(learner: Learner, me: Party, state: S) -> S:
+def skip_released_round[S: PeerState](learner: Learner, me: Party, state: S) -> S:
     """Return the state to resume from, for a method that sends a round's update before checkpointing the round.
 
     An interrupted attempt may already have released the next round's update. DP-SGD accounts for one release per round,
@@ -339,7 +338,7 @@ def skip_released_round(learner: Learner, me: Party, state: S) -> S:
     return state
 
 
-async def resume(learner: Learner, me: Party, state: S) -> S:
+async def resume[S: PeerState](learner: Learner, me: Party, state: S) -> S:
     """Apply :func:`skip_released_round` and checkpoint the result, for a method whose peers share no rounds."""
     if me.has_lost_messages_since(state.agreement):
         state = msgspec.structs.replace(skip_released_round(learner, me, state), agreement=me.agreement)
@@ -368,7 +367,7 @@ async def train_locally(protocol: Gossip, learner: Learner, me: Party, params: P
 
 
 @dataclass(frozen=True)
-class Received(Generic[L]):
+class Received[L: Numbered]:
     """The messages received in one round.
 
     Args:
@@ -382,7 +381,7 @@ class Received(Generic[L]):
     notes: tuple[RoundNote, ...]
 
 
-async def receive(
+async def receive[S: PeerState, L: Numbered](
     protocol: Gossip, me: Party, neighbourhood: Neighbourhood, state: S, kind: type[L], like: Mapping[str, Tensor]
 ) -> tuple[Received[L], S]:
     """Receive the neighbours' messages for the round after ``state``; buffer early messages in the returned state.
@@ -417,7 +416,7 @@ async def receive(
     return inbox.get_received(), inbox.update_state(state)
 
 
-class _Inbox(Generic[L]):
+class _Inbox[L: Numbered]:
     """Sorts the messages that a peer receives in the round after ``state``; the arguments are those of :func:`receive`."""
 
     def __init__(
@@ -578,7 +577,7 @@ def _matches_template(message: Message, like: Mapping[str, Tensor]) -> bool:
     return True
 
 
-def _decode_buffered(ahead: Ahead, kind: type[L]) -> L:
+def _decode_buffered[L: Numbered](ahead: Ahead, kind: type[L]) -> L:
     return decode(ahead.frame.array.tobytes(), kind)
 
 
@@ -595,7 +594,7 @@ def mean_distance(local: Array, neighbours: Mapping[str, Array]) -> float:
     return float(np.mean(distances))
 
 
-async def finish_round(
+async def finish_round[S: PeerState](
     protocol: Gossip,
     learner: Learner,
     me: Party,
@@ -664,7 +663,7 @@ async def _send_evaluation(me: Party, first_peer: str, evaluation: SiteEvaluatio
         await me.send(first_peer, PeerScores(evaluation.round, write_entries(evaluation), evaluation.examples))
 
 
-async def _report(
+async def _report[S: PeerState](
     protocol: Gossip, learner: Learner, me: Party, state: S, metrics: dict[str, float], notes: list[RoundNote]
 ) -> S:
     """Evaluate the model if that is due; the first peer gathers all metrics and reports to the observer.
@@ -700,7 +699,7 @@ async def _report(
     return state
 
 
-async def _gather_scores(
+async def _gather_scores[S: PeerState](
     protocol: Gossip, me: Party, names: Sequence[str], state: S
 ) -> tuple[S, dict[str, SiteEvaluation]]:
     """Gather the other peers' metrics for this round; return them with a state that buffers only later ones."""

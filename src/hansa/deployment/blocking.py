@@ -103,6 +103,6 @@ class BlockingCall:
                 future.cancel()
 
 
-def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
+def run_blocking[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Like :func:`asyncio.run`, but callable while this thread runs an event loop."""
     return BlockingCall().run(coroutine)

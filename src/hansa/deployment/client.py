@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from hansa.core.message import Message
 from hansa.core.wire_features import Peers, WireFeature
@@ -28,8 +28,6 @@ from hansa.deployment.wire.catalogue import CommonProtocol, FindCommonProtocol, 
 from hansa.deployment.wire.fleet_releases import ReleaseFile
 from hansa.deployment.wire.request_checks import check_request
 from hansa.errors import ConfigError, IdentityError, LinkError, NotAuthorized, VersionMismatch
-
-M = TypeVar("M", bound=Message)
 
 RECONNECT_TIMEOUT: Final = 120.0
 """Seconds of continuous outage after which :func:`watch` gives up."""
@@ -130,7 +128,7 @@ def listens_at(home: Path) -> Address | None:
     """Return the current or last listening address of the hub in ``home``, as reachable from this machine, or None."""
     try:
         address = Address.of((home / ADDRESS).read_text(encoding="ascii").strip())
-    except (OSError, UnicodeDecodeError, ConfigError):
+    except OSError, UnicodeDecodeError, ConfigError:
         return None
     return address.local
 
@@ -144,7 +142,7 @@ def is_free(address: Address) -> bool:
     return True
 
 
-def ask(credentials: Credentials, request: Message, answer: type[M]) -> M:
+def ask[M: Message](credentials: Credentials, request: Message, answer: type[M]) -> M:
     """Send one request and return the response.
 
     Raises:
@@ -431,6 +429,6 @@ def all_support(credentials: Credentials, nodes: Collection[str], feature: WireF
     try:
         require_hub_support(credentials, feature)
         common = ask(credentials, FindCommonProtocol(tuple(sorted(set(nodes) - {HUB}))), CommonProtocol)
-    except (ConfigError, NotAuthorized, VersionMismatch):  # the hub will say if these prevent the run
+    except ConfigError, NotAuthorized, VersionMismatch:  # the hub will say if these prevent the run
         return False
     return Peers(common.protocol).support(feature)

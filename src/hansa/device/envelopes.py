@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -14,8 +14,6 @@ from hansa.device.interface import check_fit
 from hansa.device.report import digest_task
 from hansa.device.task import HELPER, MODEL_LABEL, PROTOCOL, SERVER, TASK_LABEL, Envelope, Model, Task
 from hansa.errors import ConfigError, IdentityError
-
-D = TypeVar("D")
 
 _KEY_BYTES: Final = 32
 _KEY_SETTINGS: Final = {SERVER: "federation_key", HELPER: "helper_key"}
@@ -110,7 +108,7 @@ class Trust(NamedTuple):
             raise Refusal("wrong_population", message)
 
 
-def parse_document(content: bytes, kind: type[D], name: str) -> D:
+def parse_document[D](content: bytes, kind: type[D], name: str) -> D:
     """Return the document that some JSON holds.
 
     Raises:
@@ -147,7 +145,7 @@ def _parse_keys(name: str, given: str | Sequence[str]) -> tuple[bytes, ...]:
 def _parse_key(name: str, text: str) -> bytes:
     try:
         key = bytes.fromhex(text)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         key = b""
 
     if len(key) != _KEY_BYTES:

@@ -273,7 +273,7 @@ def _read_body(response: http.client.HTTPResponse, content: bytearray, max_bytes
         content += chunk
 
 
-def _parse_answer(body: bytes, kind: type[A]) -> A:
+def _parse_answer[A](body: bytes, kind: type[A]) -> A:
     """Parse a successful answer. One that is malformed usually comes from a captive portal or a proxy."""
     try:
         return msgspec.json.decode(body, type=kind)
@@ -303,6 +303,6 @@ def _parse_retry_after(header: str) -> float:
     """
     try:
         seconds = float(header) if header.isdecimal() else parsedate_to_datetime(header).timestamp() - time.time()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return 0.0
     return min(max(seconds, 0.0), MAX_WAIT_SECONDS)

@@ -62,7 +62,7 @@ class GraphFiles(NamedTuple):
         try:
             interface = msgspec.json.decode(contents.pop("interface"), type=GraphInterface)
             return GraphFiles(interface=interface, **contents)
-        except (KeyError, TypeError, msgspec.DecodeError):
+        except KeyError, TypeError, msgspec.DecodeError:
             raise ConfigError(
                 f"[inputs] {GRAPHS}: the file holds no graphs for devices; remove the input, which hansa submit adds"
             ) from None

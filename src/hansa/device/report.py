@@ -224,7 +224,7 @@ def open_seed(
 
     try:
         return _SUITE.decrypt(sealed_seed, key, _make_info(task_digest, report_id) + public_share)
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         raise SealError("the report's seed was not sealed for this task") from None
 
 

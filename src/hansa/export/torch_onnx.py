@@ -104,7 +104,7 @@ def _accepts(module: torch.nn.Module, x: Array) -> bool:
     try:
         with torch.no_grad():
             module(torch.from_numpy(x))
-    except (RuntimeError, TypeError, ValueError, IndexError):
+    except RuntimeError, TypeError, ValueError, IndexError:
         return False
     return True
 
@@ -179,7 +179,7 @@ def _takes_shorter(module: torch.nn.Module, inputs: dict[str, Array]) -> bool:
     """Return whether the module also runs on sequences that are one token shorter."""
     try:
         run(module, {name: np.ascontiguousarray(values[:, 1:]) for name, values in inputs.items()})
-    except (RuntimeError, ValueError, IndexError, AssertionError):
+    except RuntimeError, ValueError, IndexError, AssertionError:
         return False
     return True
 

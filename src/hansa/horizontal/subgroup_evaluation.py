@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 from msgspec import structs
@@ -47,8 +47,6 @@ from hansa.learners.evaluation.subgroups import (
 _COUNT_UNIT: Final = 5
 """A site counts a value's people in whole multiples of this, so that the server gets no exact count of a few people."""
 _FIRST_SUBGROUP_ROUND: Final = 2
-
-_Answer = TypeVar("_Answer", bound=Numbered)
 
 
 class SubgroupValues(Numbered, frozen=True):
@@ -236,8 +234,10 @@ def _add_caveat(assessment: Assessment, caveat: str) -> Assessment:
     return structs.replace(assessment, caveats=[*assessment.caveats, caveat])
 
 
-async def _gather_all(me: Party, kind: type[_Answer], sites: Sequence[str], seconds: float) -> list[_Answer]:
-    answers: dict[str, _Answer] = {}
+async def _gather_all[Answer: Numbered](
+    me: Party, kind: type[Answer], sites: Sequence[str], seconds: float
+) -> list[Answer]:
+    answers: dict[str, Answer] = {}
     until = me.now() + seconds
     await gather(me, (kind,), sites, round=1, until=until, take=answers.__setitem__, has_quorum=at_least(len(sites)))
     if len(answers) < len(sites):

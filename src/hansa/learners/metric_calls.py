@@ -25,7 +25,7 @@ def call_metric(name: str, function: Callable[..., Any], *arguments: Any) -> flo
     """
     try:
         result = function(*arguments)
-    except (HansaError, MemoryError):
+    except HansaError, MemoryError:
         raise
     except Exception as error:  # the user's code
         _log.warning("metric %r is undefined (NaN) on these examples: %s: %s", name, type(error).__name__, error)
@@ -33,7 +33,7 @@ def call_metric(name: str, function: Callable[..., Any], *arguments: Any) -> flo
 
     try:
         return float(result.item() if hasattr(result, "item") else result)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         kind = f"an array of shape {tuple(result.shape)}" if hasattr(result, "shape") else type(result).__name__
         raise ConfigError(
             f"metric {name!r} must return one number, not {kind}; list one function per value, and return NaN where it"

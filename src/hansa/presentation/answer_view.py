@@ -67,7 +67,7 @@ class AnswerView(msgspec.Struct, frozen=True):
         if name not in self.texts:
             return values
 
-        cells = map(read_cell, values, self.texts[name])
+        cells = map(read_cell, values, self.texts[name], strict=True)
         return [cell if isinstance(cell, Rounded) else value for cell, value in zip(cells, values, strict=True)]
 
     @property
@@ -95,7 +95,7 @@ class AnswerView(msgspec.Struct, frozen=True):
         columns = []
         for name, values in zip(self.names, self.values, strict=True):
             texts = self.texts.get(name, [""] * len(values))
-            columns.append(list(map(read_cell, values, texts)))
+            columns.append(list(map(read_cell, values, texts, strict=True)))
         return columns
 
     def is_covariance(self, name: str) -> bool:

@@ -59,7 +59,7 @@ def _find_target_range(plan: Plan) -> tuple[float, float] | None:
         mean = entry.get("mean", 0.0)
         reach = _TARGET_REACH * entry["deviation"]
         return mean - reach, mean + reach
-    except (KeyError, TypeError, ValueError):  # the codebook's reader reports an invalid entry
+    except KeyError, TypeError, ValueError:  # the codebook's reader reports an invalid entry
         return None
 
 

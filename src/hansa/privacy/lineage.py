@@ -175,7 +175,7 @@ def load_lineage(text: str, reference: str) -> tuple[Ancestor, ...]:
     """
     try:
         entries = msgspec.json.decode(text, type=list[Ancestor]) if len(text) <= _MAX_LINEAGE_CHARS else []
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         entries = []
 
     claims = [claim for entry in entries for claim in entry.claims or ()]

@@ -76,7 +76,7 @@ class MechanismTrials:
     def _is_accepted(self, updates: Mapping[str, Floats]) -> bool:
         try:
             self._score(updates, Key.root(0))
-        except (ConfigError, RunError):
+        except ConfigError, RunError:
             return False
         return True
 

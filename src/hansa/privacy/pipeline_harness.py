@@ -82,7 +82,7 @@ def run_pipeline(
     return np.stack(aggregates)
 
 
-def run_alone(program: Callable[[Party], Coroutine[Any, Any, R]], name: str, examples: Examples, key: Key) -> R:
+def run_alone[R](program: Callable[[Party], Coroutine[Any, Any, R]], name: str, examples: Examples, key: Key) -> R:
     """Run a party's program that exchanges no messages, and return its result.
 
     Args:

@@ -68,7 +68,7 @@ def abbreviate_plan(text: str) -> str:
         # The text is untrusted, and an owner approves what is shown, so check that the result means the same.
         written = to_toml(abbreviated)
         return written if tables_of(written) == abbreviated else text
-    except (ConfigError, AttributeError, KeyError, TypeError):  # the text is no valid plan
+    except ConfigError, AttributeError, KeyError, TypeError:  # the text is no valid plan
         return text
 
 

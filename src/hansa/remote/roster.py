@@ -221,7 +221,7 @@ def _all_support(credentials: Credentials, deployment: Deployment, feature: Wire
     """Return whether the hub and all the nodes that a run invites are known to support a feature."""
     try:
         nodes = set(list_clients(deployment, client.list_nodes(credentials)))
-    except (ConfigError, NotAuthorized, VersionMismatch):  # the hub will say if these prevent the run
+    except ConfigError, NotAuthorized, VersionMismatch:  # the hub will say if these prevent the run
         return False
 
     nodes.update([deployment.server], *(role.nodes for role in deployment.roles.values()))
@@ -256,7 +256,7 @@ def _fit_stages(credentials: Credentials, source: PlanSource) -> PlanSource:
 
     try:
         clients = list_clients(source.deployment, client.list_nodes(credentials))
-    except (ConfigError, NotAuthorized, VersionMismatch):  # the hub will say if these prevent the run
+    except ConfigError, NotAuthorized, VersionMismatch:  # the hub will say if these prevent the run
         return source
 
     # A budget may count only on the parties without which the run does not start.

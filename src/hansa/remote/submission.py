@@ -177,7 +177,7 @@ def _list_nodes(credentials: Credentials) -> list[NodeEntry]:
         return []
     try:
         return client.list_nodes(credentials)
-    except (VersionMismatch, NotAuthorized):
+    except VersionMismatch, NotAuthorized:
         return []
 
 

@@ -65,7 +65,7 @@ def render_effects(run: SavedRun) -> Markup:
 
         model = BoostedTrees(loss=loss).trees(run.params)
         effects, other_share = measure_effects(model, recipe) if len(model.start) == 1 else ([], 0.0)
-    except (HansaError, LookupError, TypeError, ValueError):  # the folder has no whole model, or is damaged
+    except HansaError, LookupError, TypeError, ValueError:  # the folder has no whole model, or is damaged
         return EMPTY
     if not effects:
         return EMPTY

@@ -52,7 +52,7 @@ def render_importance(run: SavedRun) -> Markup:
 
         # A backbone's features have no meaning one by one, and are too correlated for their shares to be added up.
         by_column = measure(run.params, recipe) if recipe.get("columns") and "embeddings" not in recipe else {}
-    except (HansaError, LookupError, TypeError, ValueError):  # the folder has no whole model, or is damaged
+    except HansaError, LookupError, TypeError, ValueError:  # the folder has no whole model, or is damaged
         return EMPTY
 
     total = sum(by_column.values())

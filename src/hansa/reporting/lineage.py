@@ -43,7 +43,7 @@ def read_signature(run: SavedRun) -> Signature | None:
         if run.models.get(model_file.FILE):
             return model_file.read_signature(run.folder / model_file.FILE)
         return None
-    except (ConfigError, OSError, msgspec.ValidationError, UnicodeEncodeError):
+    except ConfigError, OSError, msgspec.ValidationError, UnicodeEncodeError:
         return None
 
 

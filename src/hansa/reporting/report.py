@@ -297,7 +297,7 @@ def _format_date(began: float | None) -> str:
 
     try:
         day = datetime.fromtimestamp(began, UTC)
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return ""
 
     return f", {day.day} {day:%B %Y}"

@@ -285,7 +285,7 @@ def _load_trials(folder: Path, key: str) -> list[Trial]:
         lines = file.read_bytes().splitlines() if file.exists() else []
         objects = [FORMAT.unmark(msgspec.json.decode(line, type=dict), file) for line in lines]
         trials = msgspec.convert(objects, list[Trial])
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         raise ConfigError(f"{file} is damaged; use another folder for this search") from None
 
     if not trials:
@@ -302,7 +302,7 @@ def _read_key(file: Path) -> Any:
         return json.loads(file.read_bytes())
     except FileNotFoundError:
         return None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise ConfigError(f"{file} is damaged; use another folder for this search") from None
 
 

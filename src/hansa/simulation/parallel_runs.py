@@ -56,7 +56,7 @@ def process_pool_map(count: int) -> Iterator[Callable[[Callable[[T], R], Iterabl
         yield parallel_map
 
 
-def _yield_results(futures: deque[Future[R]]) -> Iterator[R]:
+def _yield_results[R](futures: deque[Future[R]]) -> Iterator[R]:
     """Yield the results in order, and cancel the remaining calls if the iteration ends early."""
     try:
         while futures:
@@ -67,7 +67,9 @@ def _yield_results(futures: deque[Future[R]]) -> Iterator[R]:
             future.cancel()
 
 
-def run_in_processes(count: int, function: Callable[[T], R], items: Iterable[T], receive: Callable[[R], None]) -> None:
+def run_in_processes[T, R](
+    count: int, function: Callable[[T], R], items: Iterable[T], receive: Callable[[R], None]
+) -> None:
     """Call ``function`` on each item in ``count`` processes, and pass each result to ``receive`` as soon as it is ready.
 
     An item is taken only when a process is free, so ``items`` may build large ones lazily. Ctrl-C and the death of a
@@ -173,7 +175,7 @@ def _follow_parent(interrupted: Connection) -> None:
     Thread(target=follow, daemon=True).start()
 
 
-def _call(function: Callable[[T], R], item: T) -> R:
+def _call[T, R](function: Callable[[T], R], item: T) -> R:
     """Run one call in a child, which reacts to SIGINT only during the call."""
     signal.signal(signal.SIGINT, _interrupt)
     try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import cached_property, partial
-from typing import TypeVar, final
+from typing import final
 
 import numpy as np
 import numpy.typing as npt
@@ -24,8 +24,6 @@ from hansa.errors import ConfigError, nearest
 from hansa.plan import Plan
 from hansa.simulation.plan_data import prepare_data
 from hansa.simulation.recording.data import has_pooled_test
-
-Data = TypeVar("Data")
 
 
 def _read_without(
@@ -121,7 +119,7 @@ class WithoutParty(FederatedData):
         return self.data.example
 
 
-def split_off_removed(data: Data) -> tuple[Data | FederatedData, list[str]]:
+def split_off_removed[Data](data: Data) -> tuple[Data | FederatedData, list[str]]:
     """Return the data with all its examples, and the parties that :class:`WithoutParty` had removed from it."""
     whole: Data | FederatedData = data
     removed = []

@@ -42,7 +42,7 @@ def begins_with_column(path: Path, name: str) -> bool:
     try:
         with path.open(encoding="utf-8-sig") as file:
             names = _split_names(file.readline())
-    except (OSError, UnicodeDecodeError, csv.Error):  # the table's reader handles these
+    except OSError, UnicodeDecodeError, csv.Error:  # the table's reader handles these
         return False
     return len(names) > 1 and name in names
 

@@ -306,7 +306,7 @@ def _format_sites(site_paths: Sequence[Path], plan_folder: Path) -> str:
 def _name_sites(site_paths: Sequence[Path]) -> list[str]:
     """Return the sites' names, in the letters that a party's name may have."""
     numbered = [f"site-{number}" for number in range(1, len(site_paths) + 1)]
-    names = list(map(name_after, name_sites(site_paths), numbered))
+    names = list(map(name_after, name_sites(site_paths), numbered, strict=True))
     return names if len(set(names)) == len(names) else numbered
 
 

@@ -229,7 +229,7 @@ class _AlgorithmTrial:
 
     def _simulate(self, protocol: Protocol, learner: Learner) -> Run:
         with warnings.catch_warnings(action="ignore"):  # the checks read the conflicts behind them
-            settings = self.settings | {"workers": 1, "progress": False}
+            settings: dict[str, Any] = self.settings | {"workers": 1, "progress": False}
             return simulate(Plan(protocol, learner), self.data, **settings)
 
     def _train(self, learner: Learner) -> Array:

@@ -227,7 +227,7 @@ def _copy_message(message: Message | None) -> Any:
     return None if message is None else decode(encode(message), type(message))
 
 
-def _copy_value(value: R) -> R:
+def _copy_value[R](value: R) -> R:
     copied: R = _copy_message(value) if isinstance(value, Message) else deepcopy(value)
     return copied
 

@@ -11,7 +11,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from hansa.errors import MissingExtra
 from hansa.simulation.engine.network import Crash, Device, Devices, FaultPlan, NetworkPartition
@@ -24,8 +23,6 @@ except ModuleNotFoundError as error:
     raise MissingExtra("hansa.testing.schedules", "testing") from error
 
 __all__ = ["devices", "faults", "seeds", "try_each"]
-
-T = TypeVar("T")
 
 
 def faults(parties: Sequence[str], seconds: float = 30.0) -> SearchStrategy[FaultPlan]:
@@ -67,7 +64,7 @@ def seeds() -> SearchStrategy[int]:
     return st.integers(0, 2**32 - 1)
 
 
-def try_each(strategy: SearchStrategy[T], test: Callable[[T], None], examples: int = 100) -> None:
+def try_each[T](strategy: SearchStrategy[T], test: Callable[[T], None], examples: int = 100) -> None:
     """Run ``test`` on up to ``examples`` generated values; on failure, raise the error of the shrunk counterexample."""
     # Without time limits, so that a busy machine does not fail the test.
     untimed = settings(max_examples=examples, deadline=None, suppress_health_check=[HealthCheck.too_slow])

@@ -45,7 +45,7 @@ class ScriptedParty:
             count = len(self.sent)
             try:
                 self.program.send(("server", message))
-            except (RunError, SealError):
+            except RunError, SealError:
                 return None
             except StopIteration:
                 pass

@@ -57,7 +57,7 @@ def test_lazy_clipping_leaves_running_statistics_unscaled():
     eager, lazy = (
         hs.secure_sum().numbers(clip_update(update, 0.1, 2, lazy=lazy), 3, (), SEED, layout) for lazy in (False, True)
     )
-    assert eager.words.size > 2 and all(map(np.array_equal, eager, lazy))
+    assert eager.words.size > 2 and all(map(np.array_equal, eager, lazy, strict=True))
 
 
 @pytest.mark.parametrize(("index", "value"), [(0, np.nan), (BLOCK, np.inf), (-1, -np.inf)])
@@ -92,4 +92,4 @@ def test_single_pass_adds_each_keystream(size):
         for array, part in ((words, slice(24)), (codes, slice(24, None)))
     ]
     add_keystreams([words, codes], [(SEED, False), (other, True)])
-    assert all(map(np.array_equal, (words, codes), expected))
+    assert all(map(np.array_equal, (words, codes), expected, strict=True))

@@ -33,7 +33,7 @@ def test_folds_equal_scikit_learn(settings, prefix, column):
 
     numbered = PATIENTS.assign(line=PATIENTS.groupby("hospital").cumcount() % 3)
     rows = numbered[numbered.age >= 45].dropna()
-    estimator = LogisticRegression(C=np.inf, solver="newton-cholesky", tol=1e-12)
+    estimator = LogisticRegression(alpha=0, solver="newton-cholesky", tol=1e-12)
     rows = rows.assign(risk=predict_out_of_fold(estimator, rows, "ill", rows[column], "predict_proba")[:, 1])
 
     parts = {f"{prefix}={level}": part for level, part in rows.groupby(column)} | {ALL: rows}

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import json
 import os
-import select
 import signal
 import subprocess
 import sys
@@ -16,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from hansa.cli.demo.processes import graceful_shutdown
+from tests.processes import exits
 
 pytest.importorskip("grpc")
 
@@ -39,18 +39,6 @@ def descendants(process: int) -> list[int]:
         pids += started
         waiting += started
     return pids
-
-
-def exits(process: int, within: float = 20.0) -> bool:
-    """Return whether a process, which need not be our child, exits in time."""
-    try:
-        descriptor = os.pidfd_open(process)
-    except ProcessLookupError:
-        return True
-    try:
-        return bool(select.select([descriptor], [], [], within)[0])
-    finally:
-        os.close(descriptor)
 
 
 @pytest.mark.slow

@@ -27,7 +27,7 @@ def run(numbers: Array, thresholds: Array, parties: int) -> tuple[Array, list[Ar
     seeds, size = [seed(party) for party in range(parties)], (len(thresholds), len(numbers))
     randomness = [expand_comparison(party_seed, "test", *size) for party_seed in seeds]
     randomness[0] = apply_correction(randomness[0], *comparison_correction(seeds, "test", *size))
-    opened = sum_shares(map(start_comparison, share_additively(numbers, parties), randomness))
+    opened = sum_shares(map(start_comparison, share_additively(numbers, parties), randomness, strict=True))
     sent = [evaluate_dgk_terms(opened, thresholds, share) for share in randomness]
     shares = [finish_comparison(opened, thresholds, sent, share, not index) for index, share in enumerate(randomness)]
     return sum_shares(shares).view(np.int64), sent

@@ -31,7 +31,7 @@ def run(numbers: Array, parties: int) -> tuple[Array, int]:
     randomness = [expand_exponential(party_seed, "test", len(numbers)) for party_seed in seeds]
     powers, inside = exponential_correction(seeds, "test", len(numbers), FRAC_BITS)
     randomness[0] = randomness[0]._replace(powers=randomness[0].powers + powers, inside=randomness[0].inside + inside)
-    opened = sum_shares(map(start_exponential, share_additively(encoded, parties), randomness))
+    opened = sum_shares(map(start_exponential, share_additively(encoded, parties), randomness, strict=True))
     result, range_check = (
         sum_shares(parts)
         for parts in zip(*(finish_exponential(opened, FRAC_BITS, share) for share in randomness), strict=True)

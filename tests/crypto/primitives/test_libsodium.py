@@ -40,7 +40,7 @@ def test_system_library_is_the_second_choice(tmp_path):
     if ctypes.util.find_library("sodium") is None:
         pytest.skip("needs the system's libsodium")
 
-    assert str(tmp_path) not in list_mappings(tmp_path, "del os.memfd_create")
+    assert str(tmp_path) not in list_mappings(tmp_path, "libsodium._load_embedded_library = lambda: None")
 
 
 def test_rbcls_own_loader_leaves_no_file(tmp_path):

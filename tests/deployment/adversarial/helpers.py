@@ -88,7 +88,7 @@ def read_until_closed(connection: socket.socket, max_bytes: int = 1 << 20) -> in
     while count < max_bytes:
         try:
             data = connection.recv(65536)
-        except (ConnectionResetError, ssl.SSLError):
+        except ConnectionResetError, ssl.SSLError:
             return count
         if not data:
             return count

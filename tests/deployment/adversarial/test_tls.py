@@ -42,7 +42,7 @@ def negotiated_version(port: int, tls_context: ssl.SSLContext) -> str:
         try:
             with tls_context.wrap_socket(plain) as secure:
                 return secure.version() or ""
-        except (ssl.SSLError, ConnectionResetError):
+        except ssl.SSLError, ConnectionResetError:
             return ""
 
 

@@ -23,6 +23,7 @@ from hansa.deployment.wire import api
 from hansa.errors import HansaError
 from tests.deployment.faults.homes import Homes
 from tests.deployment.faults.memory_cluster import model_bytes
+from tests.processes import open_pidfd
 
 ROOT = Path(__file__).resolve().parents[3]
 START_TIMEOUT = 60.0
@@ -221,7 +222,7 @@ async def wait_for_exit(pids: list[int], seconds: float = 20.0) -> None:
     async with asyncio.timeout(seconds):
         for pid in pids:
             try:
-                descriptor = os.pidfd_open(pid)
+                descriptor = open_pidfd(pid)
             except ProcessLookupError:
                 continue
             exited = asyncio.Event()

@@ -119,7 +119,7 @@ async def find_leaks(caller: Caller, run: str) -> set[str]:
     try:
         await caller.ask(api.Submit(CONTINUATION, data="none"), api.Submitted)
         leaks.add("Submit")
-    except (ConfigError, NotAuthorized):
+    except ConfigError, NotAuthorized:
         pass
     return leaks
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import select
 import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -16,6 +14,7 @@ from hansa.deployment.worker.inline import InlineWorkers
 from hansa.deployment.worker.process import Workers
 from tests.deployment.worker.baselines import PLANS
 from tests.deployment.worker.cases import DATA
+from tests.processes import exits
 
 ROOT = Path(__file__).resolve().parents[3]
 CHILD = (sys.executable, "-m", "tests.deployment.worker.child")
@@ -69,14 +68,7 @@ async def run_and_preload(workers: Workers, plan: str, folder: Path, **changes: 
 
 def has_exited(pid: int) -> bool:
     """Return whether a process has exited, or does so within the timeout."""
-    try:
-        descriptor = os.pidfd_open(pid)
-    except ProcessLookupError:
-        return True
-    try:
-        return bool(select.select([descriptor], [], [], TIMEOUT)[0])
-    finally:
-        os.close(descriptor)
+    return exits(pid, TIMEOUT)
 
 
 def run(test: Callable[[Any], Awaitable[None]], workers: Workers | InlineWorkers | None = None) -> None:

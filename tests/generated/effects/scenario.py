@@ -134,7 +134,7 @@ class Outcome:
 
     def differs(self, other, aspect):
         first, second = (list(_flatten(ASPECTS[aspect](outcome.run))) for outcome in (self, other))
-        return len(first) != len(second) or not all(map(_are_equal, first, second))
+        return len(first) != len(second) or not all(map(_are_equal, first, second, strict=True))
 
 
 def _flatten(value):

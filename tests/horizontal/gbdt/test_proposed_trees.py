@@ -354,7 +354,9 @@ def test_u_shaped_effects_are_learned_as_by_pooled_splines_and_also_by_one_site_
     rng = np.random.default_rng(0)
     x = rng.normal(size=(ROWS + NEW_ROWS, 8))
     y = 1 * (0.8 * np.abs(x).sum(axis=1) - 6 + rng.logistic(size=len(x)) > 0)
-    splines = make_pipeline(SplineTransformer(n_knots=4, knots="quantile"), LogisticRegression(C=3, max_iter=500))
+    splines = make_pipeline(
+        SplineTransformer(n_knots=4, knots="quantile"), LogisticRegression(alpha=1 / 3, max_iter=500)
+    )
     expected = roc_auc_score(y[ROWS:], splines.fit(x[:ROWS], y[:ROWS]).decision_function(x[ROWS:]))
 
     def score(run, params):

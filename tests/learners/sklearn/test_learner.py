@@ -183,7 +183,7 @@ def test_learning_rate_decay_continues_across_rounds(estimator: Any) -> None:
         ),
         MLPClassifier(hidden_layer_sizes=[8, 4], solver="sgd"),
         Ridge(alpha=np.array([1.0, 2.0])),
-        LogisticRegression(C=0.1, max_iter=7),
+        LogisticRegression(alpha=10.0, max_iter=7),
     ],
     ids=lambda estimator: type(estimator).__name__,
 )

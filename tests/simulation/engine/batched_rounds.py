@@ -73,7 +73,7 @@ class Batched:
         return LeastSquares().evaluate(params, data)
 
     def fit_many(self, params, datas, works, rngs):
-        return [*map(partial(self.fit, params), datas, works, rngs)]
+        return [*map(partial(self.fit, params), datas, works, rngs, strict=True)]
 
     def evaluate_many(self, params, datas):
         return [self.evaluate(params, data) for data in datas]

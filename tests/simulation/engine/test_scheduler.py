@@ -423,7 +423,7 @@ def test_compute_error_is_raised_in_caller() -> None:
             return f"{error} at {me.now()}"
         return "nothing"
 
-    assert Harness(server, echo).run() == "float division by zero at 0.0"
+    assert Harness(server, echo).run() == "division by zero at 0.0"
 
 
 @pytest.mark.parametrize("running", [False, True])

@@ -63,9 +63,9 @@ def strictly_equal(left: Any, right: Any) -> bool:
     if type(left) is not type(right):
         return False
     if isinstance(left, list | tuple):
-        return len(left) == len(right) and all(map(strictly_equal, left, right))
+        return len(left) == len(right) and all(map(strictly_equal, left, right, strict=True))
     if isinstance(left, dict):
-        return len(left) == len(right) and all(map(strictly_equal, left.items(), right.items()))
+        return len(left) == len(right) and all(map(strictly_equal, left.items(), right.items(), strict=True))
     return bool(left == right)
 
 

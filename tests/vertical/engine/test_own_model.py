@@ -135,7 +135,7 @@ def test_a_gain_is_claimed_only_if_new_applicants_show_it(model, partner):
 @pytest.mark.parametrize(
     ("protocol", "reference"),
     [
-        (MPCRegression(ridge=30.0, epochs=2), linear_model.LogisticRegression(C=1 / 30, tol=1e-9)),
+        (MPCRegression(ridge=30.0, epochs=2), linear_model.LogisticRegression(alpha=30.0, tol=1e-9)),
         (MPCRegression(family="linear", l1=0.1, l2=0.1, epochs=2), linear_model.ElasticNet(0.2, tol=1e-9)),
         (
             VerticalRegression(family="poisson", l2=0.5, epochs=1, security_level="toy"),

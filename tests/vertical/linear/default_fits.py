@@ -59,7 +59,7 @@ def fit_joined(family, x, y, weights=None, ridge=1.0):
 
     exact = {"solver": "newton-cholesky", "tol": 1e-9}
     if family == "logistic":
-        model = LogisticRegression(C=1 / ridge, **exact)
+        model = LogisticRegression(alpha=ridge, **exact)
     elif family == "poisson":
         model = PoissonRegressor(alpha=ridge * np.average(y, weights=weights) / len(x), **exact)
     else:

@@ -86,7 +86,7 @@ def test_one_vs_rest_ridge_equals_scikit_learn(make, l2):
 
     z = ((x - x.mean(axis=0)) / x.std(axis=0))[:, [2, 0, 1]]
     for label in range(3):
-        pooled = LogisticRegression(C=1 / l2 / len(y), tol=1e-10).fit(z, y == label)
+        pooled = LogisticRegression(alpha=l2 * len(y), tol=1e-10).fit(z, y == label)
         np.testing.assert_allclose(actual[label], [*pooled.coef_[0], *pooled.intercept_], rtol=0.005, atol=2e-4)
     assert run.results["guest"].fit.converged
 

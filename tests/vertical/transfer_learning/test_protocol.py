@@ -90,7 +90,7 @@ def test_regression_from_the_sufficient_statistic_equals_scikit_learn(classes):
     y = (x @ rng.normal(size=(4, classes)) + rng.gumbel(size=(200, classes))).argmax(axis=1)
 
     weights = estimator.fit_guest_model(x, np.eye(classes)[y], penalty=5.0, dispersion=1.0)
-    reference = linear_model.LogisticRegression(C=0.2 if classes == 2 else 0.1, tol=1e-10).fit(x, y)
+    reference = linear_model.LogisticRegression(alpha=5.0 if classes == 2 else 10.0, tol=1e-10).fit(x, y)
     np.testing.assert_allclose(softmax(estimator.add_intercept(x) @ weights), reference.predict_proba(x), atol=1e-4)
 
 

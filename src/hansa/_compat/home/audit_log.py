@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
@@ -41,10 +41,7 @@ class Record(Protocol):
         """The event's details."""
 
 
-R = TypeVar("R", bound=Record)
-
-
-def verify_checkpoints(
+def verify_checkpoints[R: Record](
     path: Path, lines: Iterable[tuple[R, bytes]], signer: Ed25519PublicKey | None
 ) -> Iterator[tuple[R, bytes]]:
     """Yield the records of a verified hash chain, checking each checkpoint and, with ``signer``, its signature.
@@ -71,5 +68,5 @@ def _verify_checkpoint(path: Path, record: Record, signer: Ed25519PublicKey | No
     statement = b"hansa.audit/1 checkpoint\0" + (record.n - 1).to_bytes(8, "little") + bytes.fromhex(record.previous)
     try:
         signer.verify(bytes.fromhex(str(record.fields.get("signature"))), statement)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         raise AuditError(f"{path}: the checkpoint in line {record.n} has an invalid signature") from None

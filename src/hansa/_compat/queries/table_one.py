@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Final, TypeVar
+from typing import Final
 
 from hansa.analytics.table import Table
 from hansa.analytics.table_one.suppression import Layout, RelatedVariables
 from hansa.core.disclosure import Combinations, Support
 from hansa.core.wire_features import Peers, WireFeature
-
-Entry = TypeVar("Entry")
 
 _FORMER_CELL_SUMS: Final = ("counts", "moments")
 
@@ -26,7 +24,7 @@ def adapt_layout(layout: Layout, peers: Peers) -> Layout:
     return replace(layout, sizes=sizes, separates_missing=False)
 
 
-def adapt_cell_sums(entries: Mapping[str, Entry], peers: Peers) -> Mapping[str, Entry]:
+def adapt_cell_sums[Entry](entries: Mapping[str, Entry], peers: Peers) -> Mapping[str, Entry]:
     """Return the sums of the cells, or their shapes. Formerly, neither people nor fractional weights were counted."""
     if peers.support(WireFeature.TABLE_ONE_COUNTS):
         return entries

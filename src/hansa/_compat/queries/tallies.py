@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from hansa.core.disclosure import Support
 from hansa.core.wire_features import Peers, WireFeature
 
-AnySupport = TypeVar("AnySupport", bound=Support[Any])
 
-
-def select_known_supports(supports: Iterable[AnySupport], peers: Peers) -> list[AnySupport]:
+def select_known_supports[AnySupport: Support[Any]](supports: Iterable[AnySupport], peers: Peers) -> list[AnySupport]:
     """Return the supports that every machine declares too, and whose tallies therefore fit into one secure sum."""
     return [support for support in supports if _is_known(support, peers)]
 

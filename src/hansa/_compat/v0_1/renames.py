@@ -16,14 +16,13 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import wraps
 from importlib import import_module
 from types import FrameType, ModuleType
-from typing import Any, Final, TypeAlias, TypeVar, final
+from typing import Any, Final, TypeAlias, final
 
 from hansa._compat.importer import warn_deprecated
 from hansa._compat.v0_1 import tables
 from hansa.core.introspection import get_annotations, get_signature
 
 Function: TypeAlias = Callable[..., Any]
-T = TypeVar("T")
 
 _STAR_IMPORT: Final = ("IMPORT_STAR", "CALL_INTRINSIC_1")
 """The instruction of ``from module import *`` in Python 3.11, and from 3.12 on."""
@@ -58,7 +57,7 @@ def apply_tables(module: ModuleType) -> None:
         _accept_order(getattr(module, name), order.split(), markers)
 
 
-def _entries(table: Mapping[str, T], module: ModuleType) -> Iterator[tuple[str, T]]:
+def _entries[T](table: Mapping[str, T], module: ModuleType) -> Iterator[tuple[str, T]]:
     """Return a table's entries for ``module``, without the ``"module:"`` prefix of their keys."""
     prefix = f"{module.__name__}:"
     return ((place.removeprefix(prefix), entry) for place, entry in table.items() if place.startswith(prefix))

@@ -44,7 +44,7 @@ def derive_flow(kind: type) -> dict[str, str]:
 
     try:
         input_type, output_type = typing._get_stage_types(kind)
-    except (ConfigError, ValueError):
+    except ConfigError, ValueError:
         raise AttributeError("flow") from None
 
     # The stage accepts each form whose type matches its input type. The match binds the type variables of its output.

@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Mapping
-from typing import Final, TypeVar
-
-_Counts = TypeVar("_Counts")
+from typing import Final
 
 _PREDECESSORS: Final = {
     "SiteEvaluation": ("Scores", "PeerScores", "Measured", "Examined"),
@@ -29,9 +27,9 @@ def _find_former_name(name: str, declared: Collection[str]) -> str:
     return next((former for former in _PREDECESSORS.get(name, ()) if former in declared), name)
 
 
-def group_by_former_name(traffic: Mapping[str, _Counts], declared: Collection[str]) -> dict[str, list[_Counts]]:
+def group_by_former_name[Counts](traffic: Mapping[str, Counts], declared: Collection[str]) -> dict[str, list[Counts]]:
     """Group the counts of each class under the name that earlier releases gave them, among a plan's ``declared`` classes."""
-    groups: dict[str, list[_Counts]] = {}
+    groups: dict[str, list[Counts]] = {}
     for name, counts in traffic.items():
         groups.setdefault(_find_former_name(name, declared), []).append(counts)
     return groups

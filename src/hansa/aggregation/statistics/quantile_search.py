@@ -49,7 +49,8 @@ class QuantileSearch:
     @property
     def shape(self) -> tuple[int, int, int]:
         """The shape of :meth:`counts`."""
-        return (*self.low.shape, _FANOUT - 1)
+        columns, quantiles = self.low.shape
+        return columns, quantiles, _FANOUT - 1
 
     @property
     def found(self) -> Array:

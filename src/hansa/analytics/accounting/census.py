@@ -159,8 +159,8 @@ class Census:
         pooled = self.read_counts(total, rules).sum(axis=0)
         counts = [None if np.isnan(count) else int(count) for count in pooled]
 
-        excluded = map(Exclusion, self.flow.criteria, counts[self.flow.criteria_positions])
-        left_out = list(map(Exclusion, self.flow.reasons, counts[self.flow.reason_positions]))
+        excluded = map(Exclusion, self.flow.criteria, counts[self.flow.criteria_positions], strict=True)
+        left_out = list(map(Exclusion, self.flow.reasons, counts[self.flow.reason_positions], strict=True))
         absent = read_absent_people(total)
         if absent.sites:
             # Beside few used rows, the count would tell a cohort of one person from an empty one.

@@ -105,7 +105,7 @@ def normalize_edges(owner: str, edges: Sequence[Label]) -> tuple[float | str, ..
     try:
         values: list[Any] = [_parse_edge(edge) for edge in stored]
         increasing = all(left < right for left, right in pairwise(values))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise ConfigError(
             f"{owner}: edges must be all numbers, or all dates such as 2024-01-31, got {stored}"
         ) from None

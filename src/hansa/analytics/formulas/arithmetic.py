@@ -91,7 +91,7 @@ class Code:
         self._source = _TOKEN.sub(self._translate, text).strip()
         try:
             self.tree = ast.parse(self._source, mode="eval").body
-        except (SyntaxError, ValueError, MemoryError, RecursionError):
+        except SyntaxError, ValueError, MemoryError, RecursionError:
             raise ConfigError(f"{text!r} has invalid syntax; put an unusual column name in `back quotes`") from None
 
         if sum(1 for _ in ast.walk(self.tree)) > _MAX_NODES:

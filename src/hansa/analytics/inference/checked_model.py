@@ -194,7 +194,7 @@ class CheckedModel(RareTermsModel):
         events = summary.get("died", level_counts.ABSENT)
         if is_binary:
             events = rows * moments.mean[len(self._list_design_columns(design))]
-        return {**state, level_counts.TOTALS: np.rint([rows, events])}
+        return {**state, level_counts.TOTALS: np.rint(np.array([rows, events]))}
 
     def _record_level_counts(self, state: State, total: Sums) -> State:
         """Return the state with the people and events per level that may be shown."""

@@ -31,7 +31,7 @@ def parse_contrast(text: str, names: Sequence[str]) -> Array:
         weights = _evaluate(ast.parse(left.strip(), mode="eval").body, len(names))
         if has_right:
             weights = weights - _evaluate(ast.parse(right.strip(), mode="eval").body, len(names))
-    except (ValueError, SyntaxError, RecursionError, MemoryError, OverflowError):
+    except ValueError, SyntaxError, RecursionError, MemoryError, OverflowError:
         weights = np.full(len(names) + 1, np.nan)
 
     is_valid = np.isfinite(weights).all() and weights[:-1].any()

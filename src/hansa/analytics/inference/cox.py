@@ -509,7 +509,9 @@ class Cox(ClusteredModel):
 
         # The summary has already counted the events at each time of the grid.
         counts = np.rint(total["events"])
-        by_stratum = list(map(cox_merging.merge_times, counts, get_suppressed(total, "steps", counts.shape)))
+        by_stratum = list(
+            map(cox_merging.merge_times, counts, get_suppressed(total, "steps", counts.shape), strict=True)
+        )
         n_times = sum(len(stratum.times) for stratum in by_stratum)
         if n_times < np.count_nonzero(counts):
             arrays["merged"] = np.array(1)

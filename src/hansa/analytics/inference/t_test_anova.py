@@ -213,7 +213,7 @@ def _singles_out_repeating_people(total: Sums) -> bool:
 def _find_revealing_means(count: Array, mean: Array, squares: Array, total: Sums) -> Array:
     """Return the mask of the groups in which few people have one value of a flag, and of another that hides a single one."""
     with np.errstate(divide="ignore", invalid="ignore"):
-        shares = np.array(list(map(find_flag_share, mean, squares / count)))
+        shares = np.array(list(map(find_flag_share, mean, squares / count, strict=True)))
     cells = count[:, None] * np.column_stack([shares, 1 - shares])
 
     is_flag = (np.isfinite(shares) | (squares == 0)).all()

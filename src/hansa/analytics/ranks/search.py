@@ -237,7 +237,7 @@ def read_histograms(state: State, total: Sums) -> list[Bins]:
     weights = total[_BIN_WEIGHTS] * state[_WEIGHT_UNIT] if _WEIGHT_UNIT in state else counts
 
     starts = np.cumsum(state[_EDGE_COUNTS] - 1)[:-1]
-    return list(map(Bins, _read_edges(state), np.split(counts, starts), np.split(weights, starts)))
+    return list(map(Bins, _read_edges(state), np.split(counts, starts), np.split(weights, starts), strict=True))
 
 
 def _to_state(edges: Sequence[Array], weight_unit: Array | float | None) -> State:
@@ -269,7 +269,7 @@ def _split(lows: Array, highs: Array, parts: int) -> Array:
 
     smallest = from_sort_keys(lows)
     largest = from_sort_keys(highs - np.uint64(1))
-    decimals = np.array(list(map(_find_shortest_decimal, smallest.tolist(), largest.tolist())))
+    decimals = np.array(list(map(_find_shortest_decimal, smallest.tolist(), largest.tolist(), strict=True)))
 
     is_narrow = (highs - lows <= _FLOAT32_SPACING) & (np.abs(largest) < np.finfo(np.float32).max)
     singles = decimals.copy()

@@ -45,7 +45,7 @@ def read_gains(stored: Mapping[str, Any], records: Sequence[RoundRecord], direct
     """
     try:
         parsed = msgspec.convert(stored, _StoredGains)
-    except (msgspec.ValidationError, UnicodeEncodeError):  # the latter for a lone surrogate
+    except msgspec.ValidationError, UnicodeEncodeError:  # the latter for a lone surrogate
         return _collect_reported(records, directions)
 
     metrics = {}

@@ -35,7 +35,7 @@ def _is_plan_redirected() -> bool:
 
     try:
         return not os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno())
-    except (OSError, ValueError):  # a program has replaced the streams
+    except OSError, ValueError:  # a program has replaced the streams
         return True
 
 

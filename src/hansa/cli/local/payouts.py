@@ -128,7 +128,7 @@ def _verify(run: SavedRun, location: str, key: str, home: Path) -> str:
     null_players = sorted(party for party, value in logged_values.items() if is_truncated and value == 0)
     try:
         recomputed = compute_values(scores, null_players=null_players)
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         raise AuditError("the hub's log lacks the scores of some coalitions") from None
 
     folder_values = {party: credit.value for party, credit in valuation.credits.items()}

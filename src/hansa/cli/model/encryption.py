@@ -8,7 +8,7 @@ import shutil
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import BinaryIO, Final, TypeVar
+from typing import BinaryIO, Final
 
 from hansa.cli.model.files import read_text, resolve_model_file, write_secret
 from hansa.cli.output import emit, show
@@ -17,8 +17,6 @@ from hansa.crypto import decrypt, encrypt
 from hansa.crypto.primitives.streaming_aead import format_identity, format_recipient
 from hansa.errors import ConfigError
 from hansa.export.protection.signed_manifest import KeyPair, PublicKeys, check_manifest, sign_manifest
-
-T = TypeVar("T")
 
 MANIFEST_SUFFIX: Final = ".manifest"
 """Appended to the encrypted file's name."""
@@ -94,7 +92,7 @@ def decrypt_model(file: Path, key: Path, sender: str, out: Path, json: bool) -> 
         show(f"wrote {out} (original name: {name})")
 
 
-def _create(target: Path, fill: Callable[[BinaryIO], T], *, private: bool = False) -> T:
+def _create[T](target: Path, fill: Callable[[BinaryIO], T], *, private: bool = False) -> T:
     """Create a file and return the result of ``fill``; remove the file if that raises."""
     try:
         with open(target, "xb", opener=open_private if private else None) as target_file:

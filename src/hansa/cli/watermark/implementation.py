@@ -225,7 +225,7 @@ def _read_key(path: Path) -> WatermarkKey:
     try:
         fields = _KEY_FORMAT.unmark(dict(loads(read_text(path))), path)
         key = _parse_key(fields)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         key = None
 
     if key is None:

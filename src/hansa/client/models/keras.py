@@ -95,7 +95,7 @@ def name_variables(model: Any) -> list[NamedVariable]:
         variables = [variable for variable in layer.variables if id(variable) not in child_variable_ids]
 
         names = _renumber([(variable.name, "variable") for variable in variables])
-        for name, variable in zip(names, variables):  # noqa: B905 - the script's Python may be 3.9
+        for name, variable in zip(names, variables):
             role = "trainable" if id(variable) in trainable else _get_role(variable, layer, is_frozen)
             # A shared variable keeps its first name.
             entries.setdefault(id(variable), NamedVariable(prefix + name, variable, layer, role))
@@ -130,7 +130,7 @@ def _walk(layer: Any, prefix: str, is_frozen: bool) -> Iterator[tuple[str, Any, 
 
     children = _get_children(layer)
     names = _renumber([(child.name, type(child).__name__) for child in children])
-    for name, child in zip(names, children):  # noqa: B905 - the script's Python may be 3.9
+    for name, child in zip(names, children):
         yield from _walk(child, f"{prefix}{name}.", is_frozen)
 
 

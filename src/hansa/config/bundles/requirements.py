@@ -99,7 +99,7 @@ def compare_requirements(
     for place, text in declared:
         try:
             missing += list_missing(text, "", set())
-        except (ValueError, KeyError):
+        except ValueError, KeyError:
             unchecked.append(f"{place} (no valid package name and version)")
 
     return Comparison(tuple(dict.fromkeys(missing)), tuple(dict.fromkeys(unchecked)))
@@ -147,7 +147,7 @@ def _read_project(files: Mapping[str, str], unchecked: list[str]) -> Iterator[tu
     """Yield the place and the text of each dependency in ``pyproject.toml``, and of the versions of Python."""
     try:
         project = msgspec.convert(tomllib.loads(files.get(PROJECT_FILE, "")).get("project", {}), _Project)
-    except (tomllib.TOMLDecodeError, msgspec.ValidationError):
+    except tomllib.TOMLDecodeError, msgspec.ValidationError:
         unchecked.append(f"{PROJECT_FILE} (no valid [project] table)")
         return
 

@@ -69,7 +69,7 @@ class Manifest:
         line, _, _ = content[:MAX_MANIFEST_BYTES].partition(b"\n")
         try:
             manifest = Manifest(msgspec.json.decode(line, type=tuple[Entry, ...]))
-        except (msgspec.DecodeError, UnicodeError):
+        except msgspec.DecodeError, UnicodeError:
             raise ConfigError("its list of files is malformed") from None
 
         if manifest.digest != digest or manifest.encoded != line + b"\n":

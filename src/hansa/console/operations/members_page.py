@@ -44,7 +44,7 @@ def _show_members(context: Context) -> str:
 
     try:
         credentials = member.ask(api.ListCredentials(), api.CredentialList)
-    except (MessageError, VersionMismatch):  # a hub of 0.2.0
+    except MessageError, VersionMismatch:  # a hub of 0.2.0
         credentials = api.CredentialList({}, ())
 
     return render_members(context.top, context.csrf_token, members, credentials, now)

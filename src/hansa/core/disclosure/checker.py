@@ -303,7 +303,7 @@ class OutputChecker:
             for support in _select_judged(supports, self.criteria):
                 findings[support.name] = support.assess_locally(own[support.name], self._local_criteria)
             self._require_within_limits(supports, findings)
-        except (DisclosureError, PolicyRefused):
+        except DisclosureError, PolicyRefused:
             return None
         return findings
 

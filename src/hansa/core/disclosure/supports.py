@@ -15,7 +15,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
-from typing import Generic, NamedTuple, Protocol, TypeAlias, TypeVar, final
+from typing import NamedTuple, Protocol, TypeAlias, TypeVar, final
 
 import numpy as np
 
@@ -107,7 +107,7 @@ class SingledOut(DisclosureError):
 
 @keep_former_names(SUPPORT)
 @dataclass(frozen=True)
-class Support(FormerSupportFields, Generic[Source]):
+class Support[Source: RowSource](FormerSupportFields):
     """The base of supports.
 
     Args:

@@ -11,7 +11,7 @@ import inspect
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cache, wraps
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 from msgspec import structs
@@ -22,8 +22,6 @@ from hansa.core.params import Params
 from hansa.core.tensor import Array
 from hansa.core.update import Update
 from hansa.errors import DataError
-
-T = TypeVar("T", bound=type)
 
 FLEET_SCALING_REMEDY: Final = (
     "set scales that are stored with the model: a mean and a std for each column in the codebook, or the data"
@@ -143,7 +141,7 @@ def remove_scaling(learner: Any, params: Params) -> Params:
     return bare if target == UNSCALED else learner.rescale_outputs(bare, *target)
 
 
-def applies_scaling(learner_class: T) -> T:
+def applies_scaling[T: type](learner_class: T) -> T:
     """Make each public method of a learner that takes ``params`` apply their scaling to its examples or features.
 
     A learner whose regression targets may be scaled too defines ``rescale_outputs(params, mean, std)``.

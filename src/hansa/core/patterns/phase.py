@@ -5,14 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar, cast, final
+from typing import Any, Final, cast, final
 
 from hansa.core.message import Message
 from hansa.core.party import Party
 from hansa.core.protocol import Numbered, Withdraw
 from hansa.errors import DeadlineExpired
-
-P = TypeVar("P", bound=Numbered)
 
 OFFLINE: Final = "it is offline"
 """The reason in the :class:`Withdraw` that the runtime sends on behalf of a party that is offline, but may return."""
@@ -94,7 +92,7 @@ def at_least(count: int) -> Callable[[Sequence[str]], bool]:
     return lambda parties: len(parties) >= count
 
 
-async def gather(
+async def gather[P: Numbered](
     me: Party,
     kind: type[P] | tuple[type[P], ...],
     waiting: Collection[str],

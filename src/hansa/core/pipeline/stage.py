@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, overload
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, overload
 
 from hansa.core.capabilities import Requirements, StageFacts, UpdateHandling
 from hansa.core.message import Message
@@ -25,8 +25,6 @@ from hansa.core.update import Bounded, Encoded, Randomized, Update
 from hansa.errors import ConfigError
 
 # A stage maps an A to a B. C, D and E are the types along a composition of two stages.
-A = TypeVar("A", contravariant=True)
-B = TypeVar("B", covariant=True)
 C = TypeVar("C")
 D = TypeVar("D")
 E = TypeVar("E")
@@ -71,7 +69,7 @@ class Stage(ABC):
         return StageFacts(name=self.called)
 
 
-class ClientStage(Stage, Generic[A, B]):
+class ClientStage[A, B](Stage):
     """A pure function of a party's value, applied before anything leaves the party.
 
     Attributes:
@@ -136,7 +134,7 @@ class ClientStage(Stage, Generic[A, B]):
             return NotImplemented
 
 
-class Codec(ClientStage[A, B]):
+class Codec[A, B](ClientStage[A, B]):
     """A client stage that encodes an update. The aggregator calls :meth:`decode` to read it.
 
     Attributes:
@@ -169,7 +167,7 @@ class Packing(ClientStage[Encoded[W], Encoded[W]]):
         """
 
 
-class Adaptive(ClientStage[A, B]):
+class Adaptive[A, B](ClientStage[A, B]):
     """A client stage whose setting adapts to earlier rounds, such as adaptive clipping.
 
     Each party appends a scalar to its trainable elements, which is bounded, aggregated and noised along with them.
@@ -230,7 +228,7 @@ class Projection(ClientStage[V, V]):
         """Reconstruct ``size`` trainable elements from a projected aggregate; also return the aggregator's next state."""
 
 
-class ServerStage(Stage, Generic[A, B]):
+class ServerStage[A, B](Stage):
     """A pure function of the aggregate, applied by the aggregator."""
 
     def get_broadcast_settings(self, state: StageState) -> StageState:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from hansa.core.capabilities import ClientWeights, Requirements, StageFacts, UpdateHandling
 from hansa.core.codes import Code
@@ -32,10 +32,6 @@ from hansa.core.terms import Terms
 from hansa.core.update import Credit, Seen
 from hansa.core.wire_features import WireFeature, find_min_protocol
 from hansa.errors import ConfigError
-
-Y = TypeVar("Y")
-X_in = TypeVar("X_in", contravariant=True)
-Y_out = TypeVar("Y_out", covariant=True)
 
 
 @dataclass(frozen=True)
@@ -82,7 +78,7 @@ class CollectRequest:
 
 
 @dataclass(frozen=True)
-class Collected(Generic[Y]):
+class Collected[Y]:
     """An aggregate and the parties that contributed to it.
 
     Args:
@@ -109,7 +105,7 @@ class Collected(Generic[Y]):
 
 
 @keep_former_names(AGGREGATION)
-class Aggregation(ABC, Generic[X_in, Y_out]):
+class Aggregation[X_in, Y_out](ABC):
     """A subprotocol in which n contributors each input an X and the aggregator outputs a Y.
 
     It composes with stages by ``|``; see ``hansa.core.pipeline``.
@@ -202,7 +198,7 @@ class Aggregation(ABC, Generic[X_in, Y_out]):
         """Return the aggregation as it runs for an algorithm with these weights. A plan calls this, and its digest is unaffected."""
         return self
 
-    def check(self, terms: Terms, *, before: Sequence[Any] = ()) -> None:
+    def check(self, terms: Terms, *, before: Sequence[Any] = ()) -> None:  # noqa: B027 - optional
         """Check that the aggregation supports a protocol's terms.
 
         Args:
@@ -222,7 +218,7 @@ class Aggregation(ABC, Generic[X_in, Y_out]):
         """
         return protocol
 
-    def admit(self, parties: Sequence[str]) -> None:
+    def admit(self, parties: Sequence[str]) -> None:  # noqa: B027 - optional
         """Check, before the first round, that the contributions of all these parties can be aggregated.
 
         Raises:

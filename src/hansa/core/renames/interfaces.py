@@ -7,7 +7,7 @@ learners' interfaces accept either name, and Hansa calls a renamed method throug
 from __future__ import annotations
 
 from abc import ABCMeta
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, cast, final
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast, final
 from weakref import WeakKeyDictionary
 
 from hansa.core.renames.keywords import Function, accept_former_keywords
@@ -18,14 +18,13 @@ if TYPE_CHECKING:
 else:
     _ProtocolMeta = type(Protocol)
 
-T = TypeVar("T")
 
 _STANDARD_NAMES: Final = {former: standard for standard, former in LEARNER.members.items()}
 _RENAMED_METHODS: Final[WeakKeyDictionary[type, dict[str, Function]]] = WeakKeyDictionary()
 """The renamed methods of each interface, by standard name. ``typing`` would require an attribute of the class from every learner."""
 
 
-def with_standard_names(learner: T) -> T:
+def with_standard_names[T](learner: T) -> T:
     """Return a view of a learner in which each renamed method has its standard name, whichever name the learner defines.
 
     >>> from types import SimpleNamespace

@@ -182,7 +182,7 @@ def read_collateral(text: str) -> Collateral:
             pck_crl=bytes.fromhex(fields["pck_crl"]),
             root_crl=bytes.fromhex(fields["root_ca_crl"]),
         )
-    except (ValueError, KeyError, AttributeError, RecursionError):
+    except ValueError, KeyError, AttributeError, RecursionError:
         raise TrustError("the collateral cannot be read") from None
 
 
@@ -191,7 +191,7 @@ def reading_collateral() -> Iterator[None]:
     """Turn a missing or mistyped field of a signed document, as in a format that Intel has changed, into a TrustError."""
     try:
         yield
-    except (LookupError, TypeError, ValueError, AttributeError, OverflowError, RecursionError):
+    except LookupError, TypeError, ValueError, AttributeError, OverflowError, RecursionError:
         raise TrustError("the collateral or the PCK certificate is signed, but has an unsupported format") from None
 
 
@@ -383,7 +383,7 @@ def _require_unrevoked(certificate: Certificate, issuer: Certificate, crl_der: b
         crl = x509.load_der_x509_crl(crl_der)
         key = load_der_public_key(issuer.key)
         authentic = isinstance(key, ec.EllipticCurvePublicKey) and crl.is_signature_valid(key)
-    except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+    except ValueError, UnsupportedAlgorithm, x509.InvalidVersion:
         raise TrustError("a CRL in the collateral cannot be read") from None
 
     if not authentic:

@@ -256,7 +256,7 @@ def verify_signature(key: bytes, algorithm: str, signature: bytes, signed: bytes
         if algorithm in _ECDSA and isinstance(public, ec.EllipticCurvePublicKey):
             public.verify(signature, signed, ec.ECDSA(_ECDSA[algorithm]))
             return
-    except (InvalidSignature, UnsupportedAlgorithm, ValueError):
+    except InvalidSignature, UnsupportedAlgorithm, ValueError:
         pass
 
     # Every path but a successful verification ends here, including an algorithm that does not suit the key.

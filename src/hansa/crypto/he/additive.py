@@ -391,7 +391,7 @@ def add_plaintexts(key: PublicKey, ciphertexts: Array, numbers: Sequence[int], a
         raise ValueError(f"{len(numbers)} plaintexts for {len(ciphertexts)} ciphertexts")
 
     def add_rows(rows: slice) -> Iterable[int]:
-        return map(add, read_residues(ciphertexts[rows], key.modulus), numbers[rows])
+        return map(add, read_residues(ciphertexts[rows], key.modulus), numbers[rows], strict=True)
 
     return compute_residues(add_rows, len(numbers), key.modulus, cost=1)
 

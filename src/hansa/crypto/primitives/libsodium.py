@@ -18,19 +18,33 @@ from typing import Any, Final
 
 _LOADER: Final = "rbcl._sodium"
 _SYSTEM_LIBRARIES: Final = ("libsodium.so.26", "libsodium.so.23")
+_MFD_CLOEXEC: Final = 1
+
+
+def _create_memory_file() -> int:
+    """Return the descriptor of a new file in memory. Portable builds of Python, such as uv's, lack ``os.memfd_create``.
+
+    Raises:
+        OSError: the system does not allow it.
+    """
+    create = getattr(ctypes.CDLL(None), "memfd_create", None)
+    descriptor: int = -1 if create is None else create(b"libsodium", _MFD_CLOEXEC)
+    if descriptor < 0:
+        raise OSError("no file can be created in memory")
+    return descriptor
 
 
 def _load_embedded_library() -> ctypes.CDLL | None:
     """Load the library that is installed within ``rbcl``, through a file in memory. Return None if that is impossible."""
     package = importlib.util.find_spec("rbcl")
-    if package is None or package.origin is None or not hasattr(os, "memfd_create"):
+    if package is None or package.origin is None:
         return None
 
     with suppress(OSError):
         source = Path(package.origin).with_name("_sodium.py").read_text(encoding="utf-8")
         if embedded := re.search(r"fromhex\('([0-9a-f]+)'\)", source):
             # The dynamic linker identifies a library by its path, so the descriptor must never be reused.
-            path = Path(f"/proc/self/fd/{os.memfd_create('libsodium')}")
+            path = Path(f"/proc/self/fd/{_create_memory_file()}")
             path.write_bytes(bytes.fromhex(embedded[1]))
             return ctypes.CDLL(str(path))
 

@@ -89,7 +89,7 @@ def multiply(scalar: bytes, elements: Array) -> Array:
 
     try:
         return compute_in_threads(compute, len(starts), _MULTIPLY_SECONDS * len(starts))
-    except (RuntimeError, ValueError):
+    except RuntimeError, ValueError:
         raise MalformedMessage("invalid ristretto255 point") from None
 
 

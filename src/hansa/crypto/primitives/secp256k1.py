@@ -1,40 +1,64 @@
 """The curve secp256k1: multi-scalar multiplication for vector commitments, and recoverable ECDSA signatures.
 
-The implementation is libsecp256k1, through ``coincurve``. Long sums use Pippenger's bucket method: points whose scalars
-share a digit are added first.
+The implementation is libsecp256k1, through ``btclib_secp256k1``. Long sums use Pippenger's bucket method: points whose
+scalars share a digit are added first.
 
 Reference: Pippenger, "On the evaluation of powers and monomials", SIAM Journal on Computing 1980.
 """
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Sequence
+from dataclasses import dataclass
 from hashlib import sha256
 from itertools import pairwise
-from typing import Final
+from typing import Final, final
 
 import numpy as np
-from coincurve import PrivateKey, PublicKey
-from coincurve.utils import GROUP_ORDER_INT as ORDER
+from btclib_secp256k1 import CData, ffi, keys, lib, recovery
+from btclib_secp256k1.context import ctx
 
 from hansa.errors import MalformedMessage
 
+ORDER: Final = 2**256 - 432420386565659656852420866394968145599
+"""The order of the group."""
 KEY_BYTES: Final = 32
 """The size of a private key in bytes."""
 IDENTITY: Final = bytes(33)
 """An encoding of the point at infinity, which the library cannot represent; as long as a compressed point."""
-_OFFSET: Final = PrivateKey().public_key
-"""A random offset that starts every sum and is subtracted at the end.
-
-It differs per process, so chosen inputs cannot make an intermediate sum the point at infinity.
-"""
 _MIN_PIPPENGER = 32
 """The number of points from which buckets are faster than single multiplications."""
 _MIN_WIDE_WINDOW = 4000
 """The number of points from which 8-bit windows are faster than 4-bit ones."""
 
 
-def read_point(encoded: bytes) -> PublicKey:
+@final
+@dataclass(frozen=True, slots=True, eq=False)
+class Point:
+    """A point other than the one at infinity, in the library's parsed form."""
+
+    parsed: CData
+
+    def format(self) -> bytes:
+        """Return its compressed encoding."""
+        return keys.serialize(self.parsed)
+
+
+def _multiply_generator(scalar: int) -> Point:
+    """Multiply G by a non-zero scalar, in constant time."""
+    encoded = keys.pubkey_from_prvkey(scalar.to_bytes(KEY_BYTES, "big"), compressed=False)
+    return Point(keys.parse(encoded))
+
+
+_OFFSET: Final = _multiply_generator(1 + secrets.randbelow(ORDER - 1))
+"""A random offset that starts every sum and is subtracted at the end.
+
+It differs per process, so chosen inputs cannot make an intermediate sum the point at infinity.
+"""
+
+
+def read_point(encoded: bytes) -> Point:
     """Parse a point in compressed form, the only encoding accepted.
 
     Raises:
@@ -42,13 +66,13 @@ def read_point(encoded: bytes) -> PublicKey:
     """
     try:
         if len(encoded) == len(IDENTITY):
-            return PublicKey(encoded)
+            return Point(keys.parse(encoded))
     except ValueError:
         pass
     raise MalformedMessage("invalid secp256k1 point")
 
 
-def hash_to_points(label: bytes, count: int) -> tuple[PublicKey, ...]:
+def hash_to_points(label: bytes, count: int) -> tuple[Point, ...]:
     """Hash a label to ``count`` points with no known discrete-logarithm relation, by try-and-increment."""
     hashes = [sha256(b"%b%d/" % (label, index)).digest() for index in range(count)]
     # Allocate the points in a pseudorandom order. If neighbours were adjacent in memory, runs of equal scalars would be
@@ -57,16 +81,16 @@ def hash_to_points(label: bytes, count: int) -> tuple[PublicKey, ...]:
     return tuple(by_index[index] for index in range(count))
 
 
-def _lift_x(coordinate: bytes) -> PublicKey:
+def _lift_x(coordinate: bytes) -> Point:
     """Return the point with this x-coordinate, rehashing until one exists (half of all values have none)."""
     while True:
         try:
-            return PublicKey(b"\x02" + coordinate)
+            return Point(keys.parse(b"\x02" + coordinate))
         except ValueError:
             coordinate = sha256(coordinate).digest()
 
 
-def multi_scalar_mul(points: Sequence[PublicKey], weights: Sequence[int], blind: int = 0) -> bytes:
+def multi_scalar_mul(points: Sequence[Point], weights: Sequence[int], blind: int = 0) -> bytes:
     """Return ``blind * G + sum_i weights[i] * points[i]``, compressed.
 
     *Guarantees*: the number of point additions depends only on the number of weights and on how many 32-bit words the
@@ -105,16 +129,16 @@ def multi_scalar_mul(points: Sequence[PublicKey], weights: Sequence[int], blind:
     parts.append(_multiply(_OFFSET, -offset_count))
 
     if blind % ORDER:
-        blinding_term = PrivateKey((blind % ORDER).to_bytes(32, "big")).public_key
+        blinding_term = _multiply_generator(blind % ORDER)
         parts.append(blinding_term)
 
     try:
         return _add(*parts).format()
-    except ValueError:  # This is how the library reports the point at infinity.
+    except ValueError:
         return IDENTITY
 
 
-def _pippenger(points: Sequence[PublicKey], scalars: Sequence[int], size: int) -> tuple[PublicKey, int]:
+def _pippenger(points: Sequence[Point], scalars: Sequence[int], size: int) -> tuple[Point, int]:
     """Run the bucket method on scalars of ``size`` bytes; return the sum and the multiple of the offset in it."""
     # Split the scalars into digits of `width` bits, most significant first; shape (points, windows).
     raw = b"".join(scalar.to_bytes(size, "big") for scalar in scalars)
@@ -152,7 +176,7 @@ def public_key(secret: bytes) -> bytes:
     Raises:
         ValueError: the private key is invalid.
     """
-    return _parse_private_key(secret).public_key.format(compressed=False)[1:]
+    return keys.pubkey_from_prvkey(secret, compressed=False)[1:]
 
 
 def sign(secret: bytes, digest: bytes) -> tuple[int, int, int]:
@@ -161,23 +185,28 @@ def sign(secret: bytes, digest: bytes) -> tuple[int, int, int]:
     Raises:
         ValueError: the private key is invalid.
     """
-    signature = _parse_private_key(secret).sign_recoverable(digest, hasher=None)
+    signature, recovery_id = recovery.sign(digest, secret)
     r = int.from_bytes(signature[:32], "big")
-    s = int.from_bytes(signature[32:64], "big")
-    recovery_id = signature[64]
+    s = int.from_bytes(signature[32:], "big")
     return r, s, recovery_id
 
 
-def _parse_private_key(secret: bytes) -> PrivateKey:
-    if len(secret) != KEY_BYTES:  # the library would zero-pad a shorter key
-        raise ValueError(f"a key has {KEY_BYTES} bytes, not {len(secret)}")
-    return PrivateKey(secret)
+def _add(*points: Point) -> Point:
+    """Return the sum of some points.
+
+    Raises:
+        ValueError: it is the point at infinity.
+    """
+    # The package's own sums take encoded points, and decoding one costs far more than adding it.
+    total = ffi.new("secp256k1_pubkey *")
+    if not lib.secp256k1_ec_pubkey_combine(ctx, total, [point.parsed for point in points], len(points)):
+        raise ValueError("the sum is the point at infinity")
+    return Point(total)
 
 
-def _add(*points: PublicKey) -> PublicKey:
-    return PublicKey.combine_keys(list(points))
-
-
-def _multiply(point: PublicKey, scalar: int) -> PublicKey:
+def _multiply(point: Point, scalar: int) -> Point:
     """Multiply a point by a public, non-zero scalar."""
-    return point.multiply((scalar % ORDER).to_bytes(32, "big"))
+    product = ffi.new("secp256k1_pubkey *", point.parsed[0])  # the library multiplies in place
+    if not lib.secp256k1_ec_pubkey_tweak_mul(ctx, product, (scalar % ORDER).to_bytes(32, "big")):
+        raise ValueError("the scalar is zero")
+    return Point(product)

@@ -29,5 +29,5 @@ def verify_statement(key: bytes, run: str, party: str, label: str, data: bytes, 
     try:
         message = make_signed_message(run, party, label, hashlib.sha256(data).digest())
         Ed25519PublicKey.from_public_bytes(key).verify(signature, message)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         raise IdentityError(f"invalid signature by '{party}' under {label!r} in this run") from None

@@ -43,7 +43,7 @@ def read_key(line: str) -> bytes:
     if len(words) >= 2 and words[0] == KEY_TYPE:
         try:
             return _parse_key(base64.b64decode(words[1], validate=True))
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             pass
 
     raise TrustError(
@@ -82,7 +82,7 @@ def verify_ssh_signature(signature: str, message: bytes, namespace: str) -> byte
         public, signed_namespace, reserved, hash_name, signature_blob = _decode_strings(data.removeprefix(_MAGIC))
         key = _parse_key(public)
         algorithm, raw_signature = _decode_strings(signature_blob)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise TrustError("the SSH signature is malformed, or its key is not Ed25519") from None
 
     if signed_namespace != namespace.encode():
@@ -98,7 +98,7 @@ def verify_ssh_signature(signature: str, message: bytes, namespace: str) -> byte
     signed_data = b"SSHSIG" + b"".join(map(_encode_string, (signed_namespace, reserved, hash_name, digest)))
     try:
         Ed25519PublicKey.from_public_bytes(key).verify(raw_signature, signed_data)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         raise TrustError("the SSH signature does not match the text") from None
 
     return key

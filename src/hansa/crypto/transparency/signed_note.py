@@ -312,12 +312,12 @@ def decode_base64(text: str) -> bytes:
     """
     try:
         return base64.b64decode(text, validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise AuditError("malformed signed note: invalid base64") from None
 
 
 def _verify(key: Ed25519PublicKey, signature: bytes, text: str, name: str) -> None:
     try:
         key.verify(signature, text.encode())
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         raise AuditError(f"invalid signature of {name!a}: the note was altered, or forged") from None

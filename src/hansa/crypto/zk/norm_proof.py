@@ -510,12 +510,12 @@ def _sample_scalars(seed: bytes, count: int) -> list[int]:
 
 def _hadamard(weights: Sequence[int], scalars: Sequence[int]) -> list[int]:
     """Multiply element-wise, stopping at the end of ``weights``."""
-    return list(map(mul, weights, scalars))
+    return list(map(mul, weights, scalars, strict=False))
 
 
 def _dot(a: Sequence[int], b: Sequence[int]) -> int:
     """Return the inner product modulo the group order, over the length of the shorter argument."""
-    total: int = sum(map(mul, a, b))
+    total: int = sum(map(mul, a, b, strict=False))
     return total % ORDER
 
 

@@ -73,5 +73,5 @@ def _group() -> ModuleType:
     try:
         from hansa.crypto.primitives import secp256k1
     except ImportError:
-        raise MissingExtra("a commitment to a vector", "secp256k1") from None
+        raise MissingExtra("a commitment to a vector", "site") from None
     return secp256k1

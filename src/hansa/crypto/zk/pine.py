@@ -159,7 +159,7 @@ class Pine:
         inputs = self._list_inputs(measurement, projections, _expand_challenges(proof_parts), one=1)
         arities = [gadget.arity for gadget in self._gadgets]
         blinds = _expand(prove_seed, _Usage.PROVE_RANDOMNESS, _PROOF_COUNTS, _count_all(arities))
-        proofs = map(Gadget.prove, self._gadgets, inputs, _split_by_gadget(blinds, arities))
+        proofs = map(Gadget.prove, self._gadgets, inputs, _split_by_gadget(blinds, arities), strict=False)
 
         leader_proofs = subtract(np.concatenate(list(proofs), axis=None), helper_proofs)
         leader_share = _encode(subtract(measurement, helper_measurement)) + _encode(leader_proofs)
@@ -199,7 +199,7 @@ class Pine:
             return False
 
         verifiers = reduce(leader_verifiers + _decode(own_share[: -2 * SEED_BYTES], leader_verifiers.size))
-        return all(map(Gadget.decide, self._gadgets, _split_by_gadget(verifiers, lengths)))
+        return all(map(Gadget.decide, self._gadgets, _split_by_gadget(verifiers, lengths), strict=False))
 
     @property
     def _n_norm_bits(self) -> int:
@@ -289,7 +289,9 @@ class Pine:
         inputs = self._list_inputs(measurement, projections, challenges, one=half)
         proofs_by_gadget = _split_by_gadget(proofs, [gadget.proof_length for gadget in self._gadgets])
         points = _expand(key, _Usage.QUERY_RANDOMNESS, _PROOF_COUNTS + nonce, sum(_PROOF_COUNTS))
-        queries = map(Gadget.query, self._gadgets, inputs, proofs_by_gadget, _split_by_gadget(points, [1, 1]))
+        queries = map(
+            Gadget.query, self._gadgets, inputs, proofs_by_gadget, _split_by_gadget(points, [1, 1]), strict=False
+        )
         (squares, norm_values), (products, values) = queries
 
         # Both circuits output zero for a valid report. The second is a random combination of its four checks.

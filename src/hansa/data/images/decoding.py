@@ -133,7 +133,7 @@ def open_file(path: str | Path) -> Iterator[BinaryIO]:
         raise DataError(str(error.strerror)) from None
     except PermissionError:
         raise DataError("the file's permissions do not allow reading it") from None
-    except (Image.DecompressionBombError, Image.DecompressionBombWarning, MemoryError):
+    except Image.DecompressionBombError, Image.DecompressionBombWarning, MemoryError:
         raise DataError(BOMB) from None
     except Exception:  # the parsers raise errors of nearly every class for damaged files
         raise DataError("the file is damaged, or is not an image of a supported format") from None

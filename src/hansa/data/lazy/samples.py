@@ -128,7 +128,7 @@ def _convert_cell(value: Any) -> Any:
 
     try:
         tensor = _to_tensor(value)
-    except (TypeError, ValueError):  # ragged lists are left to the user's collate function
+    except TypeError, ValueError:  # ragged lists are left to the user's collate function
         return value
 
     return tensor.float() if tensor.dtype == torch.float64 else tensor

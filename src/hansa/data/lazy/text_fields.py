@@ -100,7 +100,7 @@ def _read_turns(value: Any) -> Turns:
     try:
         messages = json.loads(value) if isinstance(value, str) else value
         pairs = [(turn.get("role", turn.get("from")), turn.get("content", turn.get("value"))) for turn in messages]
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         pairs = []
 
     if not pairs or not all(isinstance(part, str) for pair in pairs for part in pair):

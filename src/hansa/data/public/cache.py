@@ -155,7 +155,7 @@ def _is_intact(entry: Path) -> bool:
     try:
         checksums = json.loads((entry / _CHECKSUMS).read_text(encoding="utf-8"))
         return all(hash_file(entry / name) == checksum for name, checksum in checksums.items())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

@@ -181,7 +181,7 @@ def _read_large(
         skipped = int(head.origins.number[0]) - 1
         body_lines = islice(_iter_lines(text), skipped, None)
         _, first_row = next(iter_rows(body_lines, delimiter, 0))
-    except (DataError, csv.Error, StopIteration):
+    except DataError, csv.Error, StopIteration:
         raise IrregularCsv from None
 
     # If the first row spans several lines, ``skipped`` points into it. A line that the sample skips below that row may

@@ -99,7 +99,7 @@ def flatten_objects(
 
     try:
         column = pa.chunked_array([pa.array(values, from_pandas=True)])
-    except (pa.ArrowException, ValueError, TypeError, OverflowError):  # the values have no common type
+    except pa.ArrowException, ValueError, TypeError, OverflowError:  # the values have no common type
         return None
 
     columns = dict(flatten_column(name, column, drop, where, context))

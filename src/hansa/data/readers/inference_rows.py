@@ -30,7 +30,7 @@ import warnings
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
@@ -54,8 +54,6 @@ from hansa.data.readers.records import RECORDS_NAME, find_records, read_records
 from hansa.data.readers.table_evidence import recall_formats
 from hansa.data.readers.table_options import TableOptions
 from hansa.errors import DataError, join_names, nearest
-
-T = TypeVar("T")
 
 FRAME_NAME: Final = "the data frame"
 """The name of a data frame in messages."""
@@ -283,7 +281,7 @@ def parse_options(recipe: Mapping[str, Any]) -> TableOptions:
     return _parse_section(TableOptions, {"target": "", **recipe.get("reading", {})})
 
 
-def _parse_section(kind: type[T], table: Mapping[str, Any]) -> T:
+def _parse_section[T](kind: type[T], table: Mapping[str, Any]) -> T:
     """Convert one entry of a recipe to its settings class."""
     errors: list[str] = []
     parsed: Any = schema.read(kind, table, "", lambda path, message: errors.append(f"{path}: {message}"))

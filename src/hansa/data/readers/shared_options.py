@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -15,8 +15,6 @@ from hansa.data.option_values import Names, parse_flag, parse_list, parse_mappin
 from hansa.data.readers.table_options import Linkable, PlannedOptions, TableOptions
 from hansa.data.readers.value_format import ValueFormat
 from hansa.errors import ConfigError, DataError
-
-Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 def parse_table_options(
@@ -145,7 +143,7 @@ def _parse_study(study: Study | Mapping[str, Any] | None) -> Study:
         raise DataError(str(error)) from None
 
 
-def takes_table_options(source: Function) -> Function:
+def takes_table_options[Function: Callable[..., Any]](source: Function) -> Function:
     """Show the parameters of :func:`parse_table_options` in a source's signature, in place of ``**options``.
 
     Option validation and ``hansa list`` read the signature.

@@ -276,7 +276,7 @@ class RowEncoder:
                 features += encoded
                 if unknown_text is not None:
                     unknown[name] = unknown_text
-        except (_Declined, DataError):
+        except _Declined, DataError:
             return None
 
         if unknown:

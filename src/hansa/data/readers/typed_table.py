@@ -250,7 +250,7 @@ def _convert(column: column_source.Column, cells: Sequence[str]) -> Column:
         try:
             integers = [int(text) if is_valid else 0 for text, is_valid in zip(cells, valid.tolist(), strict=True)]
             return Column("integer", np.array(integers, np.int64), valid)
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             return Column.from_numbers(numbers, "real")
 
     return Column.from_numbers(numbers)

@@ -112,7 +112,7 @@ def open_json_lines(path: Path, target: str) -> Divisible:
     records = [line for line in _read_lines(path) if line.strip()]
     try:
         objects = [dict(json.loads(record.removeprefix(_BYTE_ORDER_MARK))) for record in records]
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise DataError(f"{path} does not have one JSON object in each line; {OWN_DIVISION}") from None
 
     def read_column(name: str) -> npt.NDArray[Any]:

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Hashable, Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple, TypeVar, final
+from typing import Any, Final, NamedTuple, final
 
 from msgspec import structs
 
@@ -43,7 +43,6 @@ from hansa.data.signature.vocabularies import (
 )
 from hansa.errors import DataError
 
-_T = TypeVar("_T", bound=Hashable)
 _MAX_LISTED: Final = 5
 _MAX_NAME_CHARS: Final = 60
 _ENCODING_OPTIONS: Final = {"onehot": "categories=onehot", "drop_first": "drop_first", "ordinal": "categories=ordinal"}
@@ -476,7 +475,7 @@ def are_same_unit(first: str, second: str) -> bool:
     return True
 
 
-def _find_majority(values: Iterable[_T]) -> _T:
+def _find_majority[T: Hashable](values: Iterable[T]) -> T:
     """Return the most common value; of several, the one that comes first."""
     ((value, _),) = Counter(values).most_common(1)
     return value

@@ -163,7 +163,7 @@ def _respell_recipe(target: dict[str, Any], source: Mapping[str, Any]) -> dict[s
             categories = _respell(column.categories, source_categories.get(name, ()))
             codebook[name] = {**column.code, "categories": categories}
 
-    recipe = target | {"columns": list(new_names.values())}
+    recipe: dict[str, Any] = target | {"columns": list(new_names.values())}
     if _is_from_table(recipe):
         recipe["reading"] = recipe["reading"] | {"codebook": codebook}
     return recipe

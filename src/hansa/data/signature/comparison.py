@@ -10,7 +10,7 @@ receives for training anyway, and tells only its owner.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from hansa.config.toml import inline
 from hansa.core.editions import LATEST_EDITION
@@ -29,7 +29,6 @@ from hansa.data.signature.site_schema import get_target, has_schema
 from hansa.data.signature.site_values import SiteValues, sample_numbers
 from hansa.errors import join_names
 
-_T = TypeVar("_T")
 _MAX_LISTED: Final = 6
 EDITION_HINT: Final = f'with defaults = "{LATEST_EDITION}", such codes stop a run before it trains'
 _CONVERT: Final = "if the units differ, convert the column in the site's column mapping"
@@ -100,9 +99,9 @@ def _estimate_factor(own: Magnitudes, pooled: Scaling | Sequence[Array], feature
     return own.estimate_from_edges(pooled[feature] * affine.deviation[feature] + affine.mean[feature])
 
 
-def _group_by_column(sites: Mapping[str, Mapping[str, _T]]) -> list[tuple[str, dict[str, _T]]]:
+def _group_by_column[T](sites: Mapping[str, Mapping[str, T]]) -> list[tuple[str, dict[str, T]]]:
     """Return each column's name with its entry at each site. The case of a name does not matter."""
-    columns: dict[str, tuple[str, dict[str, _T]]] = {}
+    columns: dict[str, tuple[str, dict[str, T]]] = {}
     for site, entries in sites.items():
         has_case_variants = len(set(map(fold, entries))) < len(entries)
         for name, entry in entries.items():

@@ -93,7 +93,7 @@ def read_schema(signature: Signature) -> RunSchema | None:
         if reading.get("categories") == "ordinal":
             return structs.replace(schema, encoding="ordinal")
         return structs.replace(schema, encoding="drop_first") if reading.get("drop_first") else schema
-    except (AttributeError, TypeError, ValueError, ValidationError):
+    except AttributeError, TypeError, ValueError, ValidationError:
         return None
 
 

@@ -473,7 +473,8 @@ def _encode(
     data: Packed, codebook: Mapping[str, Any], classes: list[str], rare: RareLevels, *, is_partial: bool
 ) -> FederatedData:
     """Encode the data by a codebook of all columns, in its order. If that ``is_partial``, it may lack any level."""
-    recipe = {key: value for key, value in data.recipe.items() if key not in _MOMENTS} | {"columns": list(codebook)}
+    recipe = {key: value for key, value in data.recipe.items() if key not in _MOMENTS}
+    recipe["columns"] = list(codebook)
     if "reading" in recipe:
         recipe["reading"] = recipe["reading"] | {"codebook": codebook}
         if is_partial:

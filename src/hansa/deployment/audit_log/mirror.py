@@ -180,7 +180,7 @@ def _read_rounds(lines: Sequence[bytes]) -> Iterator[tuple[int, _RoundFields]]:
         try:
             record = msgspec.json.decode(line, type=Record)
             fields = msgspec.convert(record.fields, _RoundFields) if record.kind == "round" else None
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
             raise AuditError(f"entry {number} of the log is not a valid audit log record") from None
         if fields is not None:
             yield number, fields

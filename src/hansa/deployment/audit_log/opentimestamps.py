@@ -146,7 +146,7 @@ def _upgrade_branch(branch: Branch, digest: bytes) -> Branch:
 
     try:
         extensions = read_branches(_request(f"{branch.calendar}/timestamp/{digest.hex()}"))
-    except (LinkError, AuditError):  # still pending, or the calendar is unavailable
+    except LinkError, AuditError:  # still pending, or the calendar is unavailable
         return branch
 
     for extension in extensions:

@@ -423,7 +423,7 @@ def _read_opening_fields(path: Path) -> dict[str, Any]:
     try:
         with path.open("rb") as file:
             record = msgspec.json.decode(file.readline(MAX_LINE), type=_Opening)
-    except (OSError, msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except OSError, msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         return {}
     return record.fields if record.kind == "opened" else {}
 
@@ -664,6 +664,6 @@ def _parse_record(line: bytes, where: str) -> Record:
     """Decode a line, or raise an :class:`AuditError` that begins with ``where``."""
     try:
         return _decoder.decode(line)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         torn = "" if line.endswith(b"\n") else ", but torn in a crash or altered"
         raise AuditError(f"{where} is not a record{torn}: it is not what was written") from None

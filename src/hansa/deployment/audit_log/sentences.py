@@ -170,6 +170,6 @@ def _fill_template(kind: str, values: Mapping[str, Any]) -> str | None:
     for template in _TEMPLATES.get(kind, ()):
         try:
             return template.format_map(values)
-        except (KeyError, ValueError, TypeError):
+        except KeyError, ValueError, TypeError:
             continue
     return None

@@ -571,7 +571,7 @@ def _write_all(file: LogFile, data: bytes) -> None:
 def _format_time(seconds: float) -> str:
     try:
         return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         raise AuditError(f"invalid POSIX timestamp {seconds}") from None
 
 

@@ -84,7 +84,7 @@ def admit_user(members: MemberTable, settings: OidcSettings, console: Certificat
     """
     try:
         user = msgspec.json.decode(statement, type=OidcUser)
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         raise IdentityError("the console's statement of its user is malformed") from None
 
     has_known_issuer = bool(settings.issuer) and user.issuer == settings.issuer

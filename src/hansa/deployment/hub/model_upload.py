@@ -87,7 +87,7 @@ class ModelUpload:
         """Return whether the spool still has a checkpoint that was uploaded earlier."""
         try:
             await self._verify_checkpoint(digest, archive)
-        except (ConfigError, StoreError, OSError):
+        except ConfigError, StoreError, OSError:
             return False
         return True
 

@@ -178,7 +178,7 @@ def _read_fitting_schema(model_path: Path, schemas: Mapping[str, RunSchema]) -> 
 
     try:
         signature = read_signature(model_path)
-    except (HansaError, OSError):
+    except HansaError, OSError:
         return None
 
     schema = None if signature is None else read_schema(signature)

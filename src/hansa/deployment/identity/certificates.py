@@ -192,7 +192,7 @@ def _require_issuer(parsed: x509.Certificate, anchor: Anchor) -> None:
     """Check that the CA has signed a certificate."""
     try:
         parsed.verify_directly_issued_by(anchor.certificate)
-    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+    except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm:
         raise IdentityError(
             f"certificate not issued by the CA of federation '{anchor.federation}'; it is corrupt or belongs to "
             "another federation"
@@ -285,7 +285,7 @@ def date(time: float) -> str:
     """
     try:
         return datetime.fromtimestamp(time, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return f"{time} seconds after 1970"
 
 

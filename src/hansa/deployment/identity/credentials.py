@@ -230,7 +230,7 @@ class Credentials:
 
         try:
             stored = Credentials.load(self.home, now)
-        except (IdentityError, StoreError):  # the certificate in memory may still be valid
+        except IdentityError, StoreError:  # the certificate in memory may still be valid
             return self
 
         is_same_member = stored.identity == self.identity and stored.sealing.public.same_as(self.sealing.public)

@@ -108,7 +108,7 @@ def read_request(data: bytes, max_bytes: int = MAX_REQUEST) -> EnrolmentRequest:
     signature = proof[_KEYS_BYTES:]
     try:
         Ed25519PublicKey.from_public_bytes(sealing.sign).verify(signature, _proof_message(name, tls, sealing))
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         raise IdentityError(f"the CSR of '{name}' has an invalid proof of possession for its sealing keys") from None
 
     return EnrolmentRequest(name, tls, sealing)

@@ -212,7 +212,7 @@ def _decode_token(token: str) -> bytes:
     padding = b"=" * (-len(body) % 4)
     try:
         raw = base64.b64decode(body.encode("ascii") + padding, altchars=b"-_", validate=True)
-    except (binascii.Error, UnicodeEncodeError):
+    except binascii.Error, UnicodeEncodeError:
         raw = b""  # fails the checksum, whose error gives the right advice
 
     # Base64 ignores the spare bits of its last character, so only encoding again detects a typo in them.

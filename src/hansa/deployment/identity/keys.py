@@ -184,7 +184,7 @@ def pem_blocks(pem: bytes) -> list[tuple[str, bytes]]:
 def _load_private(block: bytes) -> object:
     try:
         return serialization.load_pem_private_key(block, password=None)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         raise IdentityError("cannot parse the private key; the file is damaged or encrypted") from None
 
 

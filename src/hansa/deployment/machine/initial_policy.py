@@ -34,7 +34,7 @@ def add_initial_policy(file: Path) -> None:
     try:
         text = read_toml_text(file)
         has_policy = "policy" in tomllib.loads(text)
-    except (ConfigError, tomllib.TOMLDecodeError):
+    except ConfigError, tomllib.TOMLDecodeError:
         load_node(file)  # raises the usual error, which names the file and the line
         raise
 

@@ -14,7 +14,7 @@ import os
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final, Generic, TypeVar, final
+from typing import Final, final
 
 from hansa.config.source_variables import list_variables
 from hansa.config.spellings import list_standard_fields
@@ -35,12 +35,10 @@ RELOADED: Final = ("data", "policy", "programs", "bundles")
 _STORE_SECRETS: Final = ("PGPASSWORD", "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
 """The variables from which a hub takes the credentials of its database and its S3 bucket."""
 
-S = TypeVar("S", HubSettings, NodeSettings)
-
 
 @final
 @dataclass(frozen=True)
-class Reload(Generic[S]):
+class Reload[S: (HubSettings, NodeSettings)]:
     """A change of the settings in force.
 
     Args:
@@ -55,7 +53,7 @@ class Reload(Generic[S]):
 
 
 @final
-class SettingsReloader(Generic[S]):
+class SettingsReloader[S: (HubSettings, NodeSettings)]:
     """Watches a settings file.
 
     Args:

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import MISSING, dataclass, field, is_dataclass, replace
 from pathlib import Path
 from types import UnionType
-from typing import Annotated, Any, Final, Literal, TypeVar, final, get_args, get_origin
+from typing import Annotated, Any, Final, Literal, final, get_args, get_origin
 from urllib.parse import urlsplit
 
 from hansa.config import schema
@@ -74,8 +74,6 @@ _FILE_HEADER: Final = """\
 # and the manual's page "node.toml and hub.toml" explains each of them.
 
 """
-
-Kind = TypeVar("Kind")
 
 
 def _check_retention(retention: float) -> Iterator[str]:
@@ -520,7 +518,7 @@ def template_hub() -> str:
     return f'{_FILE_HEADER}listen = "{HubSettings().listen}"\n'
 
 
-def _load(kind: type[Kind], path: Path) -> Kind:
+def _load[Kind](kind: type[Kind], path: Path) -> Kind:
     try:
         text = read_toml_text(path)
     except ConfigError as error:
@@ -539,7 +537,7 @@ def find_overrides(kind: type[Any], file: Path) -> dict[str, str]:
     return {setting: variable for setting, variable in variables.items() if os.environ.get(variable)}
 
 
-def parse(kind: type[Kind], text: str, path: Path, *, will_join: bool = False) -> Kind:
+def parse[Kind](kind: type[Kind], text: str, path: Path, *, will_join: bool = False) -> Kind:
     """Parse settings from TOML ``text``. ``path`` anchors relative paths and appears in error messages.
 
     The variables of :mod:`~hansa.deployment.machine.overrides` take precedence over the text.

@@ -232,7 +232,7 @@ def _build_personal_model(run: str, stored: owner_messages.KeptList, folder: Pat
         state = _read_verified(run, "checkpoint", stored.state, role.saves, spool)
         try:
             personal_model = role.personal(global_model, state)
-        except (KeyError, ValueError):  # server state that was not fetched with the model, or frozen parameters
+        except KeyError, ValueError:  # server state that was not fetched with the model, or frozen parameters
             raise ConfigError(
                 f"{protocol_name}: cannot build a personalized model: the global model does not match the party's saved state"
             ) from None

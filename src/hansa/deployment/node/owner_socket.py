@@ -20,7 +20,7 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import asdict
 
@@ -68,7 +68,6 @@ if TYPE_CHECKING:
 
 SOCKET: Final = "control.sock"
 
-M = TypeVar("M", bound=Message)
 _Handler = Callable[[Message], Awaitable[Message]]
 
 
@@ -151,7 +150,7 @@ def _require_owner(peer: socket.socket) -> None:
             raise NotAuthorized(f"UID {user} is not this node's owner (UID {os.geteuid()})")
 
 
-def ask(home: Path, request: Message, answer: type[M], *, subclasses: tuple[type[M], ...] = ()) -> M:
+def ask[M: Message](home: Path, request: Message, answer: type[M], *, subclasses: tuple[type[M], ...] = ()) -> M:
     """Send one request to the node running in ``home``, and return its ``answer`` or one of the ``subclasses``.
 
     Raises:
@@ -165,7 +164,7 @@ def ask(home: Path, request: Message, answer: type[M], *, subclasses: tuple[type
             response = decode(receive_frame(link), (answer, *subclasses, Problem), MAX_FRAME_BYTES)
     except (MalformedMessage, UnknownMessage) as error:
         raise _version_mismatch(home, str(error)) from None
-    except (FileNotFoundError, ConnectionRefusedError):
+    except FileNotFoundError, ConnectionRefusedError:
         raise Unreachable(f"no node is running in {home}; start it with: hansa node --home {home}") from None
     except PermissionError:
         raise NotAuthorized(f"the node in {home} belongs to another user; only its owner can control it") from None

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from hashlib import sha256
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from hansa.core.escaping import printable_lines, unmistakable
 from hansa.core.message import Message
@@ -43,8 +43,6 @@ from hansa.deployment.wire.releases import (
     ReleaseLog,
 )
 from hansa.errors import ConfigError
-
-M = TypeVar("M", bound=Message)
 
 _HUB_TIMEOUT: Final = 10.0
 """Seconds to wait for the hub. A decision takes two calls, which must fit into the timeout of the owner's socket."""
@@ -159,7 +157,7 @@ async def _list_held(node: Node, prefix: str) -> tuple[HeldResult, ...]:
     return (await _ask_hub(node, ListHeld(prefix), HeldList)).results
 
 
-async def _ask_hub(node: Node, request: Message, answer: type[M]) -> M:
+async def _ask_hub[M: Message](node: Node, request: Message, answer: type[M]) -> M:
     async with node.attested_hub.calling(node.credentials, node.dialled) as hub:
         return await hub.ask(request, answer, _HUB_TIMEOUT)
 

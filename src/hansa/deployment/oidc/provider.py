@@ -302,7 +302,7 @@ def _parse_json(what: str, response: http_client.Response, *, accept_errors: boo
     """Return a successful response's JSON object, or with ``accept_errors`` an OAuth error. ``what`` names it in errors."""
     try:
         value = json.loads(response.body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         value = None
 
     if isinstance(value, dict) and (response.ok or (accept_errors and "error" in value)):

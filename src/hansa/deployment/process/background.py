@@ -15,7 +15,7 @@ import time
 from collections.abc import Awaitable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, Literal, TypeAlias, TypeVar, final, get_args
+from typing import Final, Literal, TypeAlias, final, get_args
 
 import msgspec
 
@@ -23,8 +23,6 @@ from hansa.core.escaping import LONGEST, printable
 from hansa.core.platforms import write_atomically
 from hansa.deployment.process.logs import Log, Value, to_scalar
 from hansa.errors import HansaError
-
-T = TypeVar("T")
 
 Task: TypeAlias = Literal[
     "audit-checkpoint",
@@ -99,7 +97,7 @@ def reporting(task: Task, event: str, /, **fields: Value) -> Iterator[None]:
         report_failure(task, event, error, **fields)
 
 
-def spawn(task: Task, work: Awaitable[T]) -> asyncio.Future[T]:
+def spawn[T](task: Task, work: Awaitable[T]) -> asyncio.Future[T]:
     """Start work whose result nobody reads, and report its error. The caller must keep the returned future.
 
     asyncio itself logs such an error only when the future is garbage-collected, and never once it was told to cancel.
@@ -142,7 +140,7 @@ def read_failures(home: Path, task: Task) -> Failures:
     """Return a task's record in a home. A missing or damaged one counts as empty, and the next failure replaces it."""
     try:
         return msgspec.json.decode((home / FOLDER / f"{task}.json").read_bytes(), type=Failures)
-    except (OSError, ValueError, msgspec.DecodeError):
+    except OSError, ValueError, msgspec.DecodeError:
         return Failures()
 
 

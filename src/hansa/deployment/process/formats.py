@@ -50,7 +50,7 @@ def read_folder_format(folder: Path) -> str | None:
     file = folder / MARKER_FILE
     try:
         return file.read_text(encoding="ascii", errors="replace").strip()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except OSError as error:
         raise StoreError(f"{file} cannot be read: {error.strerror}") from None

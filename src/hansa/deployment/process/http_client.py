@@ -223,7 +223,7 @@ class _Exchange:
             try:
                 url = urljoin(url, response.headers["location"])
                 new_origin = check_url(url)
-            except (ValueError, ConfigError):
+            except ValueError, ConfigError:
                 return response
             if not _may_follow(method, response.status, origin, new_origin):
                 return response

@@ -11,7 +11,7 @@ import math
 import re
 import threading
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final, Generic, TypeAlias, TypeVar, final
+from typing import Final, TypeAlias, final
 
 import prometheus_client
 from prometheus_client.metrics_core import CounterMetricFamily, Metric
@@ -19,8 +19,6 @@ from prometheus_client.metrics_core import CounterMetricFamily, Metric
 from hansa import errors
 from hansa.deployment.process.background import TASKS, count_failures
 from hansa.errors import HansaError
-
-M = TypeVar("M", prometheus_client.Counter, prometheus_client.Gauge, prometheus_client.Histogram)
 
 Labels: TypeAlias = Mapping[str, tuple[str, ...] | int]
 """Label names, each with its values, or with how many different ones it may take."""
@@ -48,7 +46,7 @@ CERTIFICATE_KINDS: Final = ("authority", "hub", "node", "person")
 _VALUE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_./-]{0,63}", re.ASCII)
 
 
-class _Bounded(Generic[M]):
+class _Bounded[M: (prometheus_client.Counter, prometheus_client.Gauge, prometheus_client.Histogram)]:
     """A metric of the client library, outside its global registry and with bounded label cardinality."""
 
     def __init__(self, name: str, labels: Labels, metric: M) -> None:
@@ -74,7 +72,7 @@ class _Bounded(Generic[M]):
         if len(values) != len(self.labels):
             raise ValueError(f"{self.name} has the labels {list(self.labels)}, but got {len(values)} values")
 
-        admitted = tuple(map(self._admit, self.labels, values))
+        admitted = tuple(map(self._admit, self.labels, values, strict=False))
         series = self._metric.labels(*admitted) if values else self._metric
         self._series[admitted] = series
         return series

@@ -509,7 +509,7 @@ class Spool:
             try:
                 lock_file(descriptor, wait=False)
                 os.rename(path, part)  # of two writers that take this file, one succeeds
-            except (BlockingIOError, FileNotFoundError):
+            except BlockingIOError, FileNotFoundError:
                 os.close(descriptor)
                 continue
 

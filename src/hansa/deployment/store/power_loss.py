@@ -35,7 +35,7 @@ def this_boot() -> str:
         if MACOS:
             return subprocess.check_output(_BOOT_MACOS, text=True, stderr=subprocess.DEVNULL).strip()  # noqa: S603
         return _BOOT.read_text(encoding="ascii").strip()
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return ""
 
 

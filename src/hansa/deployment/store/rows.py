@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
 from hansa.deployment.store.backends.sqlite import DAMAGE_REMEDY
 from hansa.errors import StoreError
 
-T = TypeVar("T")
 
-
-def decode_value(encoded: bytes, kind: type[T], database: str | Path) -> T:
+def decode_value[T](encoded: bytes, kind: type[T], database: str | Path) -> T:
     """Decode a value that was read from ``database``.
 
     Raises:

@@ -58,7 +58,7 @@ def _read_port(file: Path | None) -> int:
     try:
         port = file.read_text(encoding="ascii").strip()
         return Address.of(f"localhost:{port}").port
-    except (OSError, ValueError, ConfigError):
+    except OSError, ValueError, ConfigError:
         return 0
 
 

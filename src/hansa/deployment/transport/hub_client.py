@@ -281,9 +281,9 @@ async def calling(credentials: Credentials) -> AsyncIterator[Caller]:
     async with connect_or_reuse(identity, partial(_connect, credentials)) as (caller, greeting):
         try:
             yield caller
-        except (Unreachable, VersionMismatch):
+        except Unreachable, VersionMismatch:
             raise
-        except (MessageError, LinkError):
+        except MessageError, LinkError:
             # The failure may mean that the hub runs 0.1.0. The probe for that leaves a warning in the log of a 0.2.0
             # hub, so it is sent only now.
             if versions.Peer(greeting.software, greeting.protocol).ambiguous:
@@ -402,7 +402,7 @@ async def join(home: Path, invitation: Invitation, now: float) -> Credentials:
             hub = Caller(channel, address)
             try:
                 certified = await hub.ask(api.Enrol(enrolment.request()), api.Certified)
-            except (IdentityError, NotAuthorized, ConfigError):
+            except IdentityError, NotAuthorized, ConfigError:
                 if not maybe_certified or await _accepts_client(hub):
                     enrolment.give_up()
                 raise

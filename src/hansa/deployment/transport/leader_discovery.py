@@ -55,7 +55,7 @@ async def _try_handshake(address: str, authority_pem: bytes, route: Route) -> st
     try:
         async with Dialer(address, route).connect() as stream:
             await TlsStream(stream, _context(authority_pem), HUB_TLS_NAME).handshake()
-    except (HansaError, OSError):  # the connection to this address reports the reason
+    except HansaError, OSError:  # the connection to this address reports the reason
         return ""
     return address
 

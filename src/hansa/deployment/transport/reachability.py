@@ -147,7 +147,7 @@ def _make_tls_context(authority_pem: bytes, certificate_pem: bytes, key_pem: byt
             file.touch(mode=0o600)
             file.write_bytes(key_pem + certificate_pem)
             context.load_cert_chain(file)
-    except (ssl.SSLError, ValueError):
+    except ssl.SSLError, ValueError:
         raise IdentityError("our certificate does not match its private key; join again") from None
     except OSError as error:
         raise StoreError(f"cannot write a temporary file: {error.strerror}") from None
@@ -163,7 +163,7 @@ async def _handshake(context: ssl.SSLContext, stream: Stream, dialer: Dialer, se
             await secure.handshake()
     except ssl.SSLCertVerificationError as error:
         raise await _explain_untrusted_certificate(error.verify_code, dialer, seconds) from None
-    except (ssl.SSLEOFError, ssl.SSLZeroReturnError):
+    except ssl.SSLEOFError, ssl.SSLZeroReturnError:
         raise _closed_error(dialer) from None
     except ssl.SSLError as error:
         alert = _describe_alert(error)

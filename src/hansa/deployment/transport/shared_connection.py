@@ -106,7 +106,7 @@ def share_connection() -> Iterator[None]:
             run_blocking(sharing.close())
 
 
-def connect_or_reuse(
+def connect_or_reuse[T](
     identity: object, connect: Callable[[], contextlib.AbstractAsyncContextManager[T]]
 ) -> contextlib.AbstractAsyncContextManager[T]:
     """Return ``connect()``, or within :func:`share_connection` the connection that was made for an equal ``identity``."""

@@ -451,7 +451,7 @@ def _check_signature(header: Header, read: _Read, sender: SealingPublic, receive
     signature = bytes(_read_exactly(read, header.size - _SIGNATURE_BYTES, _SIGNATURE_BYTES))
     try:
         _verifier(sender.sign).verify(signature, _build_signed_data(transcript, commitment, digest.digest()))
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         raise SealError("invalid envelope signature: the message was forged or altered") from None
 
     return transcript

@@ -10,7 +10,7 @@ message carries it, encoded, in its field ``detail``. The former class of a mess
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -42,8 +42,6 @@ FORMER_ANSWERS: Final[dict[type[Message], type[Message]]] = {
     api.ProblemWithCode: api.Problem,
 }
 """For each answer of the hub that has gained codes, the class that an older hub sends in its place."""
-
-S = TypeVar("S", bound=msgspec.Struct)
 
 
 def upgrade(message: Message) -> Message:
@@ -211,7 +209,7 @@ def _downgrade_progress(frame: bytes) -> bytes:
     return encode(replace(remove_codes(progress), verdicts=verdicts))
 
 
-def _convert(value: msgspec.Struct, kind: type[S], **changes: Any) -> S:
+def _convert[S: msgspec.Struct](value: msgspec.Struct, kind: type[S], **changes: Any) -> S:
     """Copy the fields of ``kind`` from another version of the same struct, and apply ``changes``."""
     fields = {name: getattr(value, name) for name in kind.__struct_fields__ if name not in changes}
     return kind(**(fields | changes))

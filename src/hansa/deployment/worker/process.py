@@ -191,7 +191,7 @@ def select_environment(
     return {name: value for name, value in environment.items() if is_inherited(name, value)}
 
 
-async def _read_reply(child: _Child, reply_type: type[M]) -> Message | None:
+async def _read_reply[M: Message](child: _Child, reply_type: type[M]) -> Message | None:
     """Return a child's reply, or None if it has closed the pipe. Its progress is reported as that of the calling task."""
     while (frame := await pipe.read(child.reader)) is not None:
         message: Message = decode(frame, (reply_type, Unusable, EmbeddingProgress))
@@ -361,7 +361,7 @@ class Workers:
             async with asyncio.timeout(seconds):
                 pipe.write(child.writer, request)
                 reply = await _read_reply(child, reply_type)
-        except (TimeoutError, MessageError):
+        except TimeoutError, MessageError:
             reply = None
         except BaseException:
             child.discard()  # the caller was cancelled, and no other task knows this process

@@ -89,7 +89,7 @@ def add_unshared(result: Result, learner: Learner | None, max_bytes: int) -> Res
     try:
         extended = replace(result, unshared=collect(result.params), best_unshared=collect(result.best))
         return extended if _fits(extended, max_bytes) else result
-    except (ConfigError, MalformedMessage):  # the trained tensors must not be lost with the optional ones
+    except ConfigError, MalformedMessage:  # the trained tensors must not be lost with the optional ones
         return result
 
 

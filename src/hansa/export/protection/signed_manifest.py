@@ -68,7 +68,7 @@ class PublicKeys:
         """
         try:
             keys = base64.b64decode(text.strip(), validate=True)
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             keys = b""
 
         if len(keys) != 64:

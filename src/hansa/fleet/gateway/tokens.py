@@ -128,7 +128,7 @@ class TokenVerifier:
             claims = _CLAIMS_DECODER.decode(_decode_segment(payload))
         except msgspec.ValidationError as error:
             raise InvalidToken(f"the token's header or claims are invalid: {error}") from None
-        except (ValueError, RecursionError, JoseError):
+        except ValueError, RecursionError, JoseError:
             raise InvalidToken("the token is not a signed JWT") from None
 
         is_for_population = population == claims.aud if isinstance(claims.aud, str) else population in claims.aud
@@ -234,7 +234,7 @@ def _load_public_key(path: Path) -> TokenKey:
         public_key = serialization.load_pem_public_key(path.read_bytes())
     except OSError as error:
         raise ConfigError(f"{source} cannot be read: {error.strerror}") from None
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         raise ConfigError(f"{source} is no public key in PEM; export it with: openssl pkey -pubout") from None
 
     pem = public_key.public_bytes(serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)

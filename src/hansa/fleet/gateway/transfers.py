@@ -46,7 +46,7 @@ async def receive_body(
                 f"the body stalled, or arrived at less than {settings.min_transfer_rate} bytes per second; retry on a "
                 "better connection",
             ) from None
-        except (ConnectionError, HttpProcessingError, web.RequestPayloadError):
+        except ConnectionError, HttpProcessingError, web.RequestPayloadError:
             raise Rejection("truncated", "the body broke off; send it again") from None
 
         length += len(piece)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Sequence
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 import numpy as np
@@ -43,8 +43,6 @@ from hansa.fleet.protocols.noise import draw_noise
 from hansa.fleet.protocols.overdue import describe_overdue_round
 from hansa.fleet.protocols.settings import FleetProtocol, FleetTerms
 from hansa.fleet.protocols.sum_check import bound_sum_norm
-
-M = TypeVar("M", bound=Numbered)
 
 ALERT: Final = Topic.ALERT
 """The topic of the note on a round whose sum is discarded."""
@@ -214,7 +212,7 @@ def _check_task(terms: FleetTerms, me: Party, signed: SignedTask, work: Work) ->
     return task
 
 
-async def _receive_from_helper(me: Party, kind: type[M], round: int, seconds: float) -> M:
+async def _receive_from_helper[M: Numbered](me: Party, kind: type[M], round: int, seconds: float) -> M:
     """Return the helper's next message of a round.
 
     Raises:

@@ -12,7 +12,7 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, NoReturn, TypeVar, final
+from typing import Any, NoReturn, final
 
 import numpy as np
 from msgspec.structs import replace
@@ -25,8 +25,6 @@ from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Mean, Update
 from hansa.errors import ConfigError
 from hansa.horizontal.engine.algorithm import Algorithm, ClientRound, Pass, Slots
-
-T = TypeVar("T")
 
 
 def guard_work(algorithm: Algorithm, learner: Learner) -> Algorithm:
@@ -175,7 +173,7 @@ def _run_personal(hook: Callable[[ClientRound], Array], local: ClientRound) -> A
         return hook(replace(local, params=own_params))
 
 
-def _run_on_client(hook: Callable[..., T], local: ClientRound, *arguments: object) -> T:
+def _run_on_client[T](hook: Callable[..., T], local: ClientRound, *arguments: object) -> T:
     """Call a client's hook, during which what the server sent is read-only."""
     local = replace(local, server_state=_BroadcastState(local.server_state))
     with _read_only([local.params.flat, *local.server_state.values()]):

@@ -43,7 +43,7 @@ def omit_local_tensors(context: RoundContext, learner: Learner) -> RoundContext:
 
     sent = layout.without(local)
     told = {**context.told, _MODEL_HASH: Tensor(np.frombuffer(hash_model(model), np.uint8))}
-    fields = asdict(context) | {"params": Params(model.flat[~is_local], sent), "told": told}
+    fields: dict[str, Any] = asdict(context) | {"params": Params(model.flat[~is_local], sent), "told": told}
 
     return ReducedContext(**fields, model=model, is_sent=~is_local)
 
@@ -52,7 +52,7 @@ def omit_model(context: RoundContext) -> RoundContext:
     """Return the context for an algorithm that sends no model update. Its binding still covers the model."""
     model = context.params
     told = {**context.told, _MODEL_HASH: Tensor(np.frombuffer(hash_model(model), np.uint8))}
-    fields = asdict(context) | {"params": Params.of({}, dtype=model.layout.dtype), "told": told}
+    fields: dict[str, Any] = asdict(context) | {"params": Params.of({}, dtype=model.layout.dtype), "told": told}
     return ReducedContext(**fields, model=model, is_sent=np.zeros(model.size, np.bool_))
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec import structs
 
@@ -22,14 +22,13 @@ from hansa.errors import ConfigError
 from hansa.horizontal.engine.evaluation import Evaluation
 from hansa.plan.party_counts import allow_two_parties
 
-P = TypeVar("P")
 MakeRoles = Callable[[Any, Learner, Aggregation[Any, Any]], Mapping[str, Role]]
 """Returns a protocol's roles without the valuation."""
 
 _MIN_SECURE_COALITION: Final = 2
 
 
-def vary(protocol: P, **changes: Any) -> P:
+def vary[P](protocol: P, **changes: Any) -> P:
     """Return a protocol with other settings. Unlike ``dataclasses.replace``, this keeps what its plan has attached."""
     varied = copy.copy(protocol)
     vars(varied).update(changes)

@@ -121,7 +121,7 @@ class LocalRows:
 
     def recall(self, name: str, inputs: tuple[Any, ...], compute: Callable[[], _Value]) -> _Value:
         """Return ``compute()``, or its last result if that had the same ``inputs``: all that it reads besides the rows."""
-        if name not in self._memo or not all(map(_are_equal, self._memo[name][0], inputs)):
+        if name not in self._memo or not all(map(_are_equal, self._memo[name][0], inputs, strict=False)):
             self.forget(name)  # free the old value before its successor is allocated
             self._memo[name] = (inputs, compute())
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -18,8 +18,6 @@ from hansa.core.patterns.latency import is_valid_report, make_payload, measure_r
 from hansa.core.protocol import MAX_LISTED_PARTIES, Role
 from hansa.core.tensor import Array, Tensor
 from hansa.errors import DeadlineExpired
-
-M = TypeVar("M", bound=Message)
 
 
 class LinksTask(Message, frozen=True):
@@ -79,7 +77,7 @@ def _add_receive(role: Role, kind: type[Message], senders: Sequence[str]) -> Rol
     return replace(role, receives={**role.receives, kind: tuple(senders)})
 
 
-def _add_handler(
+def _add_handler[M: Message](
     role: Role, kind: type[M], senders: Sequence[str], answer: Callable[[Party, str, M], Awaitable[None]]
 ) -> Role:
     """Return ``role`` extended to handle messages of ``kind`` with ``answer``."""

@@ -14,7 +14,7 @@ import contextlib
 import logging
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, Final, TypeVar, final
+from typing import Any, Final, final
 
 import numba
 import numpy as np
@@ -25,7 +25,6 @@ from hansa.core.file_locks import lock_file, unlock_file
 from hansa.core.tensor import Array
 from hansa.learners.boosting.numpy_kernels import Cut
 
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 _BLOCK: Final = 4096
 """The number of rows that are processed together, so that their intermediate values stay in the CPU cache."""
 _COLUMNS_PER_PASS: Final = 4
@@ -94,7 +93,7 @@ def _load_without_compiler(dispatcher: Any, argument_types: tuple[Any, ...]) -> 
             result = dispatcher._cache._load_overload(argument_types, dispatcher.targetctx)
             if result is not None:
                 dispatcher.add_overload(result)
-    except (ImportError, AttributeError, TypeError, OSError):
+    except ImportError, AttributeError, TypeError, OSError:
         return False
     return result is not None
 
@@ -128,7 +127,7 @@ def _compile(*argument_types: Any, boundscheck: bool = False) -> Callable[[Calla
     return lambda function: Kernel(function, argument_types, boundscheck)
 
 
-def _subroutine(function: _Function) -> _Function:
+def _subroutine[Function: Callable[..., Any]](function: Function) -> Function:
     """Let kernels call a function, which is compiled with them."""
     return extending.register_jitable(error_model="numpy")(function)
 

@@ -165,7 +165,7 @@ class LibraryTrees(RecordsSettings, GrowsTrees):
         value = self.params.get(name, default)
         try:
             return float(value)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise ConfigError(f"{type(self).__name__}: {name!r} must be a number, not {value!r}") from None
 
     def _rescale_params(self, unit: float) -> dict[str, Any]:

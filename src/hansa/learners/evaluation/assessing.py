@@ -282,7 +282,7 @@ def _release_confusion(totals: ScoreTotals, is_class_hidden: Array, min_count: i
     if is_hidden.all():
         return []
 
-    return list(map(_hide, confusion, is_hidden))
+    return list(map(_hide, confusion, is_hidden, strict=True))
 
 
 def _hide(numbers: Array, is_hidden: Array) -> list[float | None]:

@@ -122,7 +122,7 @@ def compute_auc_interval(
         bound = float(_TAIL ** (1 / people.min(axis=1).sum()))
         return (bound, 1.0) if auc > 0.5 else (0.0, 1 - bound)
 
-    observed = np.array(list(map(_compute_delong_terms, histograms, rows)))
+    observed = np.array(list(map(_compute_delong_terms, histograms, rows, strict=True)))
     is_merged = not math.isclose(auc, np.mean([compute_placements(histogram)[0] for histogram in histograms]))
     if not (observed.sum() > 1e-20 or is_merged):  # all scores are tied
         return auc, auc
@@ -195,7 +195,7 @@ def compute_r2_interval(moments: Array, sums: Array, people: int) -> tuple[float
     gradient = np.array([1 / rss, -1 / tss, 2 * mean / tss])
     variance = max(gradient @ scatter @ gradient, 0.0) * weight / covered_weight
 
-    degrees_of_freedom = max(people - 1, 1)
+    degrees_of_freedom: float = max(people - 1, 1)
     if second_powers > 0:
         relative_variance = min(fourth_powers / second_powers / second_powers, 1.0) - 1 / (degrees_of_freedom + 1)
         degrees_of_freedom = 2 / max(relative_variance, 2 / degrees_of_freedom)

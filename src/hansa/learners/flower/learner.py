@@ -675,7 +675,7 @@ def _find_client_app(bundle: Bundle) -> str:
     """Return the name of the ``ClientApp`` in the bundle's ``pyproject.toml``."""
     try:
         return str(tomllib.loads(bundle.files["pyproject.toml"])["tool"]["flwr"]["app"]["components"]["clientapp"])
-    except (KeyError, TypeError, RecursionError, tomllib.TOMLDecodeError):
+    except KeyError, TypeError, RecursionError, tomllib.TOMLDecodeError:
         raise ConfigError("the code bundle has no pyproject.toml that names a clientapp; set Flower.app") from None
 
 

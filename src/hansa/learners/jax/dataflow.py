@@ -15,7 +15,7 @@ import numpy as np
 
 from hansa.core.model.layers import Flow, LayerGroup, merge_flows
 from hansa.core.tensor import Array
-from hansa.learners.jax.model import Model, infer_structure
+from hansa.learners.jax.model import Model, describe_array, infer_structure
 
 _WEIGHTED: Final = frozenset({"dot_general", "conv_general_dilated", "gather", "scan", "while"})
 """The primitives that apply a layer's weights. A loop counts as one layer."""
@@ -101,8 +101,8 @@ def _propagate(jaxpr: Any, inputs: Sequence[Flow], input_axes: dict[str, int]) -
 def last_activation(model: Model, shape: tuple[int, ...], dtype: Any) -> str:
     """Return ``"softmax"`` or ``"sigmoid"`` if the model's jaxpr ends in one, else an empty string."""
     structure = infer_structure(model, shape, dtype)
-    x = jax.ShapeDtypeStruct((1, *shape), dtype)  # type: ignore[no-untyped-call]
-    flat = jax.ShapeDtypeStruct((structure.layout.size,), structure.layout.dtype)  # type: ignore[no-untyped-call]
+    x = describe_array((1, *shape), dtype)
+    flat = describe_array((structure.layout.size,), structure.layout.dtype)
     traced = jax.make_jaxpr(lambda flat, x: model.apply(structure.variables(flat), x))(flat, x)
     return _find_activation(traced.jaxpr, index=0)
 

@@ -219,6 +219,11 @@ def init_params(model: Model, rng: Key, x: Array) -> Params:
     return encode_tensors(structure.layout, tensors)
 
 
+def describe_array(shape: tuple[int, ...], dtype: Any) -> jax.ShapeDtypeStruct:
+    """Return a stand-in for tracing, with the type that JAX gives such an array: float64 is float32 unless it is enabled."""
+    return jax.ShapeDtypeStruct(shape, jax.dtypes.canonicalize_dtype(dtype))  # type: ignore[no-untyped-call]
+
+
 @lru_cache(maxsize=64)
 def infer_structure(model: Model, shape: tuple[int, ...], dtype: Any) -> Form:
     """Infer the model's :class:`Form` for this input shape and dtype by abstract evaluation.
@@ -226,7 +231,7 @@ def infer_structure(model: Model, shape: tuple[int, ...], dtype: Any) -> Form:
     Raises:
         ConfigError: the model rejects such inputs, or its variables are not all of one floating-point dtype.
     """
-    x = jax.ShapeDtypeStruct((1, *shape), dtype)  # type: ignore[no-untyped-call]
+    x = describe_array((1, *shape), dtype)
     variables = _eval_shape(model, shape, partial(model.init, to_jax_keys([Key.root(0)])[0]), x)
     if _list_collections(variables) and not _is_immutable(model, variables, x):
         raise ConfigError(

@@ -12,12 +12,12 @@ it matters have a rule here. Any other one runs unchanged, on operands that are 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final, TypeAlias, TypeVar, cast
+from typing import Any, Final, TypeAlias, cast
 
 import jax
 from jax import lax
 from jax.core import ShapedArray
-from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal
+from jax.extend.core import ClosedJaxpr, JaxprEqn, Literal  # type: ignore[attr-defined]  # an alias in later versions
 
 from hansa.learners.jax.training import Traced
 
@@ -25,7 +25,6 @@ Shape: TypeAlias = tuple[int, ...]
 Rule: TypeAlias = Callable[[JaxprEqn, Sequence[Traced]], Sequence[Traced]]
 """Computes an operation's results from its squeezed operands. The results may still have axes of length 1."""
 
-_Result = TypeVar("_Result")
 
 _ELEMENTWISE: Final = (
     "abs add add_any and clamp convert_element_type copy cos div eq erf erfc exp exp2 expm1 ge gt integer_pow is_finite le log"
@@ -42,7 +41,7 @@ _MIN_TRANSPOSED_WIDTH: Final = 200
 """With more rows or fewer columns, transposing the operands of a product costs what the faster kernel saves."""
 
 
-def call_squeezed(function: Callable[..., _Result], *arguments: Any) -> _Result:
+def call_squeezed[Result](function: Callable[..., Result], *arguments: Any) -> Result:
     """Return ``function(*arguments)``, computed without axes of length 1. The result must not be differentiated.
 
     Differentiate inside ``function`` instead, because the rewrite drops custom derivatives.
@@ -54,7 +53,7 @@ def call_squeezed(function: Callable[..., _Result], *arguments: Any) -> _Result:
     jaxpr, result_shapes = jax.make_jaxpr(function, return_shape=True)(*arguments)
     operands = _squeeze_all(jaxpr.jaxpr.invars, jax.tree.leaves(arguments))
     results = _restore_shapes(jaxpr.jaxpr.outvars, _interpret(jaxpr, operands))
-    return cast(_Result, jax.tree.unflatten(jax.tree.structure(result_shapes), results))
+    return cast(Result, jax.tree.unflatten(jax.tree.structure(result_shapes), results))
 
 
 def _interpret(closed: ClosedJaxpr, operands: Sequence[Traced]) -> list[Traced]:

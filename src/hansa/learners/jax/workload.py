@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 import jax
 import numpy as np
 
+from hansa.learners.jax.model import describe_array
 from hansa.learners.jax.training import TrainConfig
 
 _TRACED_ROWS: Final = 1009
@@ -36,8 +37,8 @@ class Workload(NamedTuple):
 def trace_workload(config: TrainConfig, shape: tuple[int, ...], dtype: np.dtype[Any]) -> Workload:
     """Return the workload for examples of this shape and dtype."""
     structure = config.structure
-    flat = jax.ShapeDtypeStruct((structure.layout.size,), structure.layout.dtype)  # type: ignore[no-untyped-call]
-    x = jax.ShapeDtypeStruct((_TRACED_ROWS, *shape), dtype)  # type: ignore[no-untyped-call]
+    flat = describe_array((structure.layout.size,), structure.layout.dtype)
+    x = describe_array((_TRACED_ROWS, *shape), dtype)
     jaxpr = jax.make_jaxpr(lambda flat, x: jax.vmap(partial(config.output, structure.variables(flat)))(x))(flat, x)
 
     cost = 0

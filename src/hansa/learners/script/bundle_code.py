@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from types import ModuleType
-from typing import Any, Final, TypeVar, final
+from typing import Any, Final, final
 
 import msgspec
 
@@ -25,8 +25,6 @@ from hansa.core.site import Site
 from hansa.core.untrusted_folder import UntrustedFolder
 from hansa.errors import ConfigError
 from hansa.learners.script import entry
-
-L = TypeVar("L")
 
 _MAX_FAILURE_BYTES: Final = 4096
 _IMPORT_LOCK: Final = threading.RLock()
@@ -89,7 +87,7 @@ class Launch:
         try:
             with folder.open(entry.FAILURE, _MAX_FAILURE_BYTES) as file:
                 name, path, line = msgspec.json.decode(file.read(_MAX_FAILURE_BYTES), type=tuple[str, str, int])
-        except (OSError, UnicodeError, msgspec.DecodeError):
+        except OSError, UnicodeError, msgspec.DecodeError:
             return ""
 
         kind = vars(builtins).get(name)
@@ -102,7 +100,7 @@ class Launch:
         return f"raised {kind.__name__} in {path}, line {line}"
 
 
-def attach_code(learner: L, code: Code | None) -> L:
+def attach_code[L](learner: L, code: Code | None) -> L:
     """Return a copy of a learner with this ``code``, which is not a setting and so no argument of its constructor."""
     copy: L = replace(learner)  # type: ignore[type-var]
     object.__setattr__(copy, "code", code)

@@ -27,7 +27,7 @@ def resume_rate_decay(network: Any) -> None:
     """Give an MLP an optimizer whose learning rate has decayed for the ``t_`` examples that it has seen."""
     try:
         make_optimizer = pkgutil.resolve_name("sklearn.neural_network._stochastic_optimizers:SGDOptimizer")
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         raise ConfigError(
             "Hansa cannot continue learning_rate='invscaling' in this version of scikit-learn; install an earlier one, or"
             " use 'constant'"

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -15,8 +14,6 @@ from hansa.config import validation
 from hansa.core.learner import LocalWork
 from hansa.core.params import Layout
 from hansa.errors import ConfigError, nearest
-
-V = TypeVar("V")
 
 
 def check_layers(rates: Mapping[str, float], unfreezes: Mapping[str, int]) -> None:
@@ -43,7 +40,7 @@ def reject_layer_settings(rates: Mapping[str, float], unfreezes: Mapping[str, in
         )
 
 
-def resolve_per_tensor(names: Iterable[str], layers: Mapping[str, V], default: V) -> dict[str, V]:
+def resolve_per_tensor[V](names: Iterable[str], layers: Mapping[str, V], default: V) -> dict[str, V]:
     """Map each tensor name to the value of its longest matching layer prefix.
 
     >>> resolve_per_tensor(["body.0.weight", "body.1.weight", "head.bias"], {"body": 0.1, "body.1": 0.5}, 1.0)

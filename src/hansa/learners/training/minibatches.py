@@ -326,4 +326,4 @@ def rate_table(
 
 def _are_identical(values: Sequence[object]) -> bool:
     """Return whether all values are the same object, which is much cheaper to test than equality."""
-    return all(map(is_, values, values[1:]))
+    return all(map(is_, values, values[1:], strict=False))

@@ -73,7 +73,7 @@ def _list_notes(sheet: Sheet) -> list[list[float | str]]:
 
 
 def _render_table(header: Sequence[str], rows: Iterable[Iterable[float | str]]) -> bytes:
-    text = format_csv(map(_format_cell, header), (map(_format_cell, row, header) for row in rows))
+    text = format_csv(map(_format_cell, header), (map(_format_cell, row, header, strict=False) for row in rows))
     return text.encode(errors="replace")
 
 

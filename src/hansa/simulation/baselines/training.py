@@ -239,7 +239,7 @@ def _select_parties(plan: Plan, data: FederatedData, limit: int) -> tuple[list[i
 def _spread_evenly(parties: Sequence[int]) -> list[int]:
     """Return up to :data:`MAX_LOCAL_BASELINES` evenly spaced parties."""
     positions = np.linspace(0, len(parties) - 1, min(MAX_LOCAL_BASELINES, len(parties)), dtype=np.int64)
-    return [parties[position] for position in positions]
+    return [parties[position] for position in positions.tolist()]
 
 
 def _compare(

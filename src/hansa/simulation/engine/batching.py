@@ -474,7 +474,7 @@ def _detach_update(update: Update) -> Update:
 
 def _intern_works(works: list[LocalWork]) -> list[LocalWork]:
     """Intern equal :class:`LocalWork` values, so that the learner plans each distinct one only once."""
-    are_one_object = not any(map(is_not, works, works[1:]))
+    are_one_object = not any(map(is_not, works, works[1:], strict=False))
     if are_one_object:
         return works
     interned: dict[LocalWork, LocalWork] = {}

@@ -430,9 +430,7 @@ def _describe_instructions(code: CodeType) -> str:
     instructions: list[tuple[str, object]] = []
     for instruction in _disassemble(code):
         argument = instruction.argval
-        if instruction.opname == "KW_NAMES":  # Python 3.11 does not resolve the keywords of a call
-            argument = code.co_consts[instruction.arg or 0]
-        elif isinstance(argument, CodeType):
+        if isinstance(argument, CodeType):
             argument = None
         elif isinstance(argument, frozenset):  # its order differs between processes
             argument = sorted(map(repr, argument))
@@ -512,7 +510,7 @@ def _list_imports(file: Path) -> Iterator[str]:
     """Yield the names that a Python file imports, any of which may be a module."""
     try:
         tree = ast.parse(file.read_bytes())
-    except (SyntaxError, ValueError):  # it is in another language, or running it will report the error
+    except SyntaxError, ValueError:  # it is in another language, or running it will report the error
         return
 
     for node in ast.walk(tree):

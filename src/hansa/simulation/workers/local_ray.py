@@ -25,7 +25,7 @@ def make_head_check(address: str, timeout: float) -> Callable[[], object]:
     """
     try:
         check_alive = pkgutil.resolve_name("ray._raylet:GcsClient")(address=address).check_alive
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return lambda: None
     return lambda: check_alive([], timeout=timeout)
 

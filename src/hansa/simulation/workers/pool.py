@@ -482,7 +482,7 @@ def _encode_call(call: _Call) -> bytes | None:
         module, name = get_import_name(call.function)
         request = Call(module, name, pack(call.arguments))
         return encode(request) if wire_size(request) <= _MAX_CALL_BYTES else None
-    except (Unpackable, MessageError):
+    except Unpackable, MessageError:
         return None
 
 

@@ -89,7 +89,7 @@ class Processes(Workers):
         child = self._children[worker]
         try:
             frame = child.pipe.recv_bytes()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             return None
 
         if not frame:  # the answer is a sum, in the next shared buffer
@@ -163,7 +163,7 @@ def _serve(
         while True:
             try:
                 request = decode(pipe.recv_bytes(), REQUESTS)
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 return
 
             # Copy, because the slot may be reused for another model while rows of this batch still refer to it.

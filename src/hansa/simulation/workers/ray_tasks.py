@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 import ray
 from ray.exceptions import RayError, RayTaskError
@@ -14,11 +14,8 @@ from hansa.errors import ConfigError, WorkerLost
 from hansa.simulation.settings import Simulation
 from hansa.simulation.workers.ray import count_workers, join_cluster
 
-T = TypeVar("T")
-R = TypeVar("R")
 
-
-def run_on_ray(
+def run_on_ray[T, R](
     settings: Simulation, function: Callable[[T], R], items: Iterable[T], receive: Callable[[R], None]
 ) -> None:
     """Do as :func:`~hansa.simulation.parallel_runs.run_in_processes` does, with tasks on Ray.

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from hashlib import blake2b
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -71,9 +71,6 @@ class Resumable(Message, frozen=True, kw_only=True, omit_defaults=True):
         return hasher.digest()
 
 
-R = TypeVar("R")
-S = TypeVar("S", bound=Resumable)
-
 # The parties exchange SavedStates twice, and the message's round number tells the exchanges apart.
 _RESUME_ROUND: Final = 0
 _DIGEST_ROUND: Final = 1
@@ -101,7 +98,7 @@ HOST: Final = sent_by("guest", kinds=(SavedStates,))
 """The messages that a host receives in this module."""
 
 
-async def resume_checkpoint(me: Party, kind: type[S], seconds: float) -> S | None:
+async def resume_checkpoint[S: Resumable](me: Party, kind: type[S], seconds: float) -> S | None:
     """Return the checkpoint from which this party resumes, or None to start from scratch.
 
     *Guarantees*: all parties resume from checkpoints of the same step and the same attempt.
@@ -129,7 +126,7 @@ async def resume_checkpoint(me: Party, kind: type[S], seconds: float) -> S | Non
     return _strip_history(by_id[agreed.names[0]])
 
 
-async def compute_on_start(me: Party, function: Callable[..., R], *arguments: object) -> R:
+async def compute_on_start[R](me: Party, function: Callable[..., R], *arguments: object) -> R:
     """Like ``me.compute``, for a value that is not in the checkpoint and that every start of the program computes.
 
     The journal since a checkpoint was written by a program that had the value already. A program that restarts from the
@@ -140,7 +137,7 @@ async def compute_on_start(me: Party, function: Callable[..., R], *arguments: ob
     return function(*arguments)
 
 
-async def save_checkpoint(me: Party, state: S, before: S | None = None) -> S:
+async def save_checkpoint[S: Resumable](me: Party, state: S, before: S | None = None) -> S:
     """Save a checkpoint and return it as saved. All parties must do so after the same steps.
 
     Args:
@@ -158,7 +155,7 @@ async def save_checkpoint(me: Party, state: S, before: S | None = None) -> S:
     return state
 
 
-async def finalize_part(me: Party, state: S, seconds: float) -> S:
+async def finalize_part[S: Resumable](me: Party, state: S, seconds: float) -> S:
     """Exchange the digests of the final states, and return this party's part of the model without its previous checkpoint.
 
     *Guarantees*: all parties' parts have the same :attr:`~Resumable.whole`, which no other training or attempt has.
@@ -184,12 +181,12 @@ async def finalize_part(me: Party, state: S, seconds: float) -> S:
     return state
 
 
-def _get_previous(state: S) -> S | None:
+def _get_previous[S: Resumable](state: S) -> S | None:
     """Return the previous checkpoint; None if there is none, as in a protocol with one step, which lacks the field."""
     return getattr(state, "before", None)
 
 
-def _strip_history(state: S) -> S:
+def _strip_history[S: Resumable](state: S) -> S:
     """Return the state without its previous checkpoint, and without the final digests of an earlier attempt."""
     if state.digests:
         state = replace(state, blind=b"", digests=[])

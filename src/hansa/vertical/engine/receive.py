@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from hansa.core.message import Message
 from hansa.core.party import Party
 from hansa.core.protocol import Numbered, Withdraw
 from hansa.errors import DeadlineExpired, QuorumNotReached
 
-M = TypeVar("M", bound=Message)
-R = TypeVar("R")
 
-
-async def expect(
+async def expect[M: Message](
     me: Party, kind: type[M], parties: Collection[str], seconds: float, round: int | None = None, exact: bool = False
 ) -> tuple[str, M]:
     """Return the sender and the next message of a class.
@@ -63,7 +60,7 @@ async def expect(
     return sender, message
 
 
-async def expect_from_each(
+async def expect_from_each[M: Message](
     me: Party, kind: type[M], parties: Collection[str], seconds: float, round: int
 ) -> dict[str, M]:
     """Return each party's message of one round, in the order of ``parties``.
@@ -82,7 +79,7 @@ async def expect_from_each(
     return {party: messages[party] for party in parties}
 
 
-def needed(program: Callable[[Party], Coroutine[Any, Any, R]]) -> Callable[[Party], Coroutine[Any, Any, R]]:
+def needed[R](program: Callable[[Party], Coroutine[Any, Any, R]]) -> Callable[[Party], Coroutine[Any, Any, R]]:
     """Wrap a host's or coordinator's program to notify the guest when it fails, so that the guest need not time out."""
 
     async def withdraw_on_failure(me: Party) -> R:

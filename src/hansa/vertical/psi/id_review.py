@@ -124,7 +124,7 @@ def _describe_unusable(dataset: Dataset, key: Sequence[str], may_drop: bool) -> 
     if not may_drop:
         for row in unusable:
             cells = np.atleast_1d(ids[row : row + 1][0]).tolist()
-            faults = list(filter(None, map(_explain_fault, map(str, cells), key)))
+            faults = list(filter(None, map(_explain_fault, map(str, cells), key, strict=True)))
             if faults:
                 raise DataError(
                     f"{dataset.name}: the id in {_locate(dataset, row)} {faults[0]}; correct it or the plan's key, or"

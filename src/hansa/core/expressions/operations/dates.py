@@ -123,7 +123,7 @@ def parse_dates(value: Vector, date_format: Vector) -> Vector:
     def parse(text: str) -> int | None:
         try:
             return scalars.count_milliseconds(datetime.strptime(text.strip(), pattern))
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             return None
 
     return make_dates(*parse_strings(convert(value, "text"), parse, f"does not match '{pattern}'", "check the format"))

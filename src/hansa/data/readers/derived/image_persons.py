@@ -33,7 +33,7 @@ def add_image_persons(raw: RawSource, *, is_private: bool) -> RawSource:
             for table_paths, folder in zip(paths, folders, strict=True)
         ]
         if _are_enough([person for table_persons in persons for person in table_persons], is_private=is_private):
-            extended = list(map(_add_column, tables, persons, paths, folders))
+            extended = list(map(_add_column, tables, persons, paths, folders, strict=True))
             n_training = len(raw.tables)
             options = replace(raw.options, person=_PERSON)
             return replace(raw, tables=extended[:n_training], test_tables=extended[n_training:], options=options)

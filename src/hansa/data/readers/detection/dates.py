@@ -109,7 +109,7 @@ class DateFields(NamedTuple):
         try:
             midnight = datetime(century + int(year), int(month), int(day), tzinfo=UTC)
             return (midnight + self.time).timestamp() / _SECONDS_PER_DAY
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             return None
 
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple, TypeVar, final
+from typing import Final, NamedTuple, final
 
 from hansa.data.readers.detection.dates import DateFields
 from hansa.data.readers.detection.evidence import ColumnFormat, Evidence
@@ -21,8 +21,6 @@ from hansa.errors import DataError
 
 UNAMBIGUOUS: Final = "unambiguous"
 """The recorded date order of a column whose values do not depend on the order."""
-
-_Parts = TypeVar("_Parts", Quantity, DateFields)
 
 
 class Reading(NamedTuple):
@@ -65,7 +63,9 @@ class Cells:
         return DataError(f"column '{self.name}' holds {self.locate(text)}: {problem}{self.remedy}")
 
 
-def split_cells(texts: Sequence[str], split: Callable[[str], _Parts | None]) -> dict[str, _Parts]:
+def split_cells[Parts: (Quantity, DateFields)](
+    texts: Sequence[str], split: Callable[[str], Parts | None]
+) -> dict[str, Parts]:
     """Return the parts of each cell that ``split`` recognizes; the other cells are left out."""
     parts_by_text = {}
     for text in texts:

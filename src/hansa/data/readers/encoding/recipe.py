@@ -146,7 +146,7 @@ class ParsedRows:
         if not masks:
             return ""
 
-        n_affected = np.any(list(masks.values()), axis=0).sum()
+        n_affected = int(np.any(list(masks.values()), axis=0).sum())
         counts = {find_embedded_column(name, embedded) or name: mask.sum() for name, mask in masks.items()}
 
         column = next(column for column in self.columns if column.name in masks)

@@ -140,7 +140,7 @@ def _convert_column(pa: Any, values: Any, name: str, where: str, options: TableO
     if has_single_type:
         try:
             return pa.array(values)
-        except (pa.ArrowException, OverflowError):
+        except pa.ArrowException, OverflowError:
             pass  # integers beyond int64, or beyond 2**53 next to floats, stay exact as text
 
     return pa.array([None if value is None else format_cell(value) for value in values], pa.string())

@@ -119,7 +119,7 @@ def has_sheet(path: Path, sheet: str | int) -> bool:
         check_workbook_size(path)
         with open_shared(path) as file:
             names = calamine.CalamineWorkbook.from_filelike(file).sheet_names
-    except (calamine.CalamineError, OSError, EOFError, zlib.error, zipfile.BadZipFile):
+    except calamine.CalamineError, OSError, EOFError, zlib.error, zipfile.BadZipFile:
         return False
 
     indices = [str(index) for index in range(len(names))]
@@ -131,13 +131,13 @@ def _select_sheet(workbook: Any, calamine: Any, sheet: str | int, options: Table
     names = workbook.sheet_names
     if sheet != "":
         if str(sheet) in names:
-            return workbook.get_sheet_by_name(str(sheet))
+            return workbook.get_sheet_by_name(str(sheet), load_merged_cells=False)
         if str(sheet).isdecimal() and int(sheet) < len(names):
-            return workbook.get_sheet_by_index(int(sheet))
+            return workbook.get_sheet_by_index(int(sheet), load_merged_cells=False)
         raise DataError(f"{path} has no sheet '{sheet}': {nearest(str(sheet), names)}")
 
     visible_sheets = [
-        workbook.get_sheet_by_name(entry.name)
+        workbook.get_sheet_by_name(entry.name, load_merged_cells=False)
         for entry in workbook.sheets_metadata
         if entry.visible == calamine.SheetVisibleEnum.Visible and entry.typ == calamine.SheetTypeEnum.WorkSheet
     ]

@@ -98,7 +98,7 @@ def _parse(path: Path) -> _Entries:
             entries.queries.append(int(pairs.pop("qid")) if "qid" in pairs else None)
             entries.indices.extend(map(int, pairs))
             entries.values.extend(map(float, pairs.values()))
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             raise DataError(
                 f"{path}, line {number} is not in libsvm format; expected one label and INDEX:VALUE pairs, as in '1 3:0.5 7:1'"
             ) from None

@@ -164,7 +164,7 @@ class ParquetTable:
                     conformed = {name: self._conform(name, columns.get(name), len(batch), keys) for name in names}
                     yield self._pa.table(conformed)
 
-    def _scan(self, fragment: Any, names: Sequence[str], rows: int) -> Generator[Any, None, None]:
+    def _scan(self, fragment: Any, names: Sequence[str], rows: int) -> Generator[Any]:
         """Yield the record batches of some columns of one part. Its file stays open until the generator is closed."""
         # A dataset's scan takes a millisecond per batch, which is more than it takes to decode one column of numbers.
         is_plain = len(names) == 1 and "." not in names[0] and self._is_streamable(names[0])
@@ -339,7 +339,7 @@ class ParquetTable:
     def _reporting_errors(self, path: Path) -> Iterator[None]:
         try:
             yield
-        except (MemoryError, DataError):  # Arrow's MemoryError is also an ArrowException
+        except MemoryError, DataError:  # Arrow's MemoryError is also an ArrowException
             raise
         except (self._pa.ArrowException, OSError, ValueError) as error:
             raise DataError(f"{path} cannot be read as Parquet: {error}") from error

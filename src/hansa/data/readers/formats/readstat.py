@@ -123,7 +123,9 @@ def read_statistics_file(
     if rows:
         table = replace(
             table,
-            columns=dict(zip(table.columns, map(attach_labels, table.columns.values(), labelled_rows), strict=True)),
+            columns=dict(
+                zip(table.columns, map(attach_labels, table.columns.values(), labelled_rows, strict=True), strict=True)
+            ),
         )
     return replace(table, layouts=[FileLayout(encoding=guess.codec, encoding_doubt=guess.doubt)])
 

@@ -46,7 +46,7 @@ def fetch_with_sqlalchemy(connection_string: str, query: str, table: str, name: 
                 quoted_parts = map(engine.dialect.identifier_preparer.quote, table.split("."))
                 query = "SELECT * FROM " + ".".join(quoted_parts).replace("%%", "%")  # noqa: S608
             _stream(connection, query, result)
-    except (HansaError, MemoryError):
+    except HansaError, MemoryError:
         raise
     except ImportError as error:
         reason = _describe_missing_driver(error, url.drivername)
@@ -68,7 +68,7 @@ def _parse_url(sqlalchemy: Any, connection_string: str, name: str) -> Any:
     """Return a URL that names its driver, or raise a ``DataError`` that does not quote it."""
     try:
         url = sqlalchemy.make_url(connection_string)
-    except (sqlalchemy.exc.ArgumentError, ValueError):
+    except sqlalchemy.exc.ArgumentError, ValueError:
         url = None
 
     # The rest of a password with an unescaped @ is taken for the host or the database, which a driver would report.

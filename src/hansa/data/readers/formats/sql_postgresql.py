@@ -48,7 +48,7 @@ def _parse_connection(psycopg: Any, connection_string: str, name: str) -> dict[s
     parameters: dict[str, Any] | None
     try:
         parameters = psycopg.conninfo.conninfo_to_dict(POSTGRESQL_URL.sub("postgresql://", connection_string, 1))
-    except (psycopg.Error, ValueError):
+    except psycopg.Error, ValueError:
         parameters = None  # libpq's message quotes the string
 
     # libpq takes the rest of a password with an unescaped @ or / for the host, port or database, and would report it.

@@ -127,7 +127,7 @@ class QueryResult:
 
             try:
                 return pa.array(values, from_pandas=float in kinds)  # NaN is missing
-            except (pa.ArrowException, OverflowError):
+            except pa.ArrowException, OverflowError:
                 pass  # an integer is beyond int64, or beyond 2**53 next to floats
         return list(values)
 

@@ -90,7 +90,7 @@ class LinkedSource(Linkable):
         for path in self._list_files():
             partition_keys = [folder for folder in path.parent.parts if "=" in folder]
             with open_shared(path) as file:
-                file_hash = hashlib.file_digest(file, blake3)  # type: ignore[arg-type]
+                file_hash = hashlib.file_digest(file, blake3)  # type: ignore[type-var]
             digests.append([partition_keys, file_hash.hexdigest()])
         return hashlib.sha256(json.dumps(digests).encode()).hexdigest()
 

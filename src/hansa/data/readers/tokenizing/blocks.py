@@ -187,7 +187,7 @@ class Tokenizer:
         # each text column, which PyArrow's default allocator handles well, but which would fragment glibc's heap.
         try:
             batch = open_csv(pa.BufferReader(buffer), read_options, parse_options, convert_options).read_next_batch()
-        except (pa.ArrowInvalid, StopIteration):
+        except pa.ArrowInvalid, StopIteration:
             return None
 
         if batch.num_rows != n_lines:

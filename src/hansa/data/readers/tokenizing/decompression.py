@@ -43,7 +43,7 @@ _OTHER_FORMATS: Final = (
 )
 
 
-def iter_decompressed(path: Path) -> Generator[bytes, None, None]:
+def iter_decompressed(path: Path) -> Generator[bytes]:
     """Yield a file's content in chunks. gzip, bzip2, xz and a zip archive of one file are detected by magic bytes.
 
     Raises:
@@ -129,7 +129,7 @@ def _open_member(archive: zipfile.ZipFile, member: zipfile.ZipInfo, file: Buffer
     return stack.enter_context(archive.open(member))
 
 
-def iter_line_chunks(path: Path) -> Generator[bytes, None, None]:
+def iter_line_chunks(path: Path) -> Generator[bytes]:
     """Like :func:`iter_decompressed`, but also check the limits on a line's length and on its number of fields."""
     max_length = limits.get_max_line_length()
     max_columns = limits.get_max_columns()

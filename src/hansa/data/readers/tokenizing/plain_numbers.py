@@ -90,7 +90,9 @@ def parse_plain_texts(texts: Sequence[str]) -> Array | None:
     if "_" in joined or not joined.isascii() or _LEADING_ZERO.search(joined):
         return None
 
-    spellings = map(_NAN_FOR_MISSING.get, cells, cells)  # "nan" for a missing-value marker, and else the cell itself
+    spellings = map(
+        _NAN_FOR_MISSING.get, cells, cells, strict=True
+    )  # "nan" for a missing-value marker, and else the cell itself
     try:
         numbers = np.fromiter(map(float, spellings), np.float64, len(cells))
     except ValueError:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable
-from typing import Final, TypeVar
+from typing import Final
 
 from hansa.core import threads
 
-T = TypeVar("T")
 _THREADS: Final = 2
 """Each thread holds a block in several forms, so more of them would raise the peak memory."""
 
@@ -19,6 +18,6 @@ def may_use_threads() -> bool:
     return not threads.has_address_space_limit() and bool(pa.cpu_count() >= _THREADS)
 
 
-def call_ahead(calls: Iterable[Callable[[], T]], *, in_threads: bool) -> Generator[T, None, None]:
+def call_ahead[T](calls: Iterable[Callable[[], T]], *, in_threads: bool) -> Generator[T]:
     """Yield the results of the calls in their order. Close the generator to end its threads."""
     return threads.call_ahead(calls, threads=_THREADS if in_threads else 1)

@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, fields, replace
 from itertools import product
 from math import isfinite
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeVar, final
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, final
 
 from hansa.config import registry, schema
 from hansa.config.aliases import accepts_former_spellings
@@ -51,8 +51,6 @@ from hansa.deployment.guard.policy.attestation import RequiredEvidence
 from hansa.deployment.identity.coordinator_names import POLICY_PREFIX
 from hansa.errors import ConfigError, TrustError
 from hansa.privacy.renyi_filter import RELATIONS
-
-T = TypeVar("T")
 
 ANY: Final = registry.ANY
 STABLE: Final = "stable"
@@ -680,7 +678,7 @@ NODE_WIDE: Final = frozenset(name for name, declared in list_declarations(Policy
 """The policy's settings that no rule may replace."""
 
 
-def _add_policy_settings(rule: type[T]) -> type[T]:
+def _add_policy_settings[T](rule: type[T]) -> type[T]:
     """Give a class an optional field for each setting that a rule may replace."""
     for name in (*list_declarations(Policy), "disclosure"):
         if name not in NODE_WIDE and name not in rule.__annotations__:

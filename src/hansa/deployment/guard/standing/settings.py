@@ -60,7 +60,7 @@ def is_default_added_since(name: str, approved: str | None, current: str | None,
     try:
         approved_value = ast.literal_eval(approved)
         current_value = ast.literal_eval(current or "")
-    except (ValueError, SyntaxError):  # the term is no setting
+    except ValueError, SyntaxError:  # the term is no setting
         return False
     return repr(_omit_added(current_value, approved_value, stated.get(name))) == approved
 
@@ -73,7 +73,7 @@ def _omit_added(current: Any, approved: Any, stated: Any) -> Any:
 
     values = (current, approved, stated)
     if all(isinstance(value, list) and len(value) == len(current) for value in values):
-        return list(map(_omit_added, *values))
+        return list(map(_omit_added, *values, strict=False))
     return current
 
 

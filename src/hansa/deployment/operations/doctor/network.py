@@ -135,7 +135,7 @@ async def _greet(credentials: Credentials, address: str) -> api.Greeting:
             if Peer(greeting.software, greeting.protocol).ambiguous:  # it may be release 0.1.0, which a probe shows
                 await hub.reject_first_release()
             return greeting
-        except (Unreachable, rpc.DeadlineExceeded):
+        except Unreachable, rpc.DeadlineExceeded:
             pass
 
     # The call gives no reason for the failure, so a separate probe finds one.

@@ -21,7 +21,7 @@ from hansa.deployment.store import TERMINAL
 from hansa.deployment.wire.packets import End, Offer
 
 if TYPE_CHECKING:  # a node loads no hub, and a hub no node
-    from typing_extensions import TypeIs
+    from typing import TypeIs
 
     from hansa.deployment.hub.hub import Hub
     from hansa.deployment.node.node import Node

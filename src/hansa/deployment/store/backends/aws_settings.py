@@ -150,7 +150,7 @@ def _configure_endpoint(session: Any, bucket: str) -> dict[str, Any]:
         with contextlib.closing(session.create_client("s3", endpoint_url=override, config=config)) as client:
             endpoint = client.meta.endpoint_url.rstrip("/")
         check_url(endpoint)
-    except (BotoCoreError, ConfigError, ValueError):  # its text may quote a password
+    except BotoCoreError, ConfigError, ValueError:  # its text may quote a password
         raise ConfigError("the S3 endpoint or region in AWS's settings is invalid; use http[s]://host[:port]") from None
 
     if "@" in endpoint or "?" in endpoint:

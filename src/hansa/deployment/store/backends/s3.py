@@ -151,7 +151,7 @@ class S3Replicas:
             self._provider()  # the client would bury this error in its own
         try:
             yield
-        except (NotFoundError, FileNotFoundError):
+        except NotFoundError, FileNotFoundError:
             raise StoreError(f"{self}: frame or bucket not found") from None
         except (BaseError, OSError) as error:
             raise Unavailable(f"{self}: {_describe_failure(error)}") from None

@@ -127,7 +127,7 @@ class DatasetCache:
                 try:
                     length, nonce = _PART_HEADER.unpack(header)
                     yield cipher.decrypt(nonce, file.read(min(length, file_size)), b"%d" % index)
-                except (struct.error, InvalidTag):
+                except struct.error, InvalidTag:
                     raise DamagedEntry from None
                 index += 1
 

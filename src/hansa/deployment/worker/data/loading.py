@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from msgspec import structs
@@ -29,8 +29,6 @@ from hansa.deployment.worker.data.binding import REQUEST, SPLIT_SECRET, read_ser
 from hansa.deployment.worker.data.bound_data import read_bound_data
 from hansa.deployment.worker.data.table_cache import open_feature_cache, open_table_cache
 from hansa.errors import ConfigError, DataError, HansaError
-
-_T = TypeVar("_T")
 
 
 def load_serialized(table: Mapping[str, Any], many: bool) -> Shard:
@@ -202,7 +200,7 @@ def _build_server_shard(data: FederatedData, train_source: Dataset | None) -> Sh
     return Shard(server_alignment.align_extra("train", train_source, data), central, data.features)
 
 
-def read_as_in_run(table: Mapping[str, Any], read: Callable[[Mapping[str, Any]], _T]) -> _T:
+def read_as_in_run[T](table: Mapping[str, Any], read: Callable[[Mapping[str, Any]], T]) -> T:
     """Call ``read`` with a serialized binding, to get the data of a finished run that an earlier release may have begun."""
     # The signature that the run has recorded tells the preparations apart.
     with suppress(DataError):

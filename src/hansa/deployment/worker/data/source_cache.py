@@ -5,9 +5,8 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
-T = TypeVar("T")
 MIN_SECONDS: Final = 5.0
 """A source that loads faster is read again, which also shows any change to its files."""
 _MIN_LIFETIME: Final = 60.0
@@ -16,7 +15,7 @@ _MIN_LIFETIME: Final = 60.0
 _kept: dict[str, Any] = {}
 
 
-def load(key: str, read: Callable[[], T], keep: bool, is_usable: Callable[[T], bool]) -> T:
+def load[T](key: str, read: Callable[[], T], keep: bool, is_usable: Callable[[T], bool]) -> T:
     """Return the source that was kept under ``key`` if it ``is_usable``, or else ``read()``.
 
     Either way, no earlier source stays in memory. With ``keep``, the source is always read, and is kept for the next call if that was slow.

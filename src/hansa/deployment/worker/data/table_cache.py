@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache, partial
 from itertools import chain
 from pathlib import Path
-from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar, final
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, final
 
 import msgspec
 import numpy as np
@@ -42,7 +42,7 @@ T = TypeVar("T")
 Parse: TypeAlias = Callable[[], list[RawTable]]
 
 
-class _Header(msgspec.Struct, Generic[T]):
+class _Header[T](msgspec.Struct):
     """The first part of an entry. One further part follows for each of the arrays, whose types it lists."""
 
     value: T
@@ -161,7 +161,7 @@ class _Source:
         try:
             header = decoder.decode(next(parts, b""))
             arrays = [np.frombuffer(part, dtype).copy() for dtype, part in zip(header.dtypes, parts, strict=True)]
-        except (OSError, DamagedEntry, msgspec.DecodeError, ValueError):
+        except OSError, DamagedEntry, msgspec.DecodeError, ValueError:
             return None
         return header.value, arrays
 

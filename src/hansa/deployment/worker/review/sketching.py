@@ -109,7 +109,7 @@ class SiteRows:
             everyone = np.ones(len(cohort), bool)
             columns = frozenset((*query.columns, *cohort.variables))
             return _Cohort(self, study, cohort).sketch([RowSet(columns, everyone, everyone)])
-        except (HansaError, ValueError, TypeError):  # after an accident, the record may have come from the hub
+        except HansaError, ValueError, TypeError:  # after an accident, the record may have come from the hub
             return RunSketches((), self.digest)
 
 

@@ -95,7 +95,7 @@ def _trace_each_size(tracer: Tracer, loss: Loss, batch: PaddedBatch, batch_size:
             return _append_gradient(value, output)
         except ConfigError:
             raise
-        except (RuntimeError, ValueError, IndexError, ZeroDivisionError):
+        except RuntimeError, ValueError, IndexError, ZeroDivisionError:
             if count == rows:
                 raise
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from typing import Final, TypeVar
+from typing import Final
 
 import torch
 from torch import nn
@@ -29,8 +29,6 @@ from hansa.learners.torch.losses.named import LOSSES
 from hansa.learners.torch.model.adapted import Adapted
 from hansa.learners.torch.model.module import CachedModule
 from hansa.learners.training.optimizer_state import get_optimizer_state
-
-T = TypeVar("T")
 
 _TRIAL_IMAGES: Final = 3
 _MAX_PIXELS: Final = 256 * 256
@@ -68,7 +66,7 @@ def suits_channels_last(config: TrainConfig, cached: CachedModule, shape: tuple[
     return cached.steps.get(("channels_last", shape), lambda: _passes_trial(config, cached, shape))
 
 
-def try_channels_last(train: Callable[[bool], T], work: LocalWork) -> T:
+def try_channels_last[T](train: Callable[[bool], T], work: LocalWork) -> T:
     """Return the result of a local training in the format, or in the data's own format if it fails there.
 
     A ``forward`` may take a branch that the trial did not, and a loss may reject the format of the outputs. A kept

@@ -106,7 +106,7 @@ class _LazyReader:
                 features, target = self._pairs.read(row)
                 x = self._convert_features(features)
                 y = self._convert_targets(target)
-            except (MemoryError, torch.OutOfMemoryError):
+            except MemoryError, torch.OutOfMemoryError:
                 raise
             except Exception as error:  # the dataset and its transforms are the user's code
                 self._errors[row] = f"{type(error).__name__}: {error}"

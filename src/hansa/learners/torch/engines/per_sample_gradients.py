@@ -129,7 +129,7 @@ def clip_batch(
             # how the other examples shift the microbatch boundaries.
             with nullcontext() if method is LOOP else global_rng.forked():
                 total.add_(methods[0](objective, x, y, bound))
-        except (MemoryError, torch.OutOfMemoryError):
+        except MemoryError, torch.OutOfMemoryError:
             raise
         except Exception as error:  # the forward and the loss are the user's code
             if len(x) > 1:  # the same method again, so that the failing example does not change the others' gradients

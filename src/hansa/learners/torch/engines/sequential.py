@@ -76,7 +76,7 @@ def fit_sequential(batch: ClientBatch, *, channels_last: bool = False) -> tuple[
         cached.track_gradients(trainable),
         allow_rnn_backward(cached.module, cached.device),
     ):
-        parties = map(_Party, origins, datas, works, batch.schedules, orders, batch.rngs)
+        parties = map(_Party, origins, datas, works, batch.schedules, orders, batch.rngs, strict=False)
         for row, training in zip(deltas, _prepare_in_blocks(config, cached, parties, channels_last), strict=True):
             origin = training.origin
             cached.load(origin)
@@ -171,7 +171,7 @@ def _divide_into_blocks(cached: CachedModule, parties: Iterable[_Party]) -> Iter
 
 
 def _share_arrays(left: Examples, right: Examples) -> bool:
-    return left.rows is not None and right.rows is not None and all(map(is_, left.base, right.base))
+    return left.rows is not None and right.rows is not None and all(map(is_, left.base, right.base, strict=False))
 
 
 @final
@@ -218,7 +218,7 @@ class _LocalTraining:
     def run(self) -> float:
         """Train the loaded module, and return the mean training loss."""
         values = self._run_plain_steps() if self._is_plain else self._run_steps()
-        total: float = sum(map(mul, values, self._sizes))
+        total: float = sum(map(mul, values, self._sizes, strict=False))
         return total / max(1, sum(self._sizes))
 
     def _run_steps(self) -> list[float]:

@@ -280,7 +280,7 @@ class ModelCaller:
             return None
         try:
             return self._align(logits, target, own_loss)
-        except (ConfigError, DataError):  # the model's loss is of another kind, such as CTC
+        except ConfigError, DataError:  # the model's loss is of another kind, such as CTC
             return None
 
     def _align(

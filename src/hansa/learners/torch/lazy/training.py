@@ -248,7 +248,7 @@ class _SecondReader:
         """Release the data, which may hold open files and worker processes."""
         self._steps.close()
 
-    def _iter_steps(self, data: LocalData) -> Generator[tuple[int, list[Batch]], None, None]:
+    def _iter_steps(self, data: LocalData) -> Generator[tuple[int, list[Batch]]]:
         """Yield each step's position in its epoch and its batches, endlessly."""
         batches, _ = open_batches(self._caller.module, data.derive(_copy_loader), self._config.batch_size, shuffle=True)
         while True:

@@ -85,7 +85,7 @@ def to_scalars(name: str, result: Any) -> dict[str, float]:
         for key, value in result.items():
             try:
                 scalars[str(key)] = float(value.detach() if isinstance(value, torch.Tensor) else value)
-            except (TypeError, ValueError, RuntimeError):
+            except TypeError, ValueError, RuntimeError:
                 kind = type(value).__name__
                 if key == "loss" and value is not None:
                     raise ConfigError(

@@ -134,5 +134,5 @@ def _value(loss: Function, output: torch.Tensor, target: torch.Tensor) -> float:
         try:
             with OnCPU():
                 return float(trial(output, target))
-        except (RuntimeError, ValueError, IndexError, TypeError):
+        except RuntimeError, ValueError, IndexError, TypeError:
             return math.nan

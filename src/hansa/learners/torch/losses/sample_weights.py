@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, TypeVar, final
+from typing import Any, final
 
 import numpy as np
 import torch
@@ -13,9 +13,6 @@ from hansa.core.examples import Examples
 from hansa.errors import ConfigError
 from hansa.learners.torch.losses.named import Loss
 from hansa.learners.torch.losses.probing import Function
-
-Part = TypeVar("Part", bound=Any)
-"""A loss or a metric: a dataclass with a ``name`` and a per-example function ``each``, which may be None."""
 
 
 def require_per_example(part: Any) -> Function:
@@ -56,11 +53,12 @@ def aggregation_weight(loss: Loss, data: Examples) -> float:
     return float(example_weights.sum())
 
 
-def with_sample_weights(part: Part, datas: Sequence[Examples]) -> Part:
+def with_sample_weights[Part: Any](part: Part, datas: Sequence[Examples]) -> Part:
     """Return a sample-weighted loss or metric, valid for one pass over ``datas`` in order.
 
     A loss or metric sees only outputs and targets, not which examples they belong to. The returned functions therefore
     count the examples that they have been given, and each call takes the next weights. Create new ones for each pass.
+    ``part`` is a dataclass with a ``name`` and a per-example function ``each``, which may be None.
     """
     party_weights = [data.normalized_weights() for data in datas]
     if all(weights is None for weights in party_weights):

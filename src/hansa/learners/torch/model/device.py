@@ -68,7 +68,7 @@ def _explain_unavailable(device: torch.device) -> str:
     if device.type != "cuda":
         try:
             torch.empty(0, device=device)
-        except (RuntimeError, NotImplementedError, AssertionError, ImportError):
+        except RuntimeError, NotImplementedError, AssertionError, ImportError:
             return "is not available on this machine; use 'cpu' or 'auto'"
         return ""
 

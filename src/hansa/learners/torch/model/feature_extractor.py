@@ -84,7 +84,7 @@ class FrozenNetwork:
         for first in range(0, len(x), self._rows):
             try:
                 features[first : first + self._rows] = self._block(x[first : first + self._rows])
-            except (IndexError, ValueError):  # such as a token id outside the vocabulary
+            except IndexError, ValueError:  # such as a token id outside the vocabulary
                 if not self._isolated:
                     raise
                 features[first] = np.nan  # DP-SGD skips the example; an error would reveal it

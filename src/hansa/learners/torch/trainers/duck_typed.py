@@ -173,5 +173,5 @@ def _get_loss(output: Any) -> torch.Tensor:
 def _to_number(name: str, value: Any) -> float:
     try:
         return float(value)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         raise ConfigError(f"the module logs {name!r}, which is not a scalar; log one number per name") from None

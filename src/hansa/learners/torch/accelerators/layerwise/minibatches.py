@@ -108,7 +108,7 @@ def _gather(datas: Sequence[Examples], table: npt.NDArray[np.int64]) -> tuple[Ar
         bases = [data.base for data in datas]
         other_bases = [base_x for base_x, base_y in bases if base_x is not x or base_y is not y]
         if not other_bases:
-            return x, y, np.concatenate(selected)[indices]
+            return x, y, np.concatenate(selected, dtype=np.int64)[indices]
 
     _require_same_shape("features", [data.base[0] for data in datas])
     _require_same_shape("targets", [data.base[1] for data in datas])

@@ -118,7 +118,7 @@ class Objective:
         loss, gradients = loss_accumulator.compute_mean()
         if self._loss_term is not None and self.trainable:
             _, term_gradients = term_accumulator.compute_mean()
-            gradients = tuple(map(torch.add, gradients, term_gradients))
+            gradients = tuple(map(torch.add, gradients, term_gradients, strict=True))
 
         return StepResult(gradients, loss, examples, terms, labels)
 
