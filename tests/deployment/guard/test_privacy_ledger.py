@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -49,13 +50,14 @@ def answers(fed: Federation) -> list[int]:
 
 
 @pytest.fixture
-def table(tmp_path: Path) -> ExpenseTable:
-    """Return the ledger of a node that has accepted run "a"."""
+def table(tmp_path: Path) -> Iterator[ExpenseTable]:
+    """Yield the ledger of a node that has accepted run "a"."""
     database = open_sqlite(tmp_path / "node.db")
     database.write("INSERT INTO node_runs (run, state, offer, since) VALUES ('a', 'accepted', x'', 0)")
     ledger = ExpenseTable(database)
     ledger.reserve("a", DATA, COST)
-    return ledger
+    yield ledger
+    database.close()
 
 
 def test_spending_per_row_is_never_called_per_person(table: ExpenseTable) -> None:
@@ -72,10 +74,12 @@ def test_spending_per_row_is_never_called_per_person(table: ExpenseTable) -> Non
 
 
 def test_spending_per_person_is_called_so(tmp_path: Path) -> None:
-    ledger = ExpenseTable(open_sqlite(tmp_path / "node.db"))
+    database = open_sqlite(tmp_path / "node.db")
+    ledger = ExpenseTable(database)
     ledger.set_unit("a", is_per_person=True)
     ledger.reserve("a", DATA, COST)
     assert ledger.count_row_charges(DATA) == 0
+    database.close()
 
 
 def test_unused_reservation_is_refunded(table: ExpenseTable) -> None:

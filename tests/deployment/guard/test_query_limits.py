@@ -106,13 +106,15 @@ def test_query_digest_depends_only_on_query() -> None:
 
 
 def test_retry_is_not_new_query_unless_party_is_missing(tmp_path: Path) -> None:
-    table, policy = QuestionTable(Database(tmp_path / "node.db")), Policy(min_parties=2)
+    database = Database(tmp_path / "node.db")
+    table, policy = QuestionTable(database), Policy(min_parties=2)
     for record in (past_answer(*FOUR, whole=False), past_answer(*FOUR, whole=False)):
         table.add("first", DATA, record)
     table.add("second", "other data", OTHER)
     assert table.about(DATA) == [("first", past_answer(*FOUR, whole=False))]
     assert not asks_owner(policy, query_summary(quorum=0.5), "first", FOUR, table.about(DATA))
     assert asks_owner(policy, query_summary(quorum=0.5), "first", FOUR[:3], table.about(DATA))
+    database.close()
 
 
 def test_repeat_with_unnamed_parties_goes_to_the_owner(tmp_path: Path) -> None:

@@ -24,8 +24,8 @@ from hansa.core.introspection import get_annotations, get_signature
 
 Function: TypeAlias = Callable[..., Any]
 
-_STAR_IMPORT: Final = ("IMPORT_STAR", "CALL_INTRINSIC_1")
-"""The instruction of ``from module import *`` in Python 3.11, and from 3.12 on."""
+_STAR_IMPORT: Final = "CALL_INTRINSIC_1"
+"""The instruction of ``from module import *``."""
 
 
 def resolve(place: str) -> Any:
@@ -66,7 +66,7 @@ def _entries[T](table: Mapping[str, T], module: ModuleType) -> Iterator[tuple[st
 def _is_import_machinery(caller: FrameType) -> bool:
     """Return whether a lookup is importlib's probe for a submodule, or a star import; neither shows that the program uses the name."""
     instruction = dis.opname[caller.f_code.co_code[caller.f_lasti]]
-    return caller.f_code.co_name == "_handle_fromlist" or instruction in _STAR_IMPORT
+    return caller.f_code.co_name == "_handle_fromlist" or instruction == _STAR_IMPORT
 
 
 def _attach_names(module: ModuleType, moved: Mapping[str, str]) -> None:
