@@ -51,6 +51,7 @@ def crash(engine: Engine) -> None:
     assert_cache_matches(engine)
     engine._lease._over.set()
     engine._connection.close()
+    engine._cache.close()
     engine._lease._connection.close()
 
 

@@ -197,7 +197,7 @@ class _Run:
         )
 
         if self._mode == "online":
-            self._next_round = self._run.starting_step
+            self._next_round = self._run.step
         elif self._cursor_file is not None:
             with contextlib.suppress(OSError, ValueError):
                 self._next_round = int(self._cursor_file.read_text(encoding="ascii")) + 1

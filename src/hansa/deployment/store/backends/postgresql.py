@@ -103,6 +103,7 @@ class PostgreSQL:
 
         with contextlib.ExitStack() as stack:
             stack.callback(lease.close)
+            stack.callback(self._cache.close)
             self._connection = stack.enter_context(contextlib.closing(lease.server.connect()))
             self._batch = Batch(self._connection)
 
