@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 
 import hansa as hs
+from tests.driver.flower.direct_grid import DirectGrid
 from tests.driver.flower.scripts import hansa
 
 pytestmark = pytest.mark.slow
@@ -51,16 +52,7 @@ def run_on_flower(folder, server, **config):
         except OSError as error:
             return Message(Error(2, str(error)), reply_to=message)
 
-    def send(messages, timeout=None):
-        return [answer(message) for message in messages]
-
-    grid = SimpleNamespace(
-        run=SimpleNamespace(run_id=1),
-        get_node_ids=lambda: list(nodes),
-        send_and_receive=send,
-        push_messages=send,
-        pull_messages=list,
-    )
+    grid = DirectGrid(nodes, answer, SimpleNamespace(run_id=1))
     (folder / "flower").mkdir()
     with contextlib.chdir(folder / "flower"):
         copy.copy(getattr(apps, server))(grid, Context(1, 1, {}, RecordDict(), config))
@@ -118,6 +110,29 @@ def test_unchanged_app_equals_flower(server, config, tmp_path):
         run = hs.read_run(tmp_path / "runs/app-1")
         assert [record.round for record in run.records] == [0, 1, 2, 3]
         np.testing.assert_allclose(run.params.flat, expected[:2], atol=tolerance)
+
+
+def test_timeout_of_a_strategy_limits_the_wait_for_replies(monkeypatch):
+    from flwr.app import ArrayRecord
+    from flwr.serverapp.strategy import FedAvg, strategy
+
+    from hansa.client.driver.flower.grid import HansaGrid, forward_strategy_timeouts
+    from hansa.client.driver.flower.server import make_context
+
+    timeouts = []
+
+    def send(messages, timeout):
+        timeouts.append(timeout)
+        return []
+
+    monkeypatch.setattr(strategy, "send_and_receive", strategy.send_and_receive)  # restores it after the test
+    forward_strategy_timeouts()
+    make_context(1, {})
+    grid = HansaGrid(1, [10, 11], SimpleNamespace(send=send), before_send=lambda: None)
+
+    FedAvg().start(grid, ArrayRecord([np.zeros(2)]), num_rounds=1, timeout=7.0)
+
+    assert timeouts == [7.0, 7.0]
 
 
 def test_app_in_its_own_environment_reports_its_own_metrics(tmp_path):

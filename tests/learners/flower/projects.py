@@ -7,6 +7,8 @@ import sys
 import textwrap
 from pathlib import Path
 
+from tests.driver.flower.direct_grid import DirectGrid
+
 PYPROJECT = """\
 [project]
 name = "tiny"
@@ -83,15 +85,11 @@ def run_server_app(server, client, options, run_config):
     TaskIdentity.run_id = TaskIdentity.node_id = TaskIdentity.task_id = 1
     contexts = {context.node_id: context for context in make_contexts(options, run_config)}
 
-    class Grid:
-        def get_node_ids(self):
-            return list(contexts)
-
-        def send_and_receive(self, messages, timeout=None):
-            return [client(copy.deepcopy(message), contexts[message.metadata.dst_node_id]) for message in messages]
+    def answer(message):
+        return client(copy.deepcopy(message), contexts[message.metadata.dst_node_id])
 
     context = Context(1, 1, {}, RecordDict(), run_config)
-    server(Grid(), context)
+    server(DirectGrid(contexts, answer), context)
     return context.state["final"].to_numpy_ndarrays()
 
 

@@ -12,6 +12,7 @@ import pytest
 import hansa as hs
 from hansa.errors import ConfigError
 from hansa.learners.flower.project import import_project
+from tests.driver.flower.direct_grid import DirectGrid
 from tests.learners.flower.projects import make_contexts
 
 pytestmark = pytest.mark.slow
@@ -118,17 +119,8 @@ def run_both(folder, main, client, nodes, failures, parties=None):
         except OSError:
             return Message(Error(2), reply_to=message)
 
-    class Grid:
-        run = Run.create_empty(1)
-
-        def get_node_ids(self):
-            return list(contexts)
-
-        def send_and_receive(self, messages, timeout=None):
-            return [answer(message) for message in messages]
-
     context = Context(1, 1, {}, RecordDict(), {})
-    app.server(Grid(), context)
+    app.server(DirectGrid(contexts, answer, Run.create_empty(1)), context)
     return ours, (bytes_to_ndarray(context.state["parameters"]["0"].data), sorted(app.calls))
 
 

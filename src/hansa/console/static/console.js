@@ -95,7 +95,6 @@ async function load() {
     caption.textContent = `${title.replaceAll("_", " ")} over rounds`
     figure.append(caption, document.createElement("div"))
     figure.tabIndex = 0
-    figure.setAttribute("role", "group")
     figure.setAttribute("aria-label", `${caption.textContent}; use the arrow keys to step through rounds, or see the table "All metrics"`)
     figure.chart = { lines, full: loaded.full[title] }
     observer.observe(figure)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import copy
+import importlib
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any, Final, Protocol
 
@@ -148,3 +150,18 @@ class HansaGrid(getattr(flwr.server, "Grid", object)):  # type: ignore[misc]
             if now - then >= _MIN_WAIT_SECONDS:
                 return cpu_now - cpu_then < _MAX_CPU_SHARE * (now - then)
         return False
+
+
+def forward_strategy_timeouts() -> None:
+    """Make Flower's strategies send through :meth:`HansaGrid.send_and_receive`, as its earlier versions do.
+
+    Later versions push their messages and poll until their timeout. A pull returns only when all replies are in, so that
+    timeout would have no effect.
+    """
+
+    def send_and_receive(grid: HansaGrid, messages: Iterable[Any], timeout: float) -> list[Any]:
+        return grid.send_and_receive(messages, timeout=timeout)
+
+    with suppress(ImportError):  # the earliest versions have no such strategies
+        strategy = importlib.import_module("flwr.serverapp.strategy.strategy")
+        vars(strategy)["send_and_receive"] = send_and_receive

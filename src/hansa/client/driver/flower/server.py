@@ -25,7 +25,7 @@ def _run_app(reference: str, channel: Channel, start: Mapping[str, Any]) -> dict
     require_version("run a script" if is_script(reference) else "run an app")
 
     from hansa.client.driver.flower.aggregates import AggregateExchange
-    from hansa.client.driver.flower.grid import HansaGrid
+    from hansa.client.driver.flower.grid import HansaGrid, forward_strategy_timeouts
     from hansa.client.driver.flower.legacy import adapt_legacy_server
     from hansa.client.driver.flower.relay import RelayExchange
     from hansa.client.driver.flower.results import ResultWatcher
@@ -42,6 +42,7 @@ def _run_app(reference: str, channel: Channel, start: Mapping[str, Any]) -> dict
     exchange = RelayExchange(channel, parties) if is_relayed else AggregateExchange(channel, parties, start)
     grid = HansaGrid(run_id, list(parties), exchange, before_send=watcher.report)
     adapt_legacy_server(grid)
+    forward_strategy_timeouts()
 
     def finish() -> None:
         grid.flush()
