@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.skipif(sys.platform == "win32", reason="scripts need POSIX")
 def test_model_is_copied_only_by_each_reader(tmp_path):
-    model = {"weight": np.ones((500, 500), np.float32)}
+    model = {"weight": np.ones((2000, 1000), np.float32)}  # large, because each open file has a buffer of 128 KiB
     folder = UntrustedFolder(tmp_path)
 
     def exchange_model():

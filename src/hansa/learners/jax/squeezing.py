@@ -32,7 +32,7 @@ _ELEMENTWISE: Final = (
     " tanh xor"
 )
 _REDUCTIONS: Final = "reduce_and reduce_max reduce_min reduce_or reduce_prod reduce_sum"
-_SCAN_PARAMS: Final = frozenset({"jaxpr", "length", "num_carry", "num_consts", "reverse", "unroll"})
+_SCAN_PARAMS: Final = frozenset({"jaxpr", "length", "reverse", "unroll"})
 
 _OVER_FIRST_AXES: Final = (((0,), (0,)), ((), ()))
 _OVER_SECOND_AXES: Final = (((1,), (1,)), ((), ()))
@@ -194,14 +194,26 @@ def _is_worth_transposing(left: Traced, right: Traced) -> bool:
     return len(left) <= _MAX_TRANSPOSED_ROWS and narrower_width >= _MIN_TRANSPOSED_WIDTH
 
 
+def _count_scan_operands(equation: JaxprEqn) -> tuple[int, int] | None:
+    """Return how many of a scan's operands are constants and how many are carried; None if this JAX does not say."""
+    params = equation.params
+    if "ft_in" in params:
+        constants, carry, _ = params["ft_in"].update(equation.invars).unpack()
+        return len(list(constants)), len(list(carry))
+    if params.keys() >= {"num_consts", "num_carry"}:  # earlier versions
+        return params["num_consts"], params["num_carry"]
+    return None
+
+
 def _apply_scan(equation: JaxprEqn, operands: Sequence[Traced]) -> Sequence[Traced]:
     params = equation.params
+    counts = _count_scan_operands(equation)
+
     # With a single iteration, squeezing has removed the axis to scan over. JAX does not promise the names of the parameters.
-    if not params.keys() >= _SCAN_PARAMS or params["length"] == 1:
+    if counts is None or not params.keys() >= _SCAN_PARAMS or params["length"] == 1:
         return _apply_unchanged(equation, operands)
 
-    carry_count = params["num_carry"]
-    carry_start = params["num_consts"]
+    carry_start, carry_count = counts
     carry_end = carry_start + carry_count
     constants = operands[:carry_start]
 
