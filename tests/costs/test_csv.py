@@ -14,7 +14,7 @@ COLUMNS = {
     "numbers": lambda row: str(row * 37 - 9000) if row % 5 else "NA",
     "categories": lambda row: ["north", '"Doe; J"', '"a ""b"""'][row % 3],
     "ids": lambda row: f"P-{row:07}",
-    "timestamps": lambda row: f"{np.datetime64('2015-01-01T00:00:00') + 997 * row}Z",
+    "timestamps": lambda row: f"{np.datetime64('2015-01-01T00:00:00') + np.timedelta64(997 * row, 's')}Z",
     "local dates": lambda row: f"{1 + row % 28}.{1 + row % 11}.{1900 + row % 127} 8:{row % 60:02}",
     "decimal commas": lambda row: f"{row / 7:.2f}".replace(".", ","),
     "ambiguous decimal commas": lambda row: f"{1 + row / 777:.3f}".replace(".", ","),

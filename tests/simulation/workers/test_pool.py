@@ -7,6 +7,8 @@ import mmap
 import multiprocessing
 import os
 import signal
+import subprocess
+import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -349,3 +351,30 @@ def test_dense_rows_match_numpy() -> None:
     scaled = Tensor(None, rows, 2).scaled(-0.5).scaled(3.0)
     assert scaled.norm() == pytest.approx(1.5 * rows.norms()[2])
     np.testing.assert_allclose(scaled.array, -1.5 * matrix[2], rtol=1e-6)
+
+
+EXIT_HANDLER = """
+import atexit, os
+import hansa as hs
+from tests.simulation.cases import federation
+
+parent = os.getpid()
+
+class Connection:
+    def close(self):
+        print("closed in", "the parent" if os.getpid() == parent else "a worker", flush=True)
+
+    def __del__(self, getpid=os.getpid, parent=parent):
+        if getpid() != parent:
+            print("freed in a worker", flush=True)
+
+atexit.register(Connection().close)
+hs.simulate(hs.Plan(hs.FedAvg(rounds=1, cohort=2), hs.learners.Softmax()), federation(), workers=2).raise_if_failed()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="no fork")
+def test_workers_neither_run_nor_free_the_exit_handlers_of_their_parent() -> None:
+    output = subprocess.check_output([sys.executable, "-c", EXIT_HANDLER], text=True)
+    assert output.splitlines() == ["closed in the parent"]

@@ -136,10 +136,16 @@ class Hub:
         self.renew()
 
         # Each step uses the services of those before it.
-        self._open_storage(database)
-        self._open_audit_log()
-        self._create_member_services()
-        self._create_run_services(workers, add_span)
+        with contextlib.ExitStack() as on_error:
+            self.database = database or open_database(home, settings, self.credentials.authority_pem)
+            if database is None:
+                on_error.callback(self.database.close)
+
+            self._open_storage()
+            self._open_audit_log()
+            self._create_member_services()
+            self._create_run_services(workers, add_span)
+            on_error.pop_all()
 
         self.address: Address | None = None
         self.draining = False
@@ -154,9 +160,8 @@ class Hub:
         self.database.on_failure = self._fail
         self.supervisor.on_failure = self._fail
 
-    def _open_storage(self, database: Database | None) -> None:
-        """Open the spool and, unless it is given, the database, with the tables that several services share."""
-        self.database = database or open_database(self.home, self.settings, self.credentials.authority_pem)
+    def _open_storage(self) -> None:
+        """Open the spool, and the tables that several services share."""
         self.spool = open_spool(self.home, self.settings, self.database, self.credentials.sealing)
         self.mailbox = Mailbox(self.database, self.spool, on_duplicate=self.metrics.duplicates.add)
         self.power_loss = PowerLoss(self.database, self.spool)

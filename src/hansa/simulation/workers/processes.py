@@ -9,9 +9,11 @@ are exchanged through shared memory, which is allocated before the fork:
 
 from __future__ import annotations
 
+import atexit
 import gc
 import mmap
 import multiprocessing
+import multiprocessing.util
 import signal
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -59,7 +61,7 @@ class Processes(Workers):
             process = context.Process(
                 target=_serve, args=(child_end, inherited, worker, self._models, sums, threads), daemon=True
             )
-            with _pause_gc():
+            with _pause_gc(), _keep_exit_handlers():
                 process.start()
 
             child_end.close()
@@ -197,6 +199,25 @@ def _pause_gc() -> Iterator[None]:
     finally:
         if was_enabled:
             gc.enable()
+
+
+@contextmanager
+def _keep_exit_handlers() -> Iterator[None]:
+    """Make a child that is forked meanwhile neither free nor run the handlers of :mod:`atexit`.
+
+    :mod:`multiprocessing` clears them in the child, which finalizes whatever only they refer to. Ray's hold a connection,
+    and closing that without Ray's threads crashes. The child never leaves this context, and at its exit it only cleans up
+    after :mod:`multiprocessing`.
+    """
+    functions = vars(atexit)
+    replacements = {"_clear": lambda: None, "_run_exitfuncs": vars(multiprocessing.util)["_exit_function"]}
+    originals = {name: functions[name] for name in replacements}
+    functions.update(replacements)
+
+    try:
+        yield
+    finally:
+        functions.update(originals)
 
 
 def _allocate_shared(like: Array) -> Array:
