@@ -17,6 +17,7 @@ from urllib.parse import quote, urlencode, urlsplit
 
 import msgspec
 
+from hansa.core.tls import create_client_context
 from hansa.core.urllib_proxies import ProxySelector
 from hansa.device.backoff import Backoff
 from hansa.device.failures import RequestFailed
@@ -229,7 +230,7 @@ def _build_opener(url: str, ca_file: Path | None) -> urllib.request.OpenerDirect
         raise ConfigError(f"the gateway must be a URL such as https://fleet.example.org, not {url!r}")
 
     try:
-        tls = ssl.create_default_context(cafile=ca_file)
+        tls = create_client_context(ca_file)
     except OSError as error:
         raise ConfigError(f"the CA file {ca_file} is no readable certificate in PEM: {error.strerror}") from None
 

@@ -10,6 +10,7 @@ import urllib.request
 from pathlib import Path
 from typing import Final
 
+from hansa.core.tls import create_client_context
 from hansa.core.urllib_proxies import ProxySelector
 from hansa.data.public.catalogue import Download
 from hansa.errors import DataError
@@ -33,7 +34,8 @@ def fetch(download: Download, folder: Path) -> Path:
     limit = download.size or _UNKNOWN_SIZE_LIMIT
     received = 0
     try:
-        response = urllib.request.build_opener(ProxySelector()).open(download.url, timeout=_TIMEOUT_SECONDS)
+        https = urllib.request.HTTPSHandler(context=create_client_context())
+        response = urllib.request.build_opener(ProxySelector(), https).open(download.url, timeout=_TIMEOUT_SECONDS)
         with response, path.open("wb") as file:
             while block := response.read(_BLOCK_BYTES):
                 received += len(block)

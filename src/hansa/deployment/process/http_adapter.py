@@ -9,6 +9,8 @@ from typing import Any, final
 
 from requests.adapters import HTTPAdapter
 
+from hansa.core.tls import create_client_context
+
 
 @final
 class SocketReportingAdapter(HTTPAdapter):
@@ -33,5 +35,5 @@ class SocketReportingAdapter(HTTPAdapter):
 
         pool.ConnectionCls = Connection
         if pool.scheme == "https":
-            pool.conn_kw["ssl_context"] = ssl.create_default_context()
+            pool.conn_kw["ssl_context"] = create_client_context()
         return pool

@@ -28,6 +28,7 @@ from websockets.uri import parse_uri
 
 from hansa.core.escaping import printable
 from hansa.core.proxies import Proxy, find_proxy
+from hansa.core.tls import create_client_context
 from hansa.deployment.process.address import Route, TunnelUrl, parse_hub_address
 from hansa.deployment.transport.streams import (
     FRAME_BYTES,
@@ -275,8 +276,7 @@ def load_outer_context(ca_file: str) -> ssl.SSLContext:
 @lru_cache(maxsize=4)
 def _build_context(ca_file: str, _cache_key: object) -> ssl.SSLContext:
     """Build the TLS context. ``_cache_key`` is not read: it changes with the CA files, and so invalidates the cache."""
-    context = ssl.create_default_context()
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Python 3.13's default rejects the CAs of many inspecting proxies
+    context = create_client_context()
     context.set_alpn_protocols(["http/1.1"])
     if ca_file:
         context.load_verify_locations(ca_file)

@@ -1,0 +1,16 @@
+"""The TLS settings for a connection to a server whose certificate comes from a public CA or an organization's own."""
+
+from __future__ import annotations
+
+import os
+import ssl
+
+
+def create_client_context(ca_file: str | os.PathLike[str] | None = None) -> ssl.SSLContext:
+    """Return a context that verifies the server's chain and name, against ``ca_file`` or else the system's CAs."""
+    context = ssl.create_default_context(cafile=ca_file)
+
+    # Python's default also requires every extension of RFC 5280. Many private CAs and inspecting proxies omit some, and
+    # browsers and Node.js accept their certificates.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context
