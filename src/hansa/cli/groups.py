@@ -12,7 +12,7 @@ from typer.core import TyperCommand, TyperGroup
 
 from hansa.errors import ConfigError, nearest
 
-Sections: TypeAlias = Mapping[str, Mapping[str, Callable[..., None]]]
+Sections: TypeAlias = Mapping[str, Mapping[str, Callable[..., object]]]
 """A group's subcommands by section title and name."""
 
 

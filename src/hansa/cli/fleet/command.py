@@ -13,7 +13,7 @@ from typing import Annotated
 import msgspec
 import typer
 
-from hansa.cli.groups import Sections, build_group
+from hansa.cli.groups import build_group
 from hansa.cli.home import Home, home_of
 from hansa.cli.output import Json, emit, show
 from hansa.config import validation
@@ -177,8 +177,8 @@ def simulate(
     watch.run_and_report(fleet, n_devices, seconds or math.inf, idle, json)
 
 
-_SECTIONS: Sections = {
-    "For an app": {"key": print_key, "token": print_token, "release": release},
-    "For testing": {"simulate": simulate},
-}
-fleet = build_group("fleet", "Get keys and tokens, release models, or run virtual devices.", _SECTIONS)
+fleet = build_group(
+    "fleet",
+    "Get keys and tokens, release models, or run virtual devices.",
+    {"For an app": {"key": print_key, "token": print_token, "release": release}, "For testing": {"simulate": simulate}},
+)

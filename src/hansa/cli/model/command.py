@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from hansa.cli.groups import Sections, build_group
+from hansa.cli.groups import build_group
 from hansa.cli.output import Json
 
 Model = Annotated[Path, typer.Argument(metavar="MODEL", help="A run folder or a model file.")]
@@ -97,9 +97,12 @@ def decrypt(
     decrypt_model(file, key, sender, out, json)
 
 
-_SECTIONS: Sections = {
-    "Initial models": {"init": init},
-    "Keys and signatures": {"key": generate_key, "verify": verify},
-    "Encryption": {"encrypt": encrypt, "decrypt": decrypt},
-}
-model = build_group("model", "Create, verify and encrypt model files.", _SECTIONS)
+model = build_group(
+    "model",
+    "Create, verify and encrypt model files.",
+    {
+        "Initial models": {"init": init},
+        "Keys and signatures": {"key": generate_key, "verify": verify},
+        "Encryption": {"encrypt": encrypt, "decrypt": decrypt},
+    },
+)
