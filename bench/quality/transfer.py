@@ -5,7 +5,7 @@ by Dirichlet(0.3) over five clients, with three architectures (one for FedDF and
 
 *Transfer learning*: a guest has 3,000 labelled customers. A host has 100 of them and 2,000 others, on which its model is
 measured. Each sample deals the columns out at random: three to both parties, or none, and half of the rest to each. The
-baselines are scikit-learn's logistic regressions on the shared columns of all the guest's rows, and with ``C = 0.1`` on the
+baselines are scikit-learn's logistic regressions on the shared columns of all the guest's rows, and with ``alpha = 10`` on the
 host's columns of the overlap, as if the host had its labels. Figures are means over 30 samples.
 
 Data: FederatedAI/FATE v2.2, ``examples/data``, and IBM's Telco sample.
@@ -175,10 +175,10 @@ def score_sample(columns: list[Array], y: Array, shared: int, is_rare: bool, see
     plan = hs.Plan(TransferLearning(security_level="toy"))  # the key length does not affect the model
     part = hs.simulate(plan, tables, seed=seed, progress=False).raise_if_failed().results["host"]
 
-    def predict_baseline(x: Array, training: slice, inverse_penalty: float) -> Array:
+    def predict_baseline(x: Array, training: slice, penalty: float) -> Array:
         if not x.shape[1] or not y[training].any():
             return np.full(OTHERS, y[guest].mean())
-        model = make_pipeline(StandardScaler(), LogisticRegression(alpha=1 / inverse_penalty, max_iter=1000))
+        model = make_pipeline(StandardScaler(), LogisticRegression(alpha=penalty, max_iter=1000))
         probabilities: Array = model.fit(x[training], y[training]).predict_proba(x[others])[:, 1]
         return probabilities
 
@@ -189,7 +189,7 @@ def score_sample(columns: list[Array], y: Array, shared: int, is_rare: bool, see
     predictions = [
         part.predict(host_x[others]),
         predict_baseline(common, guest, 1.0),
-        predict_baseline(host_x, both, 0.1),
+        predict_baseline(host_x, both, 10.0),
     ]
     return [(roc_auc(y[others], scores), compute_log_loss(scores) / constant_loss) for scores in predictions]
 
