@@ -1,4 +1,8 @@
-"""Boosting's objectives, sample weights and exports agree with XGBoost on the pooled table."""
+"""Boosting's objectives, sample weights and exports agree with XGBoost on the pooled table.
+
+XGBoost smooths the absolute error, whereas Hansa sets each leaf to its median residual. LightGBM does so too, so it is the
+reference for that loss.
+"""
 
 import json
 
@@ -67,14 +71,26 @@ def train_pooled(loss, start, weights=None):
     return booster, booster.predict(rows, output_margin=True)
 
 
+def train_pooled_medians(start, weights=None):
+    """Return LightGBM's booster for the absolute error, and its margins on the pooled table."""
+    rows = lightgbm.Dataset(X, TARGETS["absolute_error"], weight=weights, init_score=np.full(ROWS, start[0]))
+    params = {"objective": "regression_l1", "learning_rate": 0.5, "max_depth": 2, "lambda_l2": 1.0}
+    booster = lightgbm.train(params | {"min_data_in_leaf": 1, "num_threads": 1, "verbose": -1}, rows, 3)
+    return booster, start[0] + booster.predict(X)
+
+
 @pytest.mark.slow(except_for=["log_loss-single", "poisson-single", "squared_error-bagging"])
 @pytest.mark.parametrize("how", ["single", "horizontal", "bagging", "xgboost", "lightgbm"])
 @pytest.mark.parametrize("loss", TARGETS)
 def test_objective_matches_xgboost(loss, how):
     weights = None if loss == "cox" else WEIGHTS  # XGBoost does not weight the risk sets
     model = train(how, loss, TARGETS[loss], weights, parties=3 if how == "horizontal" else 1)
-    margins = train_pooled(loss, model.start, weights)[1]
-    # XGBoost interpolates medians, horizontal Cox bins the times, and LightGBM does not bound a Poisson step.
+    if loss == "absolute_error":
+        margins = train_pooled_medians(model.start, weights)[1]
+    else:
+        margins = train_pooled(loss, model.start, weights)[1]
+
+    # LightGBM interpolates medians, horizontal Cox bins the times, and LightGBM does not bound a Poisson step.
     is_exact = loss != "absolute_error" and (how, loss) not in (("horizontal", "cox"), ("lightgbm", "poisson"))
     assert np.abs(model.scores(X)[:, 0] - margins).mean() < (1e-4 if is_exact else 0.15 * margins.std())
 
@@ -194,8 +210,13 @@ def test_exports_predict_and_explain(loss, how):
     first = xgboost.Booster(model_file=bytearray(to_xgboost(learner, params)))
     second, rows = lightgbm.Booster(model_str=to_lightgbm(learner, params).decode()), xgboost.DMatrix(X)
     assert ("estimated" in first.attr("cover")) == (how == "bagging")
-    pooled = train_pooled(loss, model.start)[0]
-    expected = pooled.predict(rows, pred_contribs=True)[:, :3]
+
+    if loss == "absolute_error":
+        expected = train_pooled_medians(model.start)[0].predict(X, pred_contrib=True)[:, :3]
+    else:
+        pooled = train_pooled(loss, model.start)[0]
+        expected = pooled.predict(rows, pred_contribs=True)[:, :3]
+
     for predictions, shap in [
         (first.predict(rows), first.predict(rows, pred_contribs=True)),
         (second.predict(X), second.predict(X, pred_contrib=True)),

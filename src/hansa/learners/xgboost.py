@@ -103,7 +103,8 @@ class XGBoost(LibraryTrees):
     Args:
         params: by XGBoost's own names, as ``xgboost.train`` takes them; ``objective`` is one of ``binary:logistic``, ``multi:softprob``, ``multi:softmax``,
             ``reg:squarederror``, ``reg:absoluteerror``, ``count:poisson`` and ``survival:cox``, which is stratified by
-            party. Constraints use column indices, as in ``interaction_constraints=[[0, 1], [2]]``.
+            party. ``reg:absoluteerror`` sets each leaf to its median residual, whereas XGBoost 3.4 and later smooth that loss.
+            Constraints use column indices, as in ``interaction_constraints=[[0, 1], [2]]``.
         metrics: as for :class:`~hansa.learners.BoostedTrees`.
 
     Raises:
