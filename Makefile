@@ -137,13 +137,13 @@ $(VENV)/.hansa-dev: pyproject.toml constraints.txt | $(BIN)/uv
 	@touch $@ $(VENV)/.hansa-base
 
 # flwr's version bounds conflict with constraints.txt, so it gets a folder of its own. Its other imports are in the dev set.
-# The tests of scripts also run with earlier versions, and with Hydra.
+# The tests of scripts also run with earlier versions, and with a release candidate of Hydra, because 1.3 fails on Python 3.14.
 $(VENV)/flower/.installed: Makefile | $(VENV)/.hansa-dev
 	@echo "installing Flower into $(VENV)/flower"
 	@$(PIP) --no-deps --upgrade --target $(VENV)/flower flwr==1.47.0 iterators==0.0.2
 	@for version in 1.0 1.9 1.11 1.18; do \
 	  $(PIP) --no-deps --upgrade --target $(VENV)/flower/extras/flwr-$$version flwr==$$version.0 || exit 1; done
-	@$(PIP) --no-deps --upgrade --target $(VENV)/flower/extras/hydra hydra-core==1.3.8 omegaconf==2.3.1 antlr4-python3-runtime==4.9.3
+	@$(PIP) --no-deps --upgrade --target $(VENV)/flower/extras/hydra hydra-core==1.4.0rc3 omegaconf==2.4.1rc2
 	@touch $@
 
 # Tests contact no other host, so the pretrained models that they use are downloaded here. Without them, those tests skip.

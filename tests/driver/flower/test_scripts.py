@@ -159,7 +159,7 @@ def test_hydra_module_gets_its_overrides_and_leaves_one_output_folder(project):
     ("words", "cause"),
     [
         (("main.py", "--clients", "3", "--parties", "2"), "simulates 3 clients, but the run has 2 nodes"),
-        (("main.py",), "'--clients' is not in list"),
+        (("main.py",), "ValueError: list.index(x): x not in list"),
         (("common.py",), "ended before it called start_simulation"),
         (("server.py",), "--client 'client.py ARGS'"),
         (("server.py", "--client", "client.py", "--parties", "3"), "IndexError"),
