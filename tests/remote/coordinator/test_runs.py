@@ -6,6 +6,7 @@ import json
 import os
 import shutil
 import signal
+import subprocess
 import sys
 from importlib.util import find_spec
 from pathlib import Path
@@ -54,6 +55,22 @@ name = "driver"
 main = "native_server:count_rows"
 visibility = "sums"
 queries.sizes = { name = "statistics", columns = ["sepal length (cm)"] }
+"""
+LEAVING_PROGRAM = """
+import sys
+from pathlib import Path
+import hansa as hs
+
+home, plan = map(Path, sys.argv[1:])
+federation = hs.connect(home)
+earlier_homes = set(home.glob("coordinators/*"))
+
+first = federation.submit(plan, "own")
+(first_home,) = set(home.glob("coordinators/*")) - earlier_homes
+second = federation.submit(plan, "own")
+
+first_home.rename(plan.parent.parent / "moved")
+print(first.id, second.id)
 """
 PYPROJECT = """
 project = {{ name = "app", version = "1" }}
@@ -227,6 +244,22 @@ def test_job_resumes_after_its_driver_has_failed_and_feeds_the_next_run(home, tm
 
     continued = federation.submit(plan, "iris", inputs={"model": job}).result(timeout=PATIENCE)
     assert np.linalg.norm(continued.params.flat) > np.linalg.norm(expected.flat)
+
+
+def test_python_exits_in_order_although_a_coordinator_has_lost_its_home(home, tmp_path):
+    plan = copy_project(tmp_path / "project", "replies") / "plan.toml"
+    plan.write_text(SCRIPT_PLAN.format(visibility="replies", control=tmp_path))
+
+    # The gate holds the sites in round 2, so neither run can end before the program does.
+    with (tmp_path / "gate").open("a") as gate:
+        fcntl.flock(gate, fcntl.LOCK_EX)
+        command = [sys.executable, "-c", LEAVING_PROGRAM, home, plan]
+        program = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=PATIENCE, check=True)
+
+    first, second = program.stdout.split()[-2:]
+    assert "Traceback" not in program.stderr
+    assert f"run {first} ends with this process, and its state cannot be read" in program.stderr
+    assert f"run {second} is paused" in program.stderr
 
 
 def test_operator_runs_a_driver_without_a_learner_or_a_result(home, tmp_path, monkeypatch):

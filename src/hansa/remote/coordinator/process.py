@@ -27,7 +27,7 @@ from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.store import TERMINAL
 from hansa.deployment.wire import api
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
-from hansa.errors import ConfigError, HansaError, Unreachable
+from hansa.errors import ConfigError, HansaError, StoreError, Unreachable
 from hansa.remote.coordinator import home as homes
 
 _POLL_INTERVAL: Final = 0.05
@@ -107,7 +107,17 @@ class Coordinator:
     def leave(self) -> None:
         """Stop because Python exits, and tell the user if that pauses the run."""
         self.stop()
-        if self._run and homes.read_result(self._home, self._run) is None:
+        if not self._run:
+            return
+
+        # An error here would print a traceback at exit, and keep the other coordinators from stopping in order.
+        try:
+            result = homes.read_result(self._home, self._run)
+        except StoreError as error:
+            self._notify(f"the driver of run {self._run} ends with this process, and its state cannot be read: {error}")
+            return
+
+        if result is None:
             self._notify(
                 f"run {self._run} is paused, because its driver ends with this process; continue it with: hansa resume"
                 f" {self._run[:6]}, or with Job.resume()"
