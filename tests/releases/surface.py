@@ -8,7 +8,6 @@ from __future__ import annotations
 import inspect
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from enum import EnumType
 from pathlib import Path
 from typing import Any, Final
 
@@ -86,10 +85,8 @@ def _compare_value(old: Table, value: Any) -> Iterator[str]:
     else:
         function = value.__call__
 
-    # Python itself defines how an enumeration is called, and its versions report different signatures for the same calls.
-    if not isinstance(value, EnumType):
-        parameters = python_api.list_parameters(value)
-        yield from compare_calls(old.get("parameters"), parameters, function, is_bound=function is not value)
+    parameters = python_api.list_parameters(value)
+    yield from compare_calls(old.get("parameters"), parameters, function, is_bound=function is not value)
 
     if is_class:
         yield from _compare_class(old, value)

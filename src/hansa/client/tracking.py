@@ -7,8 +7,10 @@ from collections.abc import Mapping
 from enum import Enum
 from typing import Any
 
+from hansa._enum_type import PublicEnumType
 
-class AnalyticsDataType(Enum):
+
+class AnalyticsDataType(Enum, metaclass=PublicEnumType):
     """The kinds of value that NVFlare's scripts pass to :func:`log`."""
 
     SCALAR = "SCALAR"
