@@ -28,6 +28,11 @@ from bench.deployment.soak import year as soak
 from bench.figure import Disagreement, Figure, Size, Unavailable, as_json, as_row, as_text
 from bench.fleet import check_ins, device_training
 from bench.fleet import gateway_rounds as fleet
+from bench.gpu import dp_sgd as gpu_dp_sgd
+from bench.gpu import lora as gpu_lora
+from bench.gpu import nodes as gpu_nodes
+from bench.gpu import rounds as gpu_rounds
+from bench.gpu import runner as gpu_runner
 from bench.jobs import scale, trees
 from bench.jobs import vertical as vertical_jobs
 from bench.learners import (
@@ -203,6 +208,10 @@ SUITES: Final[dict[str, Callable[[Size], Iterable[Figure]]]] = {
     "quality/proposal_attacks": proposal_attacks.measure,
     "quality/vertical": vertical_quality.measure,
     "quality/transfer": transfer.measure,
+    "gpu/rounds": partial(gpu_runner.measure, gpu_rounds.compare),
+    "gpu/dp_sgd": partial(gpu_runner.measure, gpu_dp_sgd.compare),
+    "gpu/lora": partial(gpu_runner.measure, gpu_lora.compare),
+    "gpu/nodes": partial(gpu_runner.measure, gpu_nodes.compare),
     "peers/pfl": peers.measure_pfl,
     "peers/flower": peers.measure_flower,
     "peers/cifar10/pfl": cifar10.measure_pfl,

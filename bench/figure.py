@@ -27,6 +27,15 @@ _SCALING: Final = {
     "secureboost/rows": "SecureBoost, ten times the rows",
     "secureboost/rounds": "SecureBoost, ten times the rounds",
 }
+_GPU_WORKLOADS: Final = {
+    "cifar-cnn": "CIFAR-10 CNN",
+    "femnist-cnn": "FEMNIST CNN",
+    "resnet-gn": "ResNet-18 with GroupNorm",
+    "lstm": "Shakespeare LSTM",
+    "resnet-bn-silos": "Eight silos, ResNet-18",
+    "transformer": "Transformer, unequal clients",
+}
+_GPU_VARIANTS: Final = {"": "", "/first": ", first round", "/dp": ", central DP", "/secure": ", emulated SecAgg"}
 LABELS: Final = {
     "simulation/logistic": "FedAvg, logistic regression",
     "simulation/cnn": "FedAvg, CNN",
@@ -350,6 +359,18 @@ LABELS: Final = {
     "jobs/secureboost/rows/traffic": "Traffic of the job",
     "jobs/secureboost/rows/memory": "Memory of the larger node",
     **{f"scaling/{kind}/{name}": label for kind in ("time", "memory") for name, label in _SCALING.items()},
+    **{
+        f"gpu/rounds/{name}{variant}": label + detail
+        for name, label in _GPU_WORKLOADS.items()
+        for variant, detail in _GPU_VARIANTS.items()
+    },
+    "gpu/dp_sgd/cifar-cnn": "DP-SGD, CIFAR-10 CNN",
+    "gpu/dp_sgd/resnet-gn": "DP-SGD, ResNet-18 with GroupNorm",
+    "gpu/lora/1b": "LoRA with SecAgg, Llama 1B",
+    "gpu/lora/1b/memory": "LoRA with SecAgg, Llama 1B, GPU memory",
+    "gpu/lora/8b": "LoRA with SecAgg, Llama 8B",
+    "gpu/lora/8b/memory": "LoRA with SecAgg, Llama 8B, GPU memory",
+    "gpu/nodes": "ResNet-50 on three nodes, beyond training",
     "peers/pfl": "FedAvg, logistic regression",
     "peers/pfl/cnn": "FedAvg, CNN",
     "peers/pfl/mlp": "FedAvg, MLP",

@@ -34,6 +34,7 @@ INSTALLED = [
     if not name.startswith(("peers/", "quality/", "deployment/failover", "simulation/ray", "console/round"))
     and not name.startswith("jobs/")  # test_jobs.py has their smoke tests
     and name not in ("learners/hugging_face", "data/embedding")  # they download a model
+    and name != "gpu/rounds"  # it installs pfl; test_gpu.py runs its other contenders
     and name != "deployment/profile"  # it needs perf, and permission to sample the kernel
     and not name.startswith("analytics/stroke")  # the study has no quick size
     and name != "deployment/soak"  # even its smoke test takes minutes; test_soak.py has its criteria
