@@ -8,7 +8,7 @@ WORKDIR /source
 RUN python -m venv /opt/hansa
 COPY constraints.txt pyproject.toml README.md LICENSE ./
 COPY src ./src
-COPY packaging/former_stubs.py packaging/gpu.conf packaging/memory.conf packaging/podman.conf packaging/gateways.nginx.conf ./packaging/
+COPY packaging/former_stubs.py packaging/memory.conf packaging/podman.conf packaging/gateways.nginx.conf ./packaging/
 COPY packaging/hansa-node.service packaging/hansa-hub.service packaging/hansa-gateway.service packaging/bwrap.apparmor ./packaging/
 COPY packaging/prometheus/rules.yml ./packaging/prometheus/
 COPY packaging/grafana/hansa.json ./packaging/grafana/
@@ -27,6 +27,10 @@ RUN groupadd --system --gid 10001 hansa \
  && install --directory --owner=hansa --group=hansa --mode=0700 /var/lib/hansa
 COPY --from=build /opt/hansa /opt/hansa
 ENV PATH=/opt/hansa/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1 HANSA_HOME=/var/lib/hansa HANSA_HEALTH=127.0.0.1:9464
+# Google's Kubernetes mounts NVIDIA's driver there, and does not tell the loader.
+ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64
+# PyTorch would compile some ordinary CUDA operations with Triton, which needs a C compiler that this image lacks.
+ENV TORCH_DISABLE_NATIVE_JIT=1
 USER 10001:10001
 WORKDIR /var/lib/hansa
 VOLUME /var/lib/hansa

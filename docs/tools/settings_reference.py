@@ -40,13 +40,14 @@ With `--json` it prints the `file`, the `settings`, and the `origins` of the mar
 
 ## Variables
 
-A container's ports and mounts are fixed outside this file, so environment variables override a few settings. An option on the command line overrides both.
+A container's ports, mounts and GPUs are fixed outside this file, so environment variables override a few settings. An option on the command line overrides both.
 
 | Variable | Setting |
 |---|---|
 | `HANSA_METRICS_LISTEN`, `HANSA_LOG_FORMAT` | `metrics_listen` and `log_format` |
 | `HANSA_HUB_LISTEN`, `HANSA_HUB_ADDRESS` | a hub's `listen` and `address` |
 | `HANSA_TUNNEL_LISTEN`, and so on | each key of a hub's `[tunnel]` |
+| `HANSA_LIMITS_GPUS` | a node's `[limits] gpus` |
 | `HANSA_GATEWAY_LISTEN`, and so on | each key of a node's `[gateway]` |
 
 Write a list in JSON. An empty variable is ignored. If `HANSA_HOME` is set, the variables apply only to that home. The start-up log names those that apply.

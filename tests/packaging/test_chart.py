@@ -47,6 +47,29 @@ def test_node_gets_a_gpu_and_shared_memory() -> None:
 
 
 @pytest.mark.parametrize(
+    ("resource", "text", "gpus"),
+    [
+        (r"nvidia\.com/gpu", template_node(), ("all",)),
+        (r"amd\.com/gpu", "[limits]\nthreads = 2\n# gpus = []\n", ("all",)),
+        (r"nvidia\.com/gpu", "[limits]\ngpus = [1]\n", (1,)),
+        (r"nvidia\.com/gpu", "limits.gpus = []\n", ()),
+        ("cpu", "", ()),
+    ],
+    ids=["new", "comment", "listed", "none", "cpu"],
+)
+def test_node_offers_the_gpus_of_its_pod_unless_its_settings_say_otherwise(resource, text, gpus) -> None:
+    values = {"role": "node", "invitation": "i", f"resources.limits.{resource}": "2"}
+    assert read_settings(render("node", text, **values).stdout).limits.gpus == gpus
+
+
+def test_pod_can_run_in_a_pool_with_gpus() -> None:
+    values = {"nodeSelector.pool": "a100", "tolerations[0].key": "nvidia.com/gpu", "tolerations[0].operator": "Exists"}
+    spec, _ = read_pod(render("node", role="node", invitation="i", **values).stdout)
+    assert spec["nodeSelector"] == {"pool": "a100"}
+    assert spec["tolerations"] == [{"key": "nvidia.com/gpu", "operator": "Exists"}]
+
+
+@pytest.mark.parametrize(
     ("values", "text"),
     [
         ({"address": "wss://hub.example.org/hansa"}, template_hub()),

@@ -168,6 +168,7 @@ FOR_THE_SANDBOX = {
     "RestrictNamespaces": "user mnt pid net ipc uts cgroup",
     "RestrictAddressFamilies": "AF_INET AF_INET6 AF_UNIX AF_NETLINK",
 }
+FOR_GPUS = {"PrivateDevices": None, "DevicePolicy": "closed"}
 
 
 @pytest.mark.parametrize("role", sorted(UNITS))
@@ -175,7 +176,7 @@ def test_systemd_unit_is_hardened(role: str) -> None:
     service = unit(role)
     expected = {**HARDENING, "RestrictAddressFamilies": "AF_INET AF_INET6 AF_UNIX"}
     if role == "node":
-        expected |= FOR_THE_SANDBOX
+        expected |= FOR_THE_SANDBOX | FOR_GPUS
 
     assert {key: service.get(key) for key in expected} == expected
     assert service.parser["Unit"]["StartLimitIntervalSec"] == "0", "it must outlast a full disk"

@@ -34,7 +34,10 @@ gateway:
 # Variables override its ports, its log format, and what the values above set.
 settings: ""
 
+nodeSelector: {} # the labels of the machines on which the pod may run, such as those of a pool with GPUs
+tolerations: [] # for the taints of those machines
+
 storage: 20Gi # for keys, state, results and messages in flight
 resources:
   requests: {cpu: 500m, memory: 1Gi}
-  limits: {memory: 4Gi} # for a GPU, add nvidia.com/gpu: 1, and set gpus = ["all"] under [limits] in `settings`
+  limits: {memory: 4Gi} # for a GPU, add nvidia.com/gpu: 1, which a node then offers to its runs

@@ -26,7 +26,7 @@ from hansa.config.spellings import get_former_class_name
 from hansa.config.toml import tables_of
 from hansa.data import FederatedData
 from hansa.errors import ConfigError
-from hansa.plan.digests import digest_table, former_table
+from hansa.plan.digests import digest_table, former_table, list_former_device_tables
 from hansa.simulation.plan_data import list_readings
 from hansa.simulation.settings import Simulation
 
@@ -66,6 +66,8 @@ def _list_fingerprints_of_0_3(plan: plans.Plan, data: FederatedData, settings: S
     contents = [content]
     if plan.protocol.question is not None:
         contents.append(content | {"examples": None, "tables": _digest_tables(plan, data)})
+    for table in list_former_device_tables(_without_stopping(plans.plain(plan))):
+        contents.append(content | {"plan": table})
 
     return [sha256(json.dumps(content, sort_keys=True).encode()).hexdigest() for content in contents]
 
@@ -107,7 +109,7 @@ def _plan_matches(digest: str, stored_plan: str, plan: plans.Plan) -> bool:
     """Return whether ``digest`` is that of ``plan``, in any form in which an earlier release may have hashed it."""
     minimal_table = former_table(plans.plain(plan))
     full_table = former_table(plans.plain(plan, defaults=True))
-    candidates = [plans.plain(plan), minimal_table]
+    candidates = [plans.plain(plan), minimal_table, *list_former_device_tables(minimal_table)]
 
     # The stored text has the order of settings and the spelling of numbers (30 or 30.0) that were digested.
     with contextlib.suppress(ConfigError, KeyError, AttributeError):

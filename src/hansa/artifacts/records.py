@@ -48,6 +48,7 @@ class RunInfo:
         has_devices: whether the parties are the simulated devices of a fleet.
         folder: the run folder of a simulation; empty if it has none.
         learned_codebook: the entries that the run's private setup has learned, and that of its target.
+        gpu: the name of the GPU on which a simulation trains; empty if it uses none, or if Ray's workers choose.
     """
 
     name: str
@@ -69,6 +70,7 @@ class RunInfo:
     has_devices: bool = field(default=False, kw_only=True)
     folder: str = field(default="", kw_only=True)
     learned_codebook: Mapping[str, Any] = field(default_factory=dict, kw_only=True, repr=False)
+    gpu: str = field(default="", kw_only=True)
 
     def describe_parties(self) -> str:
         """Return the number of data owners with their kind, such as ``1,000 devices``."""

@@ -17,7 +17,7 @@ from functools import cache
 from pathlib import Path
 from typing import Final, final
 
-from hansa.config.hardware_probe import PROBE_COMMAND
+from hansa.config.hardware_probe import DRIVER_PROBE_COMMAND, are_gpus_hidden
 from hansa.config.plan_files import PLAN_FOLDERS
 
 _SYSTEM_PATHS: Final = (
@@ -133,13 +133,13 @@ def _list_python_paths(home: Path | None) -> list[Path]:
 
 def _list_gpu_devices() -> list[Path]:
     """Return the device files of the GPUs; none if ``[limits] gpus`` hides them from this process."""
-    if os.environ.get("CUDA_VISIBLE_DEVICES") == "":
+    if are_gpus_hidden():
         return []
 
     # After a boot, CUDA's first user creates the device files through a setuid helper, which cannot work in the sandbox.
     if not (_DEVICE_FOLDER / "nvidia-uvm").exists() and shutil.which("nvidia-modprobe"):
         with contextlib.suppress(OSError, subprocess.TimeoutExpired):
-            subprocess.run(PROBE_COMMAND, capture_output=True, timeout=_PROBE_TIMEOUT, check=False)  # noqa: S603
+            subprocess.run(DRIVER_PROBE_COMMAND, capture_output=True, timeout=_PROBE_TIMEOUT, check=False)  # noqa: S603
 
     return [device for pattern in _GPU_DEVICES for device in _DEVICE_FOLDER.glob(pattern)]
 

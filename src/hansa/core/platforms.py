@@ -27,6 +27,8 @@ CAN_FORK: Final = not (WINDOWS or MACOS)
 
 CPU_FALLBACK: Final = "HANSA_CPU_FALLBACK"
 """An environment variable, set in a server's worker, under which a learner uses the CPU if its device is missing."""
+GPU_GRANTED: Final = "HANSA_GPU_GRANTED"
+"""An environment variable, set in the workers of a node that grants a GPU, under which ``"auto"`` does not train on the CPU."""
 
 NO_FOLLOW: Final[int] = getattr(os, "O_NOFOLLOW", 0)
 """The flag with which opening a symbolic link fails. Windows lacks it, but there it takes a privilege to create one."""
@@ -67,8 +69,16 @@ def require_posix(what: str, alternative: str = "") -> None:
 
 def has_nvidia_driver() -> bool:
     """Return whether this machine has an NVIDIA driver, without initializing CUDA."""
-    # A service unit may hide the device files, and after a boot they may not exist yet.
-    return os.path.exists("/dev/nvidiactl") or os.path.exists("/proc/driver/nvidia")
+    if WINDOWS:
+        return os.path.exists(os.path.expandvars(r"%SYSTEMROOT%\System32\nvcuda.dll"))
+
+    # A service unit may hide the device files, and after a boot they may not exist yet. WSL 2 has only the library.
+    return any(map(os.path.exists, ("/dev/nvidiactl", "/proc/driver/nvidia", "/usr/lib/wsl/lib/libcuda.so.1")))
+
+
+def has_amd_driver() -> bool:
+    """Return whether this machine has the driver of ROCm. It may serve only the graphics unit of a processor."""
+    return os.path.exists("/sys/class/kfd/kfd")
 
 
 def fsync(descriptor: int) -> None:

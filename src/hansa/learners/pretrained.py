@@ -95,7 +95,7 @@ class Pretrained:
         head: the head's learner: ``Softmax``, ``Linear``, ``MLP`` or ``Torch``.
         dp_sgd: DP-SGD settings for the head; by default the head's own, which are moved here. The base then runs
             on one example at a time, so that no example affects the features of another.
-        device: the base's device: ``"cpu"``, ``"cuda"``, or ``"auto"`` for a GPU if available.
+        device: the base's device, as for :class:`Torch`.
 
     Raises:
         ConfigError: a setting is invalid.
@@ -104,7 +104,7 @@ class Pretrained:
     base: str | Callable[..., Any]
     head: Learner = field(default_factory=Softmax)
     dp_sgd: DPSGDConfig | None = None
-    device: str = "cpu"
+    device: str = "auto"
     trained: Head = field(init=False, repr=False, compare=False)
     """The head with the DP-SGD settings applied."""
 

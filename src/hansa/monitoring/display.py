@@ -70,6 +70,8 @@ class Notebook:
     def begin(self, info: RunInfo) -> None:
         """Show the empty bar."""
         self._name = info.name or "run"
+        if info.gpu:
+            self._name += f" on {info.gpu}"
         self._rounds = info.rounds or 0
         caption = info.describe_parties() if info.parties else ""
         self._redraw = self._show(self._bar(info.first_round, caption))

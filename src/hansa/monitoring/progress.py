@@ -80,6 +80,8 @@ class Lines:
             line += f": {info.describe_parties()}"
             if info.parameters:
                 line += f", {info.parameters:,} parameters"
+        if info.gpu:
+            line += f", on {info.gpu}"
         if info.first_round:
             line += f", from round {info.first_round}"
         print(line, file=self.stream, flush=True)
@@ -156,7 +158,10 @@ class Heartbeat:
         self._time_left = TimeLeft(None)
 
     def begin(self, info: RunInfo) -> None:
-        """Remember the number of rounds."""
+        """Remember the number of rounds, and name the run's GPU unless no progress is wanted."""
+        if info.gpu and self._interval < math.inf:
+            print(f"Training on {info.gpu}", file=self.stream, flush=True)
+
         self._total = f"/{info.rounds}" if info.rounds else ""
         self._time_left = TimeLeft(info.rounds)
 
@@ -224,7 +229,10 @@ class Live:
         self._report_task: TaskID | None = None
 
     def begin(self, info: RunInfo) -> None:
-        """Draw the empty bar."""
+        """Name the run's GPU, and draw the empty bar."""
+        if info.gpu:
+            self._bar.console.print(f"Training on {info.gpu}", highlight=False, markup=False)
+
         self._time_left = TimeLeft(info.rounds)
         self._bar.update(
             self._task, description=printable(info.name) or "run", total=info.rounds, completed=info.first_round

@@ -147,7 +147,7 @@ class Plan(RecordsSettings):
             were. The simulator sets it, and it is not part of the agreed configuration.
         rehearses_sandbox: whether a simulation confines the bundle as a new node does, where bubblewrap works. The edition
             sets it, and it is not part of the agreed configuration.
-        lean_scripts: whether a simulation suspends idle scripts, and lets them draw DP noise from AES as they do on nodes.
+        lean_scripts: whether a simulation suspends idle scripts.
             Both can change a seeded run. The edition sets it, and it is not part of the agreed configuration.
         marks_initial_model: whether the file of a freshly built initial model records that origin. The record changes the
             file's digest, on which earlier approvals depend. The edition sets it, and it is not part of the agreed
@@ -491,11 +491,17 @@ class Plan(RecordsSettings):
     @property
     def digest(self) -> str:
         """SHA-256 of the plan's canonical form, in hex: equal plans have equal digests."""
-        return digests.alias_digest(*self.digests)
+        return digests.alias_digest(*map(digests.digest_table, self._list_digested_tables()))
 
     @property
     def digests(self) -> tuple[str, ...]:
         """The digest, followed by any other that an earlier release gave this plan; each of them identifies it."""
+        tables = self._list_digested_tables()
+        tables += [former for table in tables for former in digests.list_former_device_tables(table)]
+        return tuple(map(digests.digest_table, tables))
+
+    def _list_digested_tables(self) -> list[Mapping[str, Any]]:
+        """Return the table that the digest covers, followed by the one with an earlier release's stages if that differs."""
         table = plain(self)
         if self.study:  # the order of its definitions matters, but the canonical JSON sorts the keys of a table
             table["study"] = self.study.digest
@@ -504,9 +510,7 @@ class Plan(RecordsSettings):
         former_stages = None if self.privacy is None else self.privacy.list_former_stages(self)
         if former_stages is not None:
             former = {**table, "aggregation": [schema.write(stage) for stage in former_stages]}
-        if former == table:
-            return (digests.digest_table(table),)
-        return digests.digest_table(table), digests.digest_table(former)
+        return [table] if former == table else [table, former]
 
     @property
     def hides_rows(self) -> bool:

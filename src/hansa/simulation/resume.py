@@ -42,6 +42,8 @@ _NO_MANIFEST: Final = (
     "the run began without a manifest, so it cannot be verified that its examples, inputs, code and unlearned parties"
     " are still the same"
 )
+_DEVICES: Final = ("learner.device", "learner.head.device")
+"""A run may continue on another device, as it does under ``"auto"`` on another machine."""
 
 _log = logging.getLogger(__name__)
 
@@ -113,7 +115,7 @@ class Resumption:
 
         current = self._carry_over(recorded, current)
         changed_paths = find_mismatches(recorded, current)
-        mismatches = [path for path in changed_paths if path not in STOPPING]
+        mismatches = [path for path in changed_paths if path not in (*STOPPING, *_DEVICES)]
         data_paths = [path for path in mismatches if path.partition(".")[0] == "data"]
         if data_paths and self._needs_same_rows():
             raise ResumeError(

@@ -15,6 +15,7 @@ run's model comes from these parties, and their saves trigger the checkpoints.
 from __future__ import annotations
 
 import dataclasses
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from dataclasses import replace as replaced
@@ -42,10 +43,12 @@ from hansa.artifacts.saved_run import serialize_declarations
 from hansa.artifacts.unfinished_model import UnfinishedModel
 from hansa.config import schema
 from hansa.config.schema import write
-from hansa.core.capabilities import get_capabilities
+from hansa.core.capabilities import get_capabilities, get_learner_facts
 from hansa.core.examples import Examples
 from hansa.core.initial_model import files_of
+from hansa.core.introspection import implements
 from hansa.core.learner import Learner, check_device, get_full_model
+from hansa.core.learner.optional import NAME_GPU, SupportsDeviceCheck
 from hansa.core.message import Message
 from hansa.core.out_of_memory import HINT, is_out_of_memory
 from hansa.core.params import Params
@@ -189,9 +192,24 @@ class Session:
         self._build_scheduler(roles, self.role_data, select_query_data(self.plan, self.role_data), batching, None)
         return self.determinants.record(None)
 
+    @property
+    def _trains_here(self) -> bool:
+        """Whether this machine runs the learner. Ray's driver needs no GPU."""
+        return not self.settings.backend and "learner" in self.plan.protocol.uses
+
     def _check_device(self) -> None:
-        if not self.settings.backend and "learner" in self.plan.protocol.uses:  # Ray's driver needs no GPU
+        if self._trains_here:
             check_device(self.plan.learner)
+
+    def _name_gpus(self) -> str:
+        """Return the names of the GPUs on which the learner trains; empty if it uses none."""
+        if not self._trains_here or "torch" not in sys.modules:
+            return ""
+
+        learner = self.plan.learner
+        devices = get_learner_facts(learner).list_devices() if implements(learner, SupportsDeviceCheck) else ()
+        names = [NAME_GPU.load()(device) for device in devices]
+        return " and ".join(dict.fromkeys(filter(None, names)))
 
     def run(self, resume: bool) -> Run:
         """Run the plan to its end, from the folder's checkpoint if ``resume`` is set."""
@@ -401,6 +419,7 @@ class Session:
             inputs=input_files | input_runs,
             has_devices=self.plan.protocol.terms().has_devices,
             folder="" if self.folder is None else str(self.folder.path),
+            gpu=self._name_gpus(),
         )
         for tracker in self.trackers:
             tracker.begin(info)

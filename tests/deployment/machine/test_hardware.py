@@ -1,10 +1,8 @@
-"""The probe of GPUs and threads, against a mock of the CUDA driver."""
+"""The probe of GPUs and threads, against a mock of the CUDA driver and an emulated accelerator."""
 
 import asyncio
 import os
 import re
-import shutil
-import subprocess
 from dataclasses import replace
 
 import pytest
@@ -14,6 +12,7 @@ from hansa.config import sandbox
 from hansa.config.programs import Program
 from hansa.deployment.bundles.settings import BundleSettings
 from hansa.deployment.machine import hardware
+from hansa.deployment.machine.gpus import select_gpus
 from hansa.deployment.machine.settings import NodeLimits, NodeSettings
 from hansa.deployment.node import launcher_hardware, owner_socket, requirement_check
 from hansa.deployment.operations.doctor.machine import check_hardware
@@ -21,58 +20,25 @@ from hansa.deployment.process import cgroups
 from hansa.deployment.process.logs import Log
 from hansa.deployment.wire import api
 from hansa.deployment.worker.launcher_request import Findings, Hardware
+from hansa.deployment.worker.process import Workers
 from tests.deployment.bundles.projects import review, start, submit, write_project
 from tests.deployment.federation import ANYTHING, TWO, drive, federation
+from tests.deployment.machine import mock_gpus
 
 pytestmark = pytest.mark.slow
 
-# The machine has the GPUs 0 and 1. Like the real driver, the mock reserves much address space, and creates a device file.
-DRIVER = r"""
-#include <stdio.h>
-#include <stdlib.h>
-#include <string.h>
-#include <sys/mman.h>
-
-static int count = -1;
-
-int cuInit(unsigned flags) {
-    if (getenv("CUDA_MOCK_EXIT")) exit(1);
-    if (getenv("CUDA_MOCK_FAIL")) return 999;
-    if (getenv("CUDA_MOCK_CREATE")) fclose(fopen(getenv("CUDA_MOCK_CREATE"), "w"));
-    if (mmap(0, 16UL << 30, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0) == MAP_FAILED) return 2;
-
-    const char *visible = getenv("CUDA_VISIBLE_DEVICES");
-    count = visible ? !!strchr(visible, '0') + !!strchr(visible, '1') : 2;
-    return count ? 0 : 100;
-}
-int cuDeviceGetCount(int *result) { *result = count; return count < 0 ? 3 : 0; }
-int cuDeviceGet(int *device, int ordinal) { *device = 70 + ordinal; return 0; }
-int cuDeviceGetName(char *name, int size, int device) { snprintf(name, size, "Mock"); return device < 70 ? 101 : 0; }
-int cuGetErrorName(int status, const char **name) {
-    *name = status == 2 ? "CUDA_ERROR_OUT_OF_MEMORY" : "CUDA_ERROR_UNKNOWN";
-    return 0;
-}
-"""
 ALL_GPUS = NodeLimits(gpus=("all",))
 needs_sandbox = pytest.mark.skipif(bool(sandbox.find_sandbox_problem()), reason="needs a working bubblewrap")
 
 
-@pytest.fixture(scope="module")
-def driver_folder(tmp_path_factory):
-    if not shutil.which("cc"):
-        pytest.skip("needs a C compiler")
-    folder = tmp_path_factory.mktemp("driver")
-    command = ["cc", "-shared", "-fPIC", "-x", "c", "-o", folder / "libcuda.so.1", "-"]
-    subprocess.run(command, input=DRIVER, text=True, check=True)
-    return folder
-
-
 @pytest.fixture
-def driver(driver_folder, monkeypatch):
+def driver(tmp_path_factory, monkeypatch):
+    """The folder of the mock driver, which the probe asks because it finds no PyTorch."""
+    folder = tmp_path_factory.mktemp("mocks")
     monkeypatch.setattr(hardware, "TIMEOUT", 600.0)
-    monkeypatch.setenv("LD_LIBRARY_PATH", str(driver_folder))
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1")
-    return str(driver_folder)
+    mock_gpus.install_driver(folder / "driver", monkeypatch)
+    mock_gpus.hide_torch(folder / "python", monkeypatch)
+    return str(folder / "driver")
 
 
 def confine(*readable):
@@ -86,7 +52,7 @@ def confine(*readable):
         (("all",), "NONE", "ok", "gets 2 GPUs (Mock) and 3 threads"),
         ((1,), "NONE", "ok", "for more GPUs"),
         ((), "NONE", "warning", 'gpus = ["all"]'),
-        ((0, 5), "NONE", "warning", "does not find all"),
+        ((0, 5), "NONE", "warning", "was not found"),
         (("all",), "FAIL", "warning", "CUDA_ERROR_UNKNOWN"),
         (("all",), "EXIT", "warning", "could not check"),
     ],
@@ -97,11 +63,24 @@ def test_doctor_initializes_the_driver(driver, tmp_path, monkeypatch, gpus, faul
     assert finding.verdict == verdict and expected in finding.text
 
 
+def test_doctor_believes_pytorch_and_not_the_driver(driver, tmp_path, monkeypatch):
+    monkeypatch.delenv("PYTHONPATH")
+    (finding,) = check_hardware(tmp_path, NodeSettings(limits=ALL_GPUS))
+    assert finding.verdict == "warning" and "gets no GPU" in finding.text and "unusable (PyTorch" in finding.text
+
+
+def test_doctor_approves_an_accelerator_of_any_vendor(tmp_path, monkeypatch):
+    monkeypatch.setattr(hardware, "TIMEOUT", 600.0)
+    mock_gpus.install_accelerator(tmp_path / "python", monkeypatch)
+    (finding,) = check_hardware(tmp_path, NodeSettings(limits=ALL_GPUS))
+    assert finding.verdict == "ok" and "gets 1 GPU (second)" in finding.text
+
+
 @needs_sandbox
 def test_doctor_sees_a_driver_that_the_sandbox_hides(driver, tmp_path):
     worker, code = check_hardware(tmp_path, NodeSettings(limits=ALL_GPUS, bundles=confine()))
     assert "2 GPUs" in worker.text
-    assert code.verdict == "warning" and "no NVIDIA GPU" in code.text
+    assert code.verdict == "warning" and "no GPU" in code.text
     assert not list(tmp_path.iterdir())
 
 
@@ -211,7 +190,7 @@ def test_owner_and_submitter_learn_the_hardware_before_any_code_runs(driver, tmp
 
             answers = await list_answers(fed, run)
             assert "2 GPUs (Mock) and 4 threads" in answers["node-0"] and "warning" not in answers["node-0"]
-            assert "warning: the code gets no NVIDIA GPU and 1 thread; the node hides" in answers["node-1"]
+            assert "warning: the code gets no GPU and 1 thread; the node hides" in answers["node-1"]
 
             home = fed.folder / "node-0"
             async with owner_socket.listening(home, node, Log("node")):
@@ -242,5 +221,41 @@ def test_device_of_a_learner_is_checked_before_approval(driver, tmp_path):
 
             answers = await list_answers(fed, await fed.submit(plan.replace("DEVICE", "auto")))
             assert all("approval" in answer and "the node hides its GPUs" in answer for answer in answers.values())
+
+    drive(scenario())
+
+
+def test_default_device_is_refused_only_by_a_node_whose_granted_gpu_is_unusable(tmp_path, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "77")
+    plan = """
+    protocol = { name = "fedavg", rounds = 1, cohort = 2 }
+    learner = { name = "torch", model = "mlp" }
+    """
+
+    async def find_problem(gpus):
+        workers = Workers(environment=select_gpus(gpus).environment, spares=0)
+        try:
+            return (await workers.describe(plan)).device_problem
+        finally:
+            await workers.close()
+
+    assert "cannot use the GPU that this node grants (PyTorch" in drive(find_problem(["all"]))
+    assert not drive(find_problem([]))
+
+
+def test_default_device_gets_no_note_on_a_machine_without_a_gpu(tmp_path, monkeypatch):
+    monkeypatch.setattr(requirement_check, "count_machine_gpus", lambda: 0)
+    plan = """
+    protocol = { name = "fedavg", rounds = 1, cohort = 2 }
+    learner = { name = "torch", model = "mlp" }
+    """
+
+    async def scenario():
+        async with federation(tmp_path, TWO) as fed:
+            for node in fed.nodes.values():
+                node.settings = replace(node.settings, policy=replace(ANYTHING, approval="manual"))
+
+            answers = await list_answers(fed, await fed.submit(plan))
+            assert all("approval" in answer and "GPU" not in answer for answer in answers.values())
 
     drive(scenario())

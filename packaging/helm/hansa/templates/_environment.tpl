@@ -16,6 +16,17 @@ gateway.token_secret_file: /etc/hansa/tokens/secret
 {{- range $key, $value := .Values.gateway.settings }}
 gateway.{{ $key }}: {{ toJson $value }}
 {{- end }}
+{{- else }}
+{{- /* A node offers the GPUs of its pod, unless its settings list some. Each start replaces the file that `hansa join` wrote. */}}
+{{- $hasGpu := false }}
+{{- range $resource, $count := .Values.resources.limits }}
+{{- if and (regexMatch "^(nvidia|amd)[.]com/(gpu|mig-)" $resource) (int $count) }}
+{{- $hasGpu = true }}
+{{- end }}
+{{- end }}
+{{- if and $hasGpu (not (regexMatch `(?m)^[^#\n]*\bgpus["']?\s*=` .Values.settings)) }}
+limits.gpus: [all]
+{{- end }}
 {{- end }}
 {{- end -}}
 

@@ -86,6 +86,12 @@ spec:
       {{- with .Values.runtimeClass }}
       runtimeClassName: {{ . | quote }}
       {{- end }}
+      {{- with .Values.nodeSelector }}
+      nodeSelector: {{ toJson . }}
+      {{- end }}
+      {{- with .Values.tolerations }}
+      tolerations: {{ toJson . }}
+      {{- end }}
       terminationGracePeriodSeconds: 60 # longer than the drain timeout
       securityContext:
         runAsNonRoot: true

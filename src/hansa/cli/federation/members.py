@@ -104,6 +104,7 @@ def node(
     home_dir = home_of(home, "hansa node", settings="node.toml")
     _import_daemon("node")
     from hansa.deployment import daemon
+    from hansa.deployment.identity.credentials import has_identity
     from hansa.deployment.identity.files import write_private
     from hansa.deployment.machine.granting import draft_node_file
 
@@ -111,8 +112,11 @@ def node(
     file = home_dir / daemon.NODE_FILE
     edited = draft_node_file(file, data or [], allow or []) if data or allow else ""
     if invitation is not None:
+        is_new = not has_identity(home_dir)
         _join_as_node(home_dir, invitation, json)
-        if data or allow:  # joining may have added a policy to the file
+        if is_new:
+            _offer_gpus(file, json)
+        if data or allow:  # joining may have added a policy and GPUs to the file
             edited = draft_node_file(file, data or [], allow or [])
 
     settings = daemon.node_settings(home_dir)
@@ -234,6 +238,15 @@ def _join_as_node(home: Path, file: Path, quiet: bool, contents: str = "datasets
         show(f"{contents}: {settings_file}, applied when saved")
 
 
+def _offer_gpus(file: Path, json: bool) -> None:
+    """Have a node that has just joined offer its machine's GPUs, and tell its owner."""
+    from hansa.deployment.machine.gpu_offer import offer_gpus
+
+    say = hint if json else show
+    for line in offer_gpus(file):
+        say(line)
+
+
 def _exit(ending: Ending) -> None:
     """Exit with 1 if a second signal or the drain timeout cut the shutdown short, and otherwise with 0."""
     raise typer.Exit(1 if ending.how == "stopped" else 0)
@@ -252,6 +265,7 @@ def join(
     """
     home_dir = home_of(home, "hansa join")
     from hansa.deployment import client
+    from hansa.deployment.identity.credentials import has_identity
     from hansa.deployment.identity.enrolment import joined
     from hansa.deployment.identity.invitation import read_invitation
 
@@ -269,6 +283,7 @@ def join(
             "prefer 'hansa join -' and paste it"
         )
 
+    is_new = not has_identity(home_dir)
     existing = joined(home_dir, invitation, time.time())
     credentials = existing or client.join(home_dir, text)
     identity = credentials.identity
@@ -281,6 +296,8 @@ def join(
         from hansa.deployment.daemon import write_node_file
 
         settings_file = write_node_file(home_dir)
+        if is_new:
+            _offer_gpus(settings_file, json)
 
     if json:
         emit(

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping, Sequence
-from typing import Any, Literal, Protocol, TypeAlias, runtime_checkable
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, Literal, Protocol, TypeAlias, runtime_checkable
 
 from hansa.core.examples import Examples
 from hansa.core.introspection import implements
@@ -13,6 +13,7 @@ from hansa.core.params import Params
 from hansa.core.privacy.events import DPSGDEvent
 from hansa.core.renames.interfaces import RenamedInterface, with_standard_names
 from hansa.core.rng import Key
+from hansa.core.services import Service
 from hansa.core.tensor import Array, Rows
 from hansa.errors import ConfigError
 
@@ -67,6 +68,10 @@ def check_device(learner: Learner) -> None:
     """
     if implements(learner, SupportsDeviceCheck):
         learner.check_device()
+
+
+NAME_GPU: Final[Service[Callable[[str], str]]] = Service("hansa.learners.torch.model.device")
+"""Returns the name of the GPU that a PyTorch ``device`` setting selects in this process; empty for the CPU."""
 
 
 class SupportsScaling(Protocol):

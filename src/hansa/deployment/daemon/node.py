@@ -40,6 +40,7 @@ from hansa.deployment.identity.credentials import has_identity, read_defaults_ed
 from hansa.deployment.identity.files import private_folder, write_private
 from hansa.deployment.machine.disk_usage import account_periodically
 from hansa.deployment.machine.gateway_settings import GatewaySettings
+from hansa.deployment.machine.gpu_offer import add_gpu_offer, strip_gpu_offer
 from hansa.deployment.machine.gpus import select_gpus
 from hansa.deployment.machine.initial_policy import add_initial_policy, strip_initial_policy
 from hansa.deployment.machine.reloading import Reload, SettingsReloader, list_secrets
@@ -140,7 +141,7 @@ def gateway_settings(home: Path, listen: str = "") -> NodeSettings:
         write_private(file, _make_gateway_document(address).as_string().encode(), replace=True)
 
     settings = node_settings(home)
-    text = read_toml_text(file)
+    text = strip_gpu_offer(read_toml_text(file))
     owners_text = strip_initial_policy(text)
     if owners_text != text or "gateway.listen" in find_overrides(NodeSettings, file):
         _add_gateway_tables(file, owners_text, address)
@@ -160,7 +161,8 @@ def _is_unedited(file: Path) -> bool:
     """Return whether a file is still as a node got it when it joined, perhaps under an earlier edition of the defaults."""
     latest_line = f'defaults = "{LATEST_EDITION}"'
     joined_line = f'defaults = "{read_defaults_edition(file.parent)}"'
-    return file.read_bytes().replace(joined_line.encode(), latest_line.encode()) == template_node().encode()
+    text = file.read_bytes().replace(joined_line.encode(), latest_line.encode())
+    return text.decode(errors="replace") in (template_node(), add_gpu_offer(template_node()))
 
 
 def _add_gateway_tables(file: Path, text: str, address: Address | None) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import sys
 import tempfile
 from collections import Counter
@@ -70,13 +71,18 @@ async def probe_launcher(
     return msgspec.json.decode(output, type=Findings)
 
 
-async def report_workers(home: Path, settings: NodeSettings) -> HardwareReport:
-    """Probe and describe the hardware of a worker, in which Hansa's own learners train."""
+async def probe_workers(home: Path, settings: NodeSettings) -> Hardware | None:
+    """Return the hardware of a worker, in which Hansa's own learners train; None if the probe fails."""
     command = (*PROBE_COMMAND, str(_find_address_space(home, settings.limits)))
-    hardware = None
-    with contextlib.suppress(OSError, msgspec.DecodeError):
-        hardware = msgspec.json.decode(await _run_as_worker(command, settings), type=Hardware)
-    return describe_hardware("a worker", hardware, settings.limits)
+    try:
+        return msgspec.json.decode(await _run_as_worker(command, settings), type=Hardware)
+    except OSError, msgspec.DecodeError:
+        return None
+
+
+async def report_workers(home: Path, settings: NodeSettings) -> HardwareReport:
+    """Probe and describe the hardware of a worker."""
+    return describe_hardware("a worker", await probe_workers(home, settings), settings.limits)
 
 
 async def report_launcher(
@@ -99,7 +105,7 @@ def describe_hardware(
         return HardwareReport(f"could not check the GPUs and threads that {subject} gets", is_warning=True)
 
     models = Counter(hardware.gpus)
-    gpus = ", ".join(f"{format_count(count, 'GPU')} ({name})" for name, count in models.items()) or "no NVIDIA GPU"
+    gpus = ", ".join(f"{format_count(count, 'GPU')} ({name})" for name, count in models.items()) or "no GPU"
     clauses = [f"{subject} gets {gpus} and {format_count(hardware.threads, 'thread')}"]
 
     problems = _list_gpu_problems(hardware, limits)
@@ -125,12 +131,13 @@ def _list_gpu_problems(hardware: Hardware, limits: NodeLimits) -> list[str]:
             return []
         return ['the node hides its GPUs until its owner sets [limits] gpus = ["all"] and restarts it']
 
-    if hardware.cuda_error == "CUDA_ERROR_OUT_OF_MEMORY" and limits.memory:
-        return [f"CUDA does not start within [limits] memory: {cgroups.REMEDY}"]
-    if hardware.cuda_error:
-        return [f"CUDA does not start ({hardware.cuda_error}); a service needs the drop-in gpu.conf, see {_MANUAL}"]
+    # Under a limit on the address space, CUDA runs out of memory, or PyTorch cannot even map its libraries.
+    if limits.memory and re.search("memory|failed to map", hardware.gpu_error, re.IGNORECASE):
+        return [f"the GPU does not start within [limits] memory: {cgroups.REMEDY}"]
+    if hardware.gpu_error:
+        return [f"a GPU of [limits] gpus is unusable ({hardware.gpu_error}); see {_MANUAL}"]
     if len(hardware.gpus) < len(limits.gpus):
-        return [f"CUDA does not find all of [limits] gpus; a service needs the drop-in gpu.conf, see {_MANUAL}"]
+        return [f"a GPU of [limits] gpus was not found; see {_MANUAL}"]
     return []
 
 

@@ -1,6 +1,6 @@
 """The environment variables that override ``hub.toml`` and ``node.toml``.
 
-A container's ports and mounts are fixed outside the settings file. These variables pass them in, so that the owner's file
+A container's ports, mounts and GPUs are fixed outside the settings file. These variables pass them in, so that the owner's file
 needs no change. None of them sets a policy or binds data.
 """
 
@@ -29,7 +29,11 @@ HUB_VARIABLES: Final = {
     **_name_variables("tunnel", Tunnel),
 }
 """The variable of each setting of a hub that has one, by the setting's dotted path."""
-NODE_VARIABLES: Final = {**_MONITORING, **_name_variables("gateway", GatewaySettings)}
+NODE_VARIABLES: Final = {
+    **_MONITORING,
+    "limits.gpus": "HANSA_LIMITS_GPUS",
+    **_name_variables("gateway", GatewaySettings),
+}
 """The same for a node."""
 
 

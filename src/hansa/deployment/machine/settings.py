@@ -107,7 +107,7 @@ class NodeLimits:
         memory: memory limit per worker; 0 for none. It limits the address space, unless the node can create cgroups.
             On Windows it limits the committed memory. A GPU worker maps far more memory than it uses.
         max_cpu_time: CPU time limit of a worker, per thread.
-        gpus: the GPUs visible to workers, by index or by GPU or MIG UUID; ``["all"]`` for all that the node sees. Empty
+        gpus: the GPUs visible to workers, by their index in ``nvidia-smi``, or by GPU or MIG UUID; ``["all"]`` for all that the node sees. Empty
             hides all of them.
         max_run_time: maximum duration of a run, in seconds.
         max_concurrent_runs: maximum number of concurrent runs; further ones are queued. Queries without code have as many

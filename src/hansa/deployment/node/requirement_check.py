@@ -8,7 +8,7 @@ A run waits only for the comparison of its declared requirements. Otherwise its 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, final
 
@@ -18,8 +18,9 @@ from hansa.core.escaping import printable
 from hansa.deployment.bundles.review import CheckHardware, HardwareReport
 from hansa.deployment.guard.driver_runs import coordinates
 from hansa.deployment.guard.offer_checks import find_data_owner
+from hansa.deployment.machine.gpus import count_machine_gpus
 from hansa.deployment.machine.hardware import describe_hardware, probe_launcher, report_launcher, report_workers
-from hansa.deployment.machine.settings import NodeSettings
+from hansa.deployment.machine.settings import NodeLimits, NodeSettings
 from hansa.deployment.node.launcher_hardware import LauncherHardware
 from hansa.deployment.process.logs import Log
 from hansa.deployment.store import NodeRunTable
@@ -42,6 +43,7 @@ class RequirementCheck:
         self._runs = runs
         self._log = log
         self._latest: dict[str, Findings] = {}  # by run
+        self._worker_reports: dict[NodeLimits, HardwareReport] = {}
         self.launcher = LauncherHardware(name, home, settings, log)
 
     async def write_note(self, run: str) -> str:
@@ -51,6 +53,7 @@ class RequirementCheck:
 
         clauses = []
         if hardware.text:
+            self._log.info("where the run trains", run=run, hardware=hardware.text)
             clauses.append(f"warning: {hardware.text}" if hardware.is_warning else hardware.text)
         if warning:
             clauses.append(f"warning: {warning}")
@@ -99,9 +102,21 @@ class RequirementCheck:
             if hardware is None:
                 hardware = (await self._probe(run, for_hardware=True)).hardware
             return describe_hardware("the code", hardware, self._settings().limits, devices)
-        if described.devices:
-            return await report_workers(self._home, self._settings())
-        return HardwareReport()
+        return await self._report_learner(described.devices or ())
+
+    async def _report_learner(self, devices: Sequence[str]) -> HardwareReport:
+        """Describe the hardware of a worker for a learner with these devices, unless the CPU is the only choice."""
+        settings = self._settings()
+        may_have_gpu = bool(settings.limits.gpus or count_machine_gpus())
+        if not any(device != "auto" or may_have_gpu for device in devices):
+            return HardwareReport()
+
+        # A probe takes seconds, so it is repeated only while it finds a problem. Each worker tries its GPU anyway.
+        report = self._worker_reports.get(settings.limits)
+        if report is None or report.is_warning:
+            report = await report_workers(self._home, settings)
+            self._worker_reports = {settings.limits: report}
+        return report
 
     async def _probe(self, run: str, *, for_hardware: bool) -> Findings:
         """Start the launcher for a run whose code this node would run, if it has requirements or ``for_hardware``."""

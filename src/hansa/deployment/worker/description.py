@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Collection, Mapping
 
 from msgspec import UNSET
@@ -11,6 +12,7 @@ from hansa.config import registry
 from hansa.core.capabilities import get_learner_facts
 from hansa.core.learner import Learner, check_device
 from hansa.core.out_of_memory import explain_out_of_memory
+from hansa.core.platforms import GPU_GRANTED
 from hansa.core.protocol import OWNER, Role, get_protocol_facts
 from hansa.core.protocol.role import find_row_dependence
 from hansa.data import codebook
@@ -58,7 +60,7 @@ def describe(text: str, code: Collection[str] = ()) -> Described | Unusable:
             unreadable_sources = explain_unreadable_sources(plan)
             codebook.read(plan.codebook)  # raises if the codebook is invalid
             accelerators = tuple(name for name in get_learner_facts(plan.learner).list_devices() if name != "cpu")
-            device_problem = _find_device_problem(plan.learner) if set(accelerators) - {"auto"} else ""
+            device_problem = _find_device_problem(plan.learner) if _needs_gpu(accelerators) else ""
     except Exception as error:
         return make_unusable("plan", error)
 
@@ -79,6 +81,11 @@ def describe(text: str, code: Collection[str] = ()) -> Described | Unusable:
         row_dependence=find_row_dependence(roles.values()),
         waits_for=UNSET if waits_for == "quorum" else waits_for,
     )
+
+
+def _needs_gpu(devices: Collection[str]) -> bool:
+    """Return whether a learner with these devices must train on a GPU. For ``"auto"``, the node's grant decides."""
+    return any(device != "auto" or GPU_GRANTED in os.environ for device in devices)
 
 
 def _find_device_problem(learner: Learner) -> str:

@@ -39,14 +39,14 @@ class Hardware(msgspec.Struct, frozen=True):
 
     Args:
         threads, cores: the threads that numerical libraries use, and the cores on which they may run.
-        gpus: the name of each GPU that CUDA offers.
-        cuda_error: the name of the error if the driver is installed but fails.
+        gpus: the name of each GPU that works.
+        gpu_error: why there is no further one, in the words of PyTorch or of the driver.
     """
 
     threads: int
     cores: int
     gpus: tuple[str, ...] = ()
-    cuda_error: str = ""
+    gpu_error: str = ""
 
 
 class Findings(msgspec.Struct, frozen=True):

@@ -193,7 +193,7 @@ class Bundled:
         return LearnerFacts(
             reads="examples",
             bundled_table=self.table,
-            list_devices=lambda: [str(self.table.get("device", "cpu"))],
+            list_devices=lambda: [str(self.table.get("device", "auto"))],
             has_dp_sgd=self.private is not None,
             can_share_noise=self.table.get("name") == "torch",
             samples_by_index=True,

@@ -19,13 +19,13 @@ from typing import Final
 FILE: Final = "packages.json"
 ALL_PACKAGES: Final = "all"
 NO_PACKAGES: Final = "none"
-_PROBE_TIMEOUT: Final = 15.0
+_PROBE_TIMEOUT: Final = 20.0
 """Seconds for the hardware probe, so that the node still gets the packages if a driver hangs."""
 
 
 def _probe_hardware(arguments: list[str]) -> object:
     """Return what the probe prints; None if it fails."""
-    command = [sys.executable, "-I", "-S", str(Path(__file__).with_name("hardware_probe.py")), *arguments]
+    command = [sys.executable, str(Path(__file__).with_name("hardware_probe.py")), *arguments]
     try:
         return json.loads(subprocess.check_output(command, timeout=_PROBE_TIMEOUT))  # noqa: S603
     except OSError, ValueError, subprocess.SubprocessError:

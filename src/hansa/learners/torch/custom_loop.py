@@ -133,7 +133,7 @@ class TorchLoop(FreshModuleLearner, TrainsWithOpacus):
     batch_size: int = 32
     loss: LossSpec = field(default="cross_entropy", hash=False)
     metrics: tuple[Any, ...] | None = None
-    device: str = "cpu"
+    device: str = "auto"
     buffers: Literal["average", "local", "frozen"] = "average"
     roles: Mapping[str, TensorRole] = field(default_factory=dict, hash=False)
     dp_sgd: OpacusConfig | None = None

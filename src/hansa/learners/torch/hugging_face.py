@@ -132,6 +132,10 @@ class HuggingFace:
         """Whether the learner needs its party's site, for the trainer's state."""
         return True
 
+    def check_device(self) -> None:
+        """Reject a GPU that the node grants, but that is unusable."""
+        resolve_device("HuggingFace", self.device)
+
     def close(self) -> None:
         """Release the base and the trainers."""
         with _CACHE.lock:

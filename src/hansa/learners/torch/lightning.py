@@ -99,7 +99,7 @@ class Lightning(FreshModuleLearner):
         data: a ``LightningDataModule`` class or factory, or its import path; it is called with the party's options.
         trainer: arguments of the ``Trainer``, such as ``{"gradient_clip_val": 1.0}``, or a function that returns them,
             which a plan file needs for callbacks, loggers and paths. By default no file is written and nothing printed.
-        device: ``"cpu"``, ``"cuda"``, ``"cuda:1"``, ...; ``"auto"`` selects a GPU if available.
+        device: as for :class:`Torch`.
         roles: as for :class:`Torch`.
         steps: optimizer steps per round, in place of ``epochs``. The party's own loader or stream continues in the next round
             where it stopped. The trainer's ``max_steps`` instead limits the whole run.
@@ -113,7 +113,7 @@ class Lightning(FreshModuleLearner):
     epochs: int = 1
     data: str | Callable[..., Any] | None = None
     trainer: Mapping[str, Any] | str | Callable[[], Mapping[str, Any]] | None = field(default=None, hash=False)
-    device: str = "cpu"
+    device: str = "auto"
     roles: Mapping[str, TensorRole] = field(default_factory=dict, hash=False)
     steps: int | None = None
     plain: Torch = field(init=False, repr=False, compare=False)

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Final
 
+from hansa.config.hardware_probe import are_gpus_hidden
 from hansa.core.capabilities import get_learner_facts
 from hansa.core.services import Service
 from hansa.errors import MissingPart
@@ -32,7 +33,7 @@ def explain_unsafe_fork(learner: object) -> str:
 
     for device in map(str, get_learner_facts(learner).list_devices()):
         if device == "auto":
-            uses_accelerator = torch.cuda.is_available()
+            uses_accelerator = torch.accelerator.is_available() and not are_gpus_hidden()
         else:
             uses_accelerator = not device.startswith("cpu")
         if uses_accelerator:

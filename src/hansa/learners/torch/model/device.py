@@ -12,7 +12,9 @@ from typing import Final
 import torch
 from torch import nn
 
-from hansa.core.platforms import CPU_FALLBACK, has_nvidia_driver
+from hansa.config.hardware_probe import GpuError, are_gpus_hidden, get_device_name, try_accelerator
+from hansa.core.learner.optional import NAME_GPU
+from hansa.core.platforms import CPU_FALLBACK, GPU_GRANTED, has_nvidia_driver
 from hansa.errors import ConfigError
 
 WITHOUT_FLOAT64: Final = ("mps",)
@@ -26,7 +28,7 @@ _log = logging.getLogger(__name__)
 
 
 def resolve_device(learner: str, name: str, *, required: bool = True) -> torch.device:
-    """Resolve a ``device`` setting; ``"auto"`` selects CUDA if available, and otherwise the CPU.
+    """Resolve a ``device`` setting; ``"auto"`` selects PyTorch's accelerator if it works, and otherwise the CPU.
 
     Args:
         learner: the learner's name, for errors.
@@ -34,12 +36,11 @@ def resolve_device(learner: str, name: str, *, required: bool = True) -> torch.d
         required: False to use the CPU on a machine without the device, as a server always does.
 
     Raises:
-        ConfigError: the name is invalid, or this machine has no such device.
+        ConfigError: the name is invalid, this machine has no such device, or the GPU that a node has granted is unusable.
     """
+    required = required and CPU_FALLBACK not in os.environ
     if name == "auto":
-        name = "cuda" if torch.cuda.is_available() else "cpu"
-        if name == "cpu" and os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
-            _warn_of_hidden_gpus()
+        return _choose_device(learner, required)
 
     try:
         device = torch.device(name)
@@ -49,15 +50,61 @@ def resolve_device(learner: str, name: str, *, required: bool = True) -> torch.d
         ) from error
 
     reason = _explain_unavailable(device)
-    if reason and required and CPU_FALLBACK not in os.environ:
+    if reason and required:
         raise ConfigError(f"{learner}.device {name!r} {reason}")
     return _CPU if reason else device
 
 
+def _choose_device(learner: str, required: bool) -> torch.device:
+    """Resolve ``"auto"``."""
+    accelerator = _find_accelerator()
+    if accelerator is not None and not _find_accelerator_error():
+        return accelerator
+
+    # A site on one CPU thread would hold up every round of a plan that is meant for GPUs.
+    if required and GPU_GRANTED in os.environ and not are_gpus_hidden():
+        reason = _find_accelerator_error()
+        raise ConfigError(
+            f"{learner} cannot use the GPU that this node grants ({reason}); its owner can check it with 'hansa doctor',"
+            " or set [limits] gpus = [] to train on the CPU"
+        )
+
+    if required:
+        _warn_of_unused_gpu()
+    return _CPU
+
+
+def _find_accelerator() -> torch.device | None:
+    """Return the accelerator that PyTorch finds, unless it is hidden. This does not compute on it."""
+    if are_gpus_hidden():
+        return None
+    return torch.accelerator.current_accelerator(check_available=True)
+
+
 @cache
-def _warn_of_hidden_gpus() -> None:
-    if has_nvidia_driver():
-        _log.warning("device 'auto' uses the CPU, because %s", _HIDDEN)
+def _find_accelerator_error() -> str:
+    """Return why PyTorch cannot compute on its accelerator; empty if it can."""
+    try:
+        try_accelerator()
+    except GpuError as error:
+        return str(error)
+    return ""
+
+
+@cache
+def _warn_of_unused_gpu() -> None:
+    if has_nvidia_driver() or _find_accelerator() is not None:
+        reason = _HIDDEN if are_gpus_hidden() else f"the GPU is unusable ({_find_accelerator_error()})"
+        _log.warning("device 'auto' uses the CPU, because %s", reason)
+
+
+def name_gpu(name: str) -> str:
+    """Return the name of the GPU that a ``device`` setting selects, such as ``"NVIDIA H200"``; empty for the CPU."""
+    try:
+        device = resolve_device("the learner", name, required=False)
+    except ConfigError:  # a user's own learner may name its device for another library
+        return ""
+    return "" if device.type == "cpu" else get_device_name(device)
 
 
 def _explain_unavailable(device: torch.device) -> str:
@@ -73,7 +120,7 @@ def _explain_unavailable(device: torch.device) -> str:
         return ""
 
     if not torch.cuda.is_available():
-        if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
+        if are_gpus_hidden():
             return f"needs a GPU, but {_HIDDEN}"
         return "needs a GPU, but torch finds none; use 'cpu' or 'auto'"
 
@@ -128,3 +175,6 @@ def disable_tf32() -> Iterator[None]:
         yield
     finally:
         torch.backends.cudnn.allow_tf32 = True
+
+
+NAME_GPU.provide(name_gpu)

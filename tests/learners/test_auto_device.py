@@ -1,0 +1,125 @@
+"""The default ``device``, ``"auto"``: what it selects, what a run says of it, and the plans that predate it."""
+
+import io
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+import hansa as hs
+from hansa.core.platforms import CAN_FORK, CPU_FALLBACK, GPU_GRANTED
+from hansa.errors import ConfigError
+from hansa.learners import Lightning, Pretrained, Torch, TorchLoop
+from hansa.learners.torch.model import device
+from hansa.monitoring.progress import Lines
+from hansa.plan import parse, plain
+from hansa.plan.digests import digest_table
+from tests.learners.test_devices import Module, dense, simulate, train
+
+ON_THE_EMULATED_DEVICE = """
+import os, sys, torch
+from tests.learners import second_device
+second_device._register()
+
+import hansa as hs
+from hansa.monitoring.progress import Lines, brief_progress
+from tests.learners.test_devices import dense, simulate
+
+trackers = [Lines(sys.stderr), brief_progress(quiet=False)]
+simulate(hs.FedAvg(rounds=1, cohort=2), hs.learners.Torch(model=dense), trackers=trackers)
+print(torch.get_device_module(second_device.DEVICE).operations, flush=True)
+os._exit(0)
+"""
+
+
+@pytest.fixture
+def unusable_gpu(monkeypatch):
+    """PyTorch finds an accelerator, but no result can be read from it."""
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda check_available=False: torch.device("meta"))
+    for name in ("_find_accelerator_error", "_warn_of_unused_gpu"):
+        monkeypatch.setattr(device, name, getattr(device, name).__wrapped__)
+
+
+def test_every_learner_defaults_to_the_accelerator():
+    learners = [
+        Torch(model=dense),
+        TorchLoop(model=dense, train=train),
+        Lightning(model=Module),
+        Pretrained(base=dense),
+    ]
+    assert {learner.device for learner in learners} == {"auto"}
+
+
+@pytest.mark.parametrize("edition", ["", 'defaults = "0.5"', 'defaults = "0.8"'])
+def test_plan_without_a_device_gets_the_accelerator_and_does_not_state_it(edition):
+    text = f'{edition}\nprotocol = {{ name = "fedavg", rounds = 1, cohort = 2 }}\nlearner = {{ name = "torch", model = "mlp" }}'
+    plan, _ = parse(text, {})
+    assert plan.learner.device == "auto" and "device" not in plain(plan)["learner"]
+
+
+@pytest.mark.slow
+def test_default_trains_on_the_accelerator_and_says_so():
+    command = [sys.executable, "-c", ON_THE_EMULATED_DEVICE]
+    done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=False)
+    assert "parameters, on second\nTraining on second\n" in done.stderr
+    assert int(done.stdout) > 100  # the trial alone takes a few operations
+
+
+def test_simulation_explains_why_it_leaves_a_gpu_unused(unusable_gpu, caplog):
+    output = io.StringIO()
+    simulate(hs.FedAvg(rounds=1, cohort=2), Torch(model=dense), trackers=[Lines(output)])
+    assert "uses the CPU, because the GPU is unusable (PyTorch: " in caplog.text
+    assert output.getvalue().splitlines()[0].endswith(" parameters")
+
+
+def test_granted_gpu_is_required_only_for_a_sites_training(unusable_gpu, monkeypatch):
+    monkeypatch.setenv(GPU_GRANTED, "1")
+    with pytest.raises(ConfigError, match=r"GPU that this node grants \(PyTorch: .*meta"):
+        Torch(model=dense).check_device()
+
+    Torch(model=dense, device="cpu").check_device()
+    assert device.resolve_device("Torch", "auto", required=False).type == "cpu"
+    monkeypatch.setenv(CPU_FALLBACK, "1")
+    assert device.resolve_device("Torch", "auto").type == "cpu"
+
+
+@pytest.mark.parametrize("hiding", ["", "-1"])
+def test_node_that_grants_nothing_hides_the_gpu_of_any_vendor(hiding, monkeypatch):
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda check_available=False: torch.device("mps"))
+    monkeypatch.setattr(device, "_find_accelerator_error", lambda: "")
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    assert device.resolve_device("Torch", "auto").type == "mps"
+
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", hiding)
+    assert device.resolve_device("Torch", "auto").type == "cpu"
+
+
+@pytest.mark.skipif(not CAN_FORK or torch.accelerator.is_available(), reason="needs fork, and no GPU")
+@pytest.mark.filterwarnings("error:.*one process:RuntimeWarning")
+def test_default_still_forks_workers_without_a_gpu():
+    forked = simulate(hs.FedAvg(rounds=1, cohort=2), Torch(model=dense), workers=2)
+    alone = simulate(hs.FedAvg(rounds=1, cohort=2), Torch(model=dense, device="cpu"))
+    assert (forked.params.flat == alone.params.flat).all()
+
+
+@pytest.mark.parametrize("stated", ["cpu", "auto"])
+def test_digest_from_before_the_default_changed_still_identifies_a_plan(stated):
+    plan = hs.Plan(hs.FedAvg(rounds=1, cohort=2), Torch(model="mlp", device=stated))
+
+    # Release 0.8.0 wrote "auto", and omitted "cpu".
+    table = plain(plan)
+    table["learner"].pop("device", None)
+    if stated == "auto":
+        table["learner"]["device"] = "auto"
+
+    assert digest_table(table) in plan.digests[1:]
+    assert digest_table(table) not in hs.Plan(plan.protocol, Torch(model="mlp", device="cuda")).digests
+
+
+def test_run_resumes_with_another_device_setting(tmp_path):
+    simulate(hs.FedAvg(rounds=1, cohort=2), Torch(model=dense), folder=tmp_path)
+    run = simulate(hs.FedAvg(rounds=2, cohort=2), Torch(model=dense, device="cpu"), folder=tmp_path, resume=True)
+    assert run.history[-1].round == 2
