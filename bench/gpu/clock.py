@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from time import perf_counter
 from typing import Any
+from unittest.mock import patch
 
 import torch
 
 import hansa as hs
 from hansa.artifacts.records import RoundRecord, RunEnd, RunInfo
 from hansa.data import FederatedData
+from hansa.learners.torch.engines import module_cache
+from hansa.learners.torch.model.module import LRUCache
 
 
 def find_device() -> torch.device:
@@ -48,8 +51,11 @@ class RoundClock:
 
 def time_simulation(plan: hs.Plan, data: FederatedData | None = None, **settings: Any) -> list[float]:
     """Simulate a plan, and return the seconds of each round; ``settings`` go to ``hs.simulate``."""
-    clock = RoundClock()
-    hs.simulate(plan, data, trackers=[clock], progress=False, **settings).raise_if_failed()
+    # A module that an earlier run has left in the cache would shorten the first round, and hide its memory.
+    with patch.object(module_cache, "_MODULES", LRUCache()):
+        clock = RoundClock()
+        hs.simulate(plan, data, trackers=[clock], progress=False, **settings).raise_if_failed()
+
     return clock.seconds
 
 

@@ -72,7 +72,7 @@ def time_nodes(size: Size, rounds: int = ROUNDS, secure: bool = True) -> list[fl
 
     durations = " ".join(f"{1000 * seconds:.0f}" for seconds in training_seconds)
     print(f"{CASE}: the longest training of each round took {durations} ms", file=sys.stderr, flush=True)
-    return list(round_seconds - training_seconds[:-1])
+    return (round_seconds - training_seconds[:-1]).tolist()
 
 
 def _start_federation(folder: Path, processes: ExitStack) -> None:
