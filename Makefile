@@ -18,7 +18,7 @@ PYTEST := $(BIN)/python -m pytest -q $(PYTEST_OPTIONS)
 SDK := sdk/dist/types/api.d.ts
 
 .DEFAULT_GOAL := help
-.PHONY: help demo demo-private demo-devices install test test-training test-others essential slow explore windows check format lint types docs sdk phone packaging smoke lowest bench clean
+.PHONY: help demo demo-private demo-devices install test test-training test-others essential slow explore gpu windows check format lint types docs sdk phone packaging smoke lowest bench clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -61,6 +61,9 @@ slow: $(SLOW_NEEDS) ## run the slow tests in TESTS, with the fixed cases of each
 
 explore: $(SLOW_NEEDS) ## search for new faults with the other cases of the grids in TESTS; all take hours
 	@$(SLOW_PYTEST) -m explore $(TESTS)
+
+gpu: $(VENV)/.hansa-dev ## compare runs on this machine's GPU with those on its CPU; skips without a GPU
+	@$(PYTEST) -n $(WORKERS) tests/gpu
 
 windows: $(VENV)/windows/.installed ## test a Windows Python under Wine against a Linux hub; needs Wine, MinGW and micromamba
 	@HANSA_TEST_WINDOWS=$(abspath $(VENV)/windows) $(PYTEST) tests/windows

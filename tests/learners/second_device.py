@@ -4,10 +4,10 @@ The device keeps its tensors in ordinary memory, and runs the CPU's kernels. PyT
 however: ``is_cpu`` is false, ``numpy()`` fails, and the backward pass runs in the device's own thread. Like a GPU, it
 has its own random generator, and it rejects operands on the CPU. It proves nothing about a GPU's kernels or memory.
 
-A process cannot unregister a device, so these tests need a process of their own. They are in a file whose name does
-not start with ``test_``, and an ordinary test passes that file to :func:`run_on_second_device`. To run some by hand::
+A process cannot unregister a device, so these tests need a process of their own. They are the files ``check_*.py`` of
+``tests/gpu``, and an ordinary test passes that folder to :func:`run_on_second_device`. To run some by hand::
 
-    python -m tests.learners.second_device tests/learners/device_runs.py -k dp_sgd
+    python -m tests.learners.second_device tests/gpu -k dp_sgd
 
 An exception in a backward pass aborts that process. Python then prints the test's stack, but not the exception.
 """
@@ -20,6 +20,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from torch._decomp import decomposition_table
 from torch.utils import backend_registration
 
 DEVICE = "second"
@@ -47,14 +48,16 @@ _WITH_DEFAULT_KERNEL = (
     _aten.native_group_norm.default,
 )
 """PyTorch would prefer its generic kernel for these to the fallback, and that one needs a real backend."""
+_GATED_LAYERS = (_aten.lstm.input, _aten.gru.input)
+"""On any accelerator, PyTorch computes these with fused cells, for which the CPU has no kernel."""
 _TAKING_CPU_INDICES = (_aten.index, _aten.index_put_, _aten._index_put_impl_)
 
 _libraries = []  # a library's kernels are unregistered when it is collected
 
 
-def run_on_second_device(file):
-    """Run the tests of a file in a new process that has the device, and fail with their report unless all pass."""
-    command = [sys.executable, "-m", "tests.learners.second_device", str(file)]
+def run_on_second_device(path):
+    """Run the tests of a file or a folder in a new process that has the device, and fail with their report unless all pass."""
+    command = [sys.executable, "-m", "tests.learners.second_device", str(path)]
     process = subprocess.run(command, cwd=_ROOT, capture_output=True, text=True, timeout=900, check=False)
     assert process.returncode == 0, process.stdout + process.stderr
 
@@ -65,12 +68,16 @@ class Backend(backend_registration._DummyBackendModule):
     Attributes:
         operations: the number of kernels that have run, by which a test sees that its work was not done on the CPU.
         has_float64: False to reject float64, as MPS does.
+        bytes_to_host, bytes_to_device: the bytes that have crossed in each direction, in copies, in indices and in
+            results such as that of ``item()``. Scalars that a kernel gets as its arguments do not count.
     """
 
     def __init__(self):
         self.generator = torch.Generator()
         self.operations = 0
         self.has_float64 = True
+        self.bytes_to_host = 0
+        self.bytes_to_device = 0
 
     def manual_seed(self, seed):
         self.generator.manual_seed(seed)
@@ -134,6 +141,16 @@ def _call_with_generator(generator, function):
         torch.set_rng_state(cpu_state)
 
 
+def _count_implicit_transfers(backend, operator, args, result):
+    """Count what a GPU copies for a kernel without being asked: indices on the CPU, and results that are numbers."""
+    if operator.overloadpacket in (_aten.index_put_, _aten._index_put_impl_):  # for a read, PyTorch copies them itself
+        backend.bytes_to_device += sum(index.nbytes for index in args[1] if index is not None and index.is_cpu)
+    elif operator is _aten._local_scalar_dense.default:
+        backend.bytes_to_host += args[0].element_size()
+    elif torch.Tag.data_dependent_output in operator.tags and isinstance(result, bool):
+        backend.bytes_to_host += 1
+
+
 def _run_kernel(backend, operator, *args, **kwargs):
     """Run any operator for the device, with the CPU's kernel on views of its operands."""
     _check_operands(operator, (*args, *kwargs.values()))
@@ -168,11 +185,19 @@ def _run_kernel(backend, operator, *args, **kwargs):
 
     kernel = partial(operator, *to_cpu(args), **{name: to_cpu(value) for name, value in kwargs.items()})
     is_random = torch.Tag.nondeterministic_seeded in operator.tags
-    return to_device(_call_with_generator(backend.generator, kernel) if is_random else kernel())
+    result = _call_with_generator(backend.generator, kernel) if is_random else kernel()
+
+    _count_implicit_transfers(backend, operator, args, result)
+    return to_device(result)
 
 
-def _copy(source, target, non_blocking=False):
+def _copy(backend, source, target, non_blocking=False):
     """Copy values within the device, or between it and the CPU."""
+    if source.is_cpu:
+        backend.bytes_to_device += target.nbytes
+    elif target.is_cpu:
+        backend.bytes_to_host += source.nbytes
+
     _view_on_cpu(target).copy_(_view_on_cpu(source))
     return target
 
@@ -193,11 +218,13 @@ def _register():
     any_operator.fallback(torch.library.fallthrough_kernel, f"Autocast{_KEY}")
 
     aten = torch.library.Library("aten", "IMPL")
-    aten.impl(_aten._copy_from.default, _copy, _KEY)
+    aten.impl(_aten._copy_from.default, partial(_copy, backend), _KEY)
     for operator in _SHARING_STORAGE:
         aten.impl(operator, partial(operator.redispatch, _CPU_KERNELS), _KEY)
     for operator in _WITH_DEFAULT_KERNEL:
         aten.impl(operator, partial(_run_kernel, backend, operator), _KEY)
+    for operator in _GATED_LAYERS:
+        aten.impl(operator, decomposition_table[operator], f"Autograd{_KEY}")
 
     _libraries.extend([any_operator, aten])
     torch.UntypedStorage.clone = _clone_storage
@@ -207,8 +234,10 @@ def _register():
 if __name__ == "__main__":
     _register()
 
-    # The suite's own options and conftest.py would take longer to load than most of these tests take to run.
-    options = ["-q", "--noconftest", "--tb=short", "-o", "addopts=--import-mode=importlib", "-p", "no:cacheprovider"]
+    # The project's configuration makes warnings errors. Its options and conftest.py would take longer to load than most
+    # of these tests take to run.
+    options = ["-q", "-c", str(_ROOT / "pyproject.toml"), "--noconftest", "--tb=short", "-p", "no:cacheprovider"]
+    options += ["-o", "addopts=--import-mode=importlib", "-o", "python_files=check_*.py", "-p", "tests.gpu.plugin"]
     os.environ["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
     status = pytest.main([*options, *sys.argv[1:]])
 

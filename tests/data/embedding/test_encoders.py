@@ -22,7 +22,6 @@ from hansa.data.embedding.features import EMPTY, describe_backbone, embed
 from hansa.errors import ConfigError, MissingExtra
 from hansa.learners.torch.backbones.transformers_encoders import ImageEncoder
 from tests.data.embedding.tiny_backbones import WORDS, save_image_model, save_text_model, write_images
-from tests.learners.second_device import run_on_second_device
 
 pytestmark = pytest.mark.slow
 
@@ -218,7 +217,3 @@ def test_timm_resnet_matches_a_textbook_resnet(tmp_path, whole):
 
     features = run(Path(file).parent, [tmp_path / "image.png"], whole=whole).features
     np.testing.assert_allclose(features, x.mean((2, 3)), atol=1e-4)
-
-
-def test_backbones_on_a_second_device():
-    run_on_second_device(Path(__file__).with_name("device_encoders.py"))
