@@ -68,7 +68,7 @@ def simulate(protocol, learner, **settings):
 
 @pytest.mark.slow
 def test_runs_on_a_second_device_equal_those_on_the_cpu():
-    run_on_second_device(Path(__file__).with_name("device_runs.py"))
+    run_on_second_device(Path(__file__).parents[1] / "gpu")
 
 
 def test_the_generator_of_cuda_is_seeded_and_restored(monkeypatch):
