@@ -5,6 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 
@@ -16,8 +17,9 @@ from hansa.learners.torch.model import device
 from hansa.monitoring.progress import Lines
 from hansa.plan import parse, plain
 from hansa.plan.digests import digest_table
-from tests.learners.test_devices import Module, dense, simulate, train
 
+X = np.random.default_rng(0).normal(size=(40, 6))
+Y = (X[:, 0] > 0).astype(np.int64)
 ON_THE_EMULATED_DEVICE = """
 import os, sys, torch
 from tests.learners import second_device
@@ -25,13 +27,22 @@ second_device._register()
 
 import hansa as hs
 from hansa.monitoring.progress import Lines, brief_progress
-from tests.learners.test_devices import dense, simulate
+from tests.learners.test_auto_device import dense, simulate
 
 trackers = [Lines(sys.stderr), brief_progress(quiet=False)]
 simulate(hs.FedAvg(rounds=1, cohort=2), hs.learners.Torch(model=dense), trackers=trackers)
 print(torch.get_device_module(second_device.DEVICE).operations, flush=True)
 os._exit(0)
 """
+
+
+def dense():
+    return torch.nn.Linear(6, 2)
+
+
+def simulate(protocol, learner, **settings):
+    data = hs.data.arrays(X, Y).partition(hs.data.IID(), parties=4)
+    return hs.simulate(hs.Plan(protocol, learner), data, progress=False, **settings).raise_if_failed()
 
 
 @pytest.fixture
@@ -46,8 +57,8 @@ def unusable_gpu(monkeypatch):
 def test_every_learner_defaults_to_the_accelerator():
     learners = [
         Torch(model=dense),
-        TorchLoop(model=dense, train=train),
-        Lightning(model=Module),
+        TorchLoop(model=dense, train=print),
+        Lightning(model=dense),
         Pretrained(base=dense),
     ]
     assert {learner.device for learner in learners} == {"auto"}

@@ -72,13 +72,15 @@ def _list_torch_gpus() -> Iterator[str]:
     """Yield the name of each GPU on which PyTorch computes, up to the first one that fails."""
     try:
         import torch
-
-        count = torch.accelerator.device_count()
-    except Exception as error:  # a launcher may have a broken or an old PyTorch
+    except Exception as error:  # its libraries may not fit into the address space
         raise GpuError(f"PyTorch: {error}") from error
 
+    if not hasattr(torch, "accelerator"):  # a launcher may have a release before 2.6
+        yield from _list_driver_gpus()
+        return
+
     # If PyTorch counts no device, only the attempt to use one gives the reason.
-    for index in range(max(count, 1)):
+    for index in range(max(torch.accelerator.device_count(), 1)):
         yield try_accelerator(index)
 
 

@@ -28,7 +28,7 @@ def _probe_hardware(arguments: list[str]) -> object:
     command = [sys.executable, str(Path(__file__).with_name("hardware_probe.py")), *arguments]
     try:
         return json.loads(subprocess.check_output(command, timeout=_PROBE_TIMEOUT))  # noqa: S603
-    except OSError, ValueError, subprocess.SubprocessError:
+    except (OSError, ValueError, subprocess.SubprocessError):
         return None
 
 
