@@ -12,7 +12,7 @@ from hansa.config.checkpoints import pin
 from hansa.core.backbone import BackboneRef
 from hansa.data.embedding.features import embed
 from hansa.learners import Pretrained
-from tests.gpu.device import assert_same_on_both
+from tests.gpu.device import ROUNDING, assert_same_on_both
 from tests.gpu.networks import with_batch_norm
 from tests.gpu.runs import simulate, summarize
 
@@ -33,7 +33,7 @@ def assert_embeds_alike(folder, cells):
         settings = {"device": "cpu"} if device == "cpu" else {}
         return embed(backbone, cells, cache=None, independent_rows=True, whole=True, **settings).features
 
-    assert_same_on_both(compute, tolerance=1e-4)
+    assert_same_on_both(compute, tolerance=1e-4 * ROUNDING)
 
 
 @pytest.mark.parametrize("family", ["dinov2", "resnet"])

@@ -27,7 +27,7 @@ def make_llama():
 
     torch.manual_seed(0)
     sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
-    return LlamaForCausalLM(LlamaConfig(vocab_size=16, pad_token_id=0, initializer_range=0.3, **sizes))
+    return LlamaForCausalLM(LlamaConfig(vocab_size=16, pad_token_id=0, initializer_range=0.2, **sizes))
 
 
 def train_lora(folder, device, lora, rounds=2, **settings):
@@ -56,7 +56,7 @@ def test_lora(lora, settings, tmp_path):
 @pytest.mark.real_gpu
 def test_lora_on_a_bfloat16_base(tmp_path):
     make_llama().bfloat16().save_pretrained(tmp_path)
-    assert_same_on_both(lambda device: train_lora(tmp_path, device, {}), tolerance=2e-2)
+    assert_same_on_both(lambda device: train_lora(tmp_path, device, {}), tolerance=5e-3)
 
 
 @pytest.mark.real_gpu

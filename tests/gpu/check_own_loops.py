@@ -8,7 +8,7 @@ from torch.nn import functional as F
 
 import hansa as hs
 from hansa.learners import Lightning, OpacusConfig, TorchLoop
-from tests.gpu.device import DEVICE, IS_EMULATED, assert_same_on_both, needs_float64
+from tests.gpu.device import DEVICE, IS_EMULATED, assert_repeats, assert_same_on_both, needs_float64
 from tests.gpu.networks import NamesDevice, with_group_norm
 from tests.gpu.runs import DP_SGD_ROUNDS, simulate, summarize
 
@@ -24,14 +24,16 @@ def train_privately(model, batches, context):
 @pytest.mark.real_gpu
 @needs_float64
 def test_loop_with_dp_sgd(backend):
+    """The key of this noise covers the rounding errors of the clipped sum, so two devices agree only if it is tiny."""
     pytest.importorskip("opacus")
 
-    def compute(device):
-        dp_sgd = OpacusConfig(sample_rate=0.5, noise_multiplier=1.0)
+    def compute(device, noise_multiplier):
+        dp_sgd = OpacusConfig(sample_rate=0.5, noise_multiplier=noise_multiplier)
         learner = TorchLoop(model=with_group_norm, train=train_privately, dp_sgd=dp_sgd, device=device)
         return summarize(simulate(hs.FedAvg(rounds=DP_SGD_ROUNDS, cohort=2), learner))
 
-    assert_same_on_both(compute)
+    assert_same_on_both(partial(compute, noise_multiplier=1e-5))
+    assert_repeats(partial(compute, noise_multiplier=1.0))
 
 
 def register_emulated_device(lightning):

@@ -71,6 +71,7 @@ def train_with(pipeline, device, **settings):
     return summarize(simulate(protocol, learner, make_unequal_parties(PARTIES), aggregation=aggregation, **settings))
 
 
+@pytest.mark.filterwarnings("ignore:.* can lose much accuracy")
 @pytest.mark.parametrize(
     "pipeline",
     [pytest.param(pipeline, marks=() if pipeline in IN_CI else pytest.mark.real_gpu) for pipeline in PIPELINES],

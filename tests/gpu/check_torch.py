@@ -28,8 +28,9 @@ from tests.learners import plain_loop
 from tests.learners.engine_checks import forbid_fallbacks
 
 FEDAVG = hs.FedAvg(rounds=2, cohort=3)
-TOLERANCES = {"bfloat16": 2e-2, "float16": 3e-3}
-"""About five times the spacing of each type's numbers below 1."""
+AUTOCAST_TOLERANCES = {"bfloat16": 4e-3, "float16": 1e-3}
+MODEL_TOLERANCES = {"bfloat16": 2e-2, "float16": 3e-3}
+"""A 16-bit model also rounds its weights in each step. Training moves the weights by 0.03 or more."""
 
 
 def test_the_default_trains_on_the_device():
@@ -129,20 +130,23 @@ def test_a_run_with_dropout_repeats():
 
 @pytest.mark.real_gpu
 @needs_float64  # as GradScaler does
-@pytest.mark.parametrize("precision", TOLERANCES)
+@pytest.mark.parametrize("precision", AUTOCAST_TOLERANCES)
 @pytest.mark.parametrize("network", NETWORKS)
 def test_mixed_precision_is_close_to_float32(network, precision, backend):
+    """The batches are whole datasets. The gradient of a small one could overflow in float16, which skips the step."""
+    optimizer = hs.SGD(1.0 if network in ("lstm", "gru") else 0.1)
+
     def compute(device, precision=precision):
         settings = {} if device == "cpu" else {"precision": precision}
-        learner = Torch(model=NETWORKS[network], optimizer=hs.SGD(0.1), batch_size=4, device=device, **settings)
+        learner = Torch(model=NETWORKS[network], optimizer=optimizer, epochs=2, device=device, **settings)
         return summarize(simulate(FEDAVG, learner, make_unequal_parties(3)))
 
-    assert_same_on_both(compute, TOLERANCES[precision])
+    assert_same_on_both(compute, AUTOCAST_TOLERANCES[precision])
     if not IS_EMULATED:  # which ignores autocast
         assert not np.allclose(compute(DEVICE), compute(DEVICE, "float32"), rtol=0, atol=1e-6), "autocast had no effect"
 
 
-@pytest.mark.parametrize("dtype", TOLERANCES)
+@pytest.mark.parametrize("dtype", MODEL_TOLERANCES)
 @pytest.mark.parametrize("network", ["mlp", pytest.param("group_norm", marks=pytest.mark.real_gpu)])
 def test_16_bit_models(network, dtype):
     def make_model():
@@ -152,4 +156,4 @@ def test_16_bit_models(network, dtype):
         learner = Torch(model=make_model, optimizer=hs.SGD(0.2), batch_size=8, device=device)
         return summarize(simulate(FEDAVG, learner, make_unequal_parties(3)))
 
-    assert_same_on_both(compute, TOLERANCES[dtype])
+    assert_same_on_both(compute, MODEL_TOLERANCES[dtype])

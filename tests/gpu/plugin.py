@@ -65,6 +65,9 @@ def backend(request, monkeypatch):
         monkeypatch.setattr(module, "has_float64", has_float64)
         monkeypatch.setattr(device_rules, "WITH_CUDNN", (DEVICE,))
 
+    # The first use of "auto" tries the device, which must not count as the work of a test.
+    device_rules.resolve_device("a test", "auto")
+
     monkeypatch.setattr(torch.backends.cudnn, "allow_tf32", False)
     REJECTED_BY_CUDNN.clear()
     yield module

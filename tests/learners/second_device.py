@@ -66,7 +66,8 @@ class Backend(backend_registration._DummyBackendModule):
     """The device's counterpart of ``torch.cuda``, which ``torch.get_device_module(DEVICE)`` returns.
 
     Attributes:
-        operations: the number of kernels that have run, by which a test sees that its work was not done on the CPU.
+        operations: the number of kernels that have read or written its tensors, by which a test sees that its work was
+            not done on the CPU.
         has_float64: False to reject float64, as MPS does.
         bytes_to_host, bytes_to_device: the bytes that have crossed in each direction, in copies, in indices and in
             results such as that of ``item()``. Scalars that a kernel gets as its arguments do not count.
@@ -154,7 +155,6 @@ def _count_implicit_transfers(backend, operator, args, result):
 def _run_kernel(backend, operator, *args, **kwargs):
     """Run any operator for the device, with the CPU's kernel on views of its operands."""
     _check_operands(operator, (*args, *kwargs.values()))
-    backend.operations += 1
     operands_by_view = {}
 
     def to_cpu(value):
@@ -187,6 +187,7 @@ def _run_kernel(backend, operator, *args, **kwargs):
     is_random = torch.Tag.nondeterministic_seeded in operator.tags
     result = _call_with_generator(backend.generator, kernel) if is_random else kernel()
 
+    backend.operations += bool(operands_by_view)
     _count_implicit_transfers(backend, operator, args, result)
     return to_device(result)
 
