@@ -34,7 +34,7 @@ _CELL_COST: Final = 1.5
 _MIN_SCORE: Final = 4.0
 """In standard deviations of the noise. Noise alone then gives a run in fewer than one of a thousand histograms."""
 _MIN_KNOWN_CELL: Final = 3.0
-"""Likewise for the cells of 0 and 1, which need no search."""
+"""Likewise for the cells of 0 and 1, which need no search, and for those beside a narrow column."""
 _TAIL_SHARE: Final = 0.002
 """A further cost of each cell, as a share of the fullest, so that outliers do not widen the range of a large table."""
 _MIN_FINE_SHARE: Final = 0.75
@@ -112,8 +112,9 @@ def estimate_spread(sites: Sequence[NoisyHistograms]) -> Spread | None:
     parts = [_Cells(np.zeros(1), np.array([zeros]), 1.0)] if has_zeros else []
     for sign, run in runs.items():
         cells = _make_cells(np.array(run) - _CELL_OF_ONE, by_sign[sign][run], COARSE_PER_OCTAVE)
-        if len(runs) == 1 and len(run) <= COARSE_PER_OCTAVE:
-            cells = _refine(cells, fine, noise * _FINE_NOISE)
+        octave = _find_only_octave(cells, noise) if len(runs) == 1 else None
+        if octave is not None:
+            cells = _refine(octave, fine, noise * _FINE_NOISE) or cells
         parts.append(cells._replace(centres=sign * cells.centres))
 
     return _summarize(parts) if parts else None
@@ -134,15 +135,30 @@ def _make_cells(steps: Array, counts: Array, per_octave: int) -> _Cells:
     return _Cells(2.0 ** (steps / per_octave), counts, 2.0 ** (0.5 / per_octave))
 
 
-def _refine(coarse: _Cells, fine: Array, noise: float) -> _Cells:
-    """Return the fine cells of a column that lies within one octave, or the coarse ones if these say more."""
+def _find_only_octave(run: _Cells, noise: float) -> _Cells | None:
+    """Return a run's fullest octave, if noise could have added its other cells; otherwise None."""
+    n_others = len(run.counts) - COARSE_PER_OCTAVE
+    if n_others <= 0:
+        return run
+
+    totals = np.convolve(run.counts, np.ones(COARSE_PER_OCTAVE), "valid")
+    if run.counts.sum() - totals.max() > _MIN_KNOWN_CELL * noise * math.sqrt(n_others):
+        return None
+
+    first = int(totals.argmax())
+    octave = slice(first, first + COARSE_PER_OCTAVE)
+    return _Cells(run.centres[octave], run.counts[octave], run.reach)
+
+
+def _refine(coarse: _Cells, fine: Array, noise: float) -> _Cells | None:
+    """Return the fine cells of a column that lies within one octave; None if the coarse ones say more."""
     middle = round(float(np.log2(coarse.centres).mean()) * FINE_CELLS)
     steps = middle + np.arange(FINE_CELLS) - FINE_CELLS // 2
     counts = fine[steps % FINE_CELLS]
 
     run = _find_run(counts, noise, _TAIL_SHARE * max(counts.max(), 0.0))
     if not run or counts[run].sum() < _MIN_FINE_SHARE * coarse.counts.sum():
-        return coarse
+        return None
     return _make_cells(steps[run], counts[run], FINE_CELLS)
 
 
