@@ -7,13 +7,13 @@ learners/secure_noise: the noise of one DP-SGD step, in a script and in a manage
 
 from __future__ import annotations
 
-from dataclasses import replace
 from itertools import count
 
 import numpy as np
 
 from bench.clock import time_interleaved
 from bench.figure import Disagreement, Figure, Figures, Size
+from hansa._noise import SecretStream, add_normal_noise
 from hansa.aggregation.clipping import clip_update
 from hansa.aggregation.dp.distributed import round_conditionally
 from hansa.core.tensor import Array, Tensor
@@ -54,8 +54,8 @@ def measure(size: Size) -> Figures:
         clip()
         normal(KEY, length)
 
-    if np.abs(central() - (clip() + normal(KEY, length))).max() > 1e-5:
-        raise Disagreement("the added noise differs from the Gaussian samples")
+    if abs((central() - clip()).std() - 1) > 4 / length**0.5:
+        raise Disagreement("the added noise does not have the standard deviation 1")
 
     seconds = time_interleaved(
         {"central": central, "distributed": distributed, "correlated": correlated, "least": baseline}, size.of(9, 1)
@@ -77,7 +77,6 @@ def measure_dp_sgd(size: Size) -> Figures:
     import torch
 
     from hansa.client.round_spec import PrivateSpec
-    from hansa.client.torch.box_muller import fast_box_muller
     from hansa.client.torch.private_round import PrivateRound
 
     length = size.of(RESNET_WEIGHTS, 100_000)
@@ -86,8 +85,8 @@ def measure_dp_sgd(size: Size) -> Figures:
     spec = PrivateSpec(noise_multiplier=1.0, max_grad_norm=1.0, sample_rate=0.1, steps=1, examples=100, key=KEY.hex())
     functions = {
         "script": lambda: PrivateRound(spec).add_noise(sums),
-        "shake": lambda: PrivateRound(replace(spec, allows_aes=False)).add_noise(sums),
-        "managed": lambda: add_gaussian_noise(total.numpy(), 1.0, KEY, transform=fast_box_muller),
+        "shake": lambda: add_normal_noise(total.numpy().copy(), 1.0, SecretStream(KEY, uses_aes=False)),
+        "managed": lambda: add_gaussian_noise(total.numpy(), 1.0, KEY),
     }
 
     if abs(float(torch.cat(PrivateRound(spec).add_noise(sums)).std()) - 1) > 0.02:

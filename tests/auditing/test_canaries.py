@@ -31,7 +31,7 @@ def test_missing_noise_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     assert 0 <= finding.epsilon <= finding.claim.epsilon < 3
     assert finding.verdict == "passed"
     assert finding.unseen[0].startswith("an epsilon above 2.8: ")
-    monkeypatch.setattr("hansa.privacy.secure_sampling.normal", lambda key, size: np.zeros(size))
+    monkeypatch.setattr("hansa._noise.draw_steps", lambda stream, first, count: np.zeros(count))
     with pytest.raises(AuditError, match="privacy claim refuted"):
         audit_run(once, data)
 
@@ -49,7 +49,7 @@ def test_missing_poisson_sampling_is_detected(monkeypatch: pytest.MonkeyPatch) -
 @pytest.mark.slow
 @pytest.mark.parametrize(("noise_multiplier", "features"), [(1.0, 400), (4.0, 1)], ids=["large claim", "tiny model"])
 def test_audit_that_misses_absent_noise_is_inconclusive(noise_multiplier, features, monkeypatch):
-    monkeypatch.setattr("hansa.privacy.secure_sampling.normal", lambda key, size: np.zeros(size))
+    monkeypatch.setattr("hansa._noise.draw_steps", lambda stream, first, count: np.zeros(count))
     stages = hs.clip(1.0) | hs.mean("uniform") | hs.gaussian(noise_multiplier)
     finding = audit_run(plan(stages, rounds=1, cohort=60), regression((3,) * 60, features=features), share=1.0)
     assert finding.verdict == "inconclusive" and "use more parties" in str(finding)

@@ -8,23 +8,23 @@ from typing import Any
 import numpy as np
 import pytest
 
+from hansa import _noise
 from hansa.aggregation.dp import noise_share
 from hansa.auditing.dp_sgd import audit_examples
 from hansa.core.examples import Examples
 from hansa.errors import AuditError, ConfigError
 from hansa.learners import MLP, DPSGDConfig, Linear, Softmax
 from hansa.learners.numpy import dp_sgd
-from hansa.privacy import secure_sampling
 from hansa.privacy.dp_sgd import PrivateSteps
 
 Patch = pytest.MonkeyPatch
-CLIPPED, NORMAL = dp_sgd.clipped_sum, secure_sampling.normal
+CLIPPED, DRAW_STEPS = dp_sgd.clipped_sum, _noise.draw_steps
 DATA = Examples(np.random.default_rng(0).normal(size=(5, 6)).astype(np.float32), np.array([0, 1, 2, 0, 1]))
 PRIVATE_LEARNER = Softmax(private=DPSGDConfig(5.0, bound=0.5))
 
 
 def halve_noise(patch: Patch) -> None:
-    patch.setattr(secure_sampling, "normal", lambda key, size: 0.5 * NORMAL(key, size))
+    patch.setattr(_noise, "draw_steps", lambda *args: 0.5 * DRAW_STEPS(*args))
 
 
 def disable_clipping(patch: Patch) -> None:

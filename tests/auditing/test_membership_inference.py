@@ -55,7 +55,7 @@ def test_missing_noise_refutes_claim(learner: Any, aggregation: Any, monkeypatch
     assert finding is not None and 0 <= finding.epsilon <= finding.claim.epsilon < 1.5
     assert finding.claim.unit == "example"
     assert finding.verdict == "passed", str(finding)
-    monkeypatch.setattr("hansa.privacy.secure_sampling.normal", lambda key, size: np.zeros(size))
+    monkeypatch.setattr("hansa._noise.draw_steps", lambda stream, first, count: np.zeros(count))
     with pytest.raises(AuditError, match="privacy claim refuted"):
         audit_membership(noised, data, runs=4)
 

@@ -431,7 +431,7 @@ def test_mechanism_audit_fails_without_noise(
     assert result["verdict"] == "passed"
     weak = json.loads(ran(capfd, "privacy-audit", "mechanism", "noised.toml", "--draws", "10", "--json", code=1))
     assert weak["verdict"] == "inconclusive" and "draws" in weak["remedy"]
-    monkeypatch.setattr("hansa.privacy.secure_sampling.normal", lambda key, size: np.zeros(size))
+    monkeypatch.setattr("hansa._noise.draw_steps", lambda stream, first, count: np.zeros(count))
     assert ran(capfd, "privacy-audit", "mechanism", "noised.toml", code=1) == ""
 
 

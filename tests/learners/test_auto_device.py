@@ -4,6 +4,7 @@ import io
 import subprocess
 import sys
 from pathlib import Path
+from unittest import TestCase
 
 import numpy as np
 import pytest
@@ -29,9 +30,13 @@ import hansa as hs
 from hansa.monitoring.progress import Lines, brief_progress
 from tests.learners.test_auto_device import dense, simulate
 
+devices = set()
+torch.nn.modules.module.register_module_forward_pre_hook(
+    lambda layer, inputs: devices.add(inputs[0].device.type) if layer.training else None
+)
 trackers = [Lines(sys.stderr), brief_progress(quiet=False)]
 simulate(hs.FedAvg(rounds=1, cohort=2), hs.learners.Torch(model=dense), trackers=trackers)
-print(torch.get_device_module(second_device.DEVICE).operations, flush=True)
+print(*devices, flush=True)
 os._exit(0)
 """
 
@@ -76,13 +81,15 @@ def test_default_trains_on_the_accelerator_and_says_so():
     command = [sys.executable, "-c", ON_THE_EMULATED_DEVICE]
     done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=False)
     assert "parameters, on second\nTraining on second\n" in done.stderr
-    assert int(done.stdout) > 100  # the trial alone takes a few operations
+    assert done.stdout.split() == ["second"]
 
 
-def test_simulation_explains_why_it_leaves_a_gpu_unused(unusable_gpu, caplog):
+def test_simulation_explains_why_it_leaves_a_gpu_unused(unusable_gpu):
     output = io.StringIO()
-    simulate(hs.FedAvg(rounds=1, cohort=2), Torch(model=dense), trackers=[Lines(output)])
-    assert "uses the CPU, because the GPU is unusable (PyTorch: " in caplog.text
+    with TestCase().assertLogs("hansa") as logs:
+        simulate(hs.FedAvg(rounds=1, cohort=2), Torch(model=dense), trackers=[Lines(output)])
+
+    assert "uses the CPU, because the GPU is unusable (PyTorch: " in logs.output[0]
     assert output.getvalue().splitlines()[0].endswith(" parameters")
 
 

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 import hansa as hs
+from hansa._noise import draw_steps
 from hansa.aggregation import clipping, contributions, weighted_mean
 from hansa.aggregation.dp.gaussian import add_gaussian_noise
 from hansa.core.pipeline import Draws
@@ -19,7 +20,6 @@ from hansa.core.update import Bounded
 from hansa.errors import AuditError, ConfigError
 from hansa.privacy import account, audit_mechanism, discrete_sampling, one_run_bound
 from hansa.privacy.discrete_sampling import skellam
-from hansa.privacy.secure_sampling import normal
 
 Patch = pytest.MonkeyPatch
 CENTRAL = hs.clip(1.0) | hs.mean("uniform") | hs.gaussian(2.1)
@@ -32,7 +32,7 @@ def scale_noise(factor: float) -> Callable[[Patch], None]:
     """Return a fault that scales the noise by ``factor``."""
 
     def inject(patch: Patch) -> None:
-        patch.setattr("hansa.privacy.secure_sampling.normal", lambda key, size: factor * normal(key, size))
+        patch.setattr("hansa._noise.draw_steps", lambda *args: factor * draw_steps(*args))
         patch.setattr(discrete_sampling, "skellam", lambda *args: np.int64(factor) * skellam(*args))
 
     return inject

@@ -11,11 +11,11 @@ import numpy.typing as npt
 import pytest
 from mpmath import besseli, exp, fsum, mpf, workdps
 
+from hansa._noise import list_gaussian_masses
 from hansa.crypto.primitives.prg import keystream, subkey
 from hansa.privacy.discrete_sampling import (
     _add_guide,
     _build_table,
-    _gaussian_masses,
     _sample,
     _skellam_masses,
     discrete_gaussian,
@@ -68,7 +68,7 @@ def test_integer_samples_and_their_sums_match_pmf(draw: Any, variance: float, pa
 @pytest.mark.parametrize("variance", [0.01, 3.0, 200.5])
 def test_cdf_table_is_accurate_to_100_bits(variance: float) -> None:
     with workdps(60):
-        for kind in (_skellam_masses, _gaussian_masses):
+        for kind in (_skellam_masses, list_gaussian_masses):
             table = _build_table(kind, variance)
             halves = zip(table.high.tolist(), table.low.tolist(), strict=True)
             ends = [0, *((top << 64) + rest for top, rest in halves), 2**128]

@@ -68,7 +68,7 @@ def zero_buffers(update: Update, layout: Layout, aggregation: Aggregation[Any, A
     # An update may be longer than the model. The model's own tensors then come last, and its buffers last of all.
     model_start = update.delta.shape[0] - layout.size
     buffers_start = model_start + layout.trained
-    if not update.delta.array[buffers_start:].any():
+    if not update.delta.read_tail(buffers_start).any():
         return update
 
     delta = update.delta.array.copy()

@@ -30,7 +30,7 @@ from hansa.core.party import Party
 from hansa.core.pipeline import Stage
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import NOTHING, Aggregation, Collected, CollectRequest, RoundContext, StageState, Withdraw
-from hansa.core.tensor import Array, Rows, SupportsAsyncSum, all_finite
+from hansa.core.tensor import AcceleratorRows, Array, Rows, SupportsAsyncSum, all_finite
 from hansa.core.update import Bounded, Encoded, Mean, Randomized, Update
 from hansa.errors import ConfigError, NonFinite, nearest
 
@@ -199,7 +199,7 @@ class Summation:
       From the first different coefficient on, each array is scaled individually.
     - A simulator trains many clients as one batch, and each update is then only a reference to a row of that batch.
       Just its coefficient is recorded. The batch computes the weighted sum of its rows, possibly in another process,
-      when its last row arrives, or at the end.
+      when its last row arrives, or at the end. The sums of batches on an accelerator are added up there.
 
     Overflow is ignored while summing, because :meth:`mean` checks the result.
 
@@ -234,6 +234,9 @@ class Summation:
         self._coefficients_differ = False
 
         self._total: Array | None = None
+
+        # The sum of the batches that are on an accelerator. It is not yet part of the total.
+        self._accelerator_total: AcceleratorRows | None = None
 
         # Aliases the total if nothing else references it, so that the mean can be computed in place.
         self._owned_total: Array | None = None
@@ -298,6 +301,9 @@ class Summation:
             self._sum_batch(key)
         self._flush_unscaled()
         self._drain(max_pending=0)
+        if self._accelerator_total is not None:
+            self._add_batch_sum(self._accelerator_total.row(0, 1.0))
+            self._owned_total = self._total
 
         assert self._total is not None
         weight, scalars = average_scalars(self._reports)
@@ -329,7 +335,9 @@ class Summation:
         batch = self._batches.pop(key)
         rows = batch.rows
         coefficients = np.array(batch.coefficients)
-        if hasattr(rows, "begin_sum"):  # isinstance on a runtime protocol is slow
+        if isinstance(rows, AcceleratorRows):
+            self._accelerator_total = rows.accumulate(coefficients, self._accelerator_total)
+        elif hasattr(rows, "begin_sum"):  # isinstance on a runtime protocol is slow
             self._pending.append(cast(SupportsAsyncSum, rows).begin_sum(coefficients))
             self._drain(_MAX_IN_FLIGHT)
         else:

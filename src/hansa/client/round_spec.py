@@ -24,7 +24,6 @@ class PrivateSpec:
         noise_multiplier, max_grad_norm, sample_rate, steps: as in :class:`hansa.learners.OpacusConfig`.
         examples: the party's public number of examples; 0 if that is the length of the user's dataset.
         key: the secret from which the batches and the noise derive, in hexadecimal.
-        allows_aes: False draws the noise from SHAKE-256, also where the faster AES is installed.
         is_shared: whether the sites share the noise, so that each step's sum goes to the node without any.
     """
 
@@ -34,7 +33,6 @@ class PrivateSpec:
     steps: int
     examples: int
     key: str = field(repr=False)
-    allows_aes: bool = True
     is_shared: bool = False
 
 
@@ -96,7 +94,7 @@ class RoundSpec:
         if self.dp_sgd is not None:
             # An earlier release's client fails on a setting that it does not know, but leaves out such a request.
             settings = asdict(self.dp_sgd)
-            requests["dp_sgd_noise"] = {name: settings.pop(name) for name in ("allows_aes", "is_shared")}
+            requests["dp_sgd_noise"] = {"is_shared": settings.pop("is_shared")}
             requests["dp_sgd"] = settings
 
         # The client of release 0.3.0 knows only the proximal term, and reads it from the top level.

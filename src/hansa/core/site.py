@@ -61,8 +61,6 @@ class RunContext:
         checkpoints: the digests of the pretrained models that a program finds in its cache, by name.
         rehearses_sandbox: whether a simulation confines the programs as a new node would.
         clients_per_round: in a simulation that samples its clients, how many a round invites; otherwise None.
-        allows_aes_noise: whether a script may draw its DP noise from AES. A simulation of an earlier edition must repeat the
-            noise that its seed gave with SHAKE-256.
     """
 
     id: str = "simulation"
@@ -78,7 +76,6 @@ class RunContext:
     checkpoints: Mapping[str, str] = field(default_factory=dict, kw_only=True)
     rehearses_sandbox: bool = field(default=False, kw_only=True)
     clients_per_round: int | None = field(default=None, kw_only=True)
-    allows_aes_noise: bool = field(default=True, kw_only=True)
 
 
 @final

@@ -71,6 +71,48 @@ class Rows(ABC):
         """Return whether each row's norm is at most :data:`MAX_NORM`, shape (count,); usually faster than :meth:`norms`."""
 
 
+class AcceleratorRows(Rows):
+    """Rows in the memory of an accelerator. These methods do there what would otherwise bring whole rows to the host."""
+
+    @abstractmethod
+    def read_tail(self, index: int, start: int) -> Array:
+        """Return ``row[index][start:]``, such as the running statistics."""
+
+    @abstractmethod
+    def scale_head(self, index: int, scale: float, factor: float, size: int) -> AcceleratorRows:
+        """Return ``scale * row[index]`` with its first ``size`` elements times ``factor``, as a single row."""
+
+    @abstractmethod
+    def accumulate(self, coefficients: npt.NDArray[np.float64], total: AcceleratorRows | None) -> AcceleratorRows:
+        """Add :meth:`weighted_sum` to the single row ``total`` in place, or to a new row of zeros, and return that."""
+
+    @abstractmethod
+    def stack(self, deltas: Sequence[Tensor]) -> Rows:
+        """Return vectors of this size and dtype, wherever they are, as the rows of one matrix."""
+
+    @abstractmethod
+    def sum_rounded(
+        self,
+        deltas: Sequence[Tensor],
+        factors: Sequence[float],
+        seeds: Sequence[bytes],
+        size: int,
+        steps: int,
+        max_code: int | None,
+        dtype: type[np.signedinteger],
+    ) -> Array:
+        """Return the modular sum of the fixed-point codes ``floor(clamp(factor * delta, -1, 1) * steps + u)``.
+
+        Args:
+            deltas: finite vectors of this size and dtype, wherever they are.
+            factors, seeds: one for each vector. Its u in [0, 1) come from the 32-bit words of its seed's keystream.
+            size: the elements to encode. The codes of the others are 0.
+            steps: the code of 1.
+            max_code: the magnitude to which the codes are clamped; None for no limit.
+            dtype: the type of the codes.
+        """
+
+
 @runtime_checkable
 class SupportsAsyncSum(Protocol):
     """Rows whose sums another process computes asynchronously."""
@@ -250,9 +292,18 @@ class Tensor:
             return self.rows.finite().item(self.index)
         return _is_finite(self.array.ravel())
 
+    def read_tail(self, start: int) -> Array:
+        """Return ``array[start:]``, without bringing the rest of a row from an accelerator."""
+        if self._array is None and self._dtype is None and isinstance(self.rows, AcceleratorRows):
+            return self.rows.read_tail(self.index, start) * self.rows.dtype.type(self.scale)
+        return self.array[start:]
+
     def scaled(self, factor: float, size: int | None = None) -> Tensor:
         """Multiply the first ``size`` elements, or all for None, by ``factor``. A fully scaled row stays lazy."""
         if size is not None and size < math.prod(self.shape):
+            if isinstance(self.rows, AcceleratorRows) and self._dtype is None:
+                return Tensor(None, self.rows.scale_head(self.index, self.scale, factor, size))
+
             array = self.array.copy()
             array[:size] *= array.dtype.type(factor)
             return Tensor(array).cast(self.dtype)

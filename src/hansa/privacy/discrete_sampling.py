@@ -11,25 +11,19 @@ References:
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
-from decimal import Decimal, localcontext
 from fractions import Fraction
 from functools import lru_cache
-from itertools import accumulate
 from typing import Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
+from hansa._noise import FRACTION_BITS, build_lower_cdf, list_gaussian_masses
 from hansa.crypto.primitives.prg import keystream, subkey
 
 MIN_SUMMABLE_VARIANCE: Final = 9.0
 """The minimum variance at which a sum of discrete Gaussians is close to a discrete Gaussian."""
-_TAIL_STDDEVS: Final = 12
-"""The standard deviations that a table covers; the tails beyond have mass 2^-107."""
-_FRAC_BITS: Final = 192
-"""The fractional bits of a probability while a table is built."""
 _BLOCK_SIZE: Final = 65_536
 """Samples per block, chosen so that intermediate arrays fit in the CPU cache."""
 
@@ -59,7 +53,7 @@ def discrete_gaussian(key: bytes, size: int, variance: float) -> npt.NDArray[np.
         size: the number of samples.
         variance: the positive parameter sigma^2, which is close to the true variance unless it is small.
     """
-    return _sample(key, size, _build_table(_gaussian_masses, variance))
+    return _sample(key, size, _build_table(list_gaussian_masses, variance))
 
 
 class _CDFTable(NamedTuple):
@@ -103,15 +97,7 @@ def _sample(key: bytes, size: int, table: _CDFTable) -> npt.NDArray[np.int64]:
 @lru_cache(maxsize=8)
 def _build_table(masses: Callable[[Fraction, int], list[int]], variance: float) -> _CDFTable:
     """Build the CDF table of a symmetric distribution from its unnormalized masses at 0, 1, 2, ..."""
-    reach = math.ceil(_TAIL_STDDEVS * math.sqrt(variance)) + 20
-    half = masses(Fraction(variance), reach)
-
-    # The lower half of the CDF runs from -reach to -1. Multiplying by 2^768 / total and dropping 640 bits normalizes it
-    # to 128 bits without a division per entry.
-    total_mass = 2 * sum(half) - half[0]
-    factor = 2**768 // total_mass
-    cumulative_masses = accumulate(reversed(half[1:]))
-    lower_cdf = [max((mass * factor) >> 640, 1) for mass in cumulative_masses]
+    lower_cdf = build_lower_cdf(masses, variance)
     high = np.array([entry >> 64 for entry in lower_cdf], np.uint64)
     low = np.array([entry % 2**64 for entry in lower_cdf], np.uint64)
 
@@ -127,25 +113,10 @@ def _add_guide(high: npt.NDArray[np.uint64], low: npt.NDArray[np.uint64]) -> _CD
     return _CDFTable(high, low, guide=np.searchsorted(high, smallest_draws, side="right"))
 
 
-def _gaussian_masses(variance: Fraction, reach: int) -> list[int]:
-    """Return exp(-k^2 / (2 variance)) for k = 0..``reach``. The ratio of successive terms decays geometrically."""
-    with localcontext(prec=70):
-        precision = Decimal(variance.denominator) / Decimal(variance.numerator)
-        ratio = int((-(precision / 2)).exp() * 2**_FRAC_BITS)
-        decay = int((-precision).exp() * 2**_FRAC_BITS)
-
-    masses = [2**_FRAC_BITS]
-    for _ in range(reach):
-        masses.append((masses[-1] * ratio) >> _FRAC_BITS)
-        ratio = (ratio * decay) >> _FRAC_BITS
-
-    return masses
-
-
 def _skellam_masses(variance: Fraction, reach: int) -> list[int]:
     """Return values proportional to the Bessel functions I_k(variance), k = 0..``reach``, by backward recurrence."""
     # I_(k-1) = I_(k+1) + 2 k I_k / variance, starting from the guess that I_(reach+1) is 0.
-    masses = [0, 2**_FRAC_BITS]
+    masses = [0, 2**FRACTION_BITS]
     for order in range(reach, 0, -1):
         masses.append(masses[-2] + 2 * order * variance.denominator * masses[-1] // variance.numerator)
 

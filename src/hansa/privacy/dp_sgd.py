@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, final
 import numpy as np
 import numpy.typing as npt
 
-from hansa._noise import BoxMuller, box_muller
 from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import Feature
@@ -224,19 +223,33 @@ class PrivateSteps:
 
         return int.from_bytes(subkey(subkey(key, "augmentation", step), "row", row)[:7], "little")
 
-    def mean(self, total: Array, key: bytes, step: int, *, transform: BoxMuller = box_muller) -> Array:
-        """Add noise to a sum of clipped gradients, shape (size,), and divide by the expected batch size."""
+    @property
+    def stddev(self) -> float:
+        """The standard deviation of the noise on a sum of clipped gradients."""
+        return self.release.multiplier * self.privacy.max_grad_norm
+
+    @property
+    def divisor(self) -> int:
+        """The expected batch size, by which a noisy sum is divided."""
+        return min(self.batch_size, self.examples)
+
+    def noise_key(self, key: bytes, step: int) -> bytes:
+        """Return the secret key of one step's noise."""
         from hansa.crypto.primitives.prg import subkey
+
+        return subkey(key, "noise", step)
+
+    def mean(self, total: Array, key: bytes, step: int) -> Array:
+        """Add noise to a sum of clipped gradients, shape (size,), and divide by the expected batch size."""
         from hansa.privacy.secure_sampling import add_gaussian_noise
 
         if self.share_step is None:
-            stddev = self.release.multiplier * self.privacy.max_grad_norm
-            gradient = add_gaussian_noise(total, stddev, subkey(key, "noise", step), transform=transform)
+            gradient = add_gaussian_noise(total, self.stddev, self.noise_key(key, step))
         else:
             noisy_sum, _ = self.share_step(step, total, self.examples)
             gradient = noisy_sum[: total.size].astype(total.dtype)
 
-        gradient /= min(self.batch_size, self.examples)
+        gradient /= self.divisor
         return gradient
 
 

@@ -3,49 +3,83 @@
 DP requires noise that the attacker cannot predict. These samples come from a keystream, because the state of a
 statistical generator can be recovered from a few outputs.
 
-Reference: Box and Muller, "A Note on the Generation of Random Normal Deviates", Annals of Mathematical Statistics 29,
-1958.
+:mod:`hansa._noise` has the Gaussian sampler itself.
 """
 
 from __future__ import annotations
 
 import math
-from functools import partial
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 
-from hansa._noise import (
-    BLOCK_PAIRS,
-    GRID,
-    GRID_BITS,
-    BoxMuller,
-    add_normal_noise,
-    box_muller,
-    count_normal_bytes,
-    open_aes_stream,
-    to_normal,
-)
-from hansa._noise import add_noise_on_grid as add_noise_on_grid  # noqa: PLC0414 - the mechanisms import it from here
+from hansa import _noise
 from hansa.core.tensor import Array
+from hansa.crypto.parallel import compute_in_threads
 from hansa.crypto.primitives.prg import keystream, subkey
 
+_LAPLACE_BITS: Final = 30
+_LAPLACE_GRID: Final = 2.0**-_LAPLACE_BITS
+"""The spacing of Laplace samples, relative to their scale."""
+_FINER_DIGITS: Final = 2
+"""The further digits of a sample of :func:`normal`."""
+_SECONDS_PER_SAMPLE: Final = 15e-9
+"""The time of a sample, by which a long vector is divided among threads. A sample depends only on its position."""
 
-def add_gaussian_noise(values: Array, stddev: float, key: bytes, *, transform: BoxMuller = box_muller) -> Array:
-    """Add Gaussian noise to ``values``, on a grid that depends only on the noise scale.
+
+def add_gaussian_noise(values: Array, stddev: float, key: bytes) -> Array:
+    """Return ``values`` plus Gaussian noise, on a grid that depends only on the noise scale.
 
     Args:
         values: floats of shape (size,).
         stddev: the standard deviation of the noise; positive.
         key: 32 secret bytes, not used for any other noise.
-        transform: as for :func:`hansa._noise.add_normal_noise`.
     """
-    if values.size <= 2 * BLOCK_PAIRS:  # both ways give the same result, and this one has less overhead
-        return add_noise_on_grid(values, stddev, normal(key, values.size))
+    stream = _noise.SecretStream(key)
 
-    noised = values.copy()
-    add_normal_noise(noised, stddev, partial(open_aes_stream, key), transform)
-    return noised
+    def noise_part(part: slice) -> Array:
+        noised = values[part].copy()
+        _noise.add_normal_noise(noised, stddev, stream, part.start)
+        return noised
+
+    return compute_in_threads(noise_part, values.size, _SECONDS_PER_SAMPLE * values.size)
+
+
+def add_noise_on_grid(values: Array, scale: float, noise: npt.NDArray[np.float64]) -> Array:
+    """Return ``values`` plus the scaled ``noise``, each rounded to a grid that depends only on the noise scale.
+
+    Args:
+        values: floats of shape (size,).
+        scale: the scale of the noise; positive.
+        noise: unit-scale noise, shape (size,), such as a linear combination of samples of :func:`normal`.
+    """
+    noise_steps = np.rint(noise * _noise.STEPS_PER_STDDEV)
+    return _noise.add_steps(values, scale, noise_steps).astype(values.dtype, copy=False)
+
+
+def normal(key: bytes, size: int) -> npt.NDArray[np.float64]:
+    """Draw ``size`` standard normal samples.
+
+    *Guarantees*: they are discrete Gaussian samples with the spacing 2^-51, rounded to float64. That is 2^20 times finer
+    than the grid of :func:`add_noise_on_grid`, so a multiple of them still reaches each of its points, even in the tails.
+
+    Args:
+        key: 32 secret bytes, not used for any other noise.
+        size: the number of samples.
+    """
+    stream = _noise.SecretStream(key)
+    spacing = 1 / (_noise.STEPS_PER_STDDEV * _noise.BASE**_FINER_DIGITS)
+
+    def draw_part(part: slice) -> Array:
+        samples = np.empty(part.stop - part.start)
+        for start in range(0, samples.size, _noise.BLOCK):
+            block = samples[start : start + _noise.BLOCK]
+            steps = _noise.draw_steps(stream, part.start + start, block.size, _noise.DIGITS + _FINER_DIGITS)
+            np.multiply(steps, spacing, out=block)
+        return samples
+
+    return compute_in_threads(draw_part, size, _SECONDS_PER_SAMPLE * size)
 
 
 def add_laplace_noise(values: Array, scale: float, key: bytes) -> Array:
@@ -60,9 +94,9 @@ def add_laplace_noise(values: Array, scale: float, key: bytes) -> Array:
         scale: the scale of the noise; positive.
         key: 32 secret bytes, not used for any other noise.
     """
-    step = scale * GRID
+    step = scale * _LAPLACE_GRID
     value_steps = np.trunc(values.astype(np.float64) / step)
-    noise_steps = laplace(key, values.size) / GRID
+    noise_steps = laplace(key, values.size) / _LAPLACE_GRID
     return ((value_steps + noise_steps) * step).astype(values.dtype)
 
 
@@ -79,8 +113,8 @@ def laplace(key: bytes, size: int) -> npt.NDArray[np.float64]:
         key: 32 secret bytes, not used for any other noise.
         size: the number of samples.
     """
-    magnitudes = np.full(size, GRID / 2)
-    for digit in range(1, GRID_BITS + 1):
+    magnitudes = np.full(size, _LAPLACE_GRID / 2)
+    for digit in range(1, _LAPLACE_BITS + 1):
         place_value = 2.0**-digit
         is_set = _flip_coins(subkey(key, "digit", digit), size, 1 / (1 + math.exp(place_value)))
         magnitudes += place_value * is_set
@@ -98,15 +132,3 @@ def laplace(key: bytes, size: int) -> npt.NDArray[np.float64]:
 
 def _flip_coins(key: bytes, size: int, probability: float) -> npt.NDArray[np.bool_]:
     return np.frombuffer(keystream(key, 8 * size), "<u8") < np.uint64(int(probability * 2**64))
-
-
-def normal(key: bytes, size: int) -> npt.NDArray[np.float64]:
-    """Draw ``size`` standard normal samples by the Box-Muller transform.
-
-    *Guarantees*: they are distributed as exact samples rounded to float64 and truncated at 8.6 (tail mass 2^-56).
-
-    Args:
-        key: 32 secret bytes, not used for any other noise.
-        size: the number of samples.
-    """
-    return to_normal(keystream(key, count_normal_bytes(size)), size)

@@ -58,6 +58,7 @@ from hansa.core.patterns.skipped_rounds import explain_untrained
 from hansa.core.pipeline import needs_secret_cohorts
 from hansa.core.protocol import Progress, Role
 from hansa.core.rng import Key
+from hansa.core.run_scope import open_run_scope
 from hansa.core.threads import limit_threads
 from hansa.data import FederatedData
 from hansa.data.neighbours import list_public_sizes
@@ -211,6 +212,7 @@ class Session:
         names = [NAME_GPU.load()(device) for device in devices]
         return " and ".join(dict.fromkeys(filter(None, names)))
 
+    @open_run_scope()
     def run(self, resume: bool) -> Run:
         """Run the plan to its end, from the folder's checkpoint if ``resume`` is set."""
         self._check_device()

@@ -136,7 +136,6 @@ def open_sites(plan: Plan, settings: Simulation, run_folder: Path | None, resume
             checkpoints=plan.checkpoints,
             rehearses_sandbox=_rehearses_sandbox(plan, settings),
             clients_per_round=_count_clients_per_round(plan),
-            allows_aes_noise=plan.lean_scripts,
         )
         yield Sites(
             root=root,

@@ -9,7 +9,7 @@ import numpy as np
 
 from hansa.aggregation.clipping import read_slice
 from hansa.aggregation.secure.fixed_point import BLOCK, FixedPoint
-from hansa.core.tensor import Array, Dense, Tensor, all_finite, is_half
+from hansa.core.tensor import AcceleratorRows, Array, Dense, Tensor, all_finite, is_half
 from hansa.crypto.primitives.prg import Keystreams
 from hansa.errors import NonFinite
 
@@ -69,6 +69,13 @@ def sum_encoded_updates(
     has_one_dtype = len({delta.dtype for delta in deltas}) == 1
     clients_per_tile = max(1, _TILE // size) if has_one_dtype else 1
 
+    rows = deltas[0].rows
+    if isinstance(rows, AcceleratorRows) and has_one_dtype and _suits_accelerator(deltas, factors):
+        codes = rows.sum_rounded(
+            deltas, factors, seeds, first_statistic, encoding.steps, max_code, encoding.signed_dtype
+        )
+        return codes.view(encoding.dtype)
+
     buffers = np.empty((2, _TILE))
     code_buffer = np.empty(_TILE, total.dtype)
     for first in range(0, len(deltas), clients_per_tile):
@@ -92,6 +99,12 @@ def sum_encoded_updates(
             total[start : start + width] += codes
 
     return total.view(encoding.dtype)
+
+
+def _suits_accelerator(deltas: Sequence[Tensor], factors: Sequence[float]) -> bool:
+    """Return whether an accelerator would round as a client does, and no update needs an error."""
+    has_plain_types = not is_half(deltas[0].dtype) and set(map(type, factors)) == {float}
+    return has_plain_types and all(delta.finite() for delta in deltas)
 
 
 def _read_updates(deltas: Sequence[Tensor]) -> Array | list[Array]:

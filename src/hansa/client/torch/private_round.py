@@ -19,22 +19,21 @@ Reference: Abadi, Chu, Goodfellow, McMahan, Mironov, Talwar and Zhang, "Deep Lea
 from __future__ import annotations
 
 import hashlib
-import io
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Mapping
 from importlib.util import find_spec
-from typing import Any, final
+from typing import Any, Final, final
 
 import numpy as np
-import numpy.typing as npt
 import torch
 from torch import nn
 
-from hansa._noise import Reader, add_normal_noise, count_normal_bytes, open_aes_stream
+from hansa._noise import SecretStream, add_normal_noise
 from hansa.client.round_spec import PrivateSpec, UnsupportedTraining
 from hansa.client.session import get_session
 from hansa.client.tensors import to_array
-from hansa.client.torch.box_muller import fast_box_muller
+from hansa.client.torch.noise import add_steps, draw_steps
+
+_HASHED_ROW: Final = 4096
 
 
 @final
@@ -51,7 +50,7 @@ class PrivateRound:
 
     def __init__(self, spec: PrivateSpec) -> None:
         self.spec = spec
-        self._uses_aes = spec.allows_aes and find_spec("cryptography") is not None
+        self._uses_aes = find_spec("cryptography") is not None
         self.steps = 0
         self.examples = spec.examples
         self.mean_examples = 0.0
@@ -76,17 +75,20 @@ class PrivateRound:
         """Return the current step's sums of clipped gradients with Gaussian noise."""
         is_float32 = all(total.dtype == torch.float32 for total in clipped_sums)
         dtype = torch.float32 if is_float32 else torch.float64
-        flat = torch.cat([total.detach().cpu().to(dtype).flatten() for total in clipped_sums]).numpy()
+        device = clipped_sums[0].device
+        if self.spec.is_shared or device.type == "mps":  # Apple's GPUs have no float64
+            device = torch.device("cpu")
+        flat = torch.cat([total.detach().to(device).to(dtype).flatten() for total in clipped_sums])
 
         if self.spec.is_shared:
-            noisy_mean, self.mean_examples = get_session().share_step(self.steps, flat, self.examples)
-            flat[:] = noisy_mean[: flat.size]
+            values = flat.numpy()
+            noisy_mean, self.mean_examples = get_session().share_step(self.steps, values, self.examples)
+            values[:] = noisy_mean[: values.size]
         else:
             self.mean_examples = self.examples
-            open_stream = self._derive_stream(flat)
-            add_normal_noise(flat, self.spec.noise_multiplier * self.spec.max_grad_norm, open_stream, fast_box_muller)
+            flat = self._add_own_noise(flat)
 
-        parts = torch.split(torch.from_numpy(flat), [total.numel() for total in clipped_sums])
+        parts = torch.split(flat, [total.numel() for total in clipped_sums])
         return [part.reshape(total.shape).to(total) for part, total in zip(parts, clipped_sums)]
 
     def begin_step(self, module: nn.Module) -> None:
@@ -137,23 +139,33 @@ class PrivateRound:
             if not (is_private or torch.equal(before.to(after), after)):
                 raise _make_change_error(name)
 
-    def _derive_stream(self, total: npt.NDArray[Any]) -> Callable[[int], Reader]:
-        """Return the function that opens, at an offset, the secret bytes for the noise on the current step's sum."""
+    def _add_own_noise(self, total: torch.Tensor) -> torch.Tensor:
+        """Return the current step's sum with all of its noise. The sum may be overwritten."""
         # A round that is repeated after a crash has the same key, but the user's code need not be deterministic. Equal noise
         # on two different sums would cancel in their difference, so the sum enters the derivation.
-        if self._uses_aes:
-            label = f"aes/{self.steps}/{hashlib.sha256(total.data).hexdigest()}"
-            return partial(open_aes_stream, self._derive_bytes(label, 32))
+        key = self._derive_bytes(f"noise/{self.steps}/{self._hash_sum(total)}", 32)
+        stream = SecretStream(key, uses_aes=self._uses_aes)
+        stddev = self.spec.noise_multiplier * self.spec.max_grad_norm
 
-        label = f"noise/{self.steps}/{hashlib.sha256(total.astype(np.float64).data).hexdigest()}"
-        random_bytes = self._derive_bytes(label, count_normal_bytes(total.size))
+        if total.device.type != "cpu":
+            return add_steps(total, stddev, draw_steps(stream, len(total), total.device))
 
-        def open_stream(offset: int) -> Reader:
-            stream = io.BytesIO(random_bytes)
-            stream.seek(offset)
-            return stream.read
+        add_normal_noise(total.numpy(), stddev, stream)
+        return total
 
-        return open_stream
+    def _hash_sum(self, total: torch.Tensor) -> str:
+        """Return a digest of a sum, of which an accelerator sends only a thousandth to the host.
+
+        There, each row of its 16-bit words is multiplied by a secret vector, modulo 2^64. Two different rows give the same
+        product with a probability of at most 2^-48.
+        """
+        if total.device.type != "cpu":
+            words = total.view(torch.int16)
+            rows = nn.functional.pad(words, (0, -len(words) % _HASHED_ROW)).view(-1, _HASHED_ROW)
+            secret = np.frombuffer(self._derive_bytes("hash", 8 * _HASHED_ROW), "<i8")
+            total = (rows * torch.tensor(secret, device=total.device)).sum(1).cpu()
+
+        return hashlib.sha256(total.numpy().data).hexdigest()
 
     def _derive_bytes(self, label: str, count: int) -> bytes:
         return hashlib.shake_256(bytes.fromhex(self.spec.key) + label.encode()).digest(count)

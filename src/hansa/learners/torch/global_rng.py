@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import final
 
 import torch
@@ -41,7 +41,7 @@ def forked(device: torch.device, user_code: bool) -> Iterator[Seeding]:
     on_cpu = device.type == "cpu"
     accelerators = [] if on_cpu else [device]
     device_type = "cuda" if on_cpu else device.type
-    with torch.random.fork_rng(accelerators, device_type=device_type):
+    with torch.random.fork_rng(accelerators, device_type=device_type), _use_repeatable_kernels(device):
         if not user_code:
             yield seed
             return
@@ -52,6 +52,21 @@ def forked(device: torch.device, user_code: bool) -> Iterator[Seeding]:
                 seed_others(number)
 
             yield seed_all
+
+
+def _use_repeatable_kernels(device: torch.device) -> AbstractContextManager[None]:
+    """Return the context in which a seed determines the result. Some of cuDNN's kernels add in a varying order."""
+    return _make_cudnn_deterministic() if device.type == "cuda" else nullcontext()
+
+
+@contextmanager
+def _make_cudnn_deterministic() -> Iterator[None]:
+    was_deterministic = torch.backends.cudnn.deterministic
+    torch.backends.cudnn.deterministic = True
+    try:
+        yield
+    finally:
+        torch.backends.cudnn.deterministic = was_deterministic
 
 
 @final

@@ -81,6 +81,7 @@ from hansa.learners.torch.metrics import Metric, resolve_metrics
 from hansa.learners.torch.model.buffers import describe_constant_buffers, find_running_statistics
 from hansa.learners.torch.model.dataflow import find_head, find_layers
 from hansa.learners.torch.model.device import resolve_device
+from hansa.learners.torch.model.device_memory import get_total_memory
 from hansa.learners.torch.model.exchange import read_state_dict
 from hansa.learners.torch.model.frozen_base import init_lora, select_factory, verify_frozen, warn_unverified
 from hansa.learners.torch.model.loading import ModelSpec, build, for_device, with_roles
@@ -131,6 +132,7 @@ _CHUNK_BYTES = 160 * 2**20
 _MAX_CHUNK = 100
 _MAX_CHUNK_LARGE_MODEL = 25
 _SMALL_MODEL_SIZE = 10_000
+_CHUNK_MEMORY_SHARE = 1 / 16
 
 
 @final
@@ -197,8 +199,8 @@ class Torch(RecordsSettings):
             normalization layers local.
         engine: ``"auto"``, ``"sequential"``, ``"layerwise"`` or ``"batched"``. The former name ``"low_rank"`` selects
             ``"layerwise"``, and ``"vectorized"`` and ``"compiled"`` select ``"batched"``.
-        device: ``"cpu"``, ``"cuda"``, ``"cuda:1"``, ``"mps"``, ...; ``"auto"`` selects CUDA if available. Only the parties'
-            training requires it: the server, evaluation and prediction use the CPU on a machine without it.
+        device: ``"auto"`` for the machine's GPU if it has one, or ``"cpu"``, ``"cuda"``, ``"cuda:1"``, ``"mps"``, ... Only the
+            parties' training requires it: the server, evaluation and prediction use the CPU on a machine without it.
         precision: of the forward pass: ``"float32"`` (the model's dtype), or autocast to ``"bfloat16"`` or ``"float16"``.
             With float16, ``GradScaler`` scales the loss. If the gradient overflows in a party's first step, that step is
             repeated with a smaller scale, whereas a later step is skipped.
@@ -230,7 +232,7 @@ class Torch(RecordsSettings):
     max_grad_norm: float | None = None
     buffers: Literal["average", "local"] = "average"
     engine: Literal["auto", "sequential", "low_rank", "vectorized", "compiled", "layerwise", "batched"] = "auto"
-    device: str = "cpu"
+    device: str = "auto"
     precision: Literal["float32", "bfloat16", "float16"] = "float32"
     drop_last: bool = False
     expected_fits: int = 0
@@ -572,11 +574,15 @@ class Torch(RecordsSettings):
         return self.model.alpha / self.model.rank if isinstance(self.model, LoRA) else None
 
     def clients_per_batch(self, params: Params) -> int:
-        """Return the number of parties to train per call, at most 100.
+        """Return the number of parties to train per call.
 
-        Their dense updates take at most about 160 MiB. Large models get smaller chunks, so that worker processes can share
-        a round.
+        On the CPU these are at most 100, whose dense updates take at most about 160 MiB. Large models get smaller chunks, so
+        that worker processes can share a round. On an accelerator, the updates take at most a sixteenth of its memory.
         """
+        device = resolve_device("Torch", self.device, required=False)
+        if device.type != "cpu":
+            return max(1, int(_CHUNK_MEMORY_SHARE * get_total_memory(device)) // max(1, params.flat.nbytes))
+
         limit = _MAX_CHUNK if params.size <= _SMALL_MODEL_SIZE else _MAX_CHUNK_LARGE_MODEL
         return max(1, min(limit, _CHUNK_BYTES // max(1, params.flat.nbytes)))
 

@@ -14,7 +14,7 @@ from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import LocalWork, fit_sequentially, get_initial_values, make_frozen_mask
 from hansa.core.params import Params
 from hansa.core.rng import Key
-from hansa.core.tensor import Tensor
+from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.data.lazy.indexed_pairs import IndexedPairs
 from hansa.learners.torch.accelerators.channels_last import (
@@ -145,11 +145,12 @@ class LocalTraining:
             return fit_sequentially(self._fit_alone, params, datas, works, rngs)
 
         is_shared = start.ndim == 1
-        origin = tensor_of(exchanged.flat if is_shared else start).to(cached.device)
+        start = exchanged.flat if is_shared else start
         if self.dp_sgd is not None:
-            updates = self._run_dp_sgd(self.dp_sgd, cached, origin, datas, works, rngs)
+            updates = self._run_dp_sgd(self.dp_sgd, cached, start, datas, works, rngs)
             return [self._complete(cached, update) for update in updates]
 
+        origin = tensor_of(start).to(cached.device)
         results = self._run_engines(config, cached, example, origin, datas, works, rngs)
         updates = [make_zero_update(model, is_private=False) if result is None else result for result in results]
         return self._reweight(updates, datas)
@@ -224,7 +225,7 @@ class LocalTraining:
         self,
         dp_sgd: DPSGDConfig,
         cached: CachedModule,
-        origin: torch.Tensor,
+        start: Array,
         datas: Sequence[Examples],
         works: Sequence[LocalWork],
         rngs: Sequence[Key],
@@ -237,7 +238,7 @@ class LocalTraining:
             self.config,
             cached,
             privacy=dp_sgd,
-            start=origin,
+            start=start,
             datas=datas,
             works=works,
             schedules=schedules,

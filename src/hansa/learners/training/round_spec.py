@@ -60,8 +60,6 @@ def add_dp_sgd(
         steps=event.steps,
         examples=0 if isinstance(data, LocalData) else data.public_size,
         key=training_key(type(learner).__name__, params.flat, data, work, rng).hex(),
-        # Only a program's site says whether its run may differ from one of an earlier release.
-        allows_aes=data.site is not None and data.site.run.allows_aes_noise,
         is_shared=work.share_step is not None,
     )
     return replace(spec, dp_sgd=private)

@@ -28,7 +28,7 @@ from hansa.core.learner import BatchLearner, Learner, LocalWork, SupportsBatchFi
 from hansa.core.params import Params
 from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key
-from hansa.core.tensor import Dense, Tensor
+from hansa.core.tensor import AcceleratorRows, Dense, Tensor
 from hansa.core.update import Update
 from hansa.errors import WorkerLost
 from hansa.simulation.engine.placement import MIN_OFFLOAD_SECONDS, Placement
@@ -494,5 +494,9 @@ def _stack_updates(updates: Sequence[Update]) -> list[Update]:
         if indices == list(range(len(deltas))):
             return list(updates)
 
-    dense = Dense(np.stack([delta.array for delta in deltas]))
-    return [Update(Tensor(None, dense, index), update.weight, update.scalars) for index, update in enumerate(updates)]
+    accelerator_rows = next((delta.rows for delta in deltas if isinstance(delta.rows, AcceleratorRows)), None)
+    if accelerator_rows is None:
+        rows = Dense(np.stack([delta.array for delta in deltas]))
+    else:
+        rows = accelerator_rows.stack(deltas)
+    return [Update(Tensor(None, rows, index), update.weight, update.scalars) for index, update in enumerate(updates)]

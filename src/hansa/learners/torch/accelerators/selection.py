@@ -21,6 +21,7 @@ from hansa.client.torch_internals import has_global_hooks
 from hansa.core.capabilities import Feature
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
+from hansa.core.run_scope import cache_for_run
 from hansa.errors import ConfigError
 from hansa.learners.torch.accelerators.batched.engine import Batched
 from hansa.learners.torch.accelerators.errors import NotBatchableError
@@ -161,7 +162,7 @@ class _Gate:
 
     def _make_probe(self) -> ModelProbe:
         module = build(self._config.model, self._x_shape, self._seed)
-        private_copy = CachedModule(module, self._config.device, self._seed)
+        private_copy = CachedModule(module, self._config.device, self._seed, has_views=self._config.uses_views)
         return ModelProbe(private_copy, perturb_parameters(private_copy), self._x_shape)
 
     def _run_once(self, key: object, check: Callable[[], Any]) -> Any:
@@ -179,6 +180,9 @@ class _Gate:
 
 
 def _get_gate(config: TrainConfig, cached: CachedModule, example: Examples) -> _Gate:
+    if config.device.type != "cpu":  # a gate holds a copy of the model
+        cache_for_run(_GATES)
+
     shape = example.shape
     return _GATES.get((config, shape, cached.seed, has_global_hooks()), lambda: _Gate(config, cached.seed, shape))
 

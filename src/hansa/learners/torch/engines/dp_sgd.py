@@ -7,24 +7,26 @@ is a scratch copy: whatever a forward pass or a hook writes to it is discarded.
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
-import numpy as np
 import torch
 
-from hansa.client.torch.box_muller import fast_box_muller
+from hansa._noise import SecretStream
+from hansa.client.torch.noise import add_steps, draw_steps
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
-from hansa.core.tensor import Dense, Tensor
+from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.learners.torch.engines.config import TrainConfig
+from hansa.learners.torch.engines.device_rows import make_rows
 from hansa.learners.torch.engines.dp_batches import BatchReader, open_reader
 from hansa.learners.torch.engines.dp_trials import check_model, select_method
 from hansa.learners.torch.engines.per_sample_gradients import Method, Objective, clip_batch
-from hansa.learners.torch.engines.step.optimizer import make_optimizer_step
+from hansa.learners.torch.engines.step.optimizer import FlatOptimizerStep
 from hansa.learners.torch.global_rng import forked
+from hansa.learners.torch.model.device import supports_float64
 from hansa.learners.torch.model.module import CachedModule, array_of, tensor_of
 from hansa.learners.training.minibatches import Minibatches, rates
 from hansa.privacy.dp_sgd import DPSGDConfig, PrivateSteps, training_key
@@ -36,7 +38,7 @@ def fit_private(
     config: TrainConfig,
     cached: CachedModule,
     privacy: DPSGDConfig,
-    start: torch.Tensor,
+    start: Array,
     datas: Sequence[Examples],
     works: Sequence[LocalWork],
     schedules: Sequence[Minibatches | None],
@@ -57,23 +59,24 @@ def fit_private(
     Raises:
         ConfigError: the model or the loss is not defined per example, or a work or key would void the guarantee.
     """
-    origins = start.expand(len(datas), start.shape[-1])
-    dtype = array_of(start[:0]).dtype  # the empty slice gives the NumPy dtype without copying the weights
-    deltas = np.zeros(origins.shape, dtype)
-    for delta, origin, data, work, schedule, rng in zip(deltas, origins, datas, works, schedules, rngs, strict=True):
+    origins = tensor_of(start).to(cached.device).expand(len(datas), start.shape[-1])
+    deltas = origins.new_zeros(origins.shape)
+    for index, (data, work, schedule, rng) in enumerate(zip(datas, works, schedules, rngs, strict=True)):
         if schedule is None:
             continue
 
-        key = training_key("Torch", array_of(origin), data, work, rng)
+        origin = origins[index]
+        key = training_key("Torch", start if start.ndim == 1 else start[index], data, work, rng)
         reader = open_reader(cached, config.loss, data)
         check_model(cached, origin, reader.example)
         method = select_method(config.loss, cached, origin, reader.example, use_loop)
         private_steps = PrivateSteps(
             privacy, data.public_size, config.batch_size, schedule.steps, share_step=work.share_step
         ).for_data(data)
-        delta[:] = array_of(_train(config, cached, private_steps, origin, reader, work, schedule, key, method) - origin)
+        weights = _train(config, cached, private_steps, origin, reader, work, schedule, key, method)
+        torch.sub(weights, origin, out=deltas[index])
 
-    rows = Dense(deltas)
+    rows = make_rows(deltas)
     updates = []
     for index, (data, schedule) in enumerate(zip(datas, schedules, strict=True)):
         steps = 0 if schedule is None else schedule.steps
@@ -104,10 +107,7 @@ def _train(
         method: computes the sum of a batch's clipped per-sample gradients.
     """
     objective = Objective(cached, config.loss, cached.output_shape(reader.example.shape), origin.clone())
-    objective.restore()
-
-    step = make_optimizer_step(config, cached, origin, work)
-    sizes = [part.numel() for part in cached.trained]
+    optimizer = FlatOptimizerStep(config, cached, origin, work)
     max_grad_norm = private_steps.privacy.max_grad_norm
     errors: list[str] = []
     for index, rate in enumerate(rates(config.optimizer, work, schedule)):
@@ -124,15 +124,10 @@ def _train(
                 clipped_sum += group_sum
                 errors += group_errors
 
-        noisy_mean = private_steps.mean(array_of(clipped_sum), key, index, transform=fast_box_muller)
-        noisy_gradient = tensor_of(noisy_mean).to(cached.device)
+        add_noise = _prepare_noise(cached, private_steps, key, index)
+        optimizer.apply(objective.weights[: cached.trained_size], add_noise(clipped_sum), rate)
 
-        # The optimizer steps the module's parameters. Restoring them first discards whatever the examples wrote
-        # there, and the result is copied out of the module's reach again.
-        objective.restore()
-        parts = zip(torch.split(noisy_gradient, sizes), cached.trained, strict=True)
-        step(tuple(part.view(parameter.shape) for part, parameter in parts), rate)
-        objective.weights.copy_(cached.flat)
+    objective.restore()
 
     # The errors depend on the data, so they go only to the party's own log.
     if errors:
@@ -140,3 +135,15 @@ def _train(
     reader.log_skipped()
 
     return objective.weights
+
+
+def _prepare_noise(
+    cached: CachedModule, private_steps: PrivateSteps, key: bytes, step: int
+) -> Callable[[torch.Tensor], torch.Tensor]:
+    """Return the function from a step's clipped sum to its noisy mean. An accelerator draws the noise meanwhile."""
+    device = cached.device
+    if device.type == "cpu" or not supports_float64(device) or private_steps.share_step is not None:
+        return lambda total: tensor_of(private_steps.mean(array_of(total), key, step)).to(device)
+
+    noise_steps = draw_steps(SecretStream(private_steps.noise_key(key, step)), cached.trained_size, device)
+    return lambda total: add_steps(total, private_steps.stddev, noise_steps).div_(private_steps.divisor)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from hansa.core.params import Params
+from hansa.core.run_scope import cache_for_run
 from hansa.learners.torch.engines.config import TrainConfig
 from hansa.learners.torch.model.frozen_base import select_factory
 from hansa.learners.torch.model.loading import build
@@ -19,5 +20,8 @@ def get_cached_module(config: TrainConfig, params: Params, shape: tuple[int, ...
     def make() -> CachedModule:
         module = build(model, shape, seed)
         return CachedModule(module, config.device, seed, isolated=config.private, has_views=config.uses_views)
+
+    if config.device.type != "cpu":  # a large model would leave no memory for that of the next run
+        cache_for_run(_MODULES)
 
     return _MODULES.get((model, config.device, shape, seed, config.private, config.uses_views), make)

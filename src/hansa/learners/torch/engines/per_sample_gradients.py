@@ -5,8 +5,7 @@ Here ``g_i`` is the gradient of example i, and ``C`` is the clip norm, which the
 - ``LOOP``: one backward pass per example. It supports every model and is the reference for the others.
 - ``make_vmap_method``: ``torch.func.vmap`` of the gradient over microbatches, for models that it can batch.
 - ``make_layer_method``: one backward pass to all layer outputs, for models of linear, convolution, GroupNorm and
-  LayerNorm layers. A linear layer's per-sample gradient is the outer product of its output gradient and its input, so
-  its norm is known without materializing it (ghost clipping).
+  LayerNorm layers, whose rules are in :mod:`~hansa.learners.torch.engines.layer_gradients`.
 
 The sensitivity is C only if g_i depends on no other example. That holds by construction, not by a trial: the model and
 the loss always see a batch of one example, directly or under ``vmap``, which can neither mix examples nor store one in
@@ -14,10 +13,6 @@ the module. The module is restored before every call.
 
 An example is dropped if its gradient norm is not finite, because no scaling can bound it, or if the model or the loss
 raises on it, because an abort would reveal it.
-
-Source: Goodfellow, "Efficient Per-Example Gradient Computations", 2015 (arXiv 1510.01799), for dense layers; Rochette,
-Manoel and Tramel, "Efficient Per-Example Gradient Computations in Convolutional Neural Networks", 2019
-(arXiv 1912.06015), for convolutions.
 """
 
 from __future__ import annotations
@@ -28,45 +23,30 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, NamedTuple, final
+from typing import Any, Final, final
 
 import torch
-import torch.nn.functional as F
 from torch import nn
 from torch.func import functional_call, grad, vmap
-from torch.nn.grad import conv1d_weight, conv2d_weight, conv3d_weight
 
 from hansa.client.torch_internals import CAN_SEE_HOOKS, list_gradient_hooks
+from hansa.learners.torch.engines.layer_gradients import compute_layer_gradients, count_held_elements, has_rule
 from hansa.learners.torch.losses.named import Loss
 from hansa.learners.torch.losses.per_example import make_example_loss
 from hansa.learners.torch.losses.probing import Function
-from hansa.learners.torch.model.device import allow_rnn_backward, move_for_float64
+from hansa.learners.torch.model.device import allow_rnn_backward
+from hansa.learners.torch.model.device_memory import get_total_memory
 from hansa.learners.torch.model.fx_graph import trace
 from hansa.learners.torch.model.loading import find_hook
 from hansa.learners.torch.model.module import CachedModule
 from hansa.learners.training import global_rng
 
-_CONV_WEIGHT_GRADS: Final[dict[int, Callable[..., torch.Tensor]]] = {
-    3: conv1d_weight,
-    4: conv2d_weight,
-    5: conv3d_weight,
-}
-"""The weight gradient of a convolution, by the number of its input's axes."""
-
 _MAX_GRADIENT_ELEMENTS: Final = 4_000_000
 """The maximum number of per-sample gradient elements held at once; more miss the CPU cache and triple the time."""
-
-
-class LayerGradients(NamedTuple):
-    """A layer's per-sample gradients, which need not be materialized.
-
-    Args:
-        squared_norms: each example's squared gradient norm, shape (n,).
-        weighted_sums: maps each example's clip factor to the weighted sum of the gradients of each parameter.
-    """
-
-    squared_norms: torch.Tensor
-    weighted_sums: Callable[[torch.Tensor], list[torch.Tensor]]
+_MEMORY_SHARE: Final = 1 / 16
+"""Their share of an accelerator's memory. Intermediate results take several times as much."""
+_ACTIVATION_COPIES: Final = 4
+"""A layer's output is held with its gradient, and again in the next layer's input and in its patches."""
 
 
 @final
@@ -99,20 +79,33 @@ class Method:
     """A way to clip and sum the gradients of a microbatch.
 
     Args:
-        clip_and_sum: maps (module, per-example loss, features, targets, clip norm) to the sum of the clipped gradients.
+        clip_and_sum: maps the module, the per-example loss and the other arguments of a call to its result.
         microbatch_size: the most examples that it takes at once.
     """
 
-    clip_and_sum: Callable[[CachedModule, Function, torch.Tensor, torch.Tensor, float], torch.Tensor]
+    clip_and_sum: Callable[
+        [CachedModule, Function, torch.Tensor, torch.Tensor, float, torch.Tensor | None], torch.Tensor
+    ]
     microbatch_size: int
 
-    def __call__(self, objective: Objective, x: torch.Tensor, y: torch.Tensor, bound: float) -> torch.Tensor:
-        """Return the sum of the clipped gradients of a microbatch, shape (trainable parameters,)."""
+    def __call__(
+        self,
+        objective: Objective,
+        x: torch.Tensor,
+        y: torch.Tensor,
+        bound: float,
+        is_counted: torch.Tensor | None = None,
+    ) -> torch.Tensor:
+        """Return the sum of the clipped gradients of a microbatch, shape (trainable parameters,).
+
+        With the mask ``is_counted``, only those examples are summed, and the host reads no value, so that the call can be
+        recorded. An example whose gradient is not finite is then not dropped, but makes the sum NaN.
+        """
         objective.restore()
         example_loss = make_example_loss(objective.loss, objective.output_shape)
         # The forward pass may modify its input in place, and a failed microbatch is run again.
         with allow_rnn_backward(objective.cached.module, objective.cached.device):
-            return self.clip_and_sum(objective.cached, example_loss, x.clone(), y.clone(), bound)
+            return self.clip_and_sum(objective.cached, example_loss, x.clone(), y.clone(), bound, is_counted)
 
 
 def clip_batch(
@@ -149,14 +142,19 @@ def clip_batch(
 
 
 def _clip_by_loop(
-    cached: CachedModule, example_loss: Function, x: torch.Tensor, y: torch.Tensor, bound: float
+    cached: CachedModule,
+    example_loss: Function,
+    x: torch.Tensor,
+    y: torch.Tensor,
+    bound: float,
+    is_counted: torch.Tensor | None,
 ) -> torch.Tensor:
     """Return the clipped gradient of a batch of one example, by an ordinary backward pass."""
     loss = example_loss(cached.module(x), y)
     if not loss.requires_grad:
         return cached.trained[0].new_zeros(cached.trained_size)
     gradients = torch.autograd.grad(loss, cached.trained, materialize_grads=True)
-    return _clip_rows([part.to_dense().reshape(1, -1) for part in gradients], bound)
+    return _clip_rows([part.to_dense().reshape(1, -1) for part in gradients], bound, is_counted)
 
 
 LOOP: Final = Method(_clip_by_loop, 1)
@@ -166,11 +164,16 @@ def make_vmap_method(cached: CachedModule) -> Method | None:
     """Return the method that materializes per-sample gradients with ``vmap``; None if it would skip a gradient hook."""
     if not CAN_SEE_HOOKS or any(map(list_gradient_hooks, cached.trained)):
         return None
-    return Method(_clip_by_vmap, _microbatch_size(cached.trained_size))
+    return Method(_clip_by_vmap, _microbatch_size(cached, cached.trained_size))
 
 
 def _clip_by_vmap(
-    cached: CachedModule, example_loss: Function, x: torch.Tensor, y: torch.Tensor, bound: float
+    cached: CachedModule,
+    example_loss: Function,
+    x: torch.Tensor,
+    y: torch.Tensor,
+    bound: float,
+    is_counted: torch.Tensor | None,
 ) -> torch.Tensor:
     """Materialize the gradient of each example with ``vmap``, and return their clipped sum."""
     names = cached.layout.names[: len(cached.trained)]
@@ -183,19 +186,21 @@ def _clip_by_vmap(
     with _ignore_vmap_warnings():
         gradients = compute_example_gradients([part.detach() for part in cached.trained], x, y)
 
-    return _clip_rows([part.reshape(len(x), -1) for part in gradients], bound)
+    return _clip_rows([part.reshape(len(x), -1) for part in gradients], bound, is_counted)
 
 
-def _clip_rows(parts: Sequence[torch.Tensor], bound: float) -> torch.Tensor:
+def _clip_rows(parts: Sequence[torch.Tensor], bound: float, is_counted: torch.Tensor | None) -> torch.Tensor:
     """Clip and sum per-sample gradients, given as one matrix of shape (n, size) per parameter."""
     # sum() adds pairwise. vector_norm does not, and underestimates the norm of millions of float32 values.
     norms = torch.stack([part.square().sum(1) for part in parts]).sum(0).sqrt()
     finite = norms.isfinite()
-    if not finite.all():
+    if is_counted is None and not finite.all():
         parts = [part[finite] for part in parts]
         norms = norms[finite]
 
     factors = bound / norms.clamp(min=bound)
+    if is_counted is not None:
+        factors = factors * is_counted
     return torch.cat([factors @ part for part in parts])
 
 
@@ -224,14 +229,13 @@ def make_layer_method(objective: Objective, example: torch.Tensor) -> Method | N
     if len(shapes) < len(layers):  # the forward skips a layer
         return None
 
-    # A linear layer on a single vector is the only one whose per-sample gradients are not materialized.
-    materialized_size = 0
-    for layer, shape in shapes.items():
-        has_several_vectors = shape.numel() > shape[-1]
-        if type(layer) is not nn.Linear or has_several_vectors:
-            materialized_size += sum(parameter.numel() for parameter in layer.parameters())
+    held_size = sum(count_held_elements(layer, shape.numel()) for layer, shape in shapes.items())
+    if (
+        objective.cached.device.type != "cpu"
+    ):  # there the limit is not the cache but the memory, which activations fill too
+        held_size += _ACTIVATION_COPIES * sum(shape.numel() for shape in shapes.values())
 
-    return Method(partial(_clip_by_layers, shapes), _microbatch_size(materialized_size))
+    return Method(partial(_clip_by_layers, shapes), _microbatch_size(objective.cached, held_size))
 
 
 def _clip_by_layers(
@@ -241,6 +245,7 @@ def _clip_by_layers(
     x: torch.Tensor,
     y: torch.Tensor,
     bound: float,
+    is_counted: torch.Tensor | None,
 ) -> torch.Tensor:
     """Return the clipped sum from each layer's inputs and output gradients; ``shapes`` are the layers' output shapes."""
     layers = list(shapes)
@@ -270,7 +275,7 @@ def _clip_by_layers(
 
     grad_outputs = torch.autograd.grad(losses.sum(), offsets)
     with torch.no_grad():
-        return _clip_layer_gradients(cached, layers, activations, grad_outputs, bound)
+        return _clip_layer_gradients(cached, layers, activations, grad_outputs, bound, is_counted)
 
 
 def _clip_layer_gradients(
@@ -279,6 +284,7 @@ def _clip_layer_gradients(
     activations: Sequence[torch.Tensor],
     grad_outputs: Sequence[torch.Tensor],
     bound: float,
+    is_counted: torch.Tensor | None,
 ) -> torch.Tensor:
     """Clip and sum the gradients that follow from each layer's inputs and output gradients, of shape (n, 1, ...)."""
     layer_gradients = []
@@ -289,19 +295,22 @@ def _clip_layer_gradients(
         if activation.ndim > 2:
             activation = activation.squeeze(1)
             grad_output = grad_output.squeeze(1)
-        layer_gradients.append(_RULES[type(layer)](layer, activation, grad_output))
+        layer_gradients.append(compute_layer_gradients(layer, activation, grad_output))
 
     # An example without a finite norm is removed, since even the factor 0 would leave its NaN in the sums.
     squared_norms = torch.stack([gradients.squared_norms for gradients in layer_gradients]).sum(0)
     finite = squared_norms.to(cached.device, cached.dtype).isfinite()
-    if not finite.any():
+    if is_counted is None and not finite.any():
         return cached.trained[0].new_zeros(cached.trained_size)
-    if not finite.all():
-        return _clip_layer_gradients(
-            cached, layers, [part[finite] for part in activations], [part[finite] for part in grad_outputs], bound
-        )
+    if is_counted is None and not finite.all():
+        activations = [part[finite] for part in activations]
+        grad_outputs = [part[finite] for part in grad_outputs]
+        return _clip_layer_gradients(cached, layers, activations, grad_outputs, bound, None)
 
     factors = (bound / squared_norms.sqrt().clamp(min=bound)).to(cached.device, cached.dtype)
+    if is_counted is not None:
+        factors = factors.where(finite, torch.nan) * is_counted
+
     sums: dict[torch.Tensor, torch.Tensor] = {}
     for layer, gradients in zip(layers, layer_gradients, strict=True):
         sums.update(zip(layer.parameters(), gradients.weighted_sums(factors), strict=True))
@@ -327,9 +336,12 @@ def _ignore_vmap_warnings() -> Iterator[None]:
         yield
 
 
-def _microbatch_size(size: int) -> int:
-    """Return the number of examples whose gradients, of ``size`` elements each, fit in the cache."""
-    return max(1, _MAX_GRADIENT_ELEMENTS // max(size, 1))
+def _microbatch_size(cached: CachedModule, size: int) -> int:
+    """Return the number of examples, of ``size`` elements each, that fit in the CPU's cache or on the accelerator."""
+    limit = _MAX_GRADIENT_ELEMENTS
+    if cached.device.type != "cpu":
+        limit = int(_MEMORY_SHARE * get_total_memory(cached.device)) // cached.dtype.itemsize
+    return max(1, limit // max(size, 1))
 
 
 def _find_layers(cached: CachedModule) -> list[nn.Module] | None:
@@ -351,100 +363,10 @@ def _find_layers(cached: CachedModule) -> list[nn.Module] | None:
     layers = []
     for name, module in root.named_modules(remove_duplicate=False):
         if any(parameter.requires_grad for parameter in module.parameters(recurse=False)):
-            if not _has_rule(module) or calls[name] != 1:
+            if not has_rule(module) or calls[name] != 1:
                 return None
             layers.append(module)
 
     # The lists differ if two layers share a parameter, or a layer has a frozen one.
     owned_ids = [id(parameter) for layer in layers for parameter in layer.parameters()]
     return layers if sorted(owned_ids) == sorted(map(id, cached.trained)) else None
-
-
-def _has_rule(layer: nn.Module) -> bool:
-    """Return whether ``_RULES`` covers a layer. A convolution must pad with zeros, by a number and not by a name."""
-    pads_with_zeros = str(getattr(layer, "padding_mode", "zeros")) == "zeros"
-    has_named_padding = isinstance(getattr(layer, "padding", 0), str)
-    return type(layer) in _RULES and pads_with_zeros and not has_named_padding
-
-
-def _dense(layer: nn.Linear, activation: torch.Tensor, grad_output: torch.Tensor) -> LayerGradients:
-    """Compute a linear layer's per-sample gradients; for one vector per example, without materializing them."""
-    has_bias = layer.bias is not None
-    if activation.ndim > 2:  # an example has several positions, and its gradient is the sum over them
-        activation = activation.flatten(1, -2)
-        grad_output = grad_output.flatten(1, -2)
-        gradients = [grad_output.transpose(1, 2) @ activation]
-        if has_bias:
-            gradients.append(grad_output.sum(1))
-        return _from_per_sample_gradients(gradients)
-
-    def weighted_sums(factors: torch.Tensor) -> list[torch.Tensor]:
-        scaled = grad_output * factors[:, None]
-        sums = [scaled.t() @ activation]
-        if has_bias:
-            sums.append(scaled.sum(0))
-        return sums
-
-    # The norm of an outer product is the product of the norms. A bias is a weight whose input is always 1.
-    squared_input_norms = _squared_norms(activation) + (1 if has_bias else 0)
-    return LayerGradients(_squared_norms(grad_output) * squared_input_norms, weighted_sums)
-
-
-def _convolution(
-    layer: nn.Conv1d | nn.Conv2d | nn.Conv3d, activation: torch.Tensor, grad_output: torch.Tensor
-) -> LayerGradients:
-    """Compute a convolution's per-sample gradients as those of one grouped convolution, with a group per example."""
-    weight = layer.weight
-    count = len(activation)
-    weight_grads = _CONV_WEIGHT_GRADS[activation.ndim](
-        activation.flatten(0, 1)[None],
-        (count * len(weight), *weight.shape[1:]),
-        grad_output.flatten(0, 1)[None],
-        stride=layer.stride,
-        padding=layer.padding,
-        dilation=layer.dilation,
-        groups=count * layer.groups,
-    )
-
-    gradients = [weight_grads.view(count, *weight.shape)]
-    if layer.bias is not None:
-        gradients.append(grad_output.flatten(2).sum(2))
-    return _from_per_sample_gradients(gradients)
-
-
-def _group_norm(layer: nn.GroupNorm, activation: torch.Tensor, grad_output: torch.Tensor) -> LayerGradients:
-    normalized = F.group_norm(activation, layer.num_groups, eps=layer.eps)
-    weight_grads = (normalized * grad_output).flatten(2).sum(2)
-    bias_grads = grad_output.flatten(2).sum(2)
-    return _from_per_sample_gradients([weight_grads, bias_grads])
-
-
-def _layer_norm(layer: nn.LayerNorm, activation: torch.Tensor, grad_output: torch.Tensor) -> LayerGradients:
-    normalized = F.layer_norm(activation, layer.normalized_shape, eps=layer.eps)
-    rows = (len(activation), -1, *layer.normalized_shape)
-    gradients = [(normalized * grad_output).reshape(rows).sum(1), grad_output.reshape(rows).sum(1)]
-    n_parameters = len(list(layer.parameters()))  # the bias is optional
-    return _from_per_sample_gradients(gradients[:n_parameters])
-
-
-def _squared_norms(rows: torch.Tensor) -> torch.Tensor:
-    """Return each row's squared norm in float64: in float32, a tiny gradient would underflow against a huge input."""
-    norms: torch.Tensor = torch.linalg.vector_norm(move_for_float64(rows), dim=1, dtype=torch.float64)
-    return norms.square()
-
-
-def _from_per_sample_gradients(gradients: list[torch.Tensor]) -> LayerGradients:
-    """Return a layer's :class:`LayerGradients` from its materialized per-sample gradients, each of shape (n, ...)."""
-    squared_norms = torch.stack([_squared_norms(part.flatten(1)) for part in gradients]).sum(0)
-    return LayerGradients(squared_norms, lambda factors: [factors @ part.flatten(1) for part in gradients])
-
-
-_RULES: Final[dict[type, Callable[[Any, torch.Tensor, torch.Tensor], LayerGradients]]] = {
-    nn.Linear: _dense,
-    nn.Conv1d: _convolution,
-    nn.Conv2d: _convolution,
-    nn.Conv3d: _convolution,
-    nn.GroupNorm: _group_norm,
-    nn.LayerNorm: _layer_norm,
-}
-"""For each type of layer, the function from the layer, its inputs and its output gradients to its per-sample gradients."""

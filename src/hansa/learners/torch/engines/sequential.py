@@ -20,9 +20,11 @@ import torch
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
-from hansa.core.tensor import HALF_DTYPES, Dense, rounded
+from hansa.core.tensor import HALF_DTYPES, Dense, Rows, rounded
 from hansa.learners.torch.engines.client_batch import ClientBatch
 from hansa.learners.torch.engines.config import TrainConfig
+from hansa.learners.torch.engines.device_rows import make_rows
+from hansa.learners.torch.engines.resident_examples import load_examples
 from hansa.learners.torch.engines.step.autograd import differentiate
 from hansa.learners.torch.engines.step.batch import ArrayCaller, Batch
 from hansa.learners.torch.engines.step.objective import Objective
@@ -47,7 +49,7 @@ _BATCH_OVERHEAD = 2**10
 """The memory of a batch's Python objects, counted as elements."""
 
 
-def fit_sequential(batch: ClientBatch, *, channels_last: bool = False) -> tuple[Dense, list[float]]:
+def fit_sequential(batch: ClientBatch, *, channels_last: bool = False) -> tuple[Rows, list[float]]:
     """Train each party; return deltas as rows, and mean training losses.
 
     Args:
@@ -63,8 +65,11 @@ def fit_sequential(batch: ClientBatch, *, channels_last: bool = False) -> tuple[
     size = start.shape[-1]
     dtype = "float64" if start.dtype == torch.float64 else "float32"
     origins = start.expand(len(datas), size)
-    matrix = np.empty((len(datas), size), dtype)  # NumPy asks for huge pages, which torch does not
-    deltas = torch.from_numpy(matrix)
+    is_on_cpu = cached.device.type == "cpu"
+    if is_on_cpu:
+        deltas = torch.from_numpy(np.empty(origins.shape, dtype))  # NumPy asks for huge pages, which torch does not
+    else:
+        deltas = start.new_empty(origins.shape)
     losses = []
     cached.set_training(True)
 
@@ -83,15 +88,16 @@ def fit_sequential(batch: ClientBatch, *, channels_last: bool = False) -> tuple[
             seed(training.seed)
             losses.append(training.run())
 
-            if cached.device.type == "cpu":
-                torch.sub(cached.flat, origin, out=row)
-            else:
-                row.copy_(cached.flat - origin)
+            torch.sub(cached.flat, origin, out=row)
 
             # The buffers follow the trained parameters in the flat buffer. Local ones get a delta of zero.
             if config.buffers == "local" and not training.work.statistics:
                 row[cached.trained_size :] = 0
 
+    if not is_on_cpu:
+        return make_rows(deltas.to(cached.dtype).to(deltas.dtype)), losses  # the update of a 16-bit model is rounded
+
+    matrix = deltas.numpy()
     half = HALF_DTYPES.get(cached.layout.dtype)
     return Dense(matrix if half is None else rounded(matrix, half)), losses
 
@@ -157,7 +163,8 @@ def _divide_into_blocks(cached: CachedModule, parties: Iterable[_Party]) -> Iter
     block: list[_Party] = []
     elements = 0
     for party in parties:
-        if block and (elements >= _BLOCK_ELEMENTS or not _share_arrays(block[0].data, party.data)):
+        is_full = elements >= _BLOCK_ELEMENTS or cached.device.type != "cpu"  # an accelerator keeps each party's data
+        if block and (is_full or not _share_arrays(block[0].data, party.data)):
             yield block
             block = []
             elements = 0
@@ -268,8 +275,7 @@ class _TensorExamples:
 
         self._config = config
         self._memory_format = torch.channels_last if channels_last else torch.preserve_format
-        self._x = cached.features(merged.x)
-        self._y = cached.targets(config.loss, tuple(self._x.shape[1:]), merged.y)
+        self._x, self._y = load_examples(cached, config.loss, merged)
         self._first_rows = [0, *accumulate(map(len, datas))]
         self._sample_weights = [data.normalized_weights() for data in datas]
 

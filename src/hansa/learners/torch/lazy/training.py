@@ -23,6 +23,7 @@ from hansa.data.lazy.views import with_batch_size
 from hansa.errors import DataError
 from hansa.learners.optimizers import learning_rate
 from hansa.learners.torch.engines.config import TrainConfig
+from hansa.learners.torch.engines.device_rows import make_rows
 from hansa.learners.torch.engines.step.batch import Batch
 from hansa.learners.torch.engines.step.objective import Objective
 from hansa.learners.torch.engines.step.optimizer import make_optimizer_step
@@ -79,7 +80,7 @@ def fit_lazy(
             first_pass = _run_epochs(training, batches, work, duration)
 
     # The buffers follow the trained parameters in the flat buffer. Local ones get a delta of zero.
-    delta = array_of(cached.flat - origin)
+    delta = cached.flat - origin
     if config.buffers == "local" and not work.statistics:
         delta[cached.trained_size :] = 0
 
@@ -90,7 +91,9 @@ def fit_lazy(
         weight *= training.terms / training.labels  # the mean class weight, as for arrays
 
     scalars = {"loss": float(training.loss_sum) / max(training.examples, 1), "steps": float(training.steps)}
-    return Update(Tensor(delta), weight, scalars)
+    if cached.device.type == "cpu":
+        return Update(Tensor(array_of(delta)), weight, scalars)
+    return Update(Tensor(None, make_rows(delta[None])), weight, scalars)
 
 
 def _run_epochs(training: _Training, batches: Iterable[Any], work: LocalWork, duration: Duration) -> int:

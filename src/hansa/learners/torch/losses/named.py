@@ -322,7 +322,13 @@ def _over_labelled(loss: Loss) -> Loss:
 
 def _labelled_mean(loss: Loss, output: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
     # torch's mean over no labels at all is NaN; a batch without a label changes nothing.
-    if bool((target != loss.ignore_index).any()):
+    has_label = (target != loss.ignore_index).any()
+    if (
+        not target.is_cpu
+    ):  # reading that value would make the host wait. The gradient of an ignored position is 0 anyway.
+        return loss.mean(output, target).where(has_label, 0.0)
+
+    if has_label:
         return loss.mean(output, target)
     return 0.0 * output.sum()
 

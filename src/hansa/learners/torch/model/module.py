@@ -33,7 +33,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from hansa.client.torch_internals import get_own_buffers
+from hansa.client.torch_internals import foreach_copy_, get_own_buffers
 from hansa.core.encoded_tensors import decode_tensors, narrow_to_float32
 from hansa.core.examples import Examples
 from hansa.core.params import Layout, Params
@@ -103,7 +103,8 @@ class CachedModule:
         has_float64 = any(tensor.dtype == torch.float64 for tensor in (*module.parameters(), *module.buffers()))
         if has_float64 and not supports_float64(device):
             raise ConfigError(
-                f"model {name_of(module)} has float64 tensors, which device {device.type!r} lacks; use float32"
+                f"model {name_of(module)} has float64 tensors, which device {device.type!r} lacks; use float32,"
+                " or set the learner's device to 'cpu'"
             )
 
         module = module.to(device)
@@ -180,9 +181,9 @@ class CachedModule:
             self._storages[0][: len(values)] = values
             return
 
-        for storage, first in zip(self._storages, self.layout.offsets, strict=False):
-            if first < len(values):
-                storage.copy_(values[first : first + storage.numel()].view(storage.shape))
+        storages = self._storages if len(values) == self.layout.size else self._storages[: len(self.trained)]
+        parts = torch.split(values, [storage.numel() for storage in storages])
+        foreach_copy_(storages, [part.view(storage.shape) for part, storage in zip(parts, storages, strict=True)])
 
     def restore(self, flat: torch.Tensor, training: bool) -> None:
         """Load ``flat`` into an isolated module, and undo everything else that any forward pass did to it."""
@@ -747,6 +748,10 @@ class LRUCache:
 
         self._values.move_to_end(scoped_key)
         return self._values[scoped_key]
+
+    def clear(self) -> None:
+        """Forget all values."""
+        self._values.clear()
 
 
 def has_embedding_layer(module: nn.Module) -> bool:

@@ -6,7 +6,7 @@ import warnings
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import cached_property
-from typing import final
+from typing import NamedTuple, final
 
 import torch
 
@@ -38,6 +38,14 @@ class StepResult:
     gradients: Gradients
     loss: torch.Tensor
     examples: int
+    terms: float
+    labels: int
+
+
+class _BatchFigures(NamedTuple):
+    """What is kept of a prediction. A language model's logits are too large to keep during the backward pass."""
+
+    loss: torch.Tensor
     terms: float
     labels: int
 
@@ -90,9 +98,8 @@ class Objective:
         """
         if isinstance(batches, list) and len(batches) == 1:
             (batch,) = batches
-            prediction, (gradients,) = self._differentiate_batch(batch, before_pass, separates_term=False)
-            loss = prediction.loss.detach()
-            return StepResult(gradients, loss, batch.size, prediction.terms, _count_labels(batch, prediction))
+            figures, (gradients,) = self._differentiate_batch(batch, before_pass, separates_term=False)
+            return StepResult(gradients, figures.loss, batch.size, figures.terms, figures.labels)
 
         return self._accumulate(batches, before_pass)
 
@@ -104,16 +111,14 @@ class Objective:
         terms = 0.0
         labels = 0
         for batch in batches:
-            prediction, results = self._differentiate_batch(batch, before_pass, separates_term=True)
-            loss = prediction.loss.detach()
-            loss_accumulator.add(loss, results[0], prediction.terms)
+            figures, results = self._differentiate_batch(batch, before_pass, separates_term=True)
+            loss_accumulator.add(figures.loss, results[0], figures.terms)
             if self._loss_term is not None:
-                term_accumulator.add(loss, results[1], batch.size)
+                term_accumulator.add(figures.loss, results[1], batch.size)
 
             examples += batch.size
-            terms += prediction.terms
-            labels += _count_labels(batch, prediction)
-            del prediction  # a language model's logits are too large to keep during the next forward pass
+            terms += figures.terms
+            labels += figures.labels
 
         loss, gradients = loss_accumulator.compute_mean()
         if self._loss_term is not None and self.trainable:
@@ -124,9 +129,9 @@ class Objective:
 
     def _differentiate_batch(
         self, batch: Batch, before_pass: Callable[[Batch], None] | None, *, separates_term: bool
-    ) -> tuple[Prediction, list[Gradients]]:
-        """Return a batch's prediction, and the gradients of its objective: as a whole, or of the loss and of the term."""
-        predictions: list[Prediction] = []
+    ) -> tuple[_BatchFigures, list[Gradients]]:
+        """Return a batch's figures, and the gradients of its objective: as a whole, or of the loss and of the term."""
+        figures: list[_BatchFigures] = []
 
         def compute_values() -> list[torch.Tensor]:
             if before_pass is not None:
@@ -139,11 +144,11 @@ class Objective:
                 prediction, term = self._run_with_term(batch, self._loss_term)
                 values = [prediction.loss, term] if separates_term else [prediction.loss + term]
 
-            predictions.append(prediction)
+            figures.append(_BatchFigures(prediction.loss.detach(), prediction.terms, _count_labels(batch, prediction)))
             return values
 
         results = self.backpropagation.compute_gradients(self.trainable, compute_values)
-        return predictions[0], results
+        return figures[0], results
 
     def _run_with_term(self, batch: Batch, loss_term: LossTerm) -> tuple[Prediction, torch.Tensor]:
         """Run the forward pass, and return its prediction and the value of the loss term.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from functools import cache
+from functools import cache, cached_property
 from typing import TypeAlias
 
 import numpy as np
@@ -41,7 +41,6 @@ class FlatOptimizerStep:
         size = cached.trained_size
         self.optimizer: Optimizer = config.optimizer
         self.clip = config.clip_gradient
-        self.weights = cached.flat[:size]
         self.origin = origin[:size]
         self.proximal = work.proximal
         self.linear = None
@@ -69,12 +68,21 @@ class FlatOptimizerStep:
             multipliers = [
                 torch.full((part.numel(),), factors[name]) for name, part in zip(names, cached.trained, strict=True)
             ]
-            self.factors = torch.cat(multipliers).to(self.weights)
+            self.factors = torch.cat(multipliers).to(self.origin)
+
+    @cached_property
+    def weights(self) -> torch.Tensor:
+        """The module's trained parameters, if they are views of its flat buffer."""
+        return self._cached.flat[: len(self.origin)]
+
+    def list_constants(self) -> list[torch.Tensor]:
+        """Return the tensors that were made for this training, and that each step reads."""
+        return [tensor for tensor in (self.linear, self.frozen_mask, self.factors) if tensor is not None]
 
     def _resume(self, kept: OptimizerState) -> None:
         """Continue from a party's kept state, which from then on refers to the moments that each step changes in place."""
-        size = len(self.weights)
-        kept.moments = [torch.as_tensor(moment[:size]).to(self.weights) for moment in kept.moments]
+        size = len(self.origin)
+        kept.moments = [torch.as_tensor(moment[:size]).to(self.origin) for moment in kept.moments]
         self.first_moment = kept.moments[0]
         if not isinstance(self.optimizer, SGD):
             self.second_moment = kept.moments[1]
@@ -82,7 +90,7 @@ class FlatOptimizerStep:
         if isinstance(kept.steps, int):
             self.count = kept.steps
         else:
-            self.count = torch.from_numpy(kept.steps[:size]).to(self.weights.device)
+            self.count = torch.from_numpy(kept.steps[:size]).to(self.origin.device)
 
     def __call__(self, gradients: tuple[torch.Tensor, ...], rate: float) -> None:
         g, parts = self._cached.steps.get(("gradient", self._trains), self._make_flat_gradient)
@@ -149,7 +157,8 @@ class FlatOptimizerStep:
             self.second_moment = torch.zeros_like(g)
 
         # PyTorch's fused kernel reads each vector only once, but has one step count for all elements.
-        if g.device.type == "cpu" and g.itemsize >= 4 and isinstance(self.count, int) and _has_fused_adam():
+        has_kernel = g.device.type in ("cpu", "cuda") and g.itemsize >= 4
+        if has_kernel and isinstance(self.count, int) and _has_fused_adam():
             _run_fused_adam(adam, weights, g, (self.first_moment, self.second_moment), self.count, rate)
             return
 
@@ -189,7 +198,7 @@ def _run_fused_adam(
         exp_avgs=[moments[0]],
         exp_avg_sqs=[moments[1]],
         max_exp_avg_sqs=[],
-        state_steps=[torch.full((), count, dtype=torch.float32, device="cpu")],
+        state_steps=[torch.full((), count, dtype=torch.float32, device=weights.device)],
         lr=rate,
         beta1=adam.betas[0],
         beta2=adam.betas[1],
