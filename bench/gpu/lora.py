@@ -2,7 +2,8 @@
 
 The bases have the shapes of Llama 3.2 1B and Llama 3 8B, with random bfloat16 weights. The adapters have rank 16, on all
 linear layers. Each site has 32 texts of 250 to 500 tokens, and trains with AdamW in batches of four. The secure sum is
-not emulated, and the loop aggregates nothing. The checkpoints take 19 GB, and stay in the suites' installation folder.
+measured emulated and in full, and the loop aggregates nothing. The checkpoints take 19 GB, and stay in the suites'
+installation folder.
 """
 
 from __future__ import annotations
@@ -33,12 +34,10 @@ _RATE: Final = 0.0002
 _WORDS: Final = 1000
 _END_OF_TEXT: Final = _WORDS - 1
 _IGNORED_LABEL: Final = -100
-_SECURE_SUM: Final = '[{ name = "clip", clip_norm = 20.0 }, { name = "secure_sum" }]'
-_MEAN: Final = '[{ name = "mean" }]'
 _PLAN: Final = """\
 defaults = "0.8"
 protocol = {{ name = "fedavg", rounds = {rounds}, evaluation = {{ every = 0, parties = 0 }} }}
-aggregation = {aggregation}
+aggregation = [{{ name = "clip", clip_norm = 20.0 }}, {{ name = "secure_sum" }}]
 
 [learner]
 name = "torch"
@@ -141,16 +140,15 @@ def _write_texts(folder: Path, texts: Mapping[str, list[list[int]]]) -> None:
         (folder / f"{site}.jsonl").write_text("\n".join(lines), encoding="ascii")
 
 
-def time_hansa(llama: Llama, rounds: int = ROUNDS, secure: bool = True) -> list[float]:
-    """Return the seconds of each round in Hansa, with a secure sum or with the plain mean."""
+def time_hansa(llama: Llama, rounds: int = ROUNDS, is_emulated: bool = True) -> list[float]:
+    """Return the seconds of each round in Hansa, with a secure sum that is emulated or runs all three sites' cryptography."""
     llama.write()
-    aggregation = _SECURE_SUM if secure else _MEAN
     base = (llama.folder / "base").as_posix()
-    plan = _PLAN.format(rounds=rounds, aggregation=aggregation, base=base, rank=_RANK, rate=_RATE, batch=_BATCH)
+    plan = _PLAN.format(rounds=rounds, base=base, rank=_RANK, rate=_RATE, batch=_BATCH)
 
     plan_file = llama.folder / "plan.toml"
     plan_file.write_text(plan, encoding="utf-8")
-    return time_simulation(hs.Plan.load(plan_file))
+    return time_simulation(hs.Plan.load(plan_file), emulate_secure_sums=is_emulated)
 
 
 def time_peft(llama: Llama, rounds: int = ROUNDS) -> list[float]:
@@ -200,11 +198,13 @@ def _compare_case(runner: Runner, case: str, llama: Llama) -> Iterator[Figure]:
     llama.write()  # here, so that it counts towards no contender's memory
 
     theirs = runner.run(case, "reference", partial(time_peft, llama, rounds))
-    ours = runner.run(case, "hansa", partial(time_hansa, llama, rounds))
-    if ours is None or theirs is None:
-        return
-
     reference = on_card(f"peft {version('peft')} loop")
-    yield Figure(case, 1000 * ours.round_seconds, "ms/round", reference, 1000 * theirs.round_seconds)
-    if torch.cuda.is_available():
-        yield Figure(f"{case}/memory", ours.peak_memory, "MiB", reference, theirs.peak_memory)
+
+    for contender, name in (("hansa", case), ("secure", f"{case}/secure")):
+        ours = runner.run(case, contender, partial(time_hansa, llama, rounds, is_emulated=contender == "hansa"))
+        if ours is None or theirs is None:
+            continue
+
+        yield Figure(name, 1000 * ours.round_seconds, "ms/round", reference, 1000 * theirs.round_seconds)
+        if contender == "hansa" and torch.cuda.is_available():
+            yield Figure(f"{case}/memory", ours.peak_memory, "MiB", reference, theirs.peak_memory)

@@ -108,16 +108,15 @@ def plant_non_finite_update(monkeypatch):
 
 
 def plant_persistent_forward(monkeypatch):
-    """DP-SGD loads the weights once, so what a forward pass writes to them stays in the update."""
+    """DP-SGD trains the module's own weights, so what a forward pass writes to them stays in the update."""
     dp_sgd = importlib.import_module("hansa.learners.torch.engines.dp_sgd")
+    objective = dp_sgd.Objective
 
-    class LoadedOnce(dp_sgd.Objective):
-        def restore(self):
-            if not vars(self).get("loaded"):
-                vars(self)["loaded"] = True
-                super().restore()
+    def share_weights(cached, loss, output_shape, weights):
+        cached.write(weights)
+        return objective(cached, loss, output_shape, cached.flat)
 
-    monkeypatch.setattr(dp_sgd, "Objective", LoadedOnce)
+    monkeypatch.setattr(dp_sgd, "Objective", share_weights)
 
 
 def make_embedding():
