@@ -198,7 +198,7 @@ def _write_plans() -> None:
     bundled = make_plan("fedavg", short, BUNDLED_SCRIPT, CLIP, MEAN)
     write_text("bundled.toml", f'name = "scans"\ncode = "bundle"\n{bundled}')
 
-    shares = make_edition_plan("fedavg", f"rounds = 2\n{CREDITS}", SOFTMAX, MEAN, edition="0.6")
+    shares = make_edition_plan("fedavg", f"rounds = 2\n{CREDITS}", SOFTMAX, MEAN)
     write_text("shares.toml", f'name = "shares"\n{shares}')
 
     latest = '[variables]\nlatest = { table = "labs", take = "last", value = "c", time = "day" }\n'

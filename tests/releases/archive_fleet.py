@@ -37,9 +37,9 @@ def store_fleet() -> Table:
 
     The hub and the helper must be running.
     """
-    write_text("phones.toml", make_edition_plan("fleet", SETTINGS, SOFTMAX, TABLES, ROWS))
-    # One round allows no comparison with the served model, and so this edition holds the new model back.
-    write_text("held.toml", make_edition_plan("fleet", SETTINGS, SOFTMAX, TABLES, ROWS, edition="0.6"))
+    write_text("phones.toml", make_edition_plan("fleet", SETTINGS, SOFTMAX, TABLES, ROWS, edition="0.5"))
+    # One round allows no comparison with the served model, and so editions after "0.5" hold the new model back.
+    write_text("held.toml", make_edition_plan("fleet", SETTINGS, SOFTMAX, TABLES, ROWS))
     keys = [run_command("fleet", "key", "--home", f"homes/{name}").strip() for name in ("hub", HELPER)]
 
     with run_gateway() as url:

@@ -81,6 +81,12 @@ ward = { categories = ["east", "west"] }
 """A table with a category and missing values, so that the model file carries a preprocessor."""
 SKEWED_ROWS: Final = ROWS.replace("tables/rows", "tables/skewed")
 """One party measures in another unit, so that its updates are outliers."""
+UNEQUAL_ROWS: Final = """[data]
+source = "csv:tables/rows/*.csv?target=ill"
+parties = 4
+partition = { name = "dirichlet", alpha = 5.0, least = 10 }
+"""
+"""The parties differ in size, so that their weights matter."""
 VISITS: Final = ROWS.replace("tables/rows/*.csv?", "tables/visits/*.csv?person=mrn&")
 """Each patient has three rows."""
 LOADED: Final = """[data]
@@ -104,6 +110,18 @@ source = "csv:tables/dated/*.csv?target=ill&split_by=time:day"
 """The latest rows are held out, so that an edition trains a second time on all rows."""
 FINDINGS: Final = """[data]
 source = "csv:tables/findings/*.csv"
+"""
+STAYS: Final = """[preparation]
+non_negative = true
+
+[data]
+source = "csv:tables/stays/*.csv?target=days"
+"""
+SURVIVAL: Final = """[data]
+source = "csv:tables/survival/*.csv?target=days&event=died"
+"""
+BENDS: Final = """[preparation]
+bends = true
 """
 NOTES: Final = """[embeddings]
 note = "hf:backbone"
@@ -135,6 +153,7 @@ c = { range = [-4, 4] }
 d = { range = [-4, 4] }
 ill = { categories = ["no", "yes"] }
 """
+SHARED_BUDGET: Final = EXAMPLE_BUDGET.replace("[privacy]", '[privacy]\nnoise = "shared"')
 SETUP_BUDGET: Final = """[privacy]
 epsilon = 30.0
 """
@@ -192,18 +211,23 @@ def make_plan(protocol: str, settings: str, *tables: str) -> str:
     return "\n".join([header, *tables])
 
 
-def make_edition_plan(protocol: str, settings: str, *tables: str, edition: str = "0.5") -> str:
-    """Return the text of a plan as :func:`make_plan` does, with an edition of the defaults."""
+def make_edition_plan(protocol: str, settings: str, *tables: str, edition: str = "0.8") -> str:
+    """Return the text of a plan as :func:`make_plan` does, with an edition of the defaults.
+
+    Earlier archives cover the earlier editions, so only a few plans name one of those.
+    """
     return f'defaults = "{edition}"\n' + make_plan(protocol, settings, *tables)
 
 
 CLIP: Final = make_stage("clip", "bound = 5.0")
+TIGHT_CLIP: Final = make_stage("clip", "clip_norm = 0.1")
+"""It changes the updates, so the rounds' records have notes."""
 MEAN: Final = make_stage("mean")
 SECURE_SUM: Final = make_stage("secure_sum")
 CREDITS: Final = 'attribution = { method = "retraining", seeds = 1 }'
 NOISED_MEAN: Final = make_stage("mean", 'weights = "uniform"') + make_stage("gaussian", "noise_multiplier = 0.1")
 SMALL_SECUREBOOST: Final = 'security_level = "toy"\ntrees = { rounds = 6, max_depth = 2 }'
-SCORECARD: Final = 'epochs = 6\nbands = 4\nscorecard = { points = 600, odds = 50, pdo = 20, bad_class = "yes" }'
+SCORECARD: Final = 'epochs = 6\nencryption = "112-bit"\nbands = 4\nscorecard = { points = 600, odds = 50, pdo = 20, bad_class = "yes" }'
 QUARANTINE: Final = make_stage("quarantine", "strikes = 1.5\nfar = 2.5") + make_stage("median")
 
 PLANS: Final = {
@@ -230,35 +254,43 @@ PLANS: Final = {
     "script": make_plan("fedavg", ROUNDS, SCRIPT, SITES),
     "bundle": 'code = "bundle"\n' + make_plan("fedavg", ROUNDS, BUNDLED_SCRIPT, SITES),
     "scales": make_edition_plan("fedavg", "rounds = 6", MLP, SECURE_SUM, UNTIDY_SITES),
-    "secure_trees": make_edition_plan("boosting", "rounds = 6", TREES, SECURE_SUM, UNTIDY_SITES),
+    "secure_trees": make_edition_plan("boosting", "rounds = 6", TREES, SECURE_SUM, UNTIDY_SITES, edition="0.5"),
     "private_trees": make_edition_plan("boosting", "rounds = 6", TREES, SECURE_SUM, EXAMPLE_BUDGET, ROWS),
     "example_dp": make_edition_plan("fedavg", "rounds = 6", SOFTMAX, SECURE_SUM, EXAMPLE_BUDGET, ROWS),
     "estimated_clip": make_plan("fedavg", "rounds = 6\ncohort = 4", SOFTMAX, CLIENT_BUDGET, ROWS),
     "linked": make_edition_plan("fedavg", "rounds = 6", SOFTMAX, LINKED),
-    "fleet": make_edition_plan("fleet", 'population = "phones"\nrounds = 6\ncohort = 3', SOFTMAX, ROWS),
+    "fleet": make_edition_plan(
+        "fleet", 'population = "phones"\nrounds = 6\ncohort = 3\nmin_separation = 1', SOFTMAX, ROWS
+    ),
     "credits": make_edition_plan("fedavg", f"rounds = 4\n{CREDITS}", SOFTMAX, SECURE_SUM, ROWS),
     "transfer": make_edition_plan("transfer_learning", "", COLUMNS),
     "assessed_trees": make_edition_plan("boosting", "rounds = 6", TREES, SECURE_SUM, UNTIDY_SITES, edition="0.6"),
-    "assessed_softmax": make_edition_plan("fedavg", "rounds = 6", SOFTMAX, SECURE_SUM, UNTIDY_SITES, edition="0.6"),
+    "assessed_softmax": make_edition_plan("fedavg", "rounds = 6", SOFTMAX, SECURE_SUM, UNTIDY_SITES),
     "private_setup": 'target = "ill"\n'
-    + make_edition_plan("boosting", "rounds = 6", TREES, SECURE_SUM, SETUP_BUDGET, ROWS, edition="0.6"),
+    + make_edition_plan("boosting", "rounds = 6", TREES, SECURE_SUM, SETUP_BUDGET, ROWS),
     "secureboost": make_edition_plan("secureboost", SMALL_SECUREBOOST, COLUMNS, edition="0.6"),
-    "ridge_regression": make_edition_plan("mpc_regression", "epochs = 6", COLUMNS, edition="0.6"),
-    "split_learning": make_edition_plan("split_learning", "epochs = 6", COLUMNS, edition="0.6"),
-    "proposed_trees": make_edition_plan("boosting", "rounds = 6", TREES, SECURE_SUM, UNTIDY_SITES, edition="0.7"),
-    "refitted_trees": make_edition_plan("boosting", "rounds = 6", TREES, SECURE_SUM, DATED_ROWS, edition="0.7"),
+    "ridge_regression": make_edition_plan("mpc_regression", "epochs = 6", COLUMNS),
+    "split_learning": make_edition_plan("split_learning", "epochs = 6", COLUMNS),
+    "proposed_trees": make_edition_plan("boosting", "rounds = 6", TREES, SECURE_SUM, UNTIDY_SITES),
+    "refitted_trees": make_edition_plan("boosting", "rounds = 6", TREES, SECURE_SUM, DATED_ROWS),
     "refitted_softmax": make_edition_plan("fedavg", "rounds = 6", SOFTMAX, SECURE_SUM, DATED_ROWS, edition="0.7"),
-    "penalties": make_edition_plan("fedavg", "rounds = 6", SOFTMAX_WITH_PENALTIES, UNTIDY_SITES, edition="0.7"),
+    "penalties": make_edition_plan("fedavg", "rounds = 6", SOFTMAX_WITH_PENALTIES, UNTIDY_SITES),
     "findings": 'targets = ["ill", "frail"]\n'
-    + make_edition_plan("fedavg", "rounds = 6", LINEAR, SECURE_SUM, FINDINGS, edition="0.7"),
-    "whole_notes": make_edition_plan("fedavg", "rounds = 6", SOFTMAX, NOTES, edition="0.7"),
-    "scorecard": make_edition_plan("mpc_regression", SCORECARD, COLUMNS, edition="0.7"),
-    "keyed_secureboost": make_edition_plan("secureboost", SMALL_SECUREBOOST, COLUMNS, edition="0.7"),
+    + make_edition_plan("fedavg", "rounds = 6", LINEAR, SECURE_SUM, FINDINGS),
+    "whole_notes": make_edition_plan("fedavg", "rounds = 6", SOFTMAX, NOTES),
+    "scorecard": make_edition_plan("mpc_regression", SCORECARD, COLUMNS),
+    "keyed_secureboost": make_edition_plan("secureboost", SMALL_SECUREBOOST, COLUMNS),
+    "weighted_sum": make_edition_plan("fedavg", "rounds = 6", SOFTMAX, TIGHT_CLIP, SECURE_SUM, UNEQUAL_ROWS),
+    "network": make_edition_plan("fedadam", "rounds = 6", TORCH, LOADED),
+    "bends": make_edition_plan("fedavg", "rounds = 6", SOFTMAX, SECURE_SUM, EXAMPLE_BUDGET, BENDS, ROWS),
+    "shared_noise": make_edition_plan("fedavg", "rounds = 6", SOFTMAX, SECURE_SUM, SHARED_BUDGET, ROWS),
+    "non_negative": make_edition_plan("fedavg", "rounds = 6", LINEAR, SECURE_SUM, STAYS),
+    "hazards": make_edition_plan("boosting", "rounds = 6", TREES, SECURE_SUM, SURVIVAL),
 }
 SCRIPT_PLANS: Final = ("script", "bundle")
 """Their models are bare tensors, which Hansa can neither rebuild nor predict with."""
-SHORT_PLANS: Final = ("transfer",)
-"""They end before the round in which the others are interrupted."""
+UNINTERRUPTED_PLANS: Final = ("transfer", "scorecard")
+"""They have no checkpoint in the round in which the others are interrupted."""
 
 
 class Interruption:
@@ -287,6 +319,8 @@ def write_inputs() -> None:
         row["ward"] = "east" if features[3] > 0 else "west"
         row["frail"] = "yes" if features[3] > features[0] else "no"
         row["day"] = str(np.datetime64("2020-01-01") + number % 60)
+        row["days"] = f"{10 * np.exp(-features[0]):.1f}"
+        row["died"] = "1" if number % 4 else "0"
         row["note"] = "very " * 20 + ("bad" if features[0] > 0 else "good")
         rows.append(row)
 
@@ -297,6 +331,8 @@ def write_inputs() -> None:
         _write_table(f"dated/{name}", own_rows, ["day", "a", "b", "c", "ill"])
         _write_table(f"findings/{name}", own_rows, ["a", "b", "c", "d", "ill", "frail"])
         _write_table(f"notes/{name}", own_rows, ["b", "note", "ill"])
+        _write_table(f"stays/{name}", own_rows, ["a", "b", "c", "days"])
+        _write_table(f"survival/{name}", own_rows, ["a", "b", "c", "days", "died"])
         _write_linked_tables(name, own_rows)
 
         with_gaps = [row if index % 7 else {**row, "a": ""} for index, row in enumerate(own_rows)]
@@ -351,7 +387,7 @@ def _store_run(name: str, text: str) -> Table:
 
     folder = Path("runs", name)
     run = hs.simulate(plan, folder=folder).raise_if_failed()
-    if name not in SHORT_PLANS:
+    if name not in UNINTERRUPTED_PLANS:
         interrupted = hs.simulate(plan, folder=f"{folder}-interrupted", trackers=[Interruption()])
         assert interrupted.status == "interrupted", (name, interrupted.status)
 
@@ -369,6 +405,6 @@ def _store_run(name: str, text: str) -> Table:
         found["model"] = run.params.flat.tolist()
         if name in SCRIPT_PLANS:
             found["bare tensors"] = True
-        elif name != "loader":  # its model has no columns
+        elif name not in ("loader", "network"):  # their models have no columns
             found["predictions"] = saved.predict("tables/new.csv")
     return found

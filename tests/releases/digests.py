@@ -24,7 +24,7 @@ def write_digests(file: Path) -> None:
 
 
 def check_digests(release: Path, breaks: Breaks) -> None:
-    """Compare the plans of a release with their recorded digests and texts. Releases before 0.3.0 recorded none."""
+    """Compare the plans of a release with their recorded digests and texts. Not every release recorded them."""
     if not (release / "digests.json").exists():
         return
 

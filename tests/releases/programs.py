@@ -12,6 +12,9 @@ from tests.releases.harness import TIMEOUT, Breaks, Broken, find_last_error, run
 
 def check_programs(release: Path, breaks: Breaks) -> None:
     """Run each program of a release, and explain and simulate each of its plans, in a copy of their folder."""
+    if not (release / "programs").exists():
+        return
+
     with scratch_folder() as folder:
         shutil.copytree(release / "programs", folder, dirs_exist_ok=True)
         plans = sorted(Path().glob("*.toml"))  # now, because a program may write a deliberately invalid plan

@@ -65,7 +65,10 @@ def main(arguments: list[str]) -> int:
     folder.mkdir(exist_ok=True)
     (HERE / "accepted" / f"{folder.name}.toml").touch()
 
-    writers = {"surface.json": write_surface, "digests.json": write_digests, "stored.tar.xz": write_archive}
+    writers = {"surface.json": write_surface, "stored.tar.xz": write_archive}
+    if (folder / "plans.toml").exists():
+        writers["digests.json"] = write_digests
+
     for name, write in writers.items():
         file = folder / name
         if not file.exists():

@@ -12,7 +12,7 @@ from hansa.deployment.store.backends.migrations import MIGRATIONS
 
 STEP_1_OF_0_1_0 = "854157397f48338c3547013022faab6d584dc5fff4e7ef0280a9016ea27f80cc"
 # The SHA-256 of each migration for SQLite and for PostgreSQL. Release 0.2.0 has 8, 0.3.0 has 12, 0.4.0 has 21,
-# 0.5.0 has 26, 0.6.0 has 29, and 0.7.0 has 30.
+# 0.5.0 has 26, 0.6.0 has 29, and 0.7.0 and 0.8.0 have 30.
 RELEASED = [
     (
         "c4f2b2c93f97f800ef1bd538f11e2ffa0aa7505ac509dd58dc85f0f24ec23361",

@@ -13,7 +13,7 @@ from tests.deployment.conftest import postgresql  # noqa: F401 - a fixture
 from tests.releases.harness import ROOT, Breaks, read_json, run_command, run_machine, scratch_folder
 from tests.releases.record_postgresql import FOLDER, PLACEHOLDER_URL, replace_store_url
 from tests.releases.stored_homes import check_hub, check_nodes
-from tests.releases.versions import COMMITS, PREVIOUS
+from tests.releases.versions import COMMITS
 
 psycopg = pytest.importorskip("psycopg")
 pytestmark = pytest.mark.slow
@@ -46,7 +46,7 @@ open_database(url).close()
 
 # The nodes take most of the time, and test_releases.py starts those of every release beside a hub on SQLite.
 @pytest.mark.essential(cover=[lambda file, starts_nodes: None if starts_nodes else file])
-@pytest.mark.grid(keep=[f"{COMMITS[version]}.tar.xz-with nodes" for version in ("0.2.0", PREVIOUS)])
+@pytest.mark.grid(keep=[f"{COMMITS[version]}.tar.xz-with nodes" for version in ("0.2.0", "0.7.0")])
 @pytest.mark.parametrize("starts_nodes", [False, True], ids=["hub alone", "with nodes"])
 @pytest.mark.parametrize("file", sorted(FOLDER.glob("*.tar.xz")), ids=lambda file: file.name)
 def test_hub_starts_lists_fetches_and_resumes(file, starts_nodes, postgresql):  # noqa: F811

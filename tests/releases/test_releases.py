@@ -19,6 +19,7 @@ HASHES = {
     "5e248edf": "5ef43cf66357216a9109ec575dea21ccb7398c58119e44cb5835393fba72eb91",  # 0.5.0
     "e3d40851": "08140d2c7e2e4cc576cb0eaf92745b38eb485cfd5582acb6e5f3c72e802bf1ca",  # 0.6.0
     "7861df2a": "a20c20839a11d75c091d74834eed01c77cfbe590cb0edd2b50495950371468a3",  # 0.7.0
+    "e5e592c6d": "3cfee6df6cec74188badb3ffc594961f1211908563c360b118d7adfc85928f67",  # 0.8.0
 }
 
 
@@ -45,8 +46,11 @@ def test_plan_digests(commit):
 
 @pytest.mark.slow
 @pytest.mark.essential
-@pytest.mark.parametrize("part", ["programs", "stored"])
-@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize(
+    ("commit", "part"),
+    [(commit, "programs") for commit in RELEASES if (HERE / commit / "programs").exists()]
+    + [(commit, "stored") for commit in RELEASES],
+)
 def test_programs_and_stored_data(commit, part):
     # In a subprocess, because these parts change the working directory, the environment and sys.modules.
     command = [sys.executable, "-m", "tests.releases.check", commit, part]

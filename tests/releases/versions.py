@@ -10,6 +10,7 @@ COMMITS: Final = {
     "0.5.0": "5e248edf",
     "0.6.0": "e3d40851",
     "0.7.0": "7861df2a",
+    "0.8.0": "e5e592c6d",
 }
 PREVIOUS: Final = list(COMMITS)[-1]
 """The release that today's code follows."""
