@@ -1,5 +1,5 @@
 # One image for a hub, nodes and gateways. Build it from the repository's root:
-#   docker build --file packaging/Dockerfile --tag hansa:0.8.0 .
+#   docker build --file packaging/Dockerfile --tag hansa:0.9.0 .
 # For more extras, add --build-arg EXTRAS=torch,xgboost.
 FROM python:3.14-slim-bookworm AS build
 

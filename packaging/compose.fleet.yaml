@@ -21,7 +21,7 @@ x-hardened: &hardened
 
 x-gateway: &gateway
   <<: *hardened
-  image: hansa:0.8.0
+  image: hansa:0.9.0
   command: [gateway, --home, /var/lib/hansa, --listen, "0.0.0.0:7500"]
   environment: {HANSA_HEALTH: "127.0.0.1:7500"}
   # A device may reach any gateway, so all of them need the same secret.
@@ -38,7 +38,7 @@ services:
 
   helper:
     <<: *hardened
-    image: hansa:0.8.0
+    image: hansa:0.9.0
     command: [node, --home, /var/lib/hansa]
     environment: {HANSA_METRICS_LISTEN: "0.0.0.0:9464"}
     volumes: ["helper:/var/lib/hansa"]

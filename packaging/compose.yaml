@@ -3,7 +3,7 @@
 name: hansa
 
 x-party: &party
-  image: hansa:0.8.0
+  image: hansa:0.9.0
   user: "10001:10001"
   init: true
   read_only: true

@@ -32,7 +32,7 @@ local requests, index = {}, 0
 function init(arguments)
   for token in io.lines(arguments[1]) do
     local headers = {["Authorization"] = "Bearer " .. token, ["Content-Type"] = "application/json"}
-    requests[#requests + 1] = wrk.format("POST", nil, headers, '{"sdk":"typescript/0.8.0","eligible_from":{}}')
+    requests[#requests + 1] = wrk.format("POST", nil, headers, '{"sdk":"typescript/0.9.0","eligible_from":{}}')
   end
 end
 function request()

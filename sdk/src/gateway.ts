@@ -19,7 +19,7 @@ import {
 } from "./protocol/documents.js";
 import type { Report } from "./protocol/report.js";
 
-export const SDK_NAME = "typescript/0.8.0";
+export const SDK_NAME = "typescript/0.9.0";
 
 const MAX_DOCUMENT_BYTES = 4_000_000;
 const MAX_BACKOFF_SECONDS = 60;

@@ -15,7 +15,7 @@ Simulate FedAvg on a non-IID partition::
 
 from hansa import _compat, _lazy, _parts
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 
 __all__, __getattr__, __dir__ = _lazy.attach(__name__)
 __all__.append("__version__")

@@ -1,6 +1,6 @@
 # One release is one machine of a federation: a hub or a node, such as a fleet's helper. Or it is a set of gateways.
 role: hub # or "node" or "gateway"
-image: hansa:0.8.0
+image: hansa:0.9.0
 env: {} # environment variables, such as https_proxy and no_proxy
 secret: "" # an existing Secret whose keys become environment variables, such as PGPASSWORD or AWS_ACCESS_KEY_ID
 serviceAccount: "" # an existing ServiceAccount, such as one that is bound to an IAM role for S3

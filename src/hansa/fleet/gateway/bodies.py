@@ -43,7 +43,7 @@ class CheckIn(msgspec.Struct, frozen=True, gc=False):
     """A device's request for a task.
 
     Args:
-        sdk: the SDK's name and version, such as ``typescript/0.8.0``.
+        sdk: the SDK's name and version, such as ``typescript/0.9.0``.
         eligible_from: by run ID, the first round that the device may join; 2147483647 for never. Other runs are open to it.
         protocol: the highest protocol that the device carries out. It gets no task of a higher one.
         interface: the summary of the app's interface. It gets no task whose model differs in one of these parts.
