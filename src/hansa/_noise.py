@@ -9,7 +9,7 @@ the discrete Gaussian with the standard deviation s = 2^11, by inverting its 128
 
     z = z_0 K^2 + z_1 K + z_2,   with K = s / 2
 
-Each digit smooths out the gaps of those before it. By the convolution theorem, every probability of z is then that of the
+Multiplying a digit by K leaves gaps between its values, which the next digit fills smoothly. By the convolution theorem, every probability of z is then that of the
 discrete Gaussian with the variance s^2 (K^4 + K^2 + 1), up to a relative error of about exp(-2 pi^2 (s / K)^2) = 2^-113.
 With the table's own error, the total variation distance is below 2^-100.
 
@@ -53,7 +53,7 @@ FRACTION_BITS: Final = 192
 """The fractional bits of a probability while a table is built."""
 
 _UNREAD_BITS: Final = 12
-"""The low bits of a word on which its digit does not depend, in 98 % of all words."""
+"""A digit is drawn from a *word* of 32 random bits. For 98 % of all words, the *prefix* without these low bits decides it."""
 _UNDECIDED: Final = np.iinfo(np.int16).min
 _ZEROS: Final = memoryview(bytes(2**18))
 _AES_BLOCK: Final = 16
@@ -148,10 +148,10 @@ def draw_steps(stream: SecretStream, first: int, count: int, n_digits: int = DIG
 
 
 class DigitTable(NamedTuple):
-    """The CDF of a digit. A digit is the number of entries at or below a uniform 128-bit number, less ``reach``.
+    """The CDF of a digit. A digit is the number of entries at or below a uniform 128-bit number, minus ``reach``.
 
     Args:
-        cdf: the entries, less 2^127, so that their high words are signed like PyTorch's integers.
+        cdf: the entries minus 2^127, so that their high words are signed like PyTorch's integers.
         high_words: the high 32 bits of each entry.
         digits_by_prefix: the digit for all words with the same high bits, or ``_UNDECIDED`` if they have several.
         reach: the largest digit.
@@ -176,6 +176,7 @@ def get_digit_table() -> DigitTable:
     cdf = [entry - 2**127 for entry in lower_half] + [2**127 - entry for entry in reversed(lower_half)]
     high_words = np.array([entry >> 96 for entry in cdf], np.int32)
 
+    # All prefixes between those of two consecutive entries have the same digit. A prefix of an entry has several.
     n_prefixes = 2 ** (32 - _UNREAD_BITS)
     entry_prefixes = (high_words >> _UNREAD_BITS) + n_prefixes // 2
     prefixes_per_digit = np.diff(entry_prefixes, prepend=0, append=n_prefixes)
@@ -214,7 +215,8 @@ def build_lower_cdf(list_masses: Callable[[Fraction, int], list[int]], variance:
     reach = math.ceil(TAIL_STDDEVS * math.sqrt(variance)) + 20
     half = list_masses(Fraction(variance), reach)
 
-    # Multiplying by 2^768 / total and dropping 640 bits normalizes an entry to 128 bits without a division.
+    # Multiplying by 2^768 / total and dropping 640 bits normalizes an entry to 128 bits without a division. The
+    # entries are at least 1, so that their mirror images in the upper half stay below 2^128.
     total_mass = 2 * sum(half) - half[0]
     factor = 2**768 // total_mass
     cumulative_masses = accumulate(reversed(half[1:]))

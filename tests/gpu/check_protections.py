@@ -4,9 +4,11 @@ from dataclasses import MISSING, fields
 
 import numpy as np
 import pytest
+from torch import nn
 
 import hansa as hs
 from hansa.config import registry
+from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
 from hansa.core.pipeline_typing import compose
 from hansa.core.rng import Key
@@ -121,3 +123,18 @@ def test_run_with_dp_sgd(network, noise):
 @pytest.mark.parametrize("noise", ["own", "shared"])
 def test_run_with_dp_sgd_and_dropout(noise):
     assert_repeats(lambda device: run_with_dp_sgd(with_dropout, noise, device, rounds=2))
+
+
+def test_dp_sgd_drops_an_example_with_a_token_outside_the_embedding():
+    tokens = np.random.default_rng(0).integers(5, size=(12, 3))
+    tokens[[2, 7], 1] = [5, -1]
+    data = Examples(tokens, tokens[:, 0] % 2)
+
+    def model():
+        return nn.Sequential(nn.Embedding(5, 4), nn.Flatten(), nn.Linear(12, 2))
+
+    def compute(device):
+        learner = Torch(model=model, device=device, dp_sgd=DPSGDConfig(0.01), batch_size=12, steps=3)
+        return learner.fit(learner.init(Key.root(0), data), data, LocalWork(), Key.of_secret(bytes(32))).delta.array
+
+    assert_same_on_both(compute)

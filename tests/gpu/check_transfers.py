@@ -15,7 +15,6 @@ from hansa.aggregation.secure.update_encoding import encode_update, sum_encoded_
 from hansa.client.round_spec import PrivateSpec
 from hansa.client.torch import noise
 from hansa.client.torch.private_round import PrivateRound
-from hansa.client.torch_internals import clear_cublas_workspaces
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
@@ -130,7 +129,7 @@ def test_a_simulation_frees_its_memory(backend):
         learner = Torch(model=lambda: nn.Sequential(nn.Linear(WIDTH, width), nn.Linear(width, 2)), device=DEVICE)
         simulate(hs.FedAvg(rounds=2, cohort=2), learner, hs.data.arrays(X, Y).partition(hs.data.IID(), parties=2))
         gc.collect()
-        clear_cublas_workspaces()
+        torch._C._cuda_clearCublasWorkspaces()
         return torch.accelerator.memory_allocated()
 
     if DEVICE != "cuda":

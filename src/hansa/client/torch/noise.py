@@ -19,7 +19,7 @@ MAX_WORDS: Final = 2**26
 """The words that a caller should read at a time, which bounds the memory of their intermediate results."""
 _THREAD_WORDS: Final = 2**19
 _MAX_THREADS: Final = 8
-"""More threads would fill the buffer faster than the bus can carry it."""
+"""Further threads would gain nothing, because the bus to the device is then the limit."""
 
 
 def read_words(stream: SecretStream, first: int, count: int, device: torch.device) -> torch.Tensor:
@@ -70,10 +70,10 @@ def _draw_digits(stream: SecretStream, first_word: int, count: int, device: torc
     high_words = _upload_high_words(device)
     words = read_words(stream, first_word, count, device)
 
-    # The first high word is the smallest int32, so every word has an entry at or below it.
+    # Find the index of the last entry at or below each word. The first entry is the smallest int32, so it needs no search.
     last_entries = torch.searchsorted(high_words[1:], words, right=True, out_int32=True)
     ties = (high_words.index_select(0, last_entries) == words).nonzero()[:, 0]
-    digits = last_entries.add_(1 - table.reach)
+    digits = last_entries.add_(1 - table.reach)  # an entry's index is one less than the number of entries up to it
 
     if len(ties):
         positions, tied_words = torch.stack([ties, words[ties].long()]).tolist()

@@ -1,7 +1,7 @@
 """Makes a node that joins on a machine with a GPU offer it to its runs.
 
-The grant is a line of ``node.toml``, and not the default of ``[limits] gpus``. An existing home thus grants nothing new, and
-an owner sees what a new one grants.
+The grant is a line of ``node.toml``, and not the default of ``[limits] gpus``. A node that has joined earlier thus
+grants nothing new, and the owner of a new node sees what it grants.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ def strip_gpu_offer(text: str) -> str:
 
 
 def _has_nvidia_gpu() -> bool:
-    """Return whether NVIDIA's driver lists a GPU. Its files would not tell, since a container without one sees some."""
+    """Return whether NVIDIA's driver lists a GPU. The driver's files are no proof, since a container without a GPU has them too."""
     try:
         output = subprocess.check_output(DRIVER_PROBE_COMMAND, timeout=hardware.TIMEOUT)  # noqa: S603
     except OSError, subprocess.SubprocessError:

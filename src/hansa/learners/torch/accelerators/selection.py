@@ -162,7 +162,7 @@ class _Gate:
 
     def _make_probe(self) -> ModelProbe:
         module = build(self._config.model, self._x_shape, self._seed)
-        private_copy = CachedModule(module, self._config.device, self._seed, has_views=self._config.uses_views)
+        private_copy = CachedModule(module, self._config.device, self._seed)
         return ModelProbe(private_copy, perturb_parameters(private_copy), self._x_shape)
 
     def _run_once(self, key: object, check: Callable[[], Any]) -> Any:

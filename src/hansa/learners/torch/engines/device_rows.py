@@ -23,6 +23,7 @@ _BLOCK_ELEMENTS: Final = 2**25
 """The elements that are converted to float64 at a time."""
 
 _LIVING: Final[WeakSet[DeviceRows]] = WeakSet()
+"""The rows that are still in use, and so count towards that share."""
 
 
 def make_rows(matrix: torch.Tensor) -> Rows:

@@ -7,7 +7,7 @@ is a scratch copy: whatever a forward pass or a hook writes to it is discarded.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 
 import torch
@@ -124,8 +124,8 @@ def _train(
                 clipped_sum += group_sum
                 errors += group_errors
 
-        add_noise = _prepare_noise(cached, private_steps, key, index)
-        optimizer.apply(objective.weights[: cached.trained_size], add_noise(clipped_sum), rate)
+        gradient = _compute_noisy_mean(clipped_sum, private_steps, key, index)
+        optimizer.apply(objective.weights[: cached.trained_size], gradient, rate)
 
     objective.restore()
 
@@ -137,13 +137,11 @@ def _train(
     return objective.weights
 
 
-def _prepare_noise(
-    cached: CachedModule, private_steps: PrivateSteps, key: bytes, step: int
-) -> Callable[[torch.Tensor], torch.Tensor]:
-    """Return the function from a step's clipped sum to its noisy mean. An accelerator draws the noise meanwhile."""
-    device = cached.device
+def _compute_noisy_mean(total: torch.Tensor, private_steps: PrivateSteps, key: bytes, step: int) -> torch.Tensor:
+    """Return :meth:`PrivateSteps.mean` of a step's clipped sum, which stays on an accelerator where it can."""
+    device = total.device
     if device.type == "cpu" or not supports_float64(device) or private_steps.share_step is not None:
-        return lambda total: tensor_of(private_steps.mean(array_of(total), key, step)).to(device)
+        return tensor_of(private_steps.mean(array_of(total), key, step)).to(device)
 
-    noise_steps = draw_steps(SecretStream(private_steps.noise_key(key, step)), cached.trained_size, device)
-    return lambda total: add_steps(total, private_steps.stddev, noise_steps).div_(private_steps.divisor)
+    noise_steps = draw_steps(SecretStream(private_steps.noise_key(key, step)), len(total), device)
+    return add_steps(total, private_steps.stddev, noise_steps).div_(private_steps.divisor)

@@ -68,7 +68,11 @@ def count_held_elements(layer: nn.Module, output_elements: int) -> int:
     positions = output_elements // len(layer.weight)
     if positions == 1 and isinstance(layer, nn.Linear):
         return 0
-    return _count_ghost_elements(layer.weight, positions) if _suits_ghost(layer, positions) else n_parameters
+    if _suits_ghost(layer, positions):
+        return _count_ghost_elements(layer.weight, positions)
+    if isinstance(layer, nn.Linear) or not _uses_patches(layer, positions):
+        return n_parameters
+    return n_parameters + positions * layer.weight[0].numel()
 
 
 def _count_ghost_elements(weight: torch.Tensor, positions: int) -> int:
@@ -80,6 +84,11 @@ def _suits_ghost(layer: nn.Linear | Convolution, positions: int) -> bool:
     """Return whether ghost clipping needs less memory than the layer's per-sample gradients."""
     has_groups = getattr(layer, "groups", 1) > 1
     return not has_groups and _count_ghost_elements(layer.weight, positions) < layer.weight.numel()
+
+
+def _uses_patches(layer: Convolution, positions: int) -> bool:
+    """Return whether a convolution is treated as a linear layer. Otherwise, each example is a group of a grouped one."""
+    return _suits_ghost(layer, positions) or (not layer.weight.is_cpu and layer.groups == 1)
 
 
 def _dense(layer: nn.Linear, activation: torch.Tensor, grad_output: torch.Tensor) -> LayerGradients:
@@ -112,8 +121,8 @@ def _dense_over_positions(
     wide_grad_output = move_for_float64(grad_output).double()
     products = (wide_activation @ wide_activation.mT) * (wide_grad_output @ wide_grad_output.mT)
 
-    # The weighted sum is computed in the model's dtype. Huge terms that cancel would leave a rounding error there which the
-    # norm does not bound, so the norm also counts a tiny share of the terms themselves.
+    # The gradient is a sum of one term for each position. If huge terms cancel, their rounding error could exceed the clip
+    # norm. Adding eps * T * sum(|term|^2) limits the clipped terms to 1 / sqrt(eps) clip norms, and so that error to sqrt(eps).
     squared_terms = activation.shape[1] * products.diagonal(dim1=1, dim2=2).sum(1)
     squared_norms = products.sum((1, 2)) + torch.finfo(activation.dtype).eps * squared_terms
     for gradients in bias_gradients:
@@ -121,7 +130,15 @@ def _dense_over_positions(
 
     def weighted_sums(factors: torch.Tensor) -> list[torch.Tensor]:
         scaled = (grad_output * factors[:, None, None]).flatten(0, 1)
-        return [scaled.T @ activation.flatten(0, 1), *(factors @ gradients for gradients in bias_gradients)]
+        inputs = activation.flatten(0, 1)
+        if (
+            inputs.is_cuda and torch.backends.cuda.matmul.fp32_precision == "tf32"
+        ):  # it would round by far more than eps
+            weight_sum = (scaled.double().T @ inputs.double()).to(inputs.dtype)
+        else:
+            weight_sum = scaled.T @ inputs
+
+        return [weight_sum, *(factors @ gradients for gradients in bias_gradients)]
 
     return LayerGradients(squared_norms, weighted_sums)
 
@@ -129,10 +146,9 @@ def _dense_over_positions(
 def _convolution(layer: Convolution, activation: torch.Tensor, grad_output: torch.Tensor) -> LayerGradients:
     """Compute a convolution's per-sample gradients from its patches, or by a grouped convolution."""
     positions = grad_output.shape[2:].numel()
-    if _suits_ghost(layer, positions) or (not activation.is_cpu and layer.groups == 1):
+    if _uses_patches(layer, positions):
         return _dense_over_positions(layer, _extract_patches(layer, activation), grad_output.flatten(2).mT)
 
-    # Each example is a group.
     weight = layer.weight
     count = len(activation)
     weight_grads = _CONV_WEIGHT_GRADS[activation.ndim](

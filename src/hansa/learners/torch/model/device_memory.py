@@ -11,13 +11,7 @@ _ASSUMED_BYTES: Final = 8 * 2**30
 
 
 def get_total_memory(device: torch.device) -> int:
-    """Return a device's bytes. Unlike the free ones, they are the same in every run, so results may depend on them."""
+    """Return a device's bytes. They are the same in every run, so a choice that changes rounding can safely use them."""
     if device.type != "cuda":
         return _ASSUMED_BYTES
     return int(torch.cuda.get_device_properties(device).total_memory)
-
-
-def get_free_memory(device: torch.device) -> int:
-    """Return the bytes that a CUDA device can still give to new streams and graphs, which reuse none of PyTorch's cache."""
-    free, _ = torch.cuda.mem_get_info(device)
-    return free
