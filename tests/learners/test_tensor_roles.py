@@ -188,11 +188,6 @@ def test_head_of_lazy_data_comes_from_the_static_graph(model, head):
         assert find_head(learner, LocalData.empty()) == head
 
 
-@pytest.mark.filterwarnings("ignore:.*torch.jit")
-def test_head_of_torchscript_is_the_output_layer():
-    assert find_head(make_learner(lambda: torch.jit.script(HeadFirst())), EXAMPLES) == HEAD
-
-
 @pytest.mark.slow
 def test_head_of_a_transformer_is_its_output_layer(tmp_path):
     transformers, _ = pytest.importorskip("transformers"), pytest.importorskip("peft")

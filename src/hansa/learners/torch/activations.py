@@ -49,7 +49,7 @@ def _measure_activations(cached: CachedModule, shape: tuple[int, ...]) -> tuple[
         sizes.append(elements // _TRIAL_ROWS)
 
     x = cached.features(np.zeros((_TRIAL_ROWS, *shape), np.int64))
-    layers = [layer for layer in cached.module.modules() if not isinstance(layer, torch.jit.ScriptModule)]
+    layers = list(cached.module.modules())
     leaves = [layer for layer in layers if not list(layer.children())]
     hooks = [layer.register_forward_hook(record) for layer in leaves]
     # The trial pass must leave the model as it was.

@@ -200,9 +200,8 @@ def _visit_ports(module: nn.Module, visit: Callable[[Port, list[Tensor]], None])
 
     with ExitStack() as hooks:
         for name, layer in module.named_modules():
-            if not isinstance(layer, torch.jit.ScriptModule):  # it accepts no hooks
-                hooks.enter_context(layer.register_forward_pre_hook(partial(enter, name), with_kwargs=True))
-                hooks.enter_context(layer.register_forward_hook(leave))
+            hooks.enter_context(layer.register_forward_pre_hook(partial(enter, name), with_kwargs=True))
+            hooks.enter_context(layer.register_forward_hook(leave))
         yield
 
 

@@ -8,7 +8,6 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import final
 
-import torch
 from torch import nn
 
 from hansa.client.torch_internals import get_next_node_number, get_running_node_number
@@ -30,9 +29,6 @@ class Locations:
         """Follow ``model`` within the context."""
         with ExitStack() as hooks:
             for name, layer in model.named_modules():
-                if isinstance(layer, torch.jit.ScriptModule):  # it accepts no hooks
-                    continue
-
                 kind = type(layer).__name__
                 location = f"layer {name!r} ({kind})" if name else f"model {kind}"
                 hooks.enter_context(layer.register_forward_pre_hook(partial(self._enter, location), prepend=True))

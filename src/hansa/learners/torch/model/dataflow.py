@@ -18,7 +18,7 @@ from torch import fx, nn
 from torch.nn.utils.parametrize import is_parametrized
 from torch.overrides import TorchFunctionMode
 
-from hansa.client.torch_internals import BATCH_NORM, EagerMode
+from hansa.client.torch_internals import BATCH_NORM
 from hansa.core.model.layers import Flow, LayerGroup, merge_flows
 from hansa.core.params import Layout
 from hansa.learners.torch.global_rng import forked
@@ -173,13 +173,11 @@ def _trace_call(
     cached: CachedModule, tensors: Mapping[str, torch.Tensor], inputs: Any, forward: Callable[[], Any]
 ) -> _Trace:
     """Trace a call of the module in evaluation mode, which leaves the module and the global RNGs as they were."""
-    is_scripted = any(isinstance(part, torch.jit.ScriptModule) for part in cached.module.modules())
     trace = _Trace(inputs, tensors, cached.layout.buffers)
-    mode = _ScriptTrace(trace) if is_scripted else trace
 
     with cached.preserve_state(), torch.no_grad(), forked(cached.device, user_code=True):
         cached.set_training(False)
-        with mode:
+        with trace:
             output = forward()
 
     trace.finish(output)
@@ -237,20 +235,6 @@ class _Trace(TorchFunctionMode):
                 self._flows[id(tensor)] = tensor, flow
 
         return result
-
-
-@final
-class _ScriptTrace(EagerMode):  # type: ignore[no-untyped-call]
-    """Feeds a trace with ATen operations, since TorchScript bypasses ``__torch_function__``."""
-
-    def __init__(self, trace: _Trace) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
-        self._trace = trace
-
-    def __torch_dispatch__(
-        self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
-    ) -> Any:
-        return self._trace.__torch_function__(func, types, args, kwargs)
 
 
 def _iter_tensors(value: Any) -> Iterator[torch.Tensor]:

@@ -563,11 +563,7 @@ class CachedModule:
             return hook
 
         leaves = [(name, part) for name, part in self.module.named_modules() if not list(part.children())]
-        hooks = [
-            part.register_forward_pre_hook(watch(name))
-            for name, part in leaves
-            if not isinstance(part, torch.jit.ScriptModule)
-        ]
+        hooks = [part.register_forward_pre_hook(watch(name)) for name, part in leaves]
 
         x = torch.zeros((2, *x_shape), dtype=dtype, device=self.device)
         try:
