@@ -10,8 +10,7 @@ which has no other path, reports the name. Each name is a string, which lets a t
 from __future__ import annotations
 
 import pkgutil
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
@@ -210,7 +209,7 @@ unwrap_batched: Callable[..., tuple[torch.Tensor, int | None]] = _require("torch
 safe_softmax = _require("torch:ops.aten._safe_softmax")
 
 
-# ATen operators, for the export to devices and for finding the head of a TorchScript model
+# ATen operators, for the export to devices
 
 if TYPE_CHECKING:
     from torch._ops import OpOverload as OpOverload  # noqa: PLC0414 - exported for annotations
@@ -236,18 +235,6 @@ get_storage_address = _make_reader("_cdata")
 _COMPOSITE = _find("torch:_C.DispatchKey.CompositeImplicitAutograd", None)
 _has_kernel = _require("torch:_C._dispatch_has_kernel_for_dispatch_key")
 _get_kernel_caller = _make_reader("_op_dk")
-
-
-@contextmanager
-def announce_tracing() -> Iterator[None]:
-    """Make ``torch.compiler.is_compiling()`` true, so that libraries avoid shortcuts that depend on a tensor's values."""
-    flags = vars(torch.compiler)
-    was_compiling = flags.get("_is_compiling_flag", False)
-    flags["_is_compiling_flag"] = True
-    try:
-        yield
-    finally:
-        flags["_is_compiling_flag"] = was_compiling
 
 
 def is_composite(operator: Any) -> bool:

@@ -1,6 +1,7 @@
 """With a prefix, a device computes what the learner does, downloads frozen weights once, and encodes an example once."""
 
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import onnx
@@ -136,6 +137,23 @@ def test_an_encoder_with_dropout_keeps_it(prefix):
     assert model.interface.noise_size > 0
     assert model.graphs.files.describe().protocol == 1 + prefix
     np.testing.assert_allclose(model.predict(SENTENCES.x), learner.predict(params, SENTENCES.x), atol=1e-5)
+
+
+def test_only_the_traced_code_is_told_that_it_is_compiled():
+    answers, kept_functions = set(), []
+
+    def forward(self, x):
+        kept_functions.append(torch.compiler.is_compiling)  # as a module does that is first imported here
+        with ThreadPoolExecutor(1) as other_thread:
+            answers.add((torch.compiler.is_compiling(), other_thread.submit(torch.compiler.is_compiling).result()))
+        return self.head(x)
+
+    original = torch.compiler.is_compiling
+    export(Torch(model=lambda: Custom(forward, head=nn.Linear(40, 3)), batch_size=4), NUMBERS)
+
+    assert answers == {(False, False), (True, False)}  # the model also runs outside the trace
+    assert not any(is_compiling() for is_compiling in kept_functions)
+    assert torch.compiler.is_compiling is original
 
 
 @pytest.fixture(scope="module")

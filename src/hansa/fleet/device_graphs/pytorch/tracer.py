@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any, Final, final
+from unittest.mock import patch
 
 import torch
 import torch.nn.functional as F
@@ -18,7 +20,6 @@ from torch.overrides import TorchFunctionMode
 from hansa.client.torch_internals import (
     EagerMode,
     OpOverload,
-    announce_tracing,
     decomposition_table,
     disable_dispatch_modes,
     get_schema,
@@ -53,6 +54,21 @@ _REMEDIES: Final = {
     "embedding_renorm_": "remove max_norm",
 }
 
+_IS_TRACING: Final = ContextVar("is_tracing", default=False)
+
+
+@contextmanager
+def _announce_tracing() -> Iterator[None]:
+    """Make ``torch.compiler.is_compiling()`` true, so that libraries avoid shortcuts that depend on a tensor's values."""
+    is_compiling = torch.compiler.is_compiling
+
+    # A constant would also mislead other threads, and any module that imports the function during the trace and keeps it.
+    def is_tracing_or_compiling() -> bool:
+        return _IS_TRACING.get() or is_compiling()
+
+    with _IS_TRACING.set(True), patch.object(torch.compiler, "is_compiling", is_tracing_or_compiling):
+        yield
+
 
 class _Untranslatable(Exception):
     """No rule or decomposition leads from an operator to ONNX."""
@@ -77,7 +93,7 @@ class Tracer(EagerMode):  # type: ignore[no-untyped-call]
     @contextmanager
     def record(self) -> Iterator[None]:
         """Trace the code within the context."""
-        with announce_tracing(), _FunctionInterceptor(self._reject_conversion), self:
+        with _announce_tracing(), _FunctionInterceptor(self._reject_conversion), self:
             yield
 
     @contextmanager
