@@ -16,6 +16,9 @@ UV := $(BIN)/uv pip install --python $(BIN)/python --constraint constraints.txt 
 install_packages = $(UV) $(1) || { echo "uv failed, so pip installs the packages; a few minutes, once"; $(PIP) $(1); }
 PYTEST := $(BIN)/python -m pytest -q $(PYTEST_OPTIONS)
 SDK := sdk/dist/types/api.d.ts
+# MONAI and PyTorch Geometric import only with a PyTorch that still has TorchScript. This is the last such release.
+OLDER_TORCH_VERSION := 2.15.0
+OLDER_TORCH := $(VENV)/older-torch/.installed-$(OLDER_TORCH_VERSION)
 
 .DEFAULT_GOAL := help
 .PHONY: help demo demo-private demo-devices install test test-training test-others essential slow explore gpu windows check format lint types docs sdk phone packaging smoke lowest bench clean
@@ -23,7 +26,7 @@ SDK := sdk/dist/types/api.d.ts
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-install: $(VENV)/.hansa-dev $(VENV)/flower/.installed $(VENV)/.model $(VENV)/packaging/.linters ## install what the tests and checks need
+install: $(VENV)/.hansa-dev $(VENV)/flower/.installed $(OLDER_TORCH) $(VENV)/.model $(VENV)/packaging/.linters ## install what the tests and checks need
 
 demo: $(VENV)/.hansa-base ## go from four hospitals' CSV files to predictions, with a hub and nodes as local processes
 	@$(BIN)/hansa demo
@@ -48,7 +51,7 @@ test-others:
 	@$(PYTEST) -m "not slow" $(addprefix --ignore=,$(TRAINING_TESTS)) tests docs README.md
 
 # Without npm, the tests that need the TypeScript SDK skip.
-SLOW_NEEDS := $(VENV)/.hansa-dev $(VENV)/flower/.installed $(VENV)/.model $(if $(shell command -v npm),$(SDK))
+SLOW_NEEDS := $(VENV)/.hansa-dev $(VENV)/flower/.installed $(OLDER_TORCH) $(VENV)/.model $(if $(shell command -v npm),$(SDK))
 TESTS ?= tests
 
 SLOW_PYTEST := PYTHONPATH=$(abspath $(VENV)/flower) $(PYTEST) -n $(WORKERS) --dist worksteal --durations=20 -ra --ignore=tests/windows
@@ -147,6 +150,16 @@ $(VENV)/flower/.installed: Makefile | $(VENV)/.hansa-dev
 	@for version in 1.0 1.9 1.11 1.18; do \
 	  $(PIP) --no-deps --upgrade --target $(VENV)/flower/extras/flwr-$$version flwr==$$version.0 || exit 1; done
 	@$(PIP) --no-deps --upgrade --target $(VENV)/flower/extras/hydra hydra-core==1.4.0rc3 omegaconf==2.4.1rc2
+	@touch $@
+
+# The tests marked older_torch use this folder. It shares the dev set's other packages, which saves gigabytes of CUDA
+# libraries. constraints.txt would forbid this version, so the installers run without it.
+$(OLDER_TORCH): | $(VENV)/.hansa-dev
+	@echo "installing PyTorch $(OLDER_TORCH_VERSION) into $(@D)"
+	@rm -rf $(@D)
+	@$(BIN)/uv pip install --quiet --python $(BIN)/python $(addprefix --find-links=,$(PIP_FIND_LINKS)) \
+	  --no-deps --target $(@D) torch==$(OLDER_TORCH_VERSION) \
+	  || $(BIN)/python -m pip install --quiet --no-compile --no-deps --target $(@D) torch==$(OLDER_TORCH_VERSION)
 	@touch $@
 
 # Tests contact no other host, so the pretrained models that they use are downloaded here. Without them, those tests skip.

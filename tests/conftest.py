@@ -20,7 +20,7 @@ from hypothesis.internal.conjecture import providers
 
 from tests.offline import OFFLINE_ENVIRONMENT
 
-pytest_plugins = ["tests.ci.selection", "tests.ci.journal"]
+pytest_plugins = ["tests.ci.selection", "tests.ci.journal", "tests.ci.older_torch"]
 
 ROOT = Path(__file__).resolve().parent.parent
 SOURCE = ROOT / "src"

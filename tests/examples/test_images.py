@@ -37,8 +37,9 @@ def test_sites_learn_colours_with_a_tiny_resnet(run_example, tmp_path, monkeypat
     assert (example.folder / "result.svg").exists()
 
 
+@pytest.mark.essential
+@pytest.mark.older_torch
 def test_segmentation_lowers_the_test_loss(tmp_path):
-    pytest.importorskip("monai")
     from examples.images import segmentation
 
     hospitals = segmentation.write_hospitals(tmp_path, volumes=1)

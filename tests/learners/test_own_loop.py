@@ -23,6 +23,7 @@ PARTIES = {"north": {"rows": 12}, "south": {"rows": 8}, "west": {"rows": 4}}
 IMAGES = hs.data.local(PARTIES, loader=programs.load_images)
 X, Y = programs.draw(10, 3), torch.arange(10) % 2
 make_linear = partial(nn.Linear, 3, 2)
+NEED_TORCHSCRIPT = ("segmentation", "graphs")  # MONAI and PyTorch Geometric use it when they are imported
 
 
 def simulate(protocol, aggregation=None, data=IMAGES, workers=1, **settings):
@@ -36,7 +37,14 @@ def fit(data, **settings):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", programs.PROGRAMS)
+@pytest.mark.essential(keep=NEED_TORCHSCRIPT)
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=pytest.mark.older_torch) if name in NEED_TORCHSCRIPT else name
+        for name in programs.PROGRAMS
+    ],
+)
 def test_program_equals_plain_training_and_runs_behind_secure_sum(name):
     make_model, loader, train = programs.PROGRAMS[name]
     seeds, starts = [], []
