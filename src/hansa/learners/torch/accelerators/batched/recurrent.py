@@ -38,7 +38,7 @@ def run_lstm(
         return _run_fused_lstm(x, h, c, [w_ih, w_hh, *biases])
 
     bias = None if b_ih is None or b_hh is None else b_ih + b_hh
-    outputs, last_c = _LSTM.apply(apply_linear(x, w_ih, bias), h, c, w_hh)  # type: ignore[no-untyped-call]
+    outputs, last_c = _LSTM.apply(apply_linear(x, w_ih, bias), h, c, w_hh)
     return outputs, outputs[:, -1], last_c
 
 
@@ -67,7 +67,7 @@ def run_gru(
     b_hh: torch.Tensor | None = None,
 ) -> Stacks:
     """Return a GRU's outputs and its last hidden state."""
-    outputs = _GRU.apply(apply_linear(x, w_ih, b_ih), h, w_hh, b_hh)  # type: ignore[no-untyped-call]
+    outputs = _GRU.apply(apply_linear(x, w_ih, b_ih), h, w_hh, b_hh)
     return outputs, outputs[:, -1]
 
 

@@ -64,7 +64,7 @@ def multiply(rows: torch.Tensor, matrices: torch.Tensor) -> torch.Tensor:
 def apply_linear(x: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None) -> torch.Tensor:
     """Apply each party's dense layer to the last axis of its part of ``x``."""
     rows = x.reshape(len(x), -1, x.shape[-1])
-    output: torch.Tensor = _Linear.apply(rows, weight, bias)  # type: ignore[no-untyped-call]
+    output: torch.Tensor = _Linear.apply(rows, weight, bias)
     return output.view(*x.shape[:-1], -1)
 
 
@@ -92,7 +92,7 @@ class _Linear(torch.autograd.Function):
 
 def apply_embedding(indices: torch.Tensor, tables: torch.Tensor) -> torch.Tensor:
     """Return the rows of each party's table, shape (parties, rows, features), at its part of ``indices``."""
-    output: torch.Tensor = _Embedding.apply(indices, tables)  # type: ignore[no-untyped-call]
+    output: torch.Tensor = _Embedding.apply(indices, tables)
     return output
 
 

@@ -109,7 +109,7 @@ def fit_layerwise(
         def apply(slot: Slot, x: torch.Tensor) -> torch.Tensor:
             if isinstance(slot, Dropout):
                 return x * masks.draw(slot, x, data.sizes[:, index].tolist())
-            output: torch.Tensor = LayerFunction.apply(normalize(slot.module, x), anchors[slot], layers[slot], step)  # type: ignore[no-untyped-call]
+            output: torch.Tensor = LayerFunction.apply(normalize(slot.module, x), anchors[slot], layers[slot], step)
             return output
 
         x, y = data.batch(index)
