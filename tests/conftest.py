@@ -154,6 +154,11 @@ def pytest_collection_finish() -> None:
     gc.enable()
 
 
+def pytest_unconfigure() -> None:
+    # Triton, which PyTorch imports, would report each of its frozen objects as a leak at the exit.
+    gc.unfreeze()
+
+
 @pytest.fixture(scope="module", autouse=True)
 def freeze_survivors() -> Generator[None]:
     """Keep later collections from rescanning the libraries and caches that a module's tests have loaded.
