@@ -109,8 +109,7 @@ def _find_head_in_graph(graph: fx.Graph, module: nn.Module, layout: Layout) -> f
         else:
             flows[node] = _merge_operands(operands, str(operation), matrices)
 
-    output_node = next(reversed(graph.nodes))
-    head = flows[output_node].head
+    head = flows[graph.output_node()].head
     if not head or head & in_opaque_blocks:
         return None
     return head
