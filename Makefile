@@ -18,7 +18,7 @@ PYTEST := $(BIN)/python -m pytest -q $(PYTEST_OPTIONS)
 SDK := sdk/dist/types/api.d.ts
 # MONAI and PyTorch Geometric import only with a PyTorch that still has TorchScript. This is the last such release.
 OLDER_TORCH_VERSION := 2.15.0
-OLDER_TORCH := $(VENV)/older-torch/.installed-$(OLDER_TORCH_VERSION)
+OLDER_TORCH := $(VENV)/older-torch/site-packages/.installed-$(OLDER_TORCH_VERSION)
 
 .DEFAULT_GOAL := help
 .PHONY: help demo demo-private demo-devices install test test-training test-others essential slow explore gpu windows check format lint types docs sdk phone packaging smoke lowest bench clean
@@ -154,6 +154,7 @@ $(VENV)/flower/.installed: Makefile | $(VENV)/.hansa-dev
 
 # The tests marked older_torch use this folder. It shares the dev set's other packages, which saves gigabytes of CUDA
 # libraries. constraints.txt would forbid this version, so the installers run without it.
+# Outside a folder named site-packages, a simulation would take PyTorch for the user's code, and digest its source.
 $(OLDER_TORCH): | $(VENV)/.hansa-dev
 	@echo "installing PyTorch $(OLDER_TORCH_VERSION) into $(@D)"
 	@rm -rf $(@D)

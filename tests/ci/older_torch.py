@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-FOLDER = Path(sys.prefix, "older-torch")
+FOLDER = Path(sys.prefix, "older-torch", "site-packages")
 
 
 @pytest.hookimpl(tryfirst=True)
