@@ -42,7 +42,7 @@ from hansa.vertical import PSI
 
 HERE = Path(__file__).resolve().parent
 # torch is pinned: an unpinned one may bring builds of several gigabytes.
-TORCH = "torch==2.13.0"
+TORCH = "torch==2.16.0"
 XGBOOST_TREES = 30
 
 
