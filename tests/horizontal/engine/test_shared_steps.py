@@ -2,6 +2,7 @@
 
 import threading
 from dataclasses import replace
+from itertools import product
 
 import dp_accounting as dp
 import msgspec
@@ -119,18 +120,20 @@ def test_a_person_adds_one_clipped_gradient_to_a_step(tmp_path, monkeypatch):
 @pytest.mark.slow
 def test_evaluation_shares_its_noise_too():
     data = make_data((2000,) * 10, test=0.2)
-    widths = {}
-    for noise in ("own", "shared"):
+    total_widths = {"own": 0.0, "shared": 0.0}
+
+    # An interval's width varies by 5 % with the noise, so several seeds are compared.
+    for noise, seed in product(total_widths, range(4)):
         plan = make_plan(10, learner=hs.learners.Softmax(batch_size=2000, metrics=("roc_auc",)))
-        plan = replace(plan, privacy=PrivacyBudget(1.0, unit="example", evaluation_share=0.2, noise=noise))
+        plan = replace(plan, seed=seed, privacy=PrivacyBudget(1.0, unit="example", evaluation_share=0.2, noise=noise))
         run = simulate(plan, data).raise_if_failed()
         (result,) = run.assessments
         low, high = result.interval
         assert result.sites == 10
         assert low < run.metrics["test_roc_auc"] < high
-        widths[noise] = high - low
+        total_widths[noise] += high - low
 
-    assert widths["shared"] < 0.6 * widths["own"]
+    assert total_widths["shared"] < 0.6 * total_widths["own"]
 
 
 @pytest.mark.slow
