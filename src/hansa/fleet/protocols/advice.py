@@ -15,7 +15,7 @@ from hansa.fleet.protocols.duration import describe_devices, describe_time_limit
 from hansa.fleet.protocols.loss_bound import REGRESSION_BOUND
 from hansa.fleet.protocols.settings import FleetProtocol, FleetTerms
 from hansa.fleet.protocols.simulated_devices import Participation
-from hansa.fleet.protocols.sum_check import estimate_noise_growth
+from hansa.fleet.protocols.sum_check import estimate_total_noise
 from hansa.fleet.protocols.training import Fleet
 from hansa.learners.server_optimizers import ServerSGD
 from hansa.plan import Plan
@@ -191,7 +191,7 @@ def _estimate_noise_norm(protocol: Fleet, terms: FleetTerms, size: int, n_report
     multiplier = terms.noise_multiplier
     if isinstance(terms.noise, DPFTRL):
         rounds = protocol.most_rounds
-        multiplier *= estimate_noise_growth(terms, rounds, last_release=0) / math.sqrt(rounds)
+        multiplier *= estimate_total_noise(terms.noise.correlation, rounds) / math.sqrt(rounds)
 
     deviation = multiplier * terms.clip.clip_norm / math.sqrt(1 - protocol.metrics_share)
     return deviation * math.sqrt(size) / n_reports

@@ -55,6 +55,12 @@ def estimate_noise_growth(terms: FleetTerms, round: int, last_release: int) -> f
     return math.sqrt(variances.max())
 
 
+def estimate_total_noise(correlation: Correlation, rounds: int) -> float:
+    """Return the deviation of DP-FTRL's noise on the total of all rounds, in noise multipliers."""
+    totals = _sample_total_noise(correlation, rounds)
+    return math.sqrt(np.square(totals[rounds]).mean())
+
+
 @lru_cache(maxsize=1)
 def _sample_total_noise(correlation: Correlation, rounds: int) -> Array:
     """Return public samples of the noise of all rounds so far, of shape (rounds + 1, samples)."""
