@@ -53,6 +53,7 @@ class DataRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         parties: each party's digests, by name. A large population lists only its first parties.
         examples: the number of training examples, to explain a mismatch; None if it is unknown or private.
         portable: stands in for the digests under another Python version, if they cover the bytecode of a loader or generator.
+            For embedded data it covers all but the features, and stands in if another PyTorch has computed those.
     """
 
     settings: dict[str, Any] = {}
@@ -99,6 +100,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         unverified: the paths that are not covered in full, each with the reason.
         python: the Python version. Digests of bytecode cannot be compared between two versions.
         portable: the digests of source text that then stand in for those of ``code``.
+        embedded_with: the version of PyTorch that computed the plan's embeddings. Another may round them differently.
         checkpoint_key: identifies the checkpoints of this run.
         keeps_former_request: whether the rows were prepared as before 0.6.0, which is so for a manifest without this field.
         predates_0_8: whether the run began under a release whose edition could replace a setting that was stated in Python.
@@ -115,6 +117,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     unverified: dict[str, str] = {}
     python: str = ""
     portable: dict[str, str] = {}
+    embedded_with: str = ""
     checkpoint_key: str = ""
     keeps_former_request: bool = msgspec.field(default=True, name="predates_0_6")
     predates_0_8: bool = True
@@ -143,17 +146,23 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         return {path: (first.get(path), second.get(path)) for path in paths if first.get(path) != second.get(path)}
 
     def list_incomparable(self, current: Manifest) -> list[str]:
-        """Return the paths at which this recorded manifest may differ from ``current`` only because of the Python version.
+        """Return the paths at which this recorded manifest may differ from ``current`` only because of Python or PyTorch.
 
         A path whose portable digest has changed is not among them. Release 0.4.0 recorded no portable digests.
         """
-        if self.python in ("", current.python):
+        has_other_python = self.python not in ("", current.python)
+        if not has_other_python and self.embedded_with == current.embedded_with:
             return []
 
-        paths = [f"code.{path}" for path, text in current.portable.items() if self.portable.get(path, text) == text]
+        paths = []
+        if has_other_python:
+            paths += [
+                f"code.{path}" for path, text in current.portable.items() if self.portable.get(path, text) == text
+            ]
+            paths += [f"{get_data_path(role)}.partition.code" for role in current.data]
+
         for role, record in current.data.items():
             path = get_data_path(role)
-            paths.append(f"{path}.partition.code")
             if record.portable and self.data.get(role, record).portable in ("", record.portable):
                 paths += [f"{path}.digest", f"{path}.content", f"{path}.assignment"]
 

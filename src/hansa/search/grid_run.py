@@ -29,7 +29,7 @@ from hansa.search.grid_cells import Cell, DataProvider, DataRequest, compute_key
 from hansa.search.grid_design import Configuration
 from hansa.search.plan_template import PlanTemplate
 from hansa.simulation.parallel_runs import explain_unsendable
-from hansa.simulation.resume import describe_other_python
+from hansa.simulation.resume import describe_incomparable
 from hansa.simulation.settings import Simulation
 from hansa.simulation.simulate import check_run
 
@@ -157,7 +157,7 @@ class GridRun:
                     and recorded.list_incomparable(manifest)
                     and not _list_changes(recorded, manifest)
                 ):
-                    self._show_new_warnings([(describe_other_python(recorded, manifest), UserWarning)])
+                    self._show_new_warnings([(describe_incomparable(recorded, manifest), UserWarning)])
                     return key
         return ""
 

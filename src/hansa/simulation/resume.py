@@ -166,7 +166,7 @@ class Resumption:
         if _EARLIER_ROUNDS in recorded.unverified:
             unverified[_EARLIER_ROUNDS] = recorded.unverified[_EARLIER_ROUNDS]
         if recorded.list_incomparable(current):
-            unverified[_EARLIER_ROUNDS] = describe_other_python(recorded, current)
+            unverified[_EARLIER_ROUNDS] = describe_incomparable(recorded, current)
 
         return structs.replace(
             current,
@@ -293,12 +293,15 @@ class Resumption:
         return "different data, inputs, faults or devices"
 
 
-def describe_other_python(recorded: Manifest, current: Manifest) -> str:
-    """Return what cannot be verified of a run that began under another version of Python."""
-    return (
-        f"the run began with Python {recorded.python}, whose bytecode differs from that of {current.python}, so it cannot be"
-        f" fully verified that these are unchanged: {', '.join(recorded.list_incomparable(current))}"
-    )
+def describe_incomparable(recorded: Manifest, current: Manifest) -> str:
+    """Return what cannot be verified of a run that began under another version of Python or PyTorch."""
+    if recorded.python not in ("", current.python):
+        cause = f"the run began with Python {recorded.python}, whose bytecode differs from that of {current.python}"
+    else:
+        cause = "another version of PyTorch may round the run's embeddings differently"
+
+    paths = ", ".join(recorded.list_incomparable(current))
+    return f"{cause}, so it cannot be fully verified that these are unchanged: {paths}"
 
 
 def _is_noise(paths: Sequence[str]) -> bool:

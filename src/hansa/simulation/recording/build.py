@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from hashlib import sha256
+from importlib.metadata import distributions
 from pathlib import Path
 from typing import Any, Final, final
 
@@ -104,6 +105,7 @@ class Determinants:
             removed=tuple(sorted(self.removed)),
             unverified=code.unverified,
             python=f"{sys.version_info.major}.{sys.version_info.minor}",
+            embedded_with=_describe_torch() if self.plan.embeddings else "",
         )
 
     def _add_data(self, manifest: Manifest) -> Manifest:
@@ -175,6 +177,11 @@ class _Deferred:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return structs.replace, (self(),)
+
+
+def _describe_torch() -> str:
+    """Name the installed PyTorch without importing it. Embeddings that come from the cache need none."""
+    return ", ".join(f"torch {package.version}" for package in distributions(name="torch"))
 
 
 def find_mismatches(recorded: Manifest, current: Manifest) -> list[str]:

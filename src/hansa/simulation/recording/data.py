@@ -177,6 +177,11 @@ def _hash_parties(plan: Plan, data: FederatedData) -> _Hashes:
         hashes = _hash_packed(data.packed)
     elif isinstance(data, Packed):
         hashes = _hash_packed(data)
+        if plan.embeddings:
+            labels = digest_array(hash_rows([data.y, data.weights, data.origin.persons]))
+            hashes.portable = digest(
+                labels, list(data.names), *map(digest_array, (data.rows, data.offsets, data.train))
+            )
     elif isinstance(data, LocalParties):
         hashes = _hash_lazy(data)
     else:
