@@ -44,7 +44,7 @@ BASE: Final = 2**10
 _DIGIT_STDDEV: Final = 2 * BASE
 STEPS_PER_STDDEV: Final = _DIGIT_STDDEV * BASE ** (DIGITS - 1)
 """The steps of the grid in one standard deviation. The lower digits add a further 2^-20 of the variance."""
-BLOCK: Final = 32_768
+BLOCK: Final = 65_536
 """The samples that are drawn at a time, so that the intermediate arrays stay in the CPU cache."""
 
 TAIL_STDDEVS: Final = 12
@@ -52,8 +52,9 @@ TAIL_STDDEVS: Final = 12
 FRACTION_BITS: Final = 192
 """The fractional bits of a probability while a table is built."""
 
-_UNREAD_BITS: Final = 12
-"""A digit is drawn from a *word* of 32 random bits. For 98 % of all words, the *prefix* without these low bits decides it."""
+_UNREAD_BITS: Final = 13
+"""A digit is drawn from a *word* of 32 random bits. For 97 % of all words, the *prefix* without these low bits decides it.
+A table of longer prefixes would not fit in the CPU cache."""
 _UNDECIDED: Final = np.iinfo(np.int16).min
 _ZEROS: Final = memoryview(bytes(2**18))
 _AES_BLOCK: Final = 16
