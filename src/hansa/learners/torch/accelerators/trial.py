@@ -11,6 +11,7 @@ import warnings
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from itertools import pairwise
 from typing import TypeAlias
 
@@ -53,14 +54,15 @@ def check_engine(
     Raises:
         NotBatchableError: the engine's updates differ from the plain module's.
     """
-    cached = CachedModule(build(config.model, example.shape, seed), config.device, seed)
+    make_cached = partial(CachedModule, device=config.device, seed=seed, has_views=config.uses_views)
+    cached = make_cached(build(config.model, example.shape, seed))
     error = _measure_error(fit, config, cached, example, sizes)
     if error <= get_tolerance(cached):
         return
 
     # Among a large model's activations, float32 rounding often flips a ReLU or the winner of a max pooling.
     with suppress(ConfigError, RuntimeError):  # the forward or the device may insist on float32
-        cached = CachedModule(build(config.model, example.shape, seed).double(), config.device, seed)
+        cached = make_cached(build(config.model, example.shape, seed).double())
         if _measure_error(fit, config, cached, example, sizes) <= get_tolerance(cached):
             return
 
