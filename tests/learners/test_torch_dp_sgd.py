@@ -198,5 +198,5 @@ def test_ghost_norm_does_not_underflow() -> None:
 
 @pytest.mark.slow
 def test_clip_norm_is_accurate_for_millions_of_parameters() -> None:
-    clipped = _clip_rows([torch.full((1, 8_000_000), 0.1)], 1.0, None)
+    clipped = _clip_rows([torch.full((1, 8_000_000), 0.1)], 1.0)
     assert float(clipped.double().norm()) == pytest.approx(1.0, abs=1e-5)

@@ -196,8 +196,6 @@ fused_adam_ = _require("torch:_fused_adam_")
 fused_adamw_ = _require("torch:_fused_adamw_")
 run_backward = _require("torch.autograd:Variable._execution_engine.run_backward")
 
-clear_cublas_workspaces = _require("torch:_C._cuda_clearCublasWorkspaces")
-
 onednn_linear = _find("torch:ops.mkldnn._linear_pointwise.default", None)
 """oneDNN's matrix product, which is faster on several x86 CPUs; None in a build without it."""
 

@@ -25,11 +25,11 @@ from hansa.client.torch_internals import CAN_SEE_WRITES, get_version
 from hansa.core.tensor import Array
 from hansa.learners.torch.accelerators.costs import Cost, PassCosts, estimate_call
 from hansa.learners.torch.accelerators.errors import NotBatchableError
+from hansa.learners.torch.accelerators.outer_state import describe_outer_state
 from hansa.learners.torch.global_rng import forked
 from hansa.learners.torch.model.attributes import describe_attributes
 from hansa.learners.torch.model.loading import find_hook
 from hansa.learners.torch.model.module import CachedModule
-from hansa.learners.torch.model.outer_state import describe_outer_state
 
 _EXAMPLES = 5
 _FEWER_EXAMPLES = 3

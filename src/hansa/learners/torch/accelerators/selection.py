@@ -28,7 +28,6 @@ from hansa.learners.torch.accelerators.errors import NotBatchableError
 from hansa.learners.torch.accelerators.interface import MIN_PARTIES, SMALL_MODEL_SIZE, Accelerator
 from hansa.learners.torch.accelerators.layerwise.engine import Layerwise
 from hansa.learners.torch.accelerators.probe import ModelProbe, make_examples
-from hansa.learners.torch.accelerators.recorded.engine import Recorded
 from hansa.learners.torch.accelerators.trial import check_engine
 from hansa.learners.torch.engines.client_batch import ClientBatch, TrainedGroup
 from hansa.learners.torch.engines.config import TrainConfig
@@ -40,7 +39,7 @@ from hansa.learners.training.optimizer_state import get_optimizer_state
 _log = logging.getLogger(__name__)
 
 _CANDIDATES: Final[dict[str, tuple[type[Accelerator], ...]]] = {
-    "auto": (Layerwise, Batched, Recorded),
+    "auto": (Layerwise, Batched),
     "sequential": (),
     "layerwise": (Layerwise,),
     "batched": (Batched,),
@@ -163,7 +162,7 @@ class _Gate:
 
     def _make_probe(self) -> ModelProbe:
         module = build(self._config.model, self._x_shape, self._seed)
-        private_copy = CachedModule(module, self._config.device, self._seed, has_views=self._config.uses_views)
+        private_copy = CachedModule(module, self._config.device, self._seed)
         return ModelProbe(private_copy, perturb_parameters(private_copy), self._x_shape)
 
     def _run_once(self, key: object, check: Callable[[], Any]) -> Any:

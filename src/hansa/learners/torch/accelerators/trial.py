@@ -11,7 +11,6 @@ import warnings
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from itertools import pairwise
 from typing import TypeAlias
 
@@ -54,15 +53,14 @@ def check_engine(
     Raises:
         NotBatchableError: the engine's updates differ from the plain module's.
     """
-    make_cached = partial(CachedModule, device=config.device, seed=seed, has_views=config.uses_views)
-    cached = make_cached(build(config.model, example.shape, seed))
+    cached = CachedModule(build(config.model, example.shape, seed), config.device, seed)
     error = _measure_error(fit, config, cached, example, sizes)
     if error <= get_tolerance(cached):
         return
 
     # Among a large model's activations, float32 rounding often flips a ReLU or the winner of a max pooling.
     with suppress(ConfigError, RuntimeError):  # the forward or the device may insist on float32
-        cached = make_cached(build(config.model, example.shape, seed).double())
+        cached = CachedModule(build(config.model, example.shape, seed).double(), config.device, seed)
         if _measure_error(fit, config, cached, example, sizes) <= get_tolerance(cached):
             return
 

@@ -7,9 +7,8 @@ is a scratch copy: whatever a forward pass or a hook writes to it is discarded.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
-from typing import final
 
 import torch
 
@@ -18,16 +17,13 @@ from hansa.client.torch.noise import add_steps, draw_steps
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork
 from hansa.core.rng import Key
-from hansa.core.run_scope import cache_for_run
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
 from hansa.learners.torch.engines.config import TrainConfig
-from hansa.learners.torch.engines.cuda_graphs import can_record, get_recordings
 from hansa.learners.torch.engines.device_rows import make_rows
-from hansa.learners.torch.engines.dp_batches import BatchReader, Group, open_reader
+from hansa.learners.torch.engines.dp_batches import BatchReader, open_reader
 from hansa.learners.torch.engines.dp_trials import check_model, select_method
-from hansa.learners.torch.engines.per_sample_gradients import LOOP, Method, Objective, clip_batch
-from hansa.learners.torch.engines.recorded_clipping import RecordedClipping
+from hansa.learners.torch.engines.per_sample_gradients import Method, Objective, clip_batch
 from hansa.learners.torch.engines.step.optimizer import FlatOptimizerStep
 from hansa.learners.torch.global_rng import forked
 from hansa.learners.torch.model.device import supports_float64
@@ -112,7 +108,8 @@ def _train(
     """
     objective = Objective(cached, config.loss, cached.output_shape(reader.example.shape), origin.clone())
     optimizer = FlatOptimizerStep(config, cached, origin, work)
-    clipping = _Clipping(method, objective, private_steps)
+    max_grad_norm = private_steps.privacy.max_grad_norm
+    errors: list[str] = []
     for index, rate in enumerate(rates(config.optimizer, work, schedule)):
         # With shared noise, other simulated parties use the module and the generators between two steps.
         with forked(cached.device, user_code=True) as seed:
@@ -120,18 +117,19 @@ def _train(
             sampled = private_steps.batch(key, index, rows=len(reader))
             groups = reader.read(sampled, seed, partial(private_steps.augmentation_seed, key, index))
 
-            model_seed = private_steps.model_seed(key, index)
-            seed(model_seed)
-            wait_for_sum = clipping.start(groups, model_seed)
-            add_noise = _prepare_noise(cached, private_steps, key, index)
-            clipped_sum = wait_for_sum()
+            seed(private_steps.model_seed(key, index))
+            clipped_sum = objective.weights.new_zeros(cached.trained_size)
+            for x, y in groups:
+                group_sum, group_errors = clip_batch(method, objective, x, y, max_grad_norm)
+                clipped_sum += group_sum
+                errors += group_errors
 
-        optimizer.apply(objective.weights[: cached.trained_size], add_noise(clipped_sum), rate)
+        gradient = _compute_noisy_mean(clipped_sum, private_steps, key, index)
+        optimizer.apply(objective.weights[: cached.trained_size], gradient, rate)
 
     objective.restore()
 
     # The errors depend on the data, so they go only to the party's own log.
-    errors = clipping.errors
     if errors:
         _log.warning("DP-SGD dropped %d sampled examples on which the model or loss raised %s", len(errors), errors[0])
     reader.log_skipped()
@@ -139,62 +137,11 @@ def _train(
     return objective.weights
 
 
-def _prepare_noise(
-    cached: CachedModule, private_steps: PrivateSteps, key: bytes, step: int
-) -> Callable[[torch.Tensor], torch.Tensor]:
-    """Return the function from a step's clipped sum to its noisy mean. An accelerator draws the noise meanwhile."""
-    device = cached.device
+def _compute_noisy_mean(total: torch.Tensor, private_steps: PrivateSteps, key: bytes, step: int) -> torch.Tensor:
+    """Return :meth:`PrivateSteps.mean` of a step's clipped sum, which stays on an accelerator where it can."""
+    device = total.device
     if device.type == "cpu" or not supports_float64(device) or private_steps.share_step is not None:
-        return lambda total: tensor_of(private_steps.mean(array_of(total), key, step)).to(device)
+        return tensor_of(private_steps.mean(array_of(total), key, step)).to(device)
 
-    noise_steps = draw_steps(SecretStream(private_steps.noise_key(key, step)), cached.trained_size, device)
-    return lambda total: add_steps(total, private_steps.stddev, noise_steps).div_(private_steps.divisor)
-
-
-@final
-class _Clipping:
-    """Sums the clipped gradients of one party's batches, by a recorded graph where it can.
-
-    Attributes:
-        errors: the error of each example on which the model or the loss raised.
-    """
-
-    def __init__(self, method: Method, objective: Objective, private_steps: PrivateSteps) -> None:
-        self._method = method
-        self._objective = objective
-        self._bound = private_steps.privacy.max_grad_norm
-        self.errors: list[str] = []
-
-        # With shared noise, each training has a thread and so a module of its own, whose graphs would hardly be replayed.
-        cached = objective.cached
-        self._recorded = None
-        if method is not LOOP and can_record(cached.device) and private_steps.share_step is None:
-            key = "recorded clipping", method, objective.loss, self._bound
-            recordings: list[RecordedClipping] = cache_for_run(get_recordings(cached, key))
-            if not recordings:
-                recordings.append(RecordedClipping(method, objective, self._bound))
-            (self._recorded,) = recordings
-
-    def start(self, groups: list[Group], seed: int) -> Callable[[], torch.Tensor]:
-        """Start the sum of a batch, and return the function that finishes it. ``seed`` is that of dropout."""
-        if self._recorded is None or len(groups) != 1:  # examples of many shapes would need as many graphs
-            total = self._sum(groups)
-            return lambda: total
-
-        wait = self._recorded.start(self._objective.weights, *groups[0], seed)
-
-        def finish() -> torch.Tensor:
-            total = wait()
-            return self._sum(groups) if total is None else total
-
-        return finish
-
-    def _sum(self, groups: list[Group]) -> torch.Tensor:
-        objective = self._objective
-        total = objective.weights.new_zeros(objective.cached.trained_size)
-        for x, y in groups:
-            group_sum, group_errors = clip_batch(self._method, objective, x, y, self._bound)
-            total += group_sum
-            self.errors += group_errors
-
-        return total
+    noise_steps = draw_steps(SecretStream(private_steps.noise_key(key, step)), len(total), device)
+    return add_steps(total, private_steps.stddev, noise_steps).div_(private_steps.divisor)

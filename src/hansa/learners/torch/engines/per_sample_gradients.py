@@ -84,24 +84,11 @@ class Method:
         microbatch_size: the most examples that it takes at once.
     """
 
-    clip_and_sum: Callable[
-        [CachedModule, Function, torch.Tensor, torch.Tensor, float, torch.Tensor | None], torch.Tensor
-    ]
+    clip_and_sum: Callable[[CachedModule, Function, torch.Tensor, torch.Tensor, float], torch.Tensor]
     microbatch_size: int
 
-    def __call__(
-        self,
-        objective: Objective,
-        x: torch.Tensor,
-        y: torch.Tensor,
-        bound: float,
-        is_counted: torch.Tensor | None = None,
-    ) -> torch.Tensor:
-        """Return the sum of the clipped gradients of a microbatch, shape (trainable parameters,).
-
-        With the mask ``is_counted``, only those examples are summed, and the host reads no value, so that the call can be
-        recorded. An example whose gradient is not finite is then not dropped, but makes the sum NaN.
-        """
+    def __call__(self, objective: Objective, x: torch.Tensor, y: torch.Tensor, bound: float) -> torch.Tensor:
+        """Return the sum of the clipped gradients of a microbatch, shape (trainable parameters,)."""
         objective.restore()
         example_loss = make_example_loss(objective.loss, objective.output_shape)
         cached = objective.cached
@@ -109,7 +96,7 @@ class Method:
 
         # The forward pass may modify its input in place, and a failed microbatch is run again.
         with allow_rnn_backward(cached.module, cached.device), check_indices:
-            return self.clip_and_sum(cached, example_loss, x.clone(), y.clone(), bound, is_counted)
+            return self.clip_and_sum(cached, example_loss, x.clone(), y.clone(), bound)
 
 
 def clip_batch(
@@ -146,19 +133,14 @@ def clip_batch(
 
 
 def _clip_by_loop(
-    cached: CachedModule,
-    example_loss: Function,
-    x: torch.Tensor,
-    y: torch.Tensor,
-    bound: float,
-    is_counted: torch.Tensor | None,
+    cached: CachedModule, example_loss: Function, x: torch.Tensor, y: torch.Tensor, bound: float
 ) -> torch.Tensor:
     """Return the clipped gradient of a batch of one example, by an ordinary backward pass."""
     loss = example_loss(cached.module(x), y)
     if not loss.requires_grad:
         return cached.trained[0].new_zeros(cached.trained_size)
     gradients = torch.autograd.grad(loss, cached.trained, materialize_grads=True)
-    return _clip_rows([part.to_dense().reshape(1, -1) for part in gradients], bound, is_counted)
+    return _clip_rows([part.to_dense().reshape(1, -1) for part in gradients], bound)
 
 
 LOOP: Final = Method(_clip_by_loop, 1)
@@ -172,12 +154,7 @@ def make_vmap_method(cached: CachedModule) -> Method | None:
 
 
 def _clip_by_vmap(
-    cached: CachedModule,
-    example_loss: Function,
-    x: torch.Tensor,
-    y: torch.Tensor,
-    bound: float,
-    is_counted: torch.Tensor | None,
+    cached: CachedModule, example_loss: Function, x: torch.Tensor, y: torch.Tensor, bound: float
 ) -> torch.Tensor:
     """Materialize the gradient of each example with ``vmap``, and return their clipped sum."""
     names = cached.layout.names[: len(cached.trained)]
@@ -190,21 +167,19 @@ def _clip_by_vmap(
     with _ignore_vmap_warnings():
         gradients = compute_example_gradients([part.detach() for part in cached.trained], x, y)
 
-    return _clip_rows([part.reshape(len(x), -1) for part in gradients], bound, is_counted)
+    return _clip_rows([part.reshape(len(x), -1) for part in gradients], bound)
 
 
-def _clip_rows(parts: Sequence[torch.Tensor], bound: float, is_counted: torch.Tensor | None) -> torch.Tensor:
+def _clip_rows(parts: Sequence[torch.Tensor], bound: float) -> torch.Tensor:
     """Clip and sum per-sample gradients, given as one matrix of shape (n, size) per parameter."""
     # sum() adds pairwise. vector_norm does not, and underestimates the norm of millions of float32 values.
     norms = torch.stack([part.square().sum(1) for part in parts]).sum(0).sqrt()
     finite = norms.isfinite()
-    if is_counted is None and not finite.all():
+    if not finite.all():
         parts = [part[finite] for part in parts]
         norms = norms[finite]
 
     factors = bound / norms.clamp(min=bound)
-    if is_counted is not None:
-        factors = factors * is_counted
     return torch.cat([factors @ part for part in parts])
 
 
@@ -249,7 +224,6 @@ def _clip_by_layers(
     x: torch.Tensor,
     y: torch.Tensor,
     bound: float,
-    is_counted: torch.Tensor | None,
 ) -> torch.Tensor:
     """Return the clipped sum from each layer's inputs and output gradients; ``shapes`` are the layers' output shapes."""
     layers = list(shapes)
@@ -279,7 +253,7 @@ def _clip_by_layers(
 
     grad_outputs = torch.autograd.grad(losses.sum(), offsets)
     with torch.no_grad():
-        return _clip_layer_gradients(cached, layers, activations, grad_outputs, bound, is_counted)
+        return _clip_layer_gradients(cached, layers, activations, grad_outputs, bound)
 
 
 def _clip_layer_gradients(
@@ -288,7 +262,6 @@ def _clip_layer_gradients(
     activations: Sequence[torch.Tensor],
     grad_outputs: Sequence[torch.Tensor],
     bound: float,
-    is_counted: torch.Tensor | None,
 ) -> torch.Tensor:
     """Clip and sum the gradients that follow from each layer's inputs and output gradients, of shape (n, 1, ...)."""
     layer_gradients = []
@@ -304,16 +277,14 @@ def _clip_layer_gradients(
     # An example without a finite norm is removed, since even the factor 0 would leave its NaN in the sums.
     squared_norms = torch.stack([gradients.squared_norms for gradients in layer_gradients]).sum(0)
     finite = squared_norms.to(cached.device, cached.dtype).isfinite()
-    if is_counted is None and not finite.any():
+    if not finite.any():
         return cached.trained[0].new_zeros(cached.trained_size)
-    if is_counted is None and not finite.all():
+    if not finite.all():
         activations = [part[finite] for part in activations]
         grad_outputs = [part[finite] for part in grad_outputs]
-        return _clip_layer_gradients(cached, layers, activations, grad_outputs, bound, None)
+        return _clip_layer_gradients(cached, layers, activations, grad_outputs, bound)
 
     factors = (bound / squared_norms.sqrt().clamp(min=bound)).to(cached.device, cached.dtype)
-    if is_counted is not None:
-        factors = factors.where(finite, torch.nan) * is_counted
 
     sums: dict[torch.Tensor, torch.Tensor] = {}
     for layer, gradients in zip(layers, layer_gradients, strict=True):

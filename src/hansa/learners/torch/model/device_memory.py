@@ -15,10 +15,3 @@ def get_total_memory(device: torch.device) -> int:
     if device.type != "cuda":
         return _ASSUMED_BYTES
     return int(torch.cuda.get_device_properties(device).total_memory)
-
-
-def get_free_memory(device: torch.device) -> int:
-    """Return a CUDA device's free bytes. This empties PyTorch's cache, which new streams and graphs cannot reuse."""
-    torch.cuda.empty_cache()
-    free, _ = torch.cuda.mem_get_info(device)
-    return free

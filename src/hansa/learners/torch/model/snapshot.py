@@ -49,13 +49,11 @@ class Snapshot:
         self._bindings = [(tensor, tensor.data, tensor.requires_grad) for tensor in tensors.values()]
         skipped = set(map(id, skip_values))
         self._storages = [_unexpand(data) for tensor, data, _ in self._bindings if id(tensor) not in skipped]
-        self._values = [storage.clone() for storage in self._storages]
+        self.save_values()
 
     def save_values(self) -> None:
         """Make the tensors' current values the ones that :meth:`restore` writes."""
-        # They are copied in place, because a recorded graph may hold the addresses of the saved ones.
-        for value, storage in zip(self._values, self._storages, strict=True):
-            value.copy_(storage)
+        self._values = [storage.clone() for storage in self._storages]
 
     def restore(self) -> None:
         """Undo every change to the module since the snapshot, except to its train/eval modes."""

@@ -75,10 +75,6 @@ class FlatOptimizerStep:
         """The module's trained parameters, if they are views of its flat buffer."""
         return self._cached.flat[: len(self.origin)]
 
-    def list_constants(self) -> list[torch.Tensor]:
-        """Return the tensors that were made for this training, and that each step reads."""
-        return [tensor for tensor in (self.linear, self.frozen_mask, self.factors) if tensor is not None]
-
     def _resume(self, kept: OptimizerState) -> None:
         """Continue from a party's kept state, which from then on refers to the moments that each step changes in place."""
         size = len(self.origin)

@@ -1,1 +1,0 @@
-"""The engine for a GPU: several copies of the model replay a recorded step, each on its own stream."""
