@@ -1,8 +1,8 @@
 """Gaussian noise from a secret key, for Hansa's own mechanisms and for DP-SGD in a script's environment.
 
 The low bits of a floating-point sum reveal its terms, and a floating-point sampler misses values in its tails. An output
-that one input cannot produce has infinite privacy loss. The values are therefore rounded to a fine grid, and moved by a
-whole number of its steps, which has the discrete Gaussian distribution.
+that one input cannot produce has infinite privacy loss. The values are therefore rounded to a fine grid, and moved by an
+integer number of its steps, which has the discrete Gaussian distribution.
 
 A table of that distribution would have billions of entries. So a sample is composed of *digits* z_j, which are drawn from
 the discrete Gaussian with the standard deviation s = 2^11, by inverting its 128-bit CDF:
@@ -142,9 +142,9 @@ def draw_steps(stream: SecretStream, first: int, count: int, n_digits: int = DIG
     digits = _look_up_digits(stream, words, first_word).reshape(count, n_digits)
 
     steps = digits[:, 0].astype(np.float64)
-    for place in range(1, n_digits):
+    for position in range(1, n_digits):
         steps *= BASE
-        steps += digits[:, place]
+        steps += digits[:, position]
     return steps
 
 

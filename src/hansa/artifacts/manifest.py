@@ -53,7 +53,7 @@ class DataRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         parties: each party's digests, by name. A large population lists only its first parties.
         examples: the number of training examples, to explain a mismatch; None if it is unknown or private.
         portable: stands in for the digests under another Python version, if they cover the bytecode of a loader or generator.
-            For embedded data it covers all but the features, and stands in if another PyTorch has computed those.
+            For embedded data it covers all but the features, and is compared instead if another PyTorch computed those.
     """
 
     settings: dict[str, Any] = {}

@@ -48,8 +48,8 @@ def draw_steps(stream: SecretStream, size: int, device: torch.device) -> torch.T
         digits = _draw_digits(stream, start * DIGITS, len(block) * DIGITS, device).view(-1, DIGITS)
 
         block.copy_(digits[:, 0])
-        for place in range(1, DIGITS):
-            torch.add(digits[:, place], block, alpha=BASE, out=block)
+        for position in range(1, DIGITS):
+            torch.add(digits[:, position], block, alpha=BASE, out=block)
 
     return steps
 

@@ -47,10 +47,10 @@ def offer_gpus(file: Path) -> list[str]:
 
     settings = load_node(file)
     limits = replace(settings.limits, gpus=(ALL,))
-    found = asyncio.run(hardware.probe_workers(file.parent, replace(settings, limits=limits)))
+    probed = asyncio.run(hardware.probe_workers(file.parent, replace(settings, limits=limits)))
 
     # Many processors have a graphics unit of AMD or Apple that is not meant for training, so it counts only if it works.
-    if not has_nvidia_gpu and (found is None or not found.gpus):
+    if not has_nvidia_gpu and (probed is None or not probed.gpus):
         return []
 
     try:
@@ -58,7 +58,7 @@ def offer_gpus(file: Path) -> list[str]:
     except StoreError:  # a container may mount the file read-only
         return [f'to offer this machine\'s GPU to runs, set [limits] gpus = ["{ALL}"] in {file}']
 
-    report = hardware.describe_hardware("a worker", found, limits)
+    report = hardware.describe_hardware("a worker", probed, limits)
     return [
         f"this node offers its GPU to runs; to offer none, set [limits] gpus = [] in {file}",
         f"warning: {report.text}" if report.is_warning else report.text,

@@ -56,7 +56,7 @@ def estimate_noise_growth(terms: FleetTerms, round: int, last_release: int) -> f
 
 
 def estimate_total_noise(correlation: Correlation, rounds: int) -> float:
-    """Return the deviation of DP-FTRL's noise on the total of all rounds, in noise multipliers."""
+    """Return the standard deviation of DP-FTRL's noise on the total of all rounds, in noise multipliers."""
     totals = _sample_total_noise(correlation, rounds)
     return math.sqrt(np.square(totals[rounds]).mean())
 

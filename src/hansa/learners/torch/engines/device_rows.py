@@ -27,7 +27,7 @@ _LIVING: Final[WeakSet[DeviceRows]] = WeakSet()
 
 
 def make_rows(matrix: torch.Tensor) -> Rows:
-    """Return updates, float32 or float64 of shape (parties, size), as rows that stay on their device if it has room."""
+    """Return updates, float32 or float64 of shape (parties, size), as rows that stay on their device if they fit."""
     device = matrix.device
     if device.type == "cpu" or not supports_float64(device):  # norms need float64
         return Dense(array_of(matrix))
