@@ -17,7 +17,14 @@ pytestmark = pytest.mark.slow
 SOURCE = Path(hansa.__file__).parent
 OPTION = re.compile(r"(?<![\w\-(\[])--[a-z][a-z0-9-]*[a-z0-9]")
 INVOCATION = re.compile(r"(?:^|(?<=[:'`] )|(?<=['`])|(?<=with )|(?<=run ))hansa ([a-z]+\b[^;'`\n(),]*)")
-FOREIGN = ("_compat/", "reporting/", "presentation/svg_charts.py", "console/", "config/bundles/requirements.py")
+FOREIGN = (
+    "_compat/",
+    "migrations/",
+    "reporting/",
+    "presentation/svg_charts.py",
+    "console/",
+    "config/bundles/requirements.py",
+)
 """Strings for old releases, style sheets, whose variables look like options, and the options of pip."""
 OTHER_PROGRAMS = re.compile(
     r"\b(pip|uv|git|ssh-keygen|torchrun|openssl|systemctl|flwr|docker|pg_\w+|ots|age|chmod|python|createdb|tensorboard|Ray)\b"

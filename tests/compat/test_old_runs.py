@@ -9,8 +9,6 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from hansa._compat.frames import buffer_order, upgrade_frame
-from hansa._compat.messages import SnapshotV1, TrainTaskV1
 from hansa.aggregation.contributions import Contribution
 from hansa.cli.app import main
 from hansa.core.message import decode, encode, tag_in
@@ -19,6 +17,8 @@ from hansa.core.tensor import Tensor
 from hansa.deployment.guard.policy import Policy, RunRequest, check
 from hansa.errors import ConfigError, MalformedMessage, PolicyRefused, ResumeError
 from hansa.horizontal import TrainTask
+from hansa.migrations.frames import buffer_order, upgrade_frame
+from hansa.migrations.messages import SnapshotV1, TrainTaskV1
 from hansa.simulation import FaultPlan, Simulation
 from tests.compat import old_runs
 from tests.compat.old_runs import CASES, Interrupt, simulate

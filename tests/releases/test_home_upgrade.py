@@ -14,7 +14,6 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from hansa._compat.home.schema import RENAMED_TABLES
 from hansa.deployment.audit_log import reader
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.identity import Credentials
@@ -23,6 +22,7 @@ from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import Database, Mailbox, NodeRunTable, RunTable
 from hansa.deployment.store.backends.migrations import MIGRATIONS
 from hansa.errors import AuditError, HansaError, StoreError
+from hansa.migrations.home.schema import RENAMED_TABLES
 from tests.releases.harness import HERE, ROOT, Broken, ask_json, run_command
 
 NOW = 1.9e9

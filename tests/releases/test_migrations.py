@@ -7,8 +7,8 @@ import hashlib
 
 import pytest
 
-from hansa._compat.home.schema import STEP_1
 from hansa.deployment.store.backends.migrations import MIGRATIONS
+from hansa.migrations.home.schema import STEP_1
 
 STEP_1_OF_0_1_0 = "854157397f48338c3547013022faab6d584dc5fff4e7ef0280a9016ea27f80cc"
 # The SHA-256 of each migration for SQLite and for PostgreSQL. Release 0.2.0 has 8, 0.3.0 has 12, 0.4.0 has 21,

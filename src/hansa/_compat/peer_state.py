@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import msgspec
 
-from hansa._compat.frames import PEER_MODEL
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.tensor import Tensor
 from hansa.decentralized.d_psgd import PeerModel
 from hansa.decentralized.rounds import PeerScores
+from hansa.migrations.frames import PEER_MODEL
 
 
 class AheadV1(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -20,9 +20,9 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from hansa._compat.run_folder import is_version_1
 from hansa.artifacts import formats
 from hansa.errors import MessageError, ResumeError
+from hansa.migrations.run_folder import is_version_1
 
 FILE: Final = "checkpoint.bin"
 """The file name of the latest checkpoint."""
@@ -92,7 +92,7 @@ def _parse(content: memoryview, length_bytes: int) -> Checkpoint:
 def _upgrade(checkpoint: Checkpoint, folder: Path) -> Checkpoint:
     """Convert the snapshot of a version 1 checkpoint to the current format."""
     # This module imports the simulator, which a reader of runs does not need.
-    from hansa._compat.checkpoint import upgrade_snapshot
+    from hansa.migrations.checkpoint import upgrade_snapshot
 
     try:
         snapshot = upgrade_snapshot(checkpoint.snapshot)

@@ -34,7 +34,6 @@ import numpy as np
 from safetensors import SafetensorError, safe_open
 from safetensors.numpy import load_file, save_file
 
-from hansa._compat.run_folder import assemble
 from hansa.artifacts import formats, model_digest
 from hansa.core.encoded_tensors import decode_tensors, encode_tensors, mark_encoded
 from hansa.core.file_format import TENSORS_KEY
@@ -47,6 +46,7 @@ from hansa.core.study.embeddings import is_embedded_whole
 from hansa.core.tensor import BFLOAT16, Array, upcast
 from hansa.data.signature.signature import UNKNOWN, Signature
 from hansa.errors import ConfigError
+from hansa.migrations.run_folder import assemble
 
 FILE: Final = "model.safetensors"
 BEST: Final = "best.safetensors"

@@ -19,8 +19,6 @@ import msgspec
 from msgspec import structs
 
 from hansa import plan as plans
-from hansa._compat import run_folder
-from hansa._compat.statement_sentences import load_statement
 from hansa.artifacts import formats, manifest_file, model_file, part_file, personal_models
 from hansa.artifacts.gains import Gains, read_gains
 from hansa.artifacts.manifest import Manifest
@@ -46,6 +44,8 @@ from hansa.data.signature.signature import UNKNOWN, Signature, parse_signature
 from hansa.errors import ConfigError, PlanError, nearest
 from hansa.learners.metric_traits import MetricTraits
 from hansa.learners.metrics import Better, Metric
+from hansa.migrations import run_folder
+from hansa.migrations.statement_sentences import load_statement
 from hansa.plan.exported_learner import EXPORTED, find_original_learner, restore_learner
 from hansa.privacy.lineage import make_unknown, select_data_inputs
 from hansa.privacy.statement import Statement

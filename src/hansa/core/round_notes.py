@@ -120,7 +120,7 @@ def quote_notes(notes: Sequence[RoundNote], known_topics: Collection[str]) -> st
     return join_notes(notes)
 
 
-PARSE_NOTES: Final[Service[Callable[[str], tuple[RoundNote, ...]]]] = Service("hansa._compat.round_notes")
+PARSE_NOTES: Final[Service[Callable[[str], tuple[RoundNote, ...]]]] = Service("hansa.migrations.round_notes")
 """Recovers notes from their joined text."""
 
 

@@ -37,7 +37,6 @@ from typing import Any, final
 
 import msgspec
 
-from hansa._compat.statement_sentences import store_statement
 from hansa.artifacts import (
     checkpoint_file,
     formats,
@@ -70,6 +69,7 @@ from hansa.core.tensor import Array
 from hansa.core.update import Credit
 from hansa.data import FederatedData
 from hansa.errors import ConfigError, ResumeError
+from hansa.migrations.statement_sentences import store_statement
 from hansa.privacy.lineage import Ancestor
 from hansa.reporting.report import report
 

@@ -15,7 +15,6 @@ from typing import Final
 
 from msgspec import structs
 
-from hansa._compat import statements as former_statements
 from hansa.core.capabilities import get_learner_facts
 from hansa.core.learner import Learner, SupportsDP, example_release, uses_dp_sgd
 from hansa.core.pipeline import Pipeline, stages
@@ -24,6 +23,7 @@ from hansa.core.privacy.claim import DPClaim, GaussianReleases, NoiseSource
 from hansa.core.protocol import get_protocol_facts
 from hansa.core.terms import Terms
 from hansa.errors import MissingExtra
+from hansa.migrations import statements as former_statements
 from hansa.plan import Plan
 from hansa.privacy.accountant import account, account_replacement, reduce_to_gaussian
 from hansa.privacy.budget import accounting_terms

@@ -9,7 +9,7 @@ generations of the format are therefore in use, and each only adds fields to the
 3. **Facts** (since 0.7.0). Whatever code decides on has a field, and the sentences are only for people.
 
 A field that an earlier generation lacks has its default. ``facts`` is None exactly in the first two generations, and
-:mod:`hansa._compat.statement_facts` derives the third from them. All other code uses
+:mod:`hansa.migrations.statement_facts` derives the third from them. All other code uses
 :class:`~hansa.privacy.statement_record.Statement`, whose properties hide the difference.
 """
 

@@ -22,12 +22,12 @@ from typing import Final, final
 
 from msgspec.structs import replace
 
-from hansa._compat import statements as former_statements
-from hansa._compat.statement_facts import add_facts
 from hansa.core.privacy.claim import PUBLIC_NOISE, DPClaim
 from hansa.core.privacy.construction import MATURITY_LABELS
 from hansa.core.privacy.facts import Fact
 from hansa.core.privacy.threat_model import THE_SERVER
+from hansa.migrations import statements as former_statements
+from hansa.migrations.statement_facts import add_facts
 from hansa.privacy.data_versions import is_data_version
 from hansa.privacy.lineage import (
     Ancestor,

@@ -17,7 +17,6 @@ from typing import Any, Final, NamedTuple, final
 from msgspec import structs
 
 from hansa._compat import fingerprints as former_fingerprints
-from hansa._compat import run_folder as former_folder
 from hansa.artifacts import manifest_file
 from hansa.artifacts.manifest import Manifest
 from hansa.artifacts.records import RoundRecord
@@ -30,6 +29,7 @@ from hansa.core.protocol import get_protocol_facts
 from hansa.core.protocol.role import find_row_dependence
 from hansa.data import FederatedData
 from hansa.errors import ConfigError, ResumeError
+from hansa.migrations import run_folder as former_folder
 from hansa.monitoring.run_folder import RunFolder
 from hansa.plan import Plan
 from hansa.privacy.lineage import Ancestor

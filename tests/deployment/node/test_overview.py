@@ -5,11 +5,11 @@ from dataclasses import replace
 import pytest
 from msgspec.structs import replace as replace_struct
 
-from hansa._compat.statement_sentences import remove_facts
 from hansa.deployment.guard.run_facts import BudgetFacts, DataFacts, RiskFacts, RoleFacts
 from hansa.deployment.node.owner_messages import PendingRun
 from hansa.deployment.node.review.overview import split_review
 from hansa.errors import PlanError
+from hansa.migrations.statement_sentences import remove_facts
 from hansa.privacy.statement import statement
 from tests.deployment.node.reviews import ANALYSIS, FEDAVG, SECURE, flatten, make_facts, parse
 

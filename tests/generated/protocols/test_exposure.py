@@ -11,7 +11,6 @@ import pytest
 import hansa as hs
 from hansa import analytics
 from hansa import plan as plans
-from hansa._compat.statement_sentences import remove_details
 from hansa.cli.local.init import init
 from hansa.cli.local.simulate import TABLES
 from hansa.core.privacy.threat_model import Situation
@@ -20,6 +19,7 @@ from hansa.deployment.guard.policy.table import Policy
 from hansa.deployment.worker.description import describe
 from hansa.export.model_card import model_card
 from hansa.learners import BoostedTrees, Softmax
+from hansa.migrations.statement_sentences import remove_details
 from hansa.privacy.budget import PrivacyBudget
 from hansa.privacy.statement import Statement, statement
 from hansa.privacy.threat_models import list_revealed

@@ -11,11 +11,11 @@ from typing import Final
 
 import msgspec
 
-from hansa._compat.sentences import rejects_tag
 from hansa.core.message import Frame, Message, fields_of, tag_in
 from hansa.deployment.wire import api
 from hansa.deployment.wire.packets import SOFTWARE, LogHead, Refused
 from hansa.errors import HansaError
+from hansa.migrations.sentences import rejects_tag
 
 FIRST_RELEASE: Final = "0.1.0"
 """The release that is incompatible with all later ones. Release 0.2.0 also announces this version."""

@@ -12,9 +12,9 @@ from collections.abc import Callable, Sequence
 from types import ModuleType
 from typing import Any, BinaryIO, Final, final
 
-from hansa._compat import encrypted_files
 from hansa.crypto.primitives.key_agreement import agreed_key
 from hansa.errors import ConfigError, MissingExtra, SealError
+from hansa.migrations import encrypted_files
 
 CHUNK: Final = 1 << 16
 """The plaintext bytes per chunk; the last chunk may be shorter."""

@@ -26,7 +26,6 @@ from typing import Any, Final, final
 import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
-from hansa._compat.home import audit_log as legacy
 from hansa.core.file_locks import lock_file, unlock_file
 from hansa.core.folder_digests import hash_file
 from hansa.core.plurals import format_count
@@ -42,6 +41,7 @@ from hansa.deployment.identity.certificates import read_undated
 from hansa.deployment.process.disk import is_full, reason
 from hansa.deployment.process.formats import require_format
 from hansa.errors import AuditError, IdentityError, StoreError
+from hansa.migrations.home import audit_log as legacy
 
 MAX_LINE: Final = 1 << 16
 """Maximum size of a record, in bytes."""

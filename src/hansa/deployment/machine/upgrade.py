@@ -16,8 +16,6 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from hansa._compat.home.audit_log import ARCHIVE
-from hansa._compat.home.schema import is_legacy_database
 from hansa.core.file_locks import lock_file
 from hansa.core.folder_digests import hash_file
 from hansa.core.platforms import open_private
@@ -30,6 +28,8 @@ from hansa.deployment.machine import staging
 from hansa.deployment.machine.settings import load_hub, load_node
 from hansa.deployment.process.disk import reason, sync
 from hansa.errors import AuditError, HansaError, StoreError
+from hansa.migrations.home.audit_log import ARCHIVE
+from hansa.migrations.home.schema import is_legacy_database
 
 
 def upgrade_home(home: Path, now: float, *, restoring: bool = False) -> bool:
@@ -89,7 +89,7 @@ def needs_upgrade(home: Path) -> bool:
 
 def _convert(credentials: Credentials, database: Path, folder: Path, now: float, restoring: bool) -> list[str]:
     """Validate a home and write its converted files to ``folder``; return their names, the commit point first."""
-    from hansa._compat.home.database import convert_database
+    from hansa.migrations.home.database import convert_database
 
     _validate_home(credentials, check_settings=not restoring)
 

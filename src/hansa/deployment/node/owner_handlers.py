@@ -5,7 +5,6 @@ from __future__ import annotations
 from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
-from hansa._compat.statement_sentences import remove_details, remove_facts
 from hansa.core.message import Message
 from hansa.deployment.bundles.review import (
     CheckHardware,
@@ -55,6 +54,7 @@ from hansa.deployment.node.release_handlers import answer_release, list_releases
 from hansa.deployment.store.digests import list_results, list_states, require_intact
 from hansa.deployment.wire.api import Done, RecordBackup
 from hansa.deployment.wire.worker_messages import ComparisonState
+from hansa.migrations.statement_sentences import remove_details, remove_facts
 from hansa.privacy.statement import Statement
 
 

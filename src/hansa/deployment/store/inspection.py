@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, final
 
-from hansa._compat.home.schema import has_legacy_schema
 from hansa.core.message import decode
 from hansa.deployment.identity.certificates import read_undated
 from hansa.deployment.store.backends.migrations import MIGRATIONS
@@ -20,6 +19,7 @@ from hansa.deployment.wire.packets import OFFERS, STARTS
 from hansa.deployment.wire.plan_summary import Answered
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import HansaError, StoreError
+from hansa.migrations.home.schema import has_legacy_schema
 from hansa.privacy.renyi_filter import Expense
 
 

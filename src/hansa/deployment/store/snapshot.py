@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, final
 
-from hansa._compat.home.schema import RENAMED_TABLES, STEP_1, has_legacy_schema
 from hansa.deployment.identity.certificates import date
 from hansa.deployment.identity.files import write_private
 from hansa.deployment.process.spool import Spool
@@ -31,6 +30,7 @@ from hansa.deployment.store.tables.node_runs import COMPLETED, UNDER_WAY
 from hansa.deployment.store.tables.runs import ACTIVE, Record, RunTable
 from hansa.deployment.wire.events import Ended
 from hansa.errors import StoreError
+from hansa.migrations.home.schema import RENAMED_TABLES, STEP_1, has_legacy_schema
 
 _CLEARED_TABLES: Final = (
     "lanes",

@@ -15,8 +15,6 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import asdict, replace
 
-from hansa._compat import sentences
-from hansa._compat.round_notes import restore_note_wording
 from hansa.core.codes import decode_code, encode_code
 from hansa.core.message import Message, decode, encode
 from hansa.core.patterns.progress import (
@@ -35,6 +33,8 @@ from hansa.deployment.wire import api, packets
 from hansa.deployment.wire.catalogue import DatasetEntry, NodeList
 from hansa.deployment.wire.reasons import PartiesMissing
 from hansa.errors import MessageError
+from hansa.migrations import sentences
+from hansa.migrations.round_notes import restore_note_wording
 
 FORMER_ANSWERS: Final[dict[type[Message], type[Message]]] = {
     api.RunList: api.RunListV1,

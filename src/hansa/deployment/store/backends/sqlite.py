@@ -9,12 +9,12 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final, final
 
-from hansa._compat.home.schema import has_legacy_schema
 from hansa.core.file_locks import lock_file
 from hansa.core.platforms import open_private
 from hansa.deployment.process.disk import DISK_FULL_HINT, is_full, nearly_full, reason
 from hansa.deployment.store.backends import migrations
 from hansa.errors import StoreError
+from hansa.migrations.home.schema import has_legacy_schema
 
 APPLICATION_ID: Final = int.from_bytes(b"HNSD")
 """The magic number at byte 68 of the file. Releases before 0.3.0 left it 0."""

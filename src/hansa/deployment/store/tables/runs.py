@@ -16,7 +16,6 @@ from typing import Any, Final, final
 import msgspec
 from msgspec import structs
 
-from hansa._compat.facts.stored_summaries import complete_summary, infer_row_dependence
 from hansa.core.codes import Code, decode_code, encode_code
 from hansa.core.message import decode, encode
 from hansa.deployment.store.database import Database
@@ -27,6 +26,7 @@ from hansa.deployment.wire.api import Event, EventV1
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.reasons import ANSWER_CODES
 from hansa.deployment.wire.worker_messages import Body, Described
+from hansa.migrations.home.summaries import complete_summary, infer_row_dependence
 
 ACTIVE: Final = ("joining", "running")
 """The states in which a run occupies machines."""

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from hansa._compat.frames import upgrade_frame
-from hansa._compat.messages import EventV1, SnapshotV1, StandingV1
 from hansa.core.message import Frame, decode, encode
 from hansa.core.replay import Kind
+from hansa.migrations.frames import upgrade_frame
+from hansa.migrations.messages import EventV1, SnapshotV1, StandingV1
 from hansa.simulation.engine.checkpoint import LENGTH_PREFIX_BYTES, Event, Snapshot, Standing, StoredStep
 from hansa.simulation.engine.journal import UNKNOWN_SEND
 from hansa.simulation.engine.runtime import TIMER

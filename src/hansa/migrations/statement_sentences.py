@@ -14,7 +14,7 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from hansa._compat.statements import downgrade_claim
+from hansa.migrations.statements import downgrade_claim
 from hansa.privacy.statement_record import Statement
 
 _ADDED_FIELDS: Final = ("facts", "leaks", "leak_remedy", "two_site_leaks", "idle_protections", "guarantee_alone")

@@ -20,9 +20,6 @@ from typing import Final, final
 
 import msgspec
 
-from hansa._compat.frames import BufferOrder, buffer_order, upgrade_frame
-from hansa._compat.home.description import upgrade_description
-from hansa._compat.home.schema import RENAMED_TABLES
 from hansa.core.message import Message, decode, encode, open_fields, tag_in
 from hansa.core.protocol import Progress
 from hansa.deployment.identity.files import write_private
@@ -35,6 +32,9 @@ from hansa.deployment.wire.api import Submit
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.worker_messages import Result
 from hansa.errors import MessageError, StoreError
+from hansa.migrations.frames import BufferOrder, buffer_order, upgrade_frame
+from hansa.migrations.home.description import upgrade_description
+from hansa.migrations.home.schema import RENAMED_TABLES
 
 CAUSE: Final = "interrupted by the upgrade from Hansa 0.1.0"
 

@@ -51,7 +51,7 @@ _CLASSES: Final = {
     "hansa.peer-state/1": "hansa.decentralized.rounds:PeerState",
     "hansa.progress/1": "hansa.core.protocol:Progress",
     "hansa.round-state/1": "hansa.horizontal.engine.server:RoundState",
-    "hansa.snapshot/1": "hansa._compat.messages:SnapshotV1",
+    "hansa.snapshot/1": "hansa.migrations.messages:SnapshotV1",
     "hansa.train-task/1": "hansa.horizontal.engine.client:TrainTask",
     "hansa.worker.result/1": "hansa.deployment.wire.worker_messages:Result",
 }
@@ -110,7 +110,7 @@ def upgrade_frame(data: bytes, *, order: BufferOrder | None = None) -> bytes:
     """Return a frame that release 0.1.0 stored as the canonical frame of today's class; a current frame is unchanged.
 
     Nested frames are converted too, except inside an encrypted envelope. A snapshot keeps its tag, because its
-    successor is a sequence of frames; :mod:`hansa._compat.checkpoint` restores it.
+    successor is a sequence of frames; :mod:`hansa.migrations.checkpoint` restores it.
 
     Args:
         data: one frame.
