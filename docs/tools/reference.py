@@ -72,19 +72,6 @@ def definitions(path: Path) -> list[str]:
     return [name for name in dict.fromkeys(names) if not name.startswith("_")]
 
 
-def read_public_names() -> list[tuple[str, str]]:
-    """Return the module and name of each entry of the list that defines the public API."""
-    text = (SRC.parents[1] / "tests" / "releases" / "public_names.txt").read_text(encoding="utf-8")
-    entries = [line.partition(":") for line in text.splitlines() if not line.startswith("#")]
-    return [(module, name) for module, _, name in entries]
-
-
-def list_public_definitions(module: str, file: Path) -> list[str]:
-    """Return the listed names of a module. Its other names serve only the rest of Hansa."""
-    listed = set(read_public_names())
-    return [name for name in definitions(file) if (module, name) in listed]
-
-
 def public() -> dict[str, dict[str, str]]:
     """Return the names of each documented module, with the module that each is imported from."""
     documented = {}
@@ -93,7 +80,7 @@ def public() -> dict[str, dict[str, str]]:
         if path.is_dir():
             names = exports(path)
         else:
-            names = dict.fromkeys(list_public_definitions(f"hansa.{module}", path.with_suffix(".py")), "")
+            names = dict.fromkeys(definitions(path.with_suffix(".py")), "")
         documented[f"hansa.{module}"] = names
     return documented
 

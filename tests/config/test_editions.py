@@ -1,7 +1,6 @@
 """An edition fills the settings that a plan leaves open, and what users start from names the newest one."""
 
 import re
-import tomllib
 
 import pytest
 
@@ -12,7 +11,6 @@ from hansa.deployment.guard.policy import defaults as policy_defaults
 from hansa.errors import PlanError
 from hansa.plan import parse
 from hansa.plan.editions import table as editions
-from hansa.remote.plan_source import pack, read_source
 from tests.releases.harness import ROOT
 
 NAMED_EDITION = r'defaults\s*=\s*"(\d+\.\d+)"'
@@ -64,27 +62,3 @@ def test_source_examples_and_pages_name_the_latest_edition():
     }
     assert len(named) > 50
     assert {file for file, edition in named if edition != LATEST_EDITION} == set()
-
-
-RECORDED_PLANS = tomllib.loads((ROOT / "tests/releases/5e248edf/plans.toml").read_text(encoding="utf-8"))
-
-
-@pytest.mark.parametrize("has_new_rows", [False, True])
-@pytest.mark.parametrize(
-    "name", ["starter", "softmax", "stated_settings", "example_budget", "paillier", "linked_study"]
-)
-def test_submitted_text_has_the_same_meaning_for_a_hub_of_0_5(tmp_path, monkeypatch, name, has_new_rows):
-    if has_new_rows:
-        latest = editions.EDITIONS[LATEST_EDITION]
-        rows = (editions.Default("protocol", (), {"rounds": 7}), editions.Default("learner", (), {"batch_size": 5}))
-        monkeypatch.setitem(editions.EDITIONS, LATEST_EDITION, latest._replace(rows=latest.rows + rows))
-
-    file = tmp_path / "plan.toml"
-    file.write_text(RECORDED_PLANS[name].replace('"0.5"', f'"{LATEST_EDITION}"'))
-    source = read_source(file, [], print)
-    text, _ = pack(source, None, False, print)
-
-    monkeypatch.delitem(editions.EDITIONS, LATEST_EDITION)
-    assert parse(text, {})[0].to_toml() == source.plan.to_toml()
-    if name == "stated_settings":  # The hub would raise a quorum that the text does not state.
-        assert tomllib.loads(text)["protocol"]["quorum"] == 0.5

@@ -1,4 +1,4 @@
-"""What the parts of the release check share.
+"""What the recorders and the checks of stored data share.
 
 That is the list of breaks, a scratch folder, the comparison with recorded values, and the means to run commands, hubs
 and nodes on 127.0.0.1.

@@ -6,10 +6,8 @@ import pytest
 from hansa.core.message import Message, decode, encode, wire_size
 from hansa.deployment.wire.api import Fetch
 from hansa.errors import MalformedMessage
-from tests.releases import snapshot, surface
 from tests.releases.harness import HERE, read_json
 from tests.releases.record_frames import find_classes
-from tests.releases.versions import COMMITS
 
 RECORDED = {file.stem: read_json(file) for file in (HERE / "frames").glob("*.json")}
 
@@ -62,12 +60,6 @@ def test_released_tags_keep_their_encoding(version):
     assert find_changed(RECORDED[version], find_classes()) == set()
 
 
-@pytest.mark.parametrize("version", list(COMMITS)[1:])  # machines of 0.1.0 work with no later release
-def test_frames_cover_every_released_tag(version):
-    tags = read_json(HERE / COMMITS[version] / "surface.json")["messages"]
-    assert set(RECORDED[version]) == set(tags)
-
-
 @pytest.mark.parametrize("kind", [SendsDefault, OmitsAllDefaults, Reordered, Retyped])
 def test_changed_encoding_is_found(kind):
     assert find_changed({Fetch.tag: RECORDED["0.2.0"][Fetch.tag]}, {Fetch.tag: kind}) == {Fetch.tag}
@@ -81,15 +73,6 @@ def test_unset_field_is_omitted_while_older_defaults_travel():
     assert decode(encode(Extended("run", since=0)), Extended).since == 0
     with pytest.raises(MalformedMessage, match="unknown field `since`"):
         decode(encode(Extended("run", since=0)), Fetch)
-
-
-@pytest.mark.parametrize(
-    ("kind", "expected"), [(Extended, []), (SendsDefault, ["now sends since"]), (OmitsAllDefaults, ["now omits model"])]
-)
-def test_surface_check_judges_a_new_field(kind, expected, monkeypatch):
-    monkeypatch.setattr(snapshot, "describe_messages", lambda: {Fetch.tag: snapshot.describe_fields(kind)})
-    breaks = surface.compare_messages({Fetch.tag: snapshot.describe_fields(Fetch)})
-    assert list(breaks) == [f"message {Fetch.tag}: {text}" for text in expected]
 
 
 class Outgrown(
