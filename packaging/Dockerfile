@@ -8,7 +8,7 @@ WORKDIR /source
 RUN python -m venv /opt/hansa
 COPY constraints.txt pyproject.toml README.md LICENSE ./
 COPY src ./src
-COPY packaging/former_stubs.py packaging/memory.conf packaging/podman.conf packaging/gateways.nginx.conf ./packaging/
+COPY packaging/memory.conf packaging/podman.conf packaging/gateways.nginx.conf ./packaging/
 COPY packaging/hansa-node.service packaging/hansa-hub.service packaging/hansa-gateway.service packaging/bwrap.apparmor ./packaging/
 COPY packaging/prometheus/rules.yml ./packaging/prometheus/
 COPY packaging/grafana/hansa.json ./packaging/grafana/

@@ -18,7 +18,6 @@ from pathlib import Path
 import pytest
 
 from docs.tools.reference import SRC, anchor, exports, pages, parse, public
-from hansa._compat.names import RENAMED
 
 ROOT = SRC.parent.parent
 HEAVY = [
@@ -111,7 +110,7 @@ def described_somewhere(cls: type, method: str) -> bool:
 
 def undocumented(package: str, module: types.ModuleType) -> Iterator[str]:
     """Yield the public names and methods that have no docstring."""
-    for name in sorted({*module.__all__} & {*dir(module)}):  # dir() omits former spellings
+    for name in module.__all__:
         value = getattr(module, name, None)
         if name.startswith("__") or value is None:
             continue
@@ -129,9 +128,8 @@ def undocumented(package: str, module: types.ModuleType) -> Iterator[str]:
             if not value.__doc__:
                 yield f"{package}.{name}"
         else:
-            standard_name = RENAMED.get(package, {}).get(name, name)
-            home = home_file(package, standard_name)
-            if home is None or not attribute_docstring(parse(home), standard_name):
+            home = home_file(package, name)
+            if home is None or not attribute_docstring(parse(home), name):
                 yield f"{package}.{name} (a string below the assignment describes a constant or an alias)"
 
 
@@ -146,7 +144,6 @@ def directives(text: str) -> set[str]:
 
 
 @pytest.mark.parametrize("package", PACKAGES)
-@pytest.mark.filterwarnings("ignore:.* is deprecated; use:DeprecationWarning")  # __all__ keeps the names of 0.1.0
 def test_all_equals_what_is_visible(package: str) -> None:
     assert list(disagreements(importlib.import_module(package))) == []
 
@@ -173,11 +170,11 @@ def test_reference_covers_every_public_name() -> None:
         ), name
 
 
-def test_reference_omits_internals_and_former_spellings() -> None:
+def test_reference_omits_internals() -> None:
     _, reached = reference()
     internal = ("hansa.deployment.store", "hansa.deployment.worker", "hansa.config.toml", "hansa.cli.")
     assert not [name for name in reached if f"{name}.".startswith(internal)]
-    assert "hansa.privacy.BLT" in reached and "hansa.privacy.Buffered" not in reached
+    assert "hansa.privacy.BLT" in reached
 
 
 def test_every_package_declares_exports() -> None:
@@ -188,7 +185,8 @@ def test_every_package_declares_exports() -> None:
         if not exports(path.parent)
         and len(list(path.parent.glob("*.py"))) > 1
         and path.parent.parent == SRC
-        and path.parent.name not in ("_compat", "artifacts", "config", "core", "fleet", "presentation", "reporting")
+        and path.parent.name
+        not in ("_compat", "artifacts", "config", "core", "fleet", "migrations", "presentation", "reporting")
     ]
     assert undeclared == []
 

@@ -61,7 +61,7 @@ def render_table(params: Sequence[Any]) -> list[str]:
 def render_command(path: str, command: Any, level: int) -> Iterator[str]:
     """Yield the lines of a command's section, followed by those of its subcommands."""
     params = [param for param in command.params if not param.hidden]
-    subcommands = {name: child for name, child in getattr(command, "commands", {}).items() if not child.hidden}
+    subcommands = getattr(command, "commands", {})
     usage = [path, *(["[OPTIONS]"] if any(p.param_type_name == "option" and not p.required for p in params) else [])]
     for param in params:
         if param.param_type_name == "argument":

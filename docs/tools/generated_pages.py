@@ -17,7 +17,6 @@ sys.path.append(str(Path(__file__).resolve().parents[2]))
 
 from docs.tools import (
     cli_reference,
-    former_names,
     gateway_reference,
     maturity,
     plan_reference,
@@ -34,7 +33,6 @@ GENERATORS: Final = (
     gateway_reference,
     reference,
     protocols,
-    former_names,
 )
 """In the order of the navigation."""
 

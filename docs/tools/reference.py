@@ -44,10 +44,9 @@ def parse(path: Path) -> ast.Module:
 
 
 def exports(package: Path) -> dict[str, str]:
-    """Return a package's public names, each with the module that it is imported from; former spellings are left out."""
+    """Return a package's public names, each with the module that it is imported from."""
     if (stub := package / "__init__.pyi").is_file():
-        declared = read_stub(stub)
-        return {name: declared.imports[name][0] for name in declared.public}
+        return read_stub(stub)
     tree = parse(package / "__init__.py")
     sources = {
         alias.asname or alias.name: f"{node.module}"

@@ -13,7 +13,7 @@ Simulate FedAvg on a non-IID partition::
     print(hs.simulate(plan, data, seed=7).summary())
 """
 
-from hansa import _compat, _lazy, _parts
+from hansa import _lazy, _parts
 
 __version__ = "0.9.0"
 
@@ -21,4 +21,3 @@ __all__, __getattr__, __dir__ = _lazy.attach(__name__)
 __all__.append("__version__")
 
 _parts.explain_missing_parts()
-_compat.install()

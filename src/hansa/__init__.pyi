@@ -68,7 +68,6 @@ from hansa.artifacts.saved_run import read_run as read_run
 from hansa.benchmarks.running import benchmark as benchmark
 from hansa.core.terms import PartyShare as PartyShare
 from hansa.cross_validation import cross_validate as cross_validate
-from hansa.decentralized import DecentralizedSGD as _DecentralizedSGD
 from hansa.driver import Driven as Driven
 from hansa.driver import Driver as Driver
 from hansa.horizontal import AFL as AFL
@@ -126,18 +125,3 @@ from hansa.starter import starter_plan as starter_plan
 from hansa.unlearning import unlearn_party as unlearn_party
 
 __version__: str
-
-# Names of 0.2.0
-transfer = distillation
-fl_trust = fltrust
-correlated_gaussian = dp_ftrl
-gaussian_each = local_gaussian
-laplace_each = local_laplace
-low_rank = powersgd
-one_bit = signsgd
-proven_sum = verifiable_sum
-
-# Names of 0.3.0
-Boosting = FederatedGBDT
-DPSGD = _DecentralizedSGD
-Stop = EarlyStopping

@@ -1,11 +1,9 @@
 """Lazy package exports, declared once in the package's ``__init__.pyi``.
 
-Type checkers and the API reference read the stub directly. At run time :func:`attach` reads it too, and imports each name on first use::
+Type checkers read the stub directly. At run time :func:`attach` reads it too, and imports each name on first use. A stub exports a
+name with this line::
 
-    from hansa.this.module import Name as Name      # a public name
-    from hansa.other import moved as _moved         # private, for an alias below
-    OldName = Name                                  # a former spelling: valid, but not listed or documented
-    moved = _moved                                  # a name that went to another package
+    from hansa.this.module import Name as Name
 """
 
 from __future__ import annotations
@@ -16,38 +14,18 @@ from collections.abc import Callable, Mapping
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
-from typing import NamedTuple
 
 
-class Exports(NamedTuple):
-    """The declarations of a stub.
-
-    Args:
-        imports: the source module and attribute of each imported name.
-        aliases: the imported name for which each former spelling stands.
-    """
-
-    imports: dict[str, tuple[str, str]]
-    aliases: dict[str, str]
-
-    @property
-    def public(self) -> list[str]:
-        """The names that the package documents."""
-        return [name for name in self.imports if not name.startswith("_")]
-
-
-def read_stub(path: Path) -> Exports:
-    """Parse the imports and aliases of an ``__init__.pyi``."""
-    exports = Exports({}, {})
+def read_stub(path: Path) -> dict[str, str]:
+    """Return each name that an ``__init__.pyi`` exports, with the module from which it is imported."""
+    sources = {}
     for node in ast.parse(path.read_bytes()).body:
         if isinstance(node, ast.ImportFrom) and node.module:
             for name in node.names:
-                if name.asname:  # In a stub, only an import with "as" is exported.
-                    exports.imports[name.asname] = (node.module, name.name)
-        elif isinstance(node, ast.Assign):
-            exports.aliases[ast.unparse(node.targets[0])] = ast.unparse(node.value)
+                if name.asname == name.name:
+                    sources[name.name] = node.module
 
-    return exports
+    return sources
 
 
 class _LazyPackage:
@@ -57,21 +35,17 @@ class _LazyPackage:
         self._package = package
         self._extras = extras
         self._namespace = vars(sys.modules[package])
-        self._folder = Path(self._namespace["__file__"]).parent
-        self.exports = read_stub(self._folder / "__init__.pyi")
+        self.sources = read_stub(Path(self._namespace["__file__"]).with_suffix(".pyi"))
 
     def resolve(self, name: str) -> object:
-        """Return an alias, a public name or a submodule. This is the package's ``__getattr__``."""
-        if name in self.exports.aliases:
-            return self._load(name)
+        """Return a public name or a submodule. This is the package's ``__getattr__``."""
+        if name in self.sources:
+            return self._load_public(name)
 
-        if not name.startswith("_"):
-            if name in self.exports.imports:
-                return self._load_public(name)
-            # The import system also knows the former paths of modules. A folder without code has no loader.
-            spec = find_spec(f"{self._package}.{name}") if name.isidentifier() else None
-            if spec is not None and spec.loader is not None:
-                return import_module(f"{self._package}.{name}")
+        if name.isidentifier() and not name.startswith("_"):
+            spec = find_spec(f"{self._package}.{name}")
+            if spec is not None and spec.loader is not None:  # A folder without code has no loader.
+                return import_module(spec.name)
 
         raise AttributeError(f"module {self._package!r} has no attribute {name!r}")
 
@@ -97,17 +71,10 @@ class _LazyPackage:
         return value
 
     def _load(self, name: str) -> object:
-        """Import any name that the stub declares, including a private one, and follow aliases."""
-        if name in self.exports.aliases:
-            target = self.exports.aliases[name]
-            if target.startswith("_"):  # `resolve` hides private names.
-                return self._load(target)
-            return self.resolve(target)
-
-        module, attribute = self.exports.imports[name]
+        module = self.sources[name]
         if module == self._package:  # The stub exports a submodule.
-            return import_module(f"{module}.{attribute}")
-        return getattr(import_module(module), attribute)
+            return import_module(f"{module}.{name}")
+        return getattr(import_module(module), name)
 
 
 def attach(
@@ -121,13 +88,12 @@ def attach(
             A public name may be a key too, where it needs more than its first import.
     """
     lazy_package = _LazyPackage(package, extras or {})
-    exports = lazy_package.exports
+    sources = lazy_package.sources
 
     # Importing a submodule binds its name in the package, after which `__getattr__` is no longer asked for that name. An
     # export that is named like its own module is therefore resolved now, or a later import would hide it.
-    for name, (module, _) in exports.imports.items():
+    for name, module in sources.items():
         if module == f"{package}.{name}":
             lazy_package.resolve(name)
 
-    # Former spellings are in __all__ because a star import used to provide them.
-    return [*exports.public, *exports.aliases], lazy_package.resolve, lambda: exports.public
+    return list(sources), lazy_package.resolve, lambda: list(sources)

@@ -33,7 +33,7 @@ def test_guest_recovers_only_the_bins_that_were_kept(bin_noise, lowest, highest)
 
 @pytest.mark.slow
 def test_restarts_repeat_the_bin_noise():
-    laws.survives_amnesia(plan(2, 0.5), DATA)
+    laws.survives_state_loss(plan(2, 0.5), DATA)
     laws.resumes_identically(plan(2, 0.5), DATA)
 
 

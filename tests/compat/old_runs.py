@@ -73,7 +73,7 @@ CASES = {
         "scaffold": lambda: (hs.Scaffold(**_rounds()), hs.learners.MLP(hidden=(6,))),
         "fedbuff": lambda: (_fedbuff(), hs.learners.Softmax()),
         "cyclic": lambda: (hs.Cyclic(rounds=6, order="shuffled", deadline=5, quorum=0.1), hs.learners.Softmax()),
-        "dpsgd": lambda: (hs.DPSGD(rounds=6, steps=None, deadline=30), hs.learners.Softmax()),
+        "dpsgd": lambda: (hs.decentralized.DecentralizedSGD(rounds=6, steps=None, deadline=30), hs.learners.Softmax()),
         "sklearn": _sklearn,
         "torch": _torch,
     },

@@ -120,8 +120,8 @@ def test_commands_work_on_a_run_without_features(first_release, capsys):
     assert np.mean(truth == json.loads(capsys.readouterr().out)) >= 0.9
     for run in ("runs/fedadam", "fetched/ada"):
         assert hansa(f"export {run} model.onnx") == 0
-    assert hansa("model mark fetched/ada --key mark.key --out marked.safetensors") == 0
-    assert hansa("model check marked.safetensors --key mark.key") == 0
+    assert hansa("watermark embed fetched/ada --key mark.key --out marked.safetensors") == 0
+    assert hansa("watermark detect marked.safetensors --key mark.key") == 0
 
 
 def test_predict_refuses_data_that_changed_since_the_run(first_release):
@@ -156,10 +156,10 @@ def test_policy_accepts_the_dpsgd_digest_of_either_release(first_release):
 
 def test_dpsgd_plan_with_a_stage_of_the_first_release_opens_with_a_warning():
     with pytest.warns(UserWarning, match="uses no aggregation"):
-        plan = hs.Plan(hs.DPSGD(rounds=2), hs.learners.Softmax(), hs.clip(1.0) | hs.mean())
+        plan = hs.Plan(hs.decentralized.DecentralizedSGD(rounds=2), hs.learners.Softmax(), hs.clip(1.0) | hs.mean())
     assert 'name = "clip"' in plan.to_toml()
     with pytest.raises(ConfigError, match="uses no aggregation"):
-        hs.Plan(hs.DPSGD(rounds=2), hs.learners.Softmax(), hs.clip(1.0) | hs.secure_sum())
+        hs.Plan(hs.decentralized.DecentralizedSGD(rounds=2), hs.learners.Softmax(), hs.clip(1.0) | hs.secure_sum())
 
 
 def test_upgrade_frame_is_idempotent(stored):

@@ -119,61 +119,44 @@ def draft_private(**options):
     return tables_of(draft_from_tables([frame, frame], "bad", Path(), private=True, **options).to_toml())
 
 
-def without_mark(tables):
-    assert tables["starter"] is True
-    return {key: value for key, value in tables.items() if key != "starter"}
+def test_setting_of_trees_does_not_change_the_model_of_a_starter(tmp_path):
+    with pytest.raises(ConfigError, match="max_depth"):
+        read(draft_private(), "learner.max_depth=3")
+    with pytest.raises(ConfigError, match="trees"):
+        read(draft_vertical(tmp_path), "protocol.trees.rounds=2")
 
 
-def test_only_the_mark_lets_a_setting_of_trees_select_trees(tmp_path):
-    for tables, change, protocol in [
-        (draft_private(), "learner.max_depth=3", "boosting"),
-        (draft_vertical(tmp_path), "protocol.trees.rounds=2", "secureboost"),
-    ]:
-        with pytest.warns(UserWarning, match="--model trees"):
-            plan = read({**tables, "purpose": "Any other words."}, change)
-        assert schema.display_name(type(plan.protocol)) == protocol
-
-        with pytest.raises(ConfigError, match=r"max_depth|--model trees"):
-            read(without_mark(tables), change)
-        assert read(tables).digest == read(without_mark(tables)).digest
-
-
-def test_model_that_the_overrides_name_needs_no_mark(tmp_path):
-    vertical = draft_vertical(tmp_path)
-    for tables in (vertical, without_mark(vertical)):
-        assert read(tables, 'protocol={name="secureboost"}', "protocol.trees.rounds=2").protocol.trees.rounds == 2
+def test_overrides_can_name_another_model(tmp_path):
+    secureboost = read(draft_vertical(tmp_path), 'protocol={name="secureboost"}', "protocol.trees.rounds=2")
+    assert secureboost.protocol.trees.rounds == 2
 
     trees = read(draft_private(), "protocol.name=boosting", "learner.name=boosted_trees", "learner.max_depth=3")
     assert trees.learner.max_depth == 3
 
 
-def test_stated_model_gets_no_mark(tmp_path):
+def test_only_a_model_that_the_starter_chose_gets_the_mark():
+    assert draft_private()["starter"] is True
     assert "starter" not in draft_private(model="linear")
-    assert "starter" not in draft_vertical(tmp_path, model="linear")
 
 
 def test_hub_does_not_get_the_mark(tmp_path):
     file = tmp_path / "plan.toml"
-    file.write_text(to_toml(draft_vertical(tmp_path)))
+    file.write_text(to_toml({"starter": True, **draft_vertical(tmp_path)}))
     assert "starter" not in tables_of(read_source(file, [], print).text)
 
 
-@pytest.mark.parametrize("is_marked", [True, False])
-def test_security_level_sets_the_keys_of_a_scorecard(tmp_path, is_marked):
+def test_security_level_sets_the_keys_of_a_scorecard(tmp_path):
     tables = draft_vertical(tmp_path)
-    tables = tables if is_marked else without_mark(tables)
     with warnings.catch_warnings(action="error"):
         plan = read(tables, "protocol.security_level=128-bit")
     assert (plan.protocol.encryption, plan.protocol.bands) == ("128-bit", tables["protocol"]["bands"])
     assert plan.digest == read(tables, "protocol.encryption=128-bit").digest
 
 
-def test_security_level_without_keys_is_reported(tmp_path):
+def test_security_level_without_keys_is_rejected(tmp_path):
     tables = draft_vertical(tmp_path, hosts=("bill", "rent"))
-    with pytest.warns(UserWarning, match="security_level has no effect"):
-        assert read(tables, "protocol.security_level=128-bit").digest == read(tables).digest
     with pytest.raises(ConfigError, match="security_level has no effect"):
-        read(without_mark(tables), "protocol.security_level=128-bit")
+        read(tables, "protocol.security_level=128-bit")
 
 
 def test_stage_of_a_default_aggregation_gets_the_value():

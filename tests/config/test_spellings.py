@@ -16,7 +16,6 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from docs.tools.former_names import render_former_names
 from hansa.attacks.poisoning import Attack
 from hansa.cli.plan_file import read_plan
 from hansa.cli.plan_summary import explanation
@@ -32,7 +31,6 @@ from hansa.deployment.guard import policy as policies
 from hansa.deployment.machine import settings as machine
 from hansa.deployment.placement import Deployment
 from hansa.errors import ConfigError, DataError, PlanError, PolicyRefused
-from hansa.learner import Splits
 from hansa.learners import MLP, GradientBoosting
 from hansa.plan import parse
 from hansa.privacy.dp_sgd import DPSGDConfig
@@ -291,20 +289,6 @@ def test_an_installed_package_keeps_a_name_that_became_an_alias(monkeypatch):
     assert registry.find("stages", "signsgd") is hs.aggregation.TopK and not registry.is_built_in("stages", "signsgd")
     assert registry.find("stages", "one_bit") is hs.aggregation.SignSGD
     assert registry.standard_name("stages", "one_bit") == "one_bit"
-
-
-@pytest.mark.parametrize(("group", "standard", "former"), NAMES)
-def test_python_exports_have_both_spellings(group, standard, former):
-    kind = registry.find(group, standard)
-    if group == "stages":
-        assert getattr(hs, standard) is getattr(hs, former) and standard in dir(hs) and former not in dir(hs)
-    elif group != "protocols":
-        assert kind.__name__.lower() == standard.replace("_", "")
-    elif standard == "d_psgd":
-        assert kind is hs.DPSGD
-    else:
-        old = spellings.renames_of(kind).class_name
-        assert getattr(hs.vertical, old) is kind is getattr(hs.vertical, kind.__name__)
 
 
 SETTINGS = [
@@ -591,7 +575,7 @@ class FormerLearner:
 @pytest.mark.slow
 def test_a_learner_with_only_loss_and_slope_trains_in_split_learning():
     top, x, ids = MLP(hidden=(4,)), np.random.default_rng(0).normal(size=(40, 2)), np.arange(40)
-    assert isinstance(FormerLearner(top), Splits) and isinstance(top, Splits) and isinstance(top, SupportsSplit)
+    assert isinstance(FormerLearner(top), SupportsSplit) and isinstance(top, SupportsSplit)
     data = {
         "guest": hs.data.arrays(x[:, :1], (x[:, 1] > 0).astype(int), ids=ids),
         "host": hs.data.arrays(x[:, 1:], None, ids=ids),
@@ -601,9 +585,3 @@ def test_a_learner_with_only_loss_and_slope_trains_in_split_learning():
         for learner in (FormerLearner(top), top)
     )
     assert former.metrics["test_loss"] == pytest.approx(standard.metrics["test_loss"])
-
-
-def test_the_manual_lists_every_former_spelling():
-    page = render_former_names()
-    for _, standard, former in (*NAMES, *SETTINGS):
-        assert f"| `{former}` | `{standard}` |" in page

@@ -3,7 +3,6 @@
 import dataclasses
 import inspect
 import pickle
-import pkgutil
 import pydoc
 import re
 import typing
@@ -16,7 +15,6 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from docs.tools.former_names import render_former_names
 from hansa._compat import fingerprints
 from hansa.aggregation.robust import Combined, Rule
 from hansa.analytics import Answer
@@ -461,20 +459,3 @@ def test_a_checkpoint_of_0_2_0_matches_a_simulation_with_a_network_partition():
 
     assert fingerprints._settings_match(stored, settings)
     assert not fingerprints._settings_match(stored.replace("2.0", "3.0"), settings)
-
-
-def test_the_manual_lists_every_rename_and_each_renamed_class_keeps_its_former_name():
-    manual = render_former_names()
-
-    for names in vars(table).values():
-        if isinstance(names, table.FormerNames):
-            for renamed in (names.members, names.fields, *names.parameters.values()):
-                for standard, former in renamed.items():
-                    assert f"`{former}` | `{standard}`" in manual
-
-    section = manual.partition("\n## Classes and functions\n")[2].partition("\n## ")[0]
-    rows = re.findall(r"^\| `(.*)` \| `(.*)` \| `(.*)` \|$", section, re.MULTILINE)
-    assert ("hansa.deployment", "Finding", "Diagnostic") in rows
-    for module, former, standard in rows:
-        path = standard if "." in standard else f"{module}:{standard}"
-        assert pkgutil.resolve_name(f"{module}:{former}") is pkgutil.resolve_name(path)

@@ -80,9 +80,7 @@ def test_missing_keep_preserves_nan(accounts: str, tmp_path: Path) -> None:
     table = hs.data.load(accounts, ids="name", missing="keep")
     np.testing.assert_array_equal(table.x[3:], [[np.nan, 4], [1990, np.nan]])
     with pytest.raises(DataError, match="choose missing=drop or missing=mean"):  # only a prediction accepts it
-        hs.simulate(
-            hs.Plan(hs.vertical.SharedRegression()), {"guest": table, "host": hs.data.load(accounts, ids="name")}
-        )
+        hs.simulate(hs.Plan(hs.vertical.MPCRegression()), {"guest": table, "host": hs.data.load(accounts, ids="name")})
     with pytest.raises(DataError, match="cannot be combined with standardize"):
         hs.data.arrays([[1.0], [2.0]], [0, 1], missing="keep", standardize="global")
     with pytest.raises(DataError, match="'0' is inf"):

@@ -31,7 +31,6 @@ GENERATED = [
         "command-line.md",
         "plan-file.md",
         "hub-and-node-settings.md",
-        "former-spellings.md",
     )
 ]
 GENERATED += [ROOT / "docs" / "reference" / name for name in ("maturity.md", "gateway.md")]

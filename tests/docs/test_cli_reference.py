@@ -7,7 +7,6 @@ import re
 import pytest
 
 from docs.tools.cli_reference import render_page
-from hansa._compat.command_line import RENAMED_FLAGS
 from hansa.cli.app import PANELS
 from hansa.cli.audit.command import audit
 from hansa.cli.federation.budget import budget
@@ -43,11 +42,6 @@ def test_every_parameter_is_described(sections):
     rows = [line for text in sections.values() for line in text.splitlines() if line.startswith("| <code>")]
     assert len(rows) > 100
     assert [row for row in rows if len(cells := row.split("|")) != 5 or not cells[2].strip()] == []
-
-
-def test_former_flags_are_not_documented(sections):
-    for command, flags in RENAMED_FLAGS.items():
-        assert all(flag in sections[command] and former not in sections[command] for flag, former in flags.items())
 
 
 def test_peripheral_commands_are_marked_experimental(sections):

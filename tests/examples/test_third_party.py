@@ -29,7 +29,8 @@ def run(command: list[str], folder: Path, variables: Mapping[str, str] | None = 
 
 PLUGIN_SCRIPT = """
 import json, sys
-from hansa import registry, simulate
+from hansa import simulate
+from hansa.config import registry
 from hansa.errors import PlanError
 from hansa.plan import Plan, parse
 from hansa.simulation import Simulation

@@ -65,7 +65,7 @@ def test_apps_get_only_releases_that_fit_them(tmp_path):
         absent.may_restart.clear()
         absent.process.kill()
         absent.process.wait()
-        fed.hansa(SUBMITTER, "forget", first)
+        fed.hansa(SUBMITTER, "delete", first)
         fed.machines["hub"].process.kill()
         until(lambda: fed.machines["hub"].kills, "the hub restarts")
 

@@ -54,7 +54,7 @@ def _intersect(method, table, folder):
         role: replace(table, frame=rows).load(folder / role, columns, role == "guest", ids="id")
         for role, rows, columns in (("guest", own, ["id", "z"] if method else ["id"]), ("host", other, ["id", "z"]))
     }
-    run = simulate(vertical.Align(method=method), data, folder)
+    run = simulate(vertical.PSI(method=method), data, folder)
     pairs = [rows.id.to_numpy()[run.results[role].rows.array] for role, rows in (("guest", own), ("host", other))]
     return {"pairs": sorted(zip(*pairs, strict=True))}
 
@@ -101,7 +101,7 @@ def _fit_joined(family, guest, table):
 
 REGRESSIONS = {
     "vertical_regression": partial(vertical.VerticalRegression, **FAST_KEYS),
-    "mpc_regression": vertical.SharedRegression,
+    "mpc_regression": vertical.MPCRegression,
 }
 for _name, _make in REGRESSIONS.items():
     for _variant, _family, _guest in (*((family, family, ("z",)) for family in TARGETS), ("labels_only", "linear", ())):

@@ -47,7 +47,7 @@ EXTRAS = {
     "demo --private": "site",
     "demo vertical": "site sklearn",
     "simulate many.toml": "torch site",
-    "simulate wine.toml --on ray --tracker wandb --console": "sklearn ray wandb site",
+    "simulate wine.toml --backend ray --tracker wandb --console": "sklearn ray wandb site",
     "simulate wine.toml --set data.source=hf:a --set privacy.epsilon=1": "site hf",
     "simulate lightning.toml": "lightning",
     "simulate psi.toml": "site hf",

@@ -93,7 +93,6 @@ def test_invalid_partial_training_is_rejected() -> None:
     params = private_learner.init(Key.root(9), DATAS[0])
     with pytest.raises(ConfigError, match="trains some tensors only"):
         private_learner.fit(params, DATAS[0], LocalWork(trainable=frozenset()), KEYS[0])
-    assert not private_learner.trains_parts
 
 
 class UnusedLayerNet(nn.Module):

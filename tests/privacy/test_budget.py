@@ -253,7 +253,7 @@ def test_round_robin_gets_correlated_noise() -> None:
 
 
 def test_correlated_noise_is_accounted_jointly_and_forbids_repeated_rounds() -> None:
-    noise = hs.correlated_gaussian(6.0, Banded(5))
+    noise = hs.dp_ftrl(6.0, Banded(5))
     run_plan = plan(
         PrivacyBudget(3.0, population=50),
         hs.clip(1.0) | hs.mean("uniform") | noise,

@@ -143,7 +143,7 @@ def _store_model_files() -> list[Table]:
     model = "files/model.safetensors"
     run_command("export", "runs/fedavg", model, "--key", "files/key")
     run_command("model", "encrypt", model, "--key", "files/key", "--to", address, "--out", "files/model.enc")
-    run_command("model", "mark", "fetched/ada", "--key", "files/mark.key", "--out", "files/marked.safetensors")
+    run_command("watermark", "embed", "fetched/ada", "--key", "files/mark.key", "--out", "files/marked.safetensors")
     run_command("export", "runs/preprocessor", "files/preprocessor.safetensors")
 
     answers = [
@@ -151,7 +151,7 @@ def _store_model_files() -> list[Table]:
         _record_answer(
             "model", "decrypt", "files/model.enc", "--key", "files/key", "--from", address, "--out", "plain"
         ),
-        _record_answer("model", "check", "files/marked.safetensors", "--key", "files/mark.key"),
+        _record_answer("watermark", "detect", "files/marked.safetensors", "--key", "files/mark.key"),
         _record_answer("predict", "files/preprocessor.safetensors", "tables/mixed.csv", "--probabilities"),
         _record_answer("predict", "runs/scales/model.safetensors", "tables/untidy/north.csv", "--probabilities"),
         _record_answer("predict", "runs/secure_trees", "tables/untidy/north.csv", "--probabilities"),
@@ -173,8 +173,8 @@ def _store_audit_files() -> list[Table]:
     write_text("files/proof", ask_json("audit", "prove", 3, "--home", "homes/hub")["proof"])
     return [
         _record_answer("audit", "verify", "--log", "files/log", "--key", key),
-        _record_answer("audit", "check", "files/proof", "--home", "homes/hub"),
-        _record_answer("audit", "hub", "--home", "homes/north"),
+        _record_answer("audit", "verify-proof", "files/proof", "--home", "homes/hub"),
+        _record_answer("audit", "head", "--hub", "--home", "homes/north"),
     ]
 
 

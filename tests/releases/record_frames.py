@@ -17,6 +17,7 @@ import numpy as np
 from msgspec import inspect as types
 
 import hansa
+from hansa.core.message import encode
 
 SINGLE_PROGRAM = ("hansa.pool.", "hansa.worker.")
 """Tags that only travel between processes of one installation."""
@@ -91,8 +92,6 @@ def make_sample(info, full, depth=0):
 
 
 def main():
-    encode = import_module("hansa.message").encode  # the path that every release has
-
     lines = []
     for tag, cls in find_classes().items():
         info = types.type_info(cls)

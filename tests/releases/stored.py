@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tarfile
 from pathlib import Path
+from typing import Final
 
 import hansa as hs
 from tests.releases.harness import (
@@ -17,6 +18,13 @@ from tests.releases.harness import (
     scratch_folder,
 )
 from tests.releases.stored_homes import check_homes
+
+_RENAMED_COMMANDS: Final = {
+    ("audit", "check"): ("audit", "verify-proof"),
+    ("audit", "hub"): ("audit", "head", "--hub"),
+    ("model", "check"): ("watermark", "detect"),
+}
+"""Today's words for the commands whose answers an archive recorded under another name."""
 
 
 def check_stored(release: Path, breaks: Breaks) -> None:
@@ -33,7 +41,7 @@ def check_stored(release: Path, breaks: Breaks) -> None:
 
         for command in expected["commands"]:
             with breaks.step(f"hansa {' '.join(command['words'])}"):
-                require_same(command["answer"], ask_json(*command["words"]))
+                require_same(command["answer"], ask_json(*_rename_command(command["words"])))
 
         with breaks.step("fetched/ada"):
             fetched = hs.read_run("fetched/ada")
@@ -41,6 +49,11 @@ def check_stored(release: Path, breaks: Breaks) -> None:
             fetched.model()
 
         check_homes(expected["federation"], breaks)
+
+
+def _rename_command(words: list[str]) -> list[str]:
+    command = (words[0], words[1])
+    return [*_RENAMED_COMMANDS.get(command, command), *words[2:]]
 
 
 def _read_corrected(release: Path) -> set[str]:

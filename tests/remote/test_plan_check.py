@@ -26,7 +26,7 @@ QUERIES = {
     "frequent": lambda name: an.HeavyHitters(column=name),
     "factor": lambda name: an.Regression(columns=(name,), target="age"),
     "outcome": lambda name: an.Regression(columns=("dose",), target=name, family="logistic"),
-    "groups": lambda name: an.Comparison(column="age", by=name),
+    "groups": lambda name: an.GroupComparison(column="age", by=name),
 }
 NAMES = (
     "age",

@@ -37,7 +37,7 @@ def write_tables(bad="Bad", good="Good", bad_share=0.5):
 
 
 def run_init(options=""):
-    init(data=[f"bank.csv{options}", "bureau.csv"], target="outcome")
+    init(data=[f"bank.csv{options}", "bureau.csv"], target=["outcome"])
     return tomllib.loads(Path("plan.toml").read_text(encoding="utf-8"))
 
 

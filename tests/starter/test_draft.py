@@ -166,7 +166,7 @@ def test_expanded_glob_with_a_plan_in_another_folder(sites, monkeypatch):
     write_sites()
     first, *others = [Path(f"sites/{site}.csv") for site in sites]
     file, *expanded = [*others, Path("plans/first.toml")]
-    init(file, data=[str(first)], target="outcome", expanded=expanded)
+    init(file, data=[str(first)], target=["outcome"], expanded=expanded)
 
     monkeypatch.chdir("plans")
     names = tuple(load_data(hs.Plan.load("first.toml")).names)
@@ -176,7 +176,7 @@ def test_expanded_glob_with_a_plan_in_another_folder(sites, monkeypatch):
 @pytest.mark.slow
 def test_command_frames_and_other_formats_agree(capsys):
     frames = write_sites(id=ROW)
-    init(json=True, data=["sites/*.csv"], target="outcome")
+    init(json=True, data=["sites/*.csv"], target=["outcome"])
     assert json.loads(capsys.readouterr().out)["preparation"] == {
         "task": "classification",
         "drop": ["id"],

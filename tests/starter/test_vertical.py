@@ -59,7 +59,7 @@ def test_plan_does_not_depend_on_how_the_files_are_named(given):
 
 def test_init_reports_overlap_and_exposure_and_places_the_roles(capsys):
     draft()
-    init(Path("bank.csv"), data=["partner.csv"], target="default")
+    init(Path("bank.csv"), data=["partner.csv"], target=["default"])
 
     output = " ".join("".join(capsys.readouterr()).split())
     assert f"on customer: {SHARED} rows in common" in output
@@ -189,7 +189,7 @@ def test_three_companies_with_their_own_formats(capsys):
     BANK.to_parquet("My_Bank.parquet")
     PARTNER.to_excel("host.xlsx", index=False)
     shop.to_csv("shop.csv", sep=";", decimal=",", index=False)
-    init(Path("plans"), json=True, data=["host.xlsx", "My_Bank.parquet", "shop.csv"], target="default")
+    init(Path("plans"), json=True, data=["host.xlsx", "My_Bank.parquet", "shop.csv"], target=["default"])
 
     chosen = json.loads(capsys.readouterr().out)
     assert list(chosen["sources"]) == ["my-bank", "host-1", "shop"]

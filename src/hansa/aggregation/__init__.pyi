@@ -61,21 +61,3 @@ from hansa.core.pipeline import Stage as Stage
 from hansa.core.pipeline import StageContext as StageContext
 from hansa.core.pipeline import stages as stages
 from hansa.core.pipeline_typing import compose as compose
-
-# Names of 0.2.0
-Turn = StageContext
-CorrelatedGaussian = DPFTRL
-GaussianEach = LocalGaussian
-LaplaceEach = LocalLaplace
-LowRank = PowerSGD
-OneBit = SignSGD
-ProvenSum = VerifiableSum
-correlated_gaussian = dp_ftrl
-gaussian_each = local_gaussian
-laplace_each = local_laplace
-low_rank = powersgd
-one_bit = signsgd
-proven_sum = verifiable_sum
-
-# Names of 0.3.0
-Averaging = WeightedMean

@@ -35,9 +35,3 @@ from hansa.analytics.table import Table as Table
 from hansa.analytics.table_one.query import TableOne as TableOne
 from hansa.core.query_facts.record import QueryFacts as QueryFacts
 from hansa.presentation.accounting import Accounting as Accounting
-
-# Names of 0.3.0
-Comparison = GroupComparison
-FrequentValues = HeavyHitters
-Quality = DataQuality
-RowNoise = RecordLevelDP

@@ -28,13 +28,3 @@ from hansa.attacks.split_learning.label_inference import unsigned_direction_atta
 from hansa.attacks.split_learning.model_completion import fit_few_shot_scores as fit_few_shot_scores
 from hansa.attacks.split_learning.model_completion import model_completion_attack as model_completion_attack
 from hansa.attacks.split_learning.model_inversion import model_inversion_attack as model_inversion_attack
-
-# Names of 0.2.0
-seen_slopes = observed_gradients
-SeenUpdate = ObservedUpdate
-seen_representations = observed_representations
-labels_by_direction = direction_attack
-labels_by_norm = norm_attack
-labels_by_completion = model_completion_attack
-scores_from_few = fit_few_shot_scores
-columns_by_inversion = model_inversion_attack

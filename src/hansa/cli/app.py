@@ -19,7 +19,6 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 from typer.main import get_command
 
-from hansa._compat.command_line import FormerCommandLines
 from hansa.cli.garbage_collection import claim_process, exempt_existing_objects, pause_collection
 from hansa.cli.groups import Command
 from hansa.cli.home import hint
@@ -134,8 +133,9 @@ _NAME_WIDTH: Final = 10
 """The minimum width of the column of names in the help, which aligns the panels with each other."""
 
 
+@final
 class Panels(TyperGroup):
-    """The standard commands. Only the one that is invoked is imported, so that ``hansa --help`` starts fast."""
+    """The commands of ``hansa``. Only the one that is invoked is imported, so that ``hansa --help`` starts fast."""
 
     def __init__(self, **settings: Any) -> None:
         super().__init__(**settings)
@@ -155,11 +155,6 @@ class Panels(TyperGroup):
         if cmd_name not in ENTRIES:
             return None
         return _load_command(cmd_name, ENTRIES[cmd_name].location)
-
-
-@final
-class TopLevelGroup(FormerCommandLines, Panels):
-    """The ``hansa`` command: the standard commands, and those of earlier releases as hidden aliases."""
 
 
 def _load_command(name: str, location: str) -> Any:
@@ -196,9 +191,8 @@ def options(
 def application() -> typer.Typer:
     """Build the command line. :class:`Panels` loads its commands."""
     app = typer.Typer(
-        cls=TopLevelGroup,
-        # The released default of --target is an empty name, which Click cannot read as the list that the option now takes.
-        context_settings={"help_option_names": ["--help", "-h"], "default_map": {"init": {"target": []}}},
+        cls=Panels,
+        context_settings={"help_option_names": ["--help", "-h"]},
         no_args_is_help=True,
         add_completion=False,
         pretty_exceptions_enable=False,

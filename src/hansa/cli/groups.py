@@ -57,7 +57,7 @@ class CommandGroup(TyperGroup):
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         """Write each section with the first line of each subcommand's help."""
-        commands = self._get_visible_commands()
+        commands: Mapping[str, Any] = self.commands
         width = max(map(len, commands))
 
         sections = defaultdict[str, list[tuple[str, str]]](list)
@@ -69,6 +69,13 @@ class CommandGroup(TyperGroup):
             with formatter.section(title):
                 formatter.write_dl(rows)
 
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parse a command line. ``hansa audit`` without a subcommand means ``hansa audit summary``."""
+        lacks_subcommand = not args or (args[0].startswith("-") and args[0] not in ctx.help_option_names)
+        if self.name == "audit" and lacks_subcommand:
+            args = ["summary", *args]
+        return super().parse_args(ctx, args)
+
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """Return the subcommand that the command line names.
 
@@ -77,14 +84,11 @@ class CommandGroup(TyperGroup):
         """
         name = args[0]
         if name not in self.commands:
-            suggestion = nearest(name, self._get_visible_commands())
+            suggestion = nearest(name, self.commands)
             if self.name == "audit":
                 suggestion += f" (for a run, use: hansa audit summary --run {shlex.quote(name)})"
             raise ConfigError(f"hansa {self.name} has no subcommand {name!r}; {suggestion}")
         return TyperGroup.resolve_command(self, ctx, args)
-
-    def _get_visible_commands(self) -> dict[str, Any]:
-        return {name: command for name, command in self.commands.items() if not command.hidden}
 
 
 def _take_no_options() -> None:

@@ -7,10 +7,8 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
-from hansa._enum_type import PublicEnumType
 
-
-class ParamsType(str, Enum, metaclass=PublicEnumType):
+class ParamsType(str, Enum):
     """Whether ``params`` holds the trained model, or its difference from the received one."""
 
     FULL = "FULL"

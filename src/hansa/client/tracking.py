@@ -7,10 +7,8 @@ from collections.abc import Mapping
 from enum import Enum
 from typing import Any
 
-from hansa._enum_type import PublicEnumType
 
-
-class AnalyticsDataType(Enum, metaclass=PublicEnumType):
+class AnalyticsDataType(Enum):
     """The kinds of value that NVFlare's scripts pass to :func:`log`."""
 
     SCALAR = "SCALAR"

@@ -13,12 +13,3 @@ from hansa.crypto.transparency.merkle_tree import verify_consistency as verify_c
 from hansa.crypto.transparency.merkle_tree import verify_inclusion as verify_inclusion
 from hansa.crypto.zk.committed_sum import CommittedSum as CommittedSum
 from hansa.crypto.zk.norm_proof import NormProof as NormProof
-from hansa.export.protection.trigger_set import TriggerSet as _TriggerSet
-from hansa.export.protection.watermark import Watermark as _Watermark
-from hansa.export.protection.watermark import watermark_p_value as _watermark_p_value
-
-# Names of 0.2.0
-ProvenNorm = NormProof
-TriggerSet = _TriggerSet
-Watermark = _Watermark
-false_claim = _watermark_p_value

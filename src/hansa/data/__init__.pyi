@@ -25,6 +25,3 @@ from hansa.data.skew import SkewReport as SkewReport
 from hansa.data.sources import SOURCES as SOURCES
 from hansa.data.sources import load as load
 from hansa.data.vertical import Columns as Columns
-
-# Names of 0.3.0
-Code = CodebookEntry

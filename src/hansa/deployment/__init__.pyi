@@ -30,10 +30,3 @@ from hansa.deployment.wire.api import RunView as RunView
 from hansa.deployment.wire.api import Submit as Submit
 from hansa.deployment.wire.api import Submitted as Submitted
 from hansa.deployment.worker.process import Workers as Workers
-
-# Names of 0.2.0
-examine = diagnose
-
-# Names of 0.3.0
-Finding = Diagnostic
-Rule = PolicyRule

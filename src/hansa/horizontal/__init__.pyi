@@ -60,11 +60,3 @@ from hansa.horizontal.personalization.ifca import IFCA as IFCA
 from hansa.horizontal.personalization.lg_fedavg import LGFedAvg as LGFedAvg
 from hansa.horizontal.personalization.perfedavg import PerFedAvg as PerFedAvg
 from hansa.horizontal.personalization.pfedme import PFedMe as PFedMe
-
-# Names of 0.2.0
-Turns = RoundRobin
-
-# Names of 0.3.0
-Boosting = FederatedGBDT
-Comparison = PersonalizationBaselines
-Stop = EarlyStopping

@@ -30,6 +30,3 @@ from hansa.learners.torch import TorchLoop as TorchLoop
 from hansa.learners.xgboost import XGBoost as XGBoost
 from hansa.privacy.dp_sgd import DPSGDConfig as DPSGDConfig
 from hansa.privacy.opacus_config import OpacusConfig as OpacusConfig
-
-# Names of 0.2.0
-ExamplePrivacy = DPSGDConfig

@@ -4,8 +4,4 @@ from hansa.artifacts.records import RunInfo as RunInfo
 from hansa.artifacts.records import Status as Status
 from hansa.artifacts.records import Tracker as Tracker
 from hansa.artifacts.saved_run import SavedRun as SavedRun
-from hansa.export.protection.rate_limited_model import RateLimitedModel as _RateLimitedModel
 from hansa.monitoring.run_folder import RunFolder as RunFolder
-
-# Names of 0.2.0
-RationedModel = _RateLimitedModel

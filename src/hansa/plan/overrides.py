@@ -12,9 +12,8 @@ from copy import deepcopy
 from dataclasses import is_dataclass, replace
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
-from hansa._compat.starter_plans import adapt_starter
 from hansa.config import registry, schema
 from hansa.config.respell import match_spelling, require_one_spelling, split_index
 from hansa.config.settings import settings
@@ -26,7 +25,6 @@ from hansa.errors import ConfigError
 from hansa.plan.editions.draft import PlanDraft
 from hansa.plan.editions.filling import apply_edition
 from hansa.plan.editions.table import PARTS
-from hansa.plan.override_record import Override as Override  # noqa: PLC0414 - also imported from here
 from hansa.plan.parsing import ATTACK, parse_file
 from hansa.plan.pretrained import expand_pretrained
 
@@ -35,6 +33,13 @@ Place: TypeAlias = tuple[str, ...]
 
 _WITH_COMPONENTS: Final = (*PARTS, "data", ATTACK)
 """The top-level tables in which a bare name stands for a component."""
+
+
+class Override(NamedTuple):
+    """A new value for the setting at a dotted path, such as ``protocol.rounds``."""
+
+    path: str
+    value: Any
 
 
 def override_settings(tables: dict[str, Any], overrides: Sequence[Override], folder: Path | None) -> None:
@@ -53,8 +58,6 @@ def override_settings(tables: dict[str, Any], overrides: Sequence[Override], fol
     Raises:
         ConfigError: a path is malformed, or passes through a value that is not a table.
     """
-    overrides = adapt_starter(tables, overrides)
-
     new_places: list[Place] = []
     for path, value in overrides:
         if path.startswith("aggregation[") and "aggregation" not in tables:

@@ -46,8 +46,10 @@ BESIDE: Final = frozenset({"simulation", "deployment", "search", "grid"})
 ATTACK: Final = "attack"
 """The name of the tables that configure Byzantine parties. Only a simulation accepts them."""
 STARTER: Final = "starter"
-"""The key by which ``hansa init`` marks a plan whose model it has chosen in place of trees. It is not part of the plan."""
-STARTER_MARK: Final = f"{STARTER} = true            # with this line, --set with a setting of trees selects trees\n"
+"""The key by which ``hansa init`` marks a private plan whose model it has chosen in place of trees. It is not part of the plan."""
+STARTER_MARK: Final = (
+    f"{STARTER} = true            # hansa simulate compares this model with the starter without --private\n"
+)
 
 _PLAN_KEYS: Final = frozenset(
     {"name", "seed", "protocol", "learner", "aggregation", "data", "inputs", "codebook", "privacy", "code"}

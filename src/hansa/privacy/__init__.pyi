@@ -24,18 +24,3 @@ from hansa.privacy.empirical_epsilon import AuditResult as AuditResult
 from hansa.privacy.empirical_epsilon import audit_mechanism as audit_mechanism
 from hansa.privacy.empirical_epsilon import one_run_bound as one_run_bound
 from hansa.privacy.empirical_epsilon import two_sample_bound as two_sample_bound
-
-# Names of 0.2.0
-Drawn = SampledWithoutReplacement
-Repeated = SelfComposed
-Buffered = BLT
-
-# Names of 0.3.0
-DiscreteGaussian = DiscreteGaussianEvent
-Finding = AuditResult
-Gaussian = GaussianEvent
-Local = LocalDPEvent
-NoisySteps = DPSGDEvent
-Privacy = PrivacyBudget
-Pure = PureDPEvent
-Skellam = SkellamEvent

@@ -225,7 +225,7 @@ def read_source(given: Plan | Path, overrides: Sequence[str], notify: Notify) ->
 
     portable_table = _replace_later_edition(table, plan)
     portable_table = {**portable_table, "checkpoints": checkpoints}
-    portable_table.pop(STARTER, None)  # an earlier hub rejects the mark, and only overrides need it
+    portable_table.pop(STARTER, None)  # only a simulation reads the mark
     if not checkpoints and (plan is not None or "checkpoints" not in table):
         del portable_table["checkpoints"]  # an earlier hub does not know this table
     if plan is not None and not plan.embed_whole:

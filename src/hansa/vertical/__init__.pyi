@@ -42,10 +42,3 @@ from hansa.vertical.split_learning.protocol import NetworkPart as NetworkPart
 from hansa.vertical.split_learning.protocol import SplitLearning as SplitLearning
 from hansa.vertical.transfer_learning.part import TransferPart as TransferPart
 from hansa.vertical.transfer_learning.protocol import TransferLearning as TransferLearning
-
-# Names of 0.2.0
-Align = PSI
-ColumnSelection = FeatureSelection
-PublishIds = UnbalancedPSI
-SharedRegression = MPCRegression
-SplitNetwork = SplitLearning

@@ -27,8 +27,8 @@ def plan(noise: Any, **settings: Any) -> hs.Plan:
 @pytest.mark.parametrize(
     ("noise", "variance"),
     [
-        (hs.correlated_gaussian(MULTIPLIER, Banded(3)), 1 + 1 / 4 + 9 / 64),
-        (hs.correlated_gaussian(MULTIPLIER, Tree(4)), 2 / 3 + 1),
+        (hs.dp_ftrl(MULTIPLIER, Banded(3)), 1 + 1 / 4 + 9 / 64),
+        (hs.dp_ftrl(MULTIPLIER, Tree(4)), 2 / 3 + 1),
         (hs.gaussian(MULTIPLIER), None),
     ],
 )
@@ -49,7 +49,7 @@ def test_model_noise_has_prefix_sum_variance(noise: Any, variance: float | None,
 @pytest.mark.parametrize("settings", [{"sampling": Poisson()}, {"sampling": Fixed(("a",))}, {"over_selection": 1.5}])
 def test_sampling_without_min_separation_is_rejected(settings: dict[str, Any]) -> None:
     with pytest.raises((ConfigError, PlanError), match="sampling = 'round_robin'"):
-        plan(hs.correlated_gaussian(1.0, BLT(3)), **settings)
+        plan(hs.dp_ftrl(1.0, BLT(3)), **settings)
 
 
 @pytest.mark.slow
@@ -64,5 +64,5 @@ def test_beats_independent_noise_at_equal_epsilon() -> None:
         return run.metrics["test_accuracy"]
 
     multiplier = noise_multiplier(3.0, lambda noise: Correlated(noise, correlation), protocol.terms(), 1000)
-    assert accuracy(hs.correlated_gaussian(multiplier, correlation)) > 0.88
+    assert accuracy(hs.dp_ftrl(multiplier, correlation)) > 0.88
     assert accuracy(hs.gaussian(noise_multiplier(3.0, GaussianEvent, protocol.terms(), 1000))) < 0.80

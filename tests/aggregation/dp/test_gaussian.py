@@ -33,12 +33,12 @@ BOUND, PARTIES, FEATURES = 2.0, 5, 800
 PIPELINES: Mapping[str, tuple[Any, Any, set[Any]]] = {
     "gaussian": (lambda z: hs.clip(BOUND) | hs.mean("uniform") | hs.gaussian(z), 1 / PARTIES, {Contribution}),
     "correlated_gaussian": (
-        lambda z: hs.clip(BOUND) | hs.mean("uniform") | hs.correlated_gaussian(z, Banded(3)),
+        lambda z: hs.clip(BOUND) | hs.mean("uniform") | hs.dp_ftrl(z, Banded(3)),
         1 / PARTIES,
         {Contribution},
     ),
     "correlated_gaussian behind a secure sum": (
-        lambda z: hs.clip(BOUND) | hs.secure_sum() | hs.correlated_gaussian(z, Tree(2)),
+        lambda z: hs.clip(BOUND) | hs.secure_sum() | hs.dp_ftrl(z, Tree(2)),
         1 / PARTIES,
         {SessionKey, Masked},
     ),

@@ -244,7 +244,6 @@ def test_terminal_grants_lists_and_revokes(tmp_path, project, capfd):
             async with owner_socket.listening(home, fed.nodes["node-0"], Log("node")):
                 await hansa("approve", run[:6], "--runs", "3", "--vary", "lr,rate", "--vary", "seed")
                 assert "learner.args.lr, learner.config.rate, seed" in await hansa("approvals")
-                assert json.loads(await hansa("definitions", "--json")) == []
 
                 await hansa("approvals", "revoke", run[:6])
                 assert json.loads(await hansa("approvals", "--json")) == []

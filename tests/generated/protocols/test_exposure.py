@@ -182,7 +182,7 @@ def test_only_two_sites_can_subtract(sites):
 
 def test_init_readme_report_and_card_have_the_same_sentence(tmp_path, capsys):
     write_tables(tmp_path)
-    init(tmp_path / "plan.toml", data=[str(tmp_path / "rows3.csv")], target="y")
+    init(tmp_path / "plan.toml", data=[str(tmp_path / "rows3.csv")], target=["y"])
     printed = "".join(capsys.readouterr())
 
     plan = hs.Plan.load(tmp_path / "plan.toml")

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:column .zip. is read as numbers"
 N = 120
 TREES = hs.learners.GradientBoosting(rounds=3, depth=3, learning_rate=0.5)
 PROTOCOLS = {
-    "shared": hs.vertical.SharedRegression(epochs=4),
+    "shared": hs.vertical.MPCRegression(epochs=4),
     "trees": hs.vertical.SecureBoost(trees=TREES, level="toy"),
     "split": hs.vertical.SplitLearning(epochs=2),
     "encrypted": hs.vertical.VerticalRegression(epochs=1, level="toy"),
@@ -239,7 +239,7 @@ def test_standardized_arrays_use_the_training_moments():
 def test_integer_targets_of_a_regression_stay_numbers(load):
     guest = FRAMES["guest"][["customer", "stamp"]].assign(status=FRAMES["guest"].stamp - 1.7e9 + 1000)
     host = load(FRAMES["host"][["customer", "stamp"]])
-    model = train(hs.vertical.SharedRegression(family="linear", epochs=10), {"guest": load(guest), "host": host})
+    model = train(hs.vertical.MPCRegression(family="linear", epochs=10), {"guest": load(guest), "host": host})
     assert predict(model, load(guest.head(3)), host).metrics["test_root_mean_squared_error"] < 1
 
 
@@ -284,7 +284,7 @@ def test_table_of_only_ids_is_intersected(tmp_path, credit, write):
         tmp_path / f"ids.{suffix}", **keywords.get(write, {"index": False})
     )
     ids = hs.data.load(str(tmp_path / f"ids.{suffix}"), ids="customer")
-    assert train(hs.vertical.Align(), {"guest": credit[1]["guest"], "host": ids}).metrics["common"] == 9
+    assert train(hs.vertical.PSI(), {"guest": credit[1]["guest"], "host": ids}).metrics["common"] == 9
 
 
 @pytest.mark.slow
@@ -297,7 +297,7 @@ def test_guest_with_only_ids_and_labels_selects_features(load, woe):
 
 
 def test_intersection_needs_no_usable_features(load):
-    assert train(hs.vertical.Align(), {party: load(frame) for party, frame in FRAMES.items()}).metrics["common"] == N
+    assert train(hs.vertical.PSI(), {party: load(frame) for party, frame in FRAMES.items()}).metrics["common"] == N
 
 
 CHANGES = {
@@ -325,7 +325,7 @@ def test_warm_start_is_rejected_rather_than_ignored(credit):
 
 def test_intersection_names_the_files_rows_after_dropping_some(load):
     guest, host = FRAMES.values()
-    run = train(hs.vertical.Align(), {"guest": load(guest, missing="drop"), "host": load(host[["customer"]])})
+    run = train(hs.vertical.PSI(), {"guest": load(guest, missing="drop"), "host": load(host[["customer"]])})
     assert sorted(run.results["guest"].table()["row"]) == guest.dropna().index.tolist()
 
 

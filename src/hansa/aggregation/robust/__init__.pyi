@@ -49,9 +49,3 @@ from hansa.aggregation.robust.rules.median_trimmed_mean import trimmed_mean as t
 from hansa.aggregation.robust.rules.norm_bounding import NormBound as NormBound
 from hansa.aggregation.robust.rules.norm_bounding import norm_bound as norm_bound
 from hansa.aggregation.robust.vectors import Vectors as Vectors
-
-# Names of 0.2.0
-fl_trust = fltrust
-
-# Names of 0.3.0
-Comparison = RuleContext

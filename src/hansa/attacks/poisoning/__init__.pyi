@@ -17,6 +17,3 @@ from hansa.attacks.poisoning.semantic_backdoors import EdgeCaseBackdoor as EdgeC
 from hansa.attacks.poisoning.semantic_backdoors import SemanticBackdoor as SemanticBackdoor
 from hansa.attacks.poisoning.sign_flipping import SignFlip as SignFlip
 from hansa.attacks.poisoning.tailored import Tailored as Tailored
-
-# Names of 0.2.0
-Opens = BackdoorAttack

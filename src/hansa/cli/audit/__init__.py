@@ -1,1 +1,1 @@
-"""The ``hansa audit`` commands: audit logs, witnesses and privacy audits."""
+"""The ``hansa audit`` commands: audit logs and witnesses."""

@@ -34,8 +34,7 @@ def list_approvals(context: typer.Context, home: Home = None, json: Json = False
 
     home_dir = home_of(home, "hansa approvals")
     definitions = _list_definitions(home_dir)
-    # Programs that use the command's former name expect only definitions.
-    bundles = () if context.info_name == "definitions" else list_standing(home_dir)
+    bundles = list_standing(home_dir)
     if json:
         emit(msgspec.to_builtins([*bundles, *definitions]))
         return

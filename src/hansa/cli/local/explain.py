@@ -8,7 +8,6 @@ from typing import Annotated
 
 import typer
 
-from hansa._compat.starter_plans import add_former_settings
 from hansa.cli.home import hint
 from hansa.cli.needs import local_plan_needs, read_tables
 from hansa.cli.output import Json, Quiet, Verbose, emit, show, show_step
@@ -43,9 +42,7 @@ def explain(
     summary = explanation(plan, daily_users=daily_users)
     attacks = _explain_attacks(file)
     if json:
-        data = summary.data()
-        settings = add_former_settings(data["settings"], plan, read_tables(file))
-        emit(data | {"settings": settings, "attacks": attacks})
+        emit(summary.data() | {"attacks": attacks})
     else:
         show(summary.text() if verbose else summary.summarize())
         if attacks:

@@ -119,14 +119,14 @@ def init(
         ),
     ] = None,
     target: Annotated[
-        list[str],
+        list[str] | None,
         typer.Option(
             "--target",
             metavar="COLUMN",
             show_default=False,
             help="The column to predict. Repeat the option to predict several yes/no columns at once.",
         ),
-    ] = "",  # type: ignore[assignment]  # a program may pass a single name
+    ] = None,
     text: Annotated[
         list[str] | None,
         typer.Option("--text", metavar="COLUMN", help="Use this column of free text as a feature. Repeatable."),
@@ -161,7 +161,7 @@ def init(
     bad_class in the plan for you to fill in, unless you name that class, as in 'bank.csv?positive_class=Bad'.
     """
     tables = data or []
-    targets = [target] if isinstance(target, str) else target or []
+    targets = target or []
     if script is not None:
         if template is not None or target or text or model:
             raise ConfigError("a script has its own model and target; with --script, pass only --data and --private")

@@ -5,11 +5,10 @@ from __future__ import annotations
 import enum
 from typing import Final
 
-from hansa._enum_type import PublicEnumType
 from hansa.core.learner import LocalWork
 
 
-class Feature(enum.Enum, metaclass=PublicEnumType):
+class Feature(enum.Enum):
     """A request that an algorithm can make of a learner. Its value describes it in error messages.
 
     Attributes:

@@ -2,6 +2,3 @@ from hansa.export.protection.rate_limited_model import RateLimitedModel as RateL
 from hansa.export.protection.trigger_set import TriggerSet as TriggerSet
 from hansa.export.protection.watermark import Watermark as Watermark
 from hansa.export.protection.watermark import watermark_p_value as watermark_p_value
-
-# Names of 0.3.0
-false_claim = watermark_p_value

@@ -27,7 +27,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, final
 
-import hansa._enum_type as enum_type
 import hansa._noise as noise
 from hansa.client import exchange
 from hansa.client.doorbell import Doorbell
@@ -667,8 +666,7 @@ def copy_client(target: Path) -> None:
     for folder in [client, *filter(Path.is_dir, client.rglob("*"))]:
         folder.chmod(0o755)  # the source may be read-only, and the copy must be removable
 
-    # The client shares these modules with the core.
-    shutil.copy(enum_type.__file__, client.parent)
+    # The client shares this module with the core.
     shutil.copy(noise.__file__, client.parent)
 
 

@@ -24,7 +24,6 @@ from hansa.data.readers.detection.key_evidence import MIN_EVIDENCE
 from hansa.errors import ConfigError, DataError, join_names
 from hansa.plan import Plan
 from hansa.plan.bad_class import UNDECIDED
-from hansa.plan.parsing import STARTER_MARK
 from hansa.plan.preparation import OUTCOME_OPTIONS
 from hansa.plan.role_options import COLUMN_LISTS, list_option_columns
 from hansa.privacy.statement import statement
@@ -69,7 +68,6 @@ class VerticalDraft:
         event: the class that the guest's source names as its ``positive_class``, if the plan chose it.
         outlined: the hosts of which only the columns are known.
         is_linear: whether the plan trains a regression on bands, and not trees.
-        states_model: whether the user has chosen between the two.
         bad_class: the class that lowers a scorecard's score; blank if the user must choose, and None if the plan names none.
     """
 
@@ -81,7 +79,6 @@ class VerticalDraft:
     event: Event | None = None
     outlined: Sequence[HostColumns] = ()
     is_linear: bool = True
-    states_model: bool = False
     bad_class: str | None = None
 
     @property
@@ -192,8 +189,6 @@ class VerticalDraft:
         """Return the plan's text."""
         purpose = f"Train a model that predicts {self.target.name[:200]}."
         head = to_toml({"defaults": LATEST_EDITION, "name": name_after(self.target.name), "purpose": purpose})
-        if self.is_linear and not self.states_model:
-            head += STARTER_MARK
 
         guest, *hosts = self.nodes
         sources = "[data.roles]              # the files are for hansa simulate; the nodes apply the options too\n"
@@ -321,9 +316,7 @@ def draft_vertical(
         raise ConfigError("only boosted trees fit survival times and rates here; omit --model linear")
 
     is_linear = model != "trees" and not needs_trees
-    draft = VerticalDraft(
-        target, task, [guest, *hosts], match, folder, outlined=outlined, is_linear=is_linear, states_model=bool(model)
-    )
+    draft = VerticalDraft(target, task, [guest, *hosts], match, folder, outlined=outlined, is_linear=is_linear)
     return _choose_classes(draft)
 
 

@@ -8,9 +8,3 @@ from hansa.deployment.operations.doctor.machine import RECOMMENDED_FREE_BYTES as
 from hansa.deployment.operations.doctor.network import MAX_CLOCK_SKEW as MAX_CLOCK_SKEW
 from hansa.deployment.operations.doctor.notifications import send_test_notification as send_test_notification
 from hansa.deployment.operations.doctor.run import post_mortem as post_mortem
-
-# Names of 0.2.0
-examine = diagnose
-
-# Names of 0.3.0
-Finding = Diagnostic
