@@ -37,12 +37,13 @@ from hansa.data import FederatedData
 from hansa.errors import ConfigError, QuorumNotReached, nearest
 from hansa.horizontal import FedEraser, PartyState, RoundState, Synchronous
 from hansa.learners.metrics import roc_auc
+from hansa.migrations import interrupted_runs
 from hansa.monitoring.run_folder import add_ancestors, holds_run, retained_checkpoints
 from hansa.plan import Plan
 from hansa.simulation.engine.network import Devices, FaultPlan
 from hansa.simulation.inputs import align_to_earlier, list_input_files, read_earlier_run, resolve_inputs
 from hansa.simulation.parties import Earlier, assign_for_plan, resolve_for_data
-from hansa.simulation.plan_data import is_plan_data, load_data, match_stored_run, read_shared_examples
+from hansa.simulation.plan_data import is_plan_data, load_data, read_shared_examples
 from hansa.simulation.recording.build import Determinants, find_mismatches, has_other_size
 from hansa.simulation.recording.influence import trace_influence
 from hansa.simulation.removed_parties import WithoutParty as WithoutParty  # noqa: PLC0414
@@ -163,12 +164,12 @@ def unlearn_party(
     out = Path(out)
     old_run = read_run(folder)
     recorded = old_run.manifest
-    plan = match_stored_run(_read_plan(old_run, plan), recorded)
+    plan = _read_plan(old_run, plan)
     _require_repeatable(old_run, plan, inputs)
 
     whole_data, _ = split_off_removed(load_data(plan) if data is None else data)
     plan = resolve_for_data(plan, whole_data)
-    role_data = assign_for_plan(plan, whole_data, recorded)
+    role_data = assign_for_plan(plan, whole_data)
     full_data = next(iter(role_data.values()))
     _require_removable(party, full_data, recorded)
     if holds_run(out):
@@ -204,7 +205,7 @@ def unlearn_party(
     if epochs is not None:
         plan, starts["history"] = _prepare_calibration(folder, plan, party, epochs)
         traces.append(_CALIBRATION)
-    elif _can_reuse_checkpoints(recorded, current) and not plan.protocol.scaling_request.reads_rows:
+    elif _can_reuse_checkpoints(folder, recorded, current) and not plan.protocol.scaling_request.reads_rows:
         since = _copy_checkpoint(folder, out, _find_first_round(plan, full_data, party))
 
     if since:
@@ -275,10 +276,10 @@ def _locate_inputs(
 ) -> dict[str, Earlier | Path]:
     """Return the inputs of the new run: the replacements, and the old run's other inputs where its manifest locates them."""
     sources = dict(replacements)
-    former_references = tables_of(old_run.plan).get("inputs", {})
+    recorded_references = tables_of(old_run.plan).get("inputs", {})
     for name, record in old_run.manifest.inputs.items():
         # If the caller's plan names another run, that is looked up, and must then match the manifest.
-        names_other_run = plan.inputs.get(name) not in (None, former_references.get(name))
+        names_other_run = plan.inputs.get(name) not in (None, recorded_references.get(name))
         if name in replacements or names_other_run:
             continue
 
@@ -378,8 +379,10 @@ def _list_other_traces(data: FederatedData, current: Manifest) -> list[str]:
     return traces
 
 
-def _can_reuse_checkpoints(recorded: Manifest, current: Manifest) -> bool:
+def _can_reuse_checkpoints(folder: Path, recorded: Manifest, current: Manifest) -> bool:
     """Return whether the old run's checkpoints are known to descend from the same start, data and code as the new run."""
+    if not interrupted_runs.can_resume(folder):
+        return False
     if not recorded.checkpoint_key or recorded.changed or recorded.unverified.keys() - current.unverified.keys():
         return False
 

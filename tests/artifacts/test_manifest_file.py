@@ -1,6 +1,5 @@
 """A run folder's manifest: of earlier releases, damaged, and of a run that was resumed in spite of a change."""
 
-import logging
 import tarfile
 from dataclasses import replace
 from pathlib import Path
@@ -30,19 +29,6 @@ def test_folders_of_a_release_say_what_they_cannot_verify(commit, tmp_path, monk
         manifest = hs.read_run(status.parent).manifest
         assert {"data", "code"} <= manifest.unverified.keys()
         assert "protocol.name" in manifest.experiment()
-
-    folder = min(Path("runs").glob("*-interrupted"))
-    plan = f"{folder.name.removesuffix('-interrupted')}.toml"
-    with pytest.raises(ResumeError, match="seed was"):
-        hs.simulate(plan, folder=folder, resume=True, seed=12345)
-
-    logged = []
-    logger = logging.getLogger("hansa.simulation.resume")
-    monkeypatch.setattr(logger, "warning", lambda text, *values: logged.append(text % values))
-    hs.simulate(plan, folder=folder, resume=True).raise_if_failed()
-
-    assert any("cannot be verified" in line for line in logged)
-    assert list(hs.read_run(folder).manifest.unverified) == ["earlier_rounds"]
 
 
 def test_unlearning_without_a_manifest_starts_from_scratch_and_says_so(tmp_path):
@@ -76,7 +62,7 @@ def test_initial_model_need_not_be_passed_again(tmp_path):
     assert resumed.params.equals(longer.params) and resumed.manifest.differences(longer.manifest) == {}
 
 
-@pytest.mark.parametrize("content", ["", "[", '{"plan": 1}', '{"format": "hansa.run-manifest/2"}'])
+@pytest.mark.parametrize("content", ["", "[", '{"plan": 1}', '{"format": "hansa.run-manifest/99"}'])
 def test_damaged_manifest_is_named(content, tmp_path):
     hs.simulate(PLAN, DATA, folder=tmp_path / "run")
     (tmp_path / "run" / "manifest.json").write_text(content)

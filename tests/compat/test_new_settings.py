@@ -15,7 +15,6 @@ from hansa.config.settings import coerce_fields
 from hansa.errors import MissingExtra
 from hansa.plan import DataSpec
 from hansa.simulation import Simulation
-from tests.compat import old_runs
 
 RELEASES = Path(__file__).parent.parent / "releases"
 pytestmark = pytest.mark.slow  # imports every learner
@@ -104,18 +103,3 @@ def test_released_digests_survive(classes, commit, tmp_path, monkeypatch):
     add_setting(classes, monkeypatch)
     for name, run in json.loads((tmp_path / "expected.json").read_text())["runs"].items():
         assert run["digest"] in hs.Plan.load(tmp_path / f"{name}.toml").digests
-
-
-@pytest.mark.parametrize(("release", "name"), [("0.1.0", "fedbuff"), ("0.2.0", "secure")])
-def test_checkpoints_of_all_versions_survive(classes, release, name, tmp_path, monkeypatch):
-    with tarfile.open(old_runs.ARCHIVES / f"{release}.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="data")
-    old_runs.simulate(release, name, tmp_path / "today", trackers=[old_runs.Interrupt(3)])
-    add_setting(classes, monkeypatch)
-    assert "later=0.5" in repr(old_runs.FAULTS)
-    assert old_runs.simulate(release, name, tmp_path / f"{name}-cut", resume=True).status == "completed"
-
-    # Under these faults, every round of today's secure run misses its quorum, so it fails after the last one.
-    resumed = old_runs.simulate(release, name, tmp_path / "today", resume=True)
-    assert [record.round for record in resumed.history] == [*range(7)]
-    assert "no round had enough updates" in resumed.cause if name == "secure" else resumed.status == "completed"

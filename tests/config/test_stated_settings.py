@@ -24,7 +24,6 @@ from hansa.config.spellings import renames_of
 from hansa.config.stated import is_stated
 from hansa.core import stated_settings
 from hansa.core.editions import LATEST_EDITION
-from hansa.errors import ResumeError
 from hansa.plan import parse, to_toml
 from hansa.plan.editions.filling import names_component
 from hansa.plan.editions.setting_paths import find_settings, get_setting
@@ -280,26 +279,6 @@ def test_limit_on_a_value_is_reported_before_round_1(sites, settings, note):
     first = hs.simulate(plan_trees(rounds=1, **settings), make_sites(sites), progress=False).history[0]
     assert first.round == 0
     assert note in first.note if note else first.note == ""
-
-
-def test_run_of_an_earlier_release_resumes_with_the_value_that_replaced_the_stated_one(tmp_path):
-    data = make_sites(3)
-    whole = hs.simulate(plan_trees(rounds=10), data, progress=False)
-
-    # An earlier release ran the program that states 0.1 as if it stated nothing.
-    folder = tmp_path / "run"
-    hs.simulate(plan_trees(rounds=10), data, folder=folder, progress=False)
-    with pytest.raises(ResumeError, match="learning_rate"):
-        hs.simulate(plan_trees(learning_rate=0.1), data, folder=folder, resume=True, progress=False)
-
-    manifest = json.loads((folder / "manifest.json").read_text())
-    del manifest["predates_0_8"]
-    (folder / "manifest.json").write_text(json.dumps(manifest))
-    for _ in range(2):
-        with pytest.warns(UserWarning, match="replaced the stated learner.learning_rate"):
-            resumed = hs.simulate(plan_trees(learning_rate=0.1), data, folder=folder, resume=True, progress=False)
-        assert resumed.plan.learner.learning_rate == 0.3
-        np.testing.assert_array_equal(resumed.params.flat, whole.params.flat)
 
 
 def test_threads_that_create_the_first_instances_of_a_class_adapt_it_once(monkeypatch):

@@ -15,7 +15,6 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from hansa._compat import fingerprints
 from hansa.aggregation.robust import Combined, Rule
 from hansa.analytics import Answer
 from hansa.config.spellings import get_former_class_name
@@ -450,12 +449,3 @@ def test_a_class_keeps_its_former_name_where_programs_read_it(place, former):
     """The name of a query's class enters the plan of `Federation.ask`, and that of a protocol's `hansa explain --json`."""
     assert get_former_class_name(load(place)) == former
     assert get_former_class_name(subclass((load(place),))) == "Own"
-
-
-def test_a_checkpoint_of_0_2_0_matches_a_simulation_with_a_network_partition():
-    partition = hs.simulation.NetworkPartition(("client-0",), 1.0, 2.0)
-    settings = hs.Simulation(faults=hs.simulation.FaultPlan(partitions=(partition,)))
-    stored = f"{settings.faults!r}/{settings.devices!r}".replace("NetworkPartition(", "Partition(")
-
-    assert fingerprints._settings_match(stored, settings)
-    assert not fingerprints._settings_match(stored.replace("2.0", "3.0"), settings)

@@ -16,7 +16,7 @@ from tests.releases.harness import ROOT, Table, ask_json, run_command, scratch_f
 
 MARKERS: Final = {
     "runs/fedavg/status.json": b"hansa.run/1",
-    "runs/fedavg/manifest.json": b"hansa.run-manifest/1",
+    "runs/fedavg/manifest.json": b"hansa.run-manifest/2",
     "runs/fedavg/metrics.jsonl": b"hansa.metrics/1",
     "runs/fedavg/states.bin": b"hansa.states/2",
     "runs/fedavg-interrupted/checkpoint.bin": b"hansa.checkpoint/3",
@@ -34,7 +34,6 @@ MARKERS: Final = {
     "runs/refitted_softmax-interrupted/checkpoint.bin": b"hansa.refit-state/1",
     "runs/keyed_secureboost/plan.toml": b'split_key = "auto"',
     "runs/weighted_sum-interrupted/plan.toml": b'split_key = "site+content"',
-    "runs/weighted_sum-interrupted/manifest.json": b'"predates_0_8": false',
     "runs/weighted_sum/metrics.jsonl": b'"notes"',
     "runs/network/plan.toml": b"channels_last = true",
     "runs/shared_noise/plan.toml": b'noise = "shared"',

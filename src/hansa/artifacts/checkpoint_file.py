@@ -21,8 +21,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from hansa.artifacts import formats
-from hansa.errors import MessageError, ResumeError
-from hansa.migrations.run_folder import is_version_1
+from hansa.errors import ResumeError
 
 FILE: Final = "checkpoint.bin"
 """The file name of the latest checkpoint."""
@@ -30,7 +29,6 @@ FILE: Final = "checkpoint.bin"
 _CHECKSUM_BYTES: Final = 16
 _LENGTH_BYTES: Final = 16
 """The width of the length field, chosen to keep the tensors after it 16-byte aligned."""
-_VERSION_1_LENGTH_BYTES: Final = 8
 
 
 class Checkpoint(NamedTuple):
@@ -57,7 +55,7 @@ def encode(snapshot: Sequence[bytes | memoryview], log_size: int, log_checksum: 
 
 
 def load(folder: Path) -> Checkpoint:
-    """Load the latest checkpoint of a run folder, whichever release wrote it.
+    """Load the latest checkpoint of a run folder.
 
     Raises:
         ResumeError: the checkpoint is missing, corrupt or in a newer format.
@@ -75,28 +73,9 @@ def load(folder: Path) -> Checkpoint:
             f"the checkpoint in {folder} is damaged: {FILE} does not match its checksum; restart the run from scratch"
         )
 
-    if is_version_1(raw):
-        return _upgrade(_parse(content, _VERSION_1_LENGTH_BYTES), folder)
-    return _parse(content, _LENGTH_BYTES)
-
-
-def _parse(content: memoryview, length_bytes: int) -> Checkpoint:
-    snapshot_start = length_bytes + _CHECKSUM_BYTES
+    snapshot_start = _LENGTH_BYTES + _CHECKSUM_BYTES
     return Checkpoint(
         snapshot=content[snapshot_start:],
-        log_size=int.from_bytes(content[:length_bytes], "little"),
-        log_checksum=bytes(content[length_bytes:snapshot_start]),
+        log_size=int.from_bytes(content[:_LENGTH_BYTES], "little"),
+        log_checksum=bytes(content[_LENGTH_BYTES:snapshot_start]),
     )
-
-
-def _upgrade(checkpoint: Checkpoint, folder: Path) -> Checkpoint:
-    """Convert the snapshot of a version 1 checkpoint to the current format."""
-    # This module imports the simulator, which a reader of runs does not need.
-    from hansa.migrations.checkpoint import upgrade_snapshot
-
-    try:
-        snapshot = upgrade_snapshot(checkpoint.snapshot)
-    except MessageError as error:
-        raise ResumeError(f"the checkpoint in {folder} is damaged: {error}; restart the run from scratch") from None
-
-    return checkpoint._replace(snapshot=memoryview(snapshot))

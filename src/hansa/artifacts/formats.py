@@ -10,7 +10,7 @@ from hansa.errors import ResumeError
 RUN: Final = FileFormat("hansa.run", 1)
 """``status.json``. It also versions the files that have no place for a marker: ``plan.toml``, ``messages.json`` and the
 CSV tables."""
-MANIFEST: Final = FileFormat("hansa.run-manifest", 1)
+MANIFEST: Final = FileFormat("hansa.run-manifest", 2)
 METRICS: Final = FileFormat("hansa.metrics", 1)
 ENVIRONMENT: Final = FileFormat("hansa.environment", 1)
 FEATURES: Final = FileFormat("hansa.features", 1)

@@ -102,8 +102,6 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         portable: the digests of source text that then stand in for those of ``code``.
         embedded_with: the version of PyTorch that computed the plan's embeddings. Another may round them differently.
         checkpoint_key: identifies the checkpoints of this run.
-        keeps_former_request: whether the rows were prepared as before 0.6.0, which is so for a manifest without this field.
-        predates_0_8: whether the run began under a release whose edition could replace a setting that was stated in Python.
     """
 
     plan: dict[str, Any] = {}
@@ -119,8 +117,6 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     portable: dict[str, str] = {}
     embedded_with: str = ""
     checkpoint_key: str = ""
-    keeps_former_request: bool = msgspec.field(default=True, name="predates_0_6")
-    predates_0_8: bool = True
 
     def __repr__(self) -> str:
         unverified = f", unverified: {', '.join(self.unverified)}" if self.unverified else ""
@@ -148,7 +144,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     def list_incomparable(self, current: Manifest) -> list[str]:
         """Return the paths at which this recorded manifest may differ from ``current`` only because of Python or PyTorch.
 
-        A path whose portable digest has changed is not among them. Release 0.4.0 recorded no portable digests.
+        A path whose portable digest has changed is not among them.
         """
         has_other_python = self.python not in ("", current.python)
         if not has_other_python and self.embedded_with == current.embedded_with:

@@ -46,7 +46,7 @@ from hansa.core.study.embeddings import is_embedded_whole
 from hansa.core.tensor import BFLOAT16, Array, upcast
 from hansa.data.signature.signature import UNKNOWN, Signature
 from hansa.errors import ConfigError
-from hansa.migrations.run_folder import assemble
+from hansa.migrations.model_file import assemble
 
 FILE: Final = "model.safetensors"
 BEST: Final = "best.safetensors"

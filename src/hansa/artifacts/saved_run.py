@@ -156,35 +156,23 @@ class SavedRun(NotAnEstimator):
                 f'joint_prediction with [inputs] model = "run:{self.folder.resolve().name}"'
             )
 
-        params = model_file.read(path)
-        if not model_file.has_layout(path):  # The file is from 0.1.0, and does not record the order of its tensors.
-            with contextlib.suppress(ConfigError):  # a plan that names a lambda gives no learner
-                return run_folder.order_for(self.learner, params)
-
-        return params
+        return self._read_params(path, None)
 
     @property
     def features(self) -> dict[str, Any]:
-        """The content of ``features.json``; for a run of 0.1.0, which lacks it, what its plan and model reveal.
+        """The content of ``features.json``; in a folder without one, what the other files reveal of it.
 
         Raises:
-            ConfigError: the file is damaged, or the data of a run of 0.1.0 have changed.
+            ConfigError: the file is damaged, or the data from which it would be recovered have changed.
         """
         schema = read_schema(self.folder)
         model = self.folder / model_file.FILE
         if schema or not model.is_file():
             return schema
-        if model_file.has_layout(model):
-            return {} if self.virtual else self._read_fetched_signature().to_dict()
-
-        # The model file has no layout, so the run is from 0.1.0.
-        try:
-            plan = self.parse_plan()
-        except ConfigError:
-            return {}
-
-        last_metrics = self.records[-1].metrics if self.records else {}
-        return run_folder.recover_features(self.folder, plan, self.params, self.number("parties"), last_metrics)
+        recovered = run_folder.recover_features(self)
+        if recovered is not None:
+            return recovered
+        return {} if self.virtual else self._read_fetched_signature().to_dict()
 
     def _read_fetched_signature(self) -> Signature:
         """Return what the hub knows of the signature. A hub of 0.2.0 records nothing, but the plan may show scales."""
@@ -345,7 +333,7 @@ class SavedRun(NotAnEstimator):
             self.require_whole()
 
         path = self._find_best_file() if best else self.folder / model_file.FILE
-        params = self._read_params(path, learner)
+        params = self._read_params(path, learner) if path.is_file() else self.params
         metadata = model_file.select_facts(model_file.read_metadata(path))
         return _SelectedModel(params, "best" if best else "global", signature, metadata)
 
@@ -424,10 +412,7 @@ class SavedRun(NotAnEstimator):
 
     def _read_params(self, path: Path, learner: Learner | None) -> Params:
         """Read a model file, with its tensors in the order that ``learner``, or else the plan's, expects."""
-        params = self.params if path.name == model_file.FILE else model_file.read(path)
-        if learner is None or model_file.has_layout(path):
-            return params
-        return run_folder.order_for(learner, params)
+        return run_folder.restore_order(self, path, model_file.read(path), learner)
 
     def personal(self, party: str, learner: Learner | None = None) -> Params:
         """Return a party's personalized model, as :meth:`hansa.simulation.run.Run.personal` does.

@@ -43,7 +43,6 @@ _CLASSES: Final = {
     "hansa.control.report/1": "hansa.deployment.wire.packets:Report",
     "hansa.control.start/1": "hansa.deployment.wire.packets:Start",
     "hansa.cycle-state/1": "hansa.horizontal.cyclic:CycleState",
-    "hansa.ended/1": "hansa.simulation.engine.checkpoint:Ended",
     "hansa.evaluate-task/1": "hansa.horizontal.engine.evaluation:EvaluateTask",
     "hansa.link.sending/1": "hansa.deployment.wire.packets:Sending",
     "hansa.party-state/1": "hansa.horizontal.engine.party_state:PartyState",
@@ -51,7 +50,6 @@ _CLASSES: Final = {
     "hansa.peer-state/1": "hansa.decentralized.rounds:PeerState",
     "hansa.progress/1": "hansa.core.protocol:Progress",
     "hansa.round-state/1": "hansa.horizontal.engine.server:RoundState",
-    "hansa.snapshot/1": "hansa.migrations.messages:SnapshotV1",
     "hansa.train-task/1": "hansa.horizontal.engine.client:TrainTask",
     "hansa.worker.result/1": "hansa.deployment.wire.worker_messages:Result",
 }
@@ -64,7 +62,6 @@ _NESTING: Final = frozenset(
         "hansa.control.report/1",
         "hansa.link.sending/1",
         "hansa.peer-state/1",
-        "hansa.snapshot/1",
     }
 )
 """The tags whose frames hold other frames. Such a frame can be canonical itself and still hold an old one."""
@@ -106,11 +103,32 @@ def buffer_order(data: Frame) -> BufferOrder | None:
     return _find_buffer_order(message.fields_of(data).get("params"))
 
 
+class SavedModel(msgspec.Struct, frozen=True):
+    """The model in a party's state, and the round after which the party saved it."""
+
+    params: Params
+    round: int
+
+
+def read_saved_model(state: Frame) -> SavedModel | None:
+    """Return the model in a state that any release saved, whatever its class; None if it has no trained model."""
+    fields = message.open_fields(state)
+    if not fields.get("params") or not fields.get("round"):
+        return None
+
+    model = {"params": fields["params"], "round": fields["round"]}
+    order = _find_buffer_order(model["params"])
+    if order is not None:
+        _reorder(model, order)
+
+    saved = message.from_fields(model, SavedModel)
+    return saved if saved.params.size else None
+
+
 def upgrade_frame(data: bytes, *, order: BufferOrder | None = None) -> bytes:
     """Return a frame that release 0.1.0 stored as the canonical frame of today's class; a current frame is unchanged.
 
-    Nested frames are converted too, except inside an encrypted envelope. A snapshot keeps its tag, because its
-    successor is a sequence of frames; :mod:`hansa.migrations.checkpoint` restores it.
+    Nested frames are converted too, except inside an encrypted envelope.
 
     Args:
         data: one frame.
@@ -243,16 +261,6 @@ def _convert_kept_list(fields: Fields, order: BufferOrder | None) -> Fields:
     return fields
 
 
-def _convert_snapshot(fields: Fields, order: BufferOrder | None) -> Fields:
-    """Convert every frame in a simulator snapshot's table of messages, which 0.1.0 called ``letters``."""
-    frames = fields["letters"]
-
-    # Any frame with a model gives the order for those without one.
-    orders = (buffer_order(frame) for frame in frames)
-    order = next((candidate for candidate in orders if candidate is not None), None)
-    return {**fields, "letters": [upgrade_frame(frame, order=order) for frame in frames]}
-
-
 _CONVERSIONS: Final[Mapping[str, Callable[[Fields, BufferOrder | None], Fields]]] = {
     "hansa.api.event/1": _convert_progress,
     "hansa.computed/1": _convert_computed,
@@ -260,5 +268,4 @@ _CONVERSIONS: Final[Mapping[str, Callable[[Fields, BufferOrder | None], Fields]]
     "hansa.control.report/1": _convert_progress,
     "hansa.link.sending/1": _convert_sending,
     "hansa.peer-state/1": _convert_peer_state,
-    "hansa.snapshot/1": _convert_snapshot,
 }

@@ -60,60 +60,6 @@ class TrainTaskV1(Message, frozen=True):
     counted: int = 0
 
 
-class StepV1(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A journal entry; ``letter`` indexes :attr:`SnapshotV1.letters`, or is -1."""
-
-    time: float
-    kind: str
-    sender: str = ""
-    letter: int = -1
-
-
-class StandingV1(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A running program: its journal since its last save, and the number of messages that it sent since then."""
-
-    name: str
-    since: float
-    sent: int
-    history: list[StepV1]
-    inbox: list[tuple[str, int]]
-    timer: float | None
-    outcome: int
-
-
-class EventV1(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A queued event of the simulator."""
-
-    time: float
-    sequence: int
-    code: int
-    party: str
-    sender: str = ""
-    letter: int = -1
-    restart: float | None = None
-
-
-class SnapshotV1(Message, frozen=True):
-    """A simulated federation between two events; ``letters`` holds the frames to which the other fields refer."""
-
-    tag = "hansa.snapshot/1"
-    discloses = "everything: it stays on the simulating machine"
-
-    digest: str
-    clock: float
-    sequence: int
-    starter: str
-    unread: list[tuple[str, int]]
-    letters: list[bytes]
-    states: dict[str, int]
-    standing: list[StandingV1]
-    ready: list[EventV1]
-    later: list[EventV1]
-    finished: dict[str, int]
-    down: list[str]
-    traffic: dict[str, tuple[int, int]]
-
-
 class BodyV1(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A frame, inline or as a file of the spool."""
 

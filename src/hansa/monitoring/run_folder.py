@@ -292,11 +292,6 @@ class RunFolder:
         self._records = [_decode_record(line) for line in prefix.splitlines()]
         return checkpoint.snapshot, list(self._records)
 
-    def discard_records(self) -> None:
-        """Forget the records that :meth:`checkpoint` has loaded, because the run starts over."""
-        self._checkpoint_prefix = b""
-        self._records = []
-
     def _rewrite(self, lines: bytes) -> None:
         """Replace the content of ``metrics.jsonl`` with ``lines``."""
         self._hash = checkpoint_file.start_checksum(lines)

@@ -143,8 +143,6 @@ class Plan(RecordsSettings):
             No node acts on it, so the digest omits it, and a file has it in its ``[deployment]`` table.
         adapted_parts: each part that a plan may adapt, such as an aggregation that gains noise, as it was passed
             and as it is now. The plan fills this in itself; see :meth:`get_original`.
-        keeps_former_request: whether the plan continues a simulation that began before 0.6.0, whose rows must stay as they
-            were. The simulator sets it, and it is not part of the agreed configuration.
         rehearses_sandbox: whether a simulation confines the bundle as a new node does, where bubblewrap works. The edition
             sets it, and it is not part of the agreed configuration.
         lean_scripts: whether a simulation suspends idle scripts.
@@ -191,7 +189,6 @@ class Plan(RecordsSettings):
     purpose: str = field(default="", kw_only=True)
     require_same_classes: bool = field(default=False, kw_only=True, compare=False, repr=False)
     adapted_parts: Mapping[str, tuple[Any, Any]] = field(default_factory=dict, kw_only=True, compare=False, repr=False)
-    keeps_former_request: bool = field(default=False, kw_only=True, compare=False, repr=False)
     rehearses_sandbox: bool = field(default=False, kw_only=True, compare=False, repr=False)
     lean_scripts: bool = field(default=False, kw_only=True, compare=False, repr=False)
     marks_initial_model: bool = field(default=False, kw_only=True, compare=False, repr=False)
@@ -646,24 +643,12 @@ def count_population(plan: Plan, parties: int) -> Plan:
 
 
 def avoid_retraining(plan: Plan) -> Plan:
-    """Return the plan with the per-round attribution of release 0.4.0, if it leaves the method open."""
+    """Return the plan with per-round attribution, if it leaves the method open."""
     if plan.privacy is not None:  # a budget covers no credits of single rounds
         return plan
 
     protocol = plan.protocol.avoid_retraining(plan.aggregation)
     return plan if protocol is plan.protocol else replace(plan, protocol=protocol)
-
-
-def restore_former_stages(plan: Plan, stored_text: str) -> Plan:
-    """Return the plan with which a stored run resumes: with the former stages of its budget, if it began with those."""
-    former_stages = None if plan.privacy is None else plan.privacy.list_former_stages(plan)
-    if former_stages is None:
-        return plan
-
-    stored_stages = to_canonical(tables_of(stored_text)).get("aggregation", [])
-    if stored_stages[:1] != [schema.write(former_stages[0])]:
-        return plan
-    return replace(plan, aggregation=_compose(former_stages))
 
 
 def load(path: str | Path, tables: Mapping[str, Any]) -> tuple[Plan, dict[str, Any]]:

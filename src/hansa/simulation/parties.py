@@ -11,7 +11,6 @@ from typing import Protocol
 import numpy as np
 from msgspec.structs import replace
 
-from hansa.artifacts.manifest import Manifest
 from hansa.config.settings import shown
 from hansa.core.disclosure import OutputChecker
 from hansa.core.examples import Examples, Shard, make_empty_like
@@ -21,7 +20,7 @@ from hansa.core.protocol import Role
 from hansa.data import ByColumn, Columns, Dataset, FederatedData
 from hansa.data.federated import Packed
 from hansa.data.forms import add_table
-from hansa.data.lazy.parties import LocalDataset, restore_former_parties
+from hansa.data.lazy.parties import LocalDataset
 from hansa.data.readers.arrow import is_frame
 from hansa.data.site.bends import choose_bends
 from hansa.data.site.indicators import list_indicator_groups
@@ -29,7 +28,7 @@ from hansa.data.training_check import check_table, describe_check, needs_check
 from hansa.errors import DataError, PlanError
 from hansa.plan import Plan
 from hansa.plan.plan import avoid_retraining
-from hansa.simulation.plan_data import BY_PERSON, prepare_data, prepare_roles
+from hansa.simulation.plan_data import prepare_data, prepare_roles
 
 
 class Earlier(Protocol):
@@ -105,9 +104,7 @@ class Federation:
             shard = replace(shard, output_checker=self.checker)
             if self.plan is not None and needs_check(self.plan, shard):
                 if (role, index) not in self._checked:
-                    self._checked[role, index] = check_table(
-                        shard, self.plan.codebook, keeps_rows=self.plan.keeps_former_request
-                    )
+                    self._checked[role, index] = check_table(shard, self.plan.codebook)
                 shard = self._checked[role, index]
         if self.central.bends:
             shard = replace(shard, bends=self.central.bends)
@@ -200,18 +197,12 @@ def resolve_for_data(plan: Plan, data: FederatedData | Dataset | Mapping[str, Fe
 
 
 def assign_for_plan(
-    plan: Plan, data: FederatedData | Dataset | Mapping[str, FederatedData | Dataset], stored: Manifest | None = None
+    plan: Plan, data: FederatedData | Dataset | Mapping[str, FederatedData | Dataset]
 ) -> dict[str, FederatedData]:
-    """Assign the data to a plan's roles, with the train/test split of the plan, or of the ``stored`` run that it repeats."""
+    """Assign the data to a plan's roles, with the train/test split of the plan."""
     role_data = assign_to_roles(plan.protocol.roles(plan.learner, plan.aggregation), data)
-    if plan.keeps_former_request:
-        role_data = {role: restore_former_parties(part) for role, part in role_data.items()}
-
     role_data = prepare_roles(plan, role_data)
-    splits_by_row = stored is not None and not any(
-        record.settings.get("split_by") == BY_PERSON for record in stored.data.values()
-    )
-    return {role: prepare_data(plan, part, splits_by_row=splits_by_row) for role, part in role_data.items()}
+    return {role: prepare_data(plan, part) for role, part in role_data.items()}
 
 
 def assign_to_roles(

@@ -6,13 +6,11 @@ import warnings
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack
-from copy import copy
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from hansa.artifacts.manifest import Manifest
 from hansa.config.plan_files import locate_options, locate_source
 from hansa.config.source_strings import Source
 from hansa.core import fitted_steps
@@ -92,16 +90,6 @@ def load_role_data(plan: Plan) -> FederatedData | Mapping[str, FederatedData]:
         loaded[role].spec = plan.data
 
     return loaded
-
-
-def match_stored_run(plan: Plan, stored: Manifest) -> Plan:
-    """Return the plan that prepares its data as the ``stored`` run did."""
-    if stored.keeps_former_request == plan.keeps_former_request:
-        return plan
-
-    matched = copy(plan)  # `replace` would adapt and check all parts again
-    object.__setattr__(matched, "keeps_former_request", stored.keeps_former_request)
-    return matched
 
 
 def is_plan_data(plan: Plan, data: object) -> bool:
@@ -348,20 +336,13 @@ def _read_sites(plan: Plan, addresses: Mapping[str, Address], test: float, seed:
     return read_sites(plan, addresses, test, seed, min_rows)
 
 
-def prepare_data(plan: Plan, data: FederatedData, *, splits_by_row: bool = False) -> FederatedData:
-    """Return ``data`` with the rows, the split and the form that the plan reads. The function is idempotent.
-
-    With ``splits_by_row``, a person's rows are split as in a stored run of a release before 0.5.0.
-    """
+def prepare_data(plan: Plan, data: FederatedData) -> FederatedData:
+    """Return ``data`` with the rows, the split and the form that the plan reads. The function is idempotent."""
     if isinstance(data, DeferredParties):
         data = data.lazy if reads_lazily(plan, data.prefers_arrays) else data.arrays
 
     request = DataRequest.of(plan)
     data = prepare_sites(plan, data) if request.form == "table" else apply_study(plan, data)
-    if splits_by_row and data.origin.split_by_row is not None:
-        study = data.origin.study
-        data = data.origin.split_by_row()
-        data.origin = replace(data.origin, study=study)
     if request.form == "table":
         return _convert_for_queries(plan, data)
 

@@ -1,7 +1,4 @@
-"""Load the checkpoint of a run folder into a scheduler, after checking the run that resumes against its manifest.
-
-A run that an earlier release began must end as it would have without the interruption, so its origin stays with it.
-"""
+"""Load the checkpoint of a run folder into a scheduler, after checking the run that resumes against its manifest."""
 
 from __future__ import annotations
 
@@ -12,36 +9,30 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Final, NamedTuple, final
+from typing import Final, NamedTuple, final
 
 from msgspec import structs
 
-from hansa._compat import fingerprints as former_fingerprints
 from hansa.artifacts import manifest_file
 from hansa.artifacts.manifest import Manifest
 from hansa.artifacts.records import RoundRecord
 from hansa.artifacts.saved_run import SavedRun, read_run
 from hansa.config import schema
 from hansa.config.toml import tables_of
-from hansa.core.learner import Learner
 from hansa.core.plurals import format_count
 from hansa.core.protocol import get_protocol_facts
 from hansa.core.protocol.role import find_row_dependence
 from hansa.data import FederatedData
 from hansa.errors import ConfigError, ResumeError
-from hansa.migrations import run_folder as former_folder
+from hansa.migrations import interrupted_runs
 from hansa.monitoring.run_folder import RunFolder
 from hansa.plan import Plan
 from hansa.privacy.lineage import Ancestor
 from hansa.simulation.engine import checkpoint
 from hansa.simulation.engine.scheduler import Scheduler
-from hansa.simulation.recording.build import INITIAL_MODELS, STOPPING, Determinants, find_mismatches, has_other_size
+from hansa.simulation.recording.build import INITIAL_MODELS, STOPPING, Determinants, find_mismatches
 
 _EARLIER_ROUNDS: Final = "earlier_rounds"
-_NO_MANIFEST: Final = (
-    "the run began without a manifest, so it cannot be verified that its examples, inputs, code and unlearned parties"
-    " are still the same"
-)
 _DEVICES: Final = ("learner.device", "learner.head.device")
 """A run may continue on another device, as it does under ``"auto"`` on another machine."""
 
@@ -87,8 +78,11 @@ class Resumption:
         return read_run(self.folder.path)
 
     @cached_property
-    def _recorded(self) -> Manifest | None:
-        return read_manifest(self.folder.path)
+    def _recorded(self) -> Manifest:
+        recorded = read_manifest(self.folder.path)
+        if recorded is None:
+            raise ResumeError(f"{self.folder.path} holds no checkpoint to resume from; restart the run from scratch")
+        return recorded
 
     @property
     def _start_again(self) -> str:
@@ -108,12 +102,8 @@ class Resumption:
         Raises:
             ResumeError: the simulation differs from the run's manifest in more than when it stops.
         """
-        current = self.determinants.record(self.folder.path)
         recorded = self._recorded
-        if recorded is None:
-            return structs.replace(current, unverified=current.unverified | {_EARLIER_ROUNDS: _NO_MANIFEST})
-
-        current = self._carry_over(recorded, current)
+        current = self._carry_over(recorded, self.determinants.record(self.folder.path))
         changed_paths = find_mismatches(recorded, current)
         mismatches = [path for path in changed_paths if path not in (*STOPPING, *_DEVICES)]
         data_paths = [path for path in mismatches if path.partition(".")[0] == "data"]
@@ -151,10 +141,10 @@ class Resumption:
         An initial model need not be passed again, and the run that a plan names for it may have been replaced since.
         """
         inputs = dict(current.inputs)
-        former_references = tables_of(self._saved.plan).get("inputs", {})
+        recorded_references = tables_of(self._saved.plan).get("inputs", {})
         for name in INITIAL_MODELS:
             is_passed = name in self.passed_inputs or name in self.determinants.input_files
-            names_other_run = self.plan.inputs.get(name) not in (None, former_references.get(name))
+            names_other_run = self.plan.inputs.get(name) not in (None, recorded_references.get(name))
             if name in recorded.inputs and not is_passed and not names_other_run:
                 inputs[name] = recorded.inputs[name]
 
@@ -170,7 +160,6 @@ class Resumption:
 
         return structs.replace(
             current,
-            predates_0_8=recorded.predates_0_8,
             inputs=inputs,
             simulation=simulation,
             weights=recorded.weights,
@@ -184,7 +173,7 @@ class Resumption:
             f"the run in {self.folder.path} has {difference}; resume with its original settings, or {self._start_again}"
         )
         initial_models = [name for name in INITIAL_MODELS if f"inputs.{name}" in paths]
-        if initial_models and self._recorded is not None and initial_models[0] in self._recorded.inputs:
+        if initial_models and initial_models[0] in self._recorded.inputs:
             message += (
                 f". Its checkpoint replaces the initial model, so you can leave out the input {initial_models[0]!r}"
             )
@@ -193,21 +182,6 @@ class Resumption:
         if sections and set(sections) <= {"code", "data"}:
             message += f". To continue with the change, set resume_despite = {json.dumps(sections)} in [simulation]"
         return message
-
-    @cached_property
-    def origin(self) -> str:
-        """``"0.1.0"`` or ``"0.2.0"`` if that release began the run, and otherwise an empty string."""
-        return former_folder.find_origin(self.folder.path)
-
-    def adapt_learner(self, learner: Learner) -> Learner:
-        """Return the learner that trains as the run's first release did."""
-        if self.origin == "0.1.0":
-            return former_folder.learner_of_0_1(learner)
-        return learner
-
-    def describe_origin(self) -> dict[str, Any]:
-        """Return the settings by which ``status.json`` remembers the origin after the checkpoint is rewritten."""
-        return {former_folder.BEGUN_BY: self.origin} if self.origin else {}
 
     def restore(self, scheduler: Scheduler) -> Restored:
         """Put the scheduler into the state of the latest checkpoint.
@@ -226,23 +200,10 @@ class Resumption:
                 f"the run in {path} has completed {format_count(completed_rounds, 'round')}, so it cannot be resumed with rounds={rounds}"
             )
 
-        scheduler.runtime.former_secure_sums = self.origin == "0.2.0" and self.plan.aggregation.is_secure
+        mismatch_message = self._describe_rejection("the checkpoint of another run")
+        checkpoint.restore(scheduler, snapshot, self.manifest.checkpoint_key, mismatch_message)
+
         start_again = self._start_again
-
-        # This is shown only if the checkpoint turns out to belong to another run.
-        difference = self._explain_former_difference() if self._recorded is None else "the checkpoint of another run"
-        is_restored = checkpoint.restore(
-            scheduler,
-            snapshot,
-            self.manifest.checkpoint_key,
-            self._describe_rejection(difference),
-            accepts=self._matches_former_fingerprint,
-            is_obsolete=get_protocol_facts(self.plan.protocol).is_obsolete,
-        )
-        if not is_restored:
-            history = []
-            self.folder.discard_records()
-
         if scheduler.results and saved.number("rounds") != rounds:
             raise ResumeError(f"parties of the run in {path} have finished, so it cannot be extended; {start_again}")
         if get_protocol_facts(self.plan.protocol).refits and saved.number("rounds") != rounds:
@@ -250,7 +211,7 @@ class Resumption:
         if self.plan.protocol.driver:
             self._check_driver_rounds(scheduler, saved, start_again)
 
-        if self._recorded is None or self._recorded.list_incomparable(self.manifest):
+        if self._recorded.list_incomparable(self.manifest):
             _log.warning("%s: %s", path, self.manifest.unverified[_EARLIER_ROUNDS])
 
         ancestors = () if saved.statement is None else saved.statement.ancestors
@@ -261,8 +222,8 @@ class Resumption:
         # The folder's status has no number of rounds, because a driver need not use them all.
         rounds = get_protocol_facts(self.plan.protocol).driver_rounds
         defaults = {field.name: field.default for field in schema.list_setting_fields(self.plan.protocol)}
-        former_rounds = tomllib.loads(saved.plan)["protocol"].get("rounds", defaults.get("rounds", 0))
-        if rounds == former_rounds:
+        recorded_rounds = tomllib.loads(saved.plan)["protocol"].get("rounds", defaults.get("rounds", 0))
+        if rounds == recorded_rounds:
             return
 
         path = self.folder.path
@@ -270,27 +231,10 @@ class Resumption:
             raise ResumeError(f"the driver of the run in {path} has returned, so it cannot be extended; {start_again}")
 
         # The numbers of a driver's other calls follow those of its rounds, and a party ignores one that goes back.
-        if rounds < former_rounds:
+        if rounds < recorded_rounds:
             raise ResumeError(
-                f"the run in {path} has a driver, so it cannot be resumed with fewer rounds than its {former_rounds}"
+                f"the run in {path} has a driver, so it cannot be resumed with fewer rounds than its {recorded_rounds}"
             )
-
-    def _matches_former_fingerprint(self, stored: str) -> bool:
-        """Return whether the checkpoint of a release without manifests belongs to this simulation."""
-        return former_fingerprints.matches(stored, self._saved.plan, self.plan, self.data, self.determinants.settings)
-
-    def _explain_former_difference(self) -> str:
-        """Return what differs from a run without a manifest, if its checkpoint has another fingerprint."""
-        recorded = self._saved.manifest
-        current = self.manifest
-        paths = [path for path in recorded.differences(current) if path not in STOPPING]
-        plan_paths = [path for path in paths if path.partition(".")[0] not in ("data", "simulation", "inputs", "code")]
-        if plan_paths:
-            return recorded.explain(current, plan_paths)
-
-        if has_other_size(recorded, current):
-            return recorded.explain(current, ["data"])
-        return "different data, inputs, faults or devices"
 
 
 def describe_incomparable(recorded: Manifest, current: Manifest) -> str:
@@ -309,6 +253,21 @@ def _is_noise(paths: Sequence[str]) -> bool:
     return all(path.startswith(("learner.dp_sgd", "aggregation")) for path in paths)
 
 
+def require_resumable(folder: Path, plan: Plan, command: Sequence[str] = ("hansa", "simulate", "PLAN")) -> None:
+    """Check that the simulator can continue from the checkpoint in a folder, before any data is loaded.
+
+    Args:
+        folder: the run folder.
+        plan: the plan of the simulation that resumes.
+        command: the words of the command that simulates this plan as a new run.
+
+    Raises:
+        ResumeError: it cannot. The message gives the command for a warm start from the run's last model.
+    """
+    if not interrupted_runs.can_resume(folder):
+        raise interrupted_runs.refuse(folder, plan, command)
+
+
 def read_stored_plan(path: Path) -> str:
     """Return the plan of a run that is to resume, as TOML; empty if the folder holds no run, which is reported later."""
     try:
@@ -318,7 +277,7 @@ def read_stored_plan(path: Path) -> str:
 
 
 def read_manifest(folder: Path) -> Manifest | None:
-    """Return the manifest of a run that is to resume; None if its release wrote none."""
+    """Return the manifest of a run that is to resume; None if the folder has none."""
     try:
         return manifest_file.read(folder)
     except ConfigError as error:

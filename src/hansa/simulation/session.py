@@ -238,9 +238,6 @@ class Session:
         """Set up the workers and the scheduler, run the programs, and return the finished run."""
         settings = self.settings
         learner = self.plan.learner
-        if self.resumption is not None:
-            learner = self.resumption.adapt_learner(learner)
-
         query_data = select_query_data(self.plan, self.role_data)
 
         # An attack changes the attackers' examples, or the updates that they send.
@@ -439,8 +436,6 @@ class Session:
             "workers": 0 if self.settings.backend else self.settings.processes,
             "faults": asdict(self.settings.faults),
         }
-        if self.resumption is not None:
-            settings |= self.resumption.describe_origin()
         if self.settings.attacks:
             settings["attacks"] = write(self.settings.attacks)
         if self.secure_sum_emulation is not None:

@@ -1,6 +1,5 @@
 """Vertical logistic regression minimizes the log loss: it equals statsmodels and scikit-learn, or says why it cannot."""
 
-import msgspec
 import numpy as np
 import pytest
 import statsmodels.api as sm
@@ -9,7 +8,6 @@ from sklearn.linear_model import LogisticRegression
 
 import hansa as hs
 from hansa.testing import laws
-from hansa.vertical.linear.design import needs_restart
 from tests.vertical.linear.default_fits import BOTH, he, mpc, predict, read_coefficients, split, train
 
 pytestmark = pytest.mark.slow
@@ -126,13 +124,3 @@ def test_too_few_epochs_are_reported():
 @pytest.mark.parametrize("make", [mpc, he, no_dealer])
 def test_solver_resumes(make):
     laws.survives_state_loss(hs.Plan(make(epochs=3)), split(*make_table("plain", 40)))
-
-
-def test_only_unfinished_checkpoints_of_the_taylor_approximation_start_over():
-    protocol = mpc(epochs=2)
-    finished = train(protocol, split(*make_table("plain", 40))).results["guest"]
-    unfinished = msgspec.structs.replace(finished, epoch=1, fit=None)
-
-    assert not needs_restart(protocol, unfinished)
-    assert needs_restart(protocol, msgspec.structs.replace(unfinished, minimizes_log_loss=False))
-    assert not needs_restart(protocol, msgspec.structs.replace(finished, minimizes_log_loss=False))

@@ -64,7 +64,6 @@ def derive_protocol_facts(protocol: Any, inherited: ProtocolFacts) -> ProtocolFa
         model_inputs=getattr(protocol, "model_inputs", ""),
         evaluation=_derive_evaluation(getattr(protocol, "evaluation", None)),
         stopping_metric=getattr(stop, "metric", "") if getattr(stop, "ends", False) else "",
-        is_obsolete=getattr(protocol, "is_obsolete", None),
         needs_secure_sum=getattr(protocol, "needs_secure_sum", False),
         count_leaf_rows=getattr(protocol, "count_leaf_rows", None),
         noise=_derive_noise(protocol),

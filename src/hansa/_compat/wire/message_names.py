@@ -6,7 +6,6 @@ simulation's checkpoint stores them too.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Mapping
 from typing import Final
 
@@ -33,12 +32,3 @@ def group_by_former_name[Counts](traffic: Mapping[str, Counts], declared: Collec
     for name, counts in traffic.items():
         groups.setdefault(_find_former_name(name, declared), []).append(counts)
     return groups
-
-
-def describe_former_wait(wait: str) -> str:
-    """Return what a program waits for without the typed classes, as 0.6.0 described it in a checkpoint.
-
-    >>> describe_former_wait("PeerModel or SiteEvaluation or PeerScores or Withdraw")
-    'PeerModel or PeerScores or Withdraw'
-    """
-    return re.sub(rf"\b({'|'.join(_PREDECESSORS)}) or ", "", wait)

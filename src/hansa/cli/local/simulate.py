@@ -109,6 +109,10 @@ def simulate(
     if is_terminal() and not json:  # a learner's library may take seconds to import
         _announce(f"Loading {file}")
     plan, settings, document = _load_plan(file, overrides, backend, tracker or [], with_console)
+    if resume is not None:
+        from hansa.simulation.resume import require_resumable
+
+        require_resumable(resume, plan, ["hansa", "simulate", str(file), *_list_plan_options(seed, overrides)])
     if plan.checkpoints:
         from hansa.simulation.resume import read_stored_plan
 
@@ -239,12 +243,15 @@ def _check_data(plan: Plan, data: FederatedData) -> None:
 
 def _build_resume_command(file: Path, folder: Path, seed: int | None, overrides: Sequence[str]) -> str:
     """Return the command line that resumes a run. It repeats the options that changed the plan."""
-    words = ["hansa", "simulate", str(file), "--resume", str(folder)]
-    if seed is not None:
-        words += ["--seed", str(seed)]
+    return join_command(["hansa", "simulate", str(file), "--resume", str(folder), *_list_plan_options(seed, overrides)])
+
+
+def _list_plan_options(seed: int | None, overrides: Sequence[str]) -> list[str]:
+    """Return the words of the options that changed the plan."""
+    words = [] if seed is None else ["--seed", str(seed)]
     for override in overrides:
         words += ["--set", override]
-    return join_command(words)
+    return words
 
 
 def _start_console(folder: Path) -> subprocess.Popen[bytes]:

@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from hansa.core.examples import Shard
     from hansa.core.held_out import HeldOut
     from hansa.core.learner import Learner, LocalWork
-    from hansa.core.message import Message
     from hansa.core.privacy.construction import Construction, KeyLevel
     from hansa.core.privacy.further_release import NoisedEvaluation
     from hansa.core.protocol.aggregation import Aggregation
@@ -237,7 +236,6 @@ class ProtocolFacts:
         scored_model: the model that it scores, if it trains none.
         stopping_metric: the metric on which a run can stop early; empty if it cannot.
         own_patience: the patience with which it watches that metric although the plan states no rule; otherwise 0.
-        is_obsolete: returns whether a simulation that saved this state must start over.
         needs_secure_sum: whether a plan that names no aggregation gets a secure sum.
         secure_sum_caveat: if it sums statistics and not model updates, a sentence without a full stop on what their exact
             totals still reveal. The guarantee of a secure sum without noise includes it.
@@ -282,7 +280,6 @@ class ProtocolFacts:
     scored_model: ScoredModel | None = None
     stopping_metric: str = ""
     own_patience: int = 0
-    is_obsolete: Callable[[Message], bool] | None = None
 
     # Protection
     needs_secure_sum: bool = False

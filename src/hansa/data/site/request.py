@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, final
 
-from hansa._compat.data_requests import restore_request_of_0_5
 from hansa.core.capabilities import get_learner_facts
 from hansa.core.held_out import HeldOut
 from hansa.core.learner import Learner, TreeLearner
@@ -108,15 +107,15 @@ class DataRequest:
                 simulation of such a plan names none, because it reads that very source, or the data that its caller
                 passes instead.
         """
-        request = DataRequest._of_new_run(plan)
+        request = DataRequest._of_plan(plan)
         if role and is_vertical(plan.protocol):
             request = replace(request, study=_make_party_study(plan, role, party))
         if has_site_keys(plan):
             request = replace(request, site=party)
-        return restore_request_of_0_5(request) if plan.keeps_former_request else request
+        return request
 
     @staticmethod
-    def _of_new_run(plan: Plan) -> DataRequest:
+    def _of_plan(plan: Plan) -> DataRequest:
         request = DataRequest(
             study=plan.study,
             form=choose_form(plan),

@@ -28,7 +28,6 @@ from sklearn.linear_model import (
 )
 
 from hansa.config import validation
-from hansa.config.schema import ASIDE
 from hansa.config.settings import coerce_fields, plain_value, read_settings
 from hansa.core.capabilities import Capabilities, Feature, LearnerFacts, check_work
 from hansa.core.examples import Examples
@@ -112,8 +111,6 @@ class Sklearn:
     epochs: int = 1
     params: Mapping[str, Any] = field(default_factory=dict)
     metrics: tuple[measures.MetricSpec, ...] | None = None
-    restarts_schedule: bool = field(default=False, kw_only=True, repr=False, metadata={ASIDE: True})
-    """Whether the learning-rate schedule restarts in each round. Set when a run that 0.1.0 began is resumed."""
 
     def __post_init__(self) -> None:
         coerce_fields(self, "classes", "epochs")
@@ -201,7 +198,7 @@ class Sklearn:
                 fitted = fit_with_solver(estimator, params, x, y, classes, rng, sample_weight)
                 steps = 1
             else:
-                earlier_rounds = 0 if self.restarts_schedule else max(work.round - 1, 0)
+                earlier_rounds = max(work.round - 1, 0)
                 examples_seen = earlier_rounds * epochs * len(x)
                 fitted, steps = fit_incrementally(
                     estimator,

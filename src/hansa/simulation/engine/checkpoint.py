@@ -12,7 +12,7 @@ The file holds the length of the :class:`Snapshot`, the snapshot itself, and the
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from hashlib import blake2b
 from itertools import accumulate, pairwise
 from operator import itemgetter
@@ -20,12 +20,11 @@ from typing import Any, Final, TypeAlias, final
 
 import msgspec
 
-from hansa._compat.wire.message_names import describe_former_wait
-from hansa.core.message import Frame, Message, decode, encode, parts, tag_in
+from hansa.core.message import Frame, Message, decode, encode, parts
 from hansa.core.params import Params
 from hansa.core.protocol import Role
 from hansa.core.replay import Computed, Kind
-from hansa.errors import HansaError, MessageError, ResumeError, RunError
+from hansa.errors import HansaError, MessageError, ResumeError
 from hansa.simulation.engine.journal import RECOMPUTE, Journal, Step, divergence_error
 from hansa.simulation.engine.message_log import Traffic
 from hansa.simulation.engine.party import SimulatedParty
@@ -58,7 +57,7 @@ class Standing(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         since, saved, steps, sent: its journal; see :class:`~hansa.simulation.engine.journal.Journal`.
         first: whether the first unread message is the program's invitation.
         unread: the sender and the message of each unread delivery.
-        waits: what it is waiting for, in words; empty if unknown.
+        waits: what it is waiting for, in words.
         order, timer: the tie-breaker of the pending receive's deadline, and the (deadline, order) of its timer.
         outcome: the result of the pending compute call, if its batch was already closed.
     """
@@ -141,7 +140,7 @@ class Ended(Message, frozen=True):
 
 
 class Caches(Message, frozen=True):
-    """What a snapshot keeps of each party's cache. It is the last frame of the table, unless the run began before 0.5.0."""
+    """What a snapshot keeps of each party's cache. It is the last frame of the table."""
 
     tag = "hansa.caches/1"
     discloses = "simulated keys: it stays on the simulating machine"
@@ -202,11 +201,9 @@ class _TableReader:
         """Return what :meth:`_TableWriter.put_computed` stored."""
         return RECOMPUTE if index == _NONE else Computed.value(self.get(index, [Computed]))
 
-    def get_caches(self) -> Caches | None:
-        """Return the parties' caches, if the snapshot has them."""
-        if self._frames and tag_in(self._frames[-1]) == Caches.tag:
-            return decode(self._frames[-1], Caches)
-        return None
+    def get_caches(self) -> Caches:
+        """Return the parties' caches."""
+        return decode(self._frames[-1], Caches)
 
     def _intern_models(self, message: Message) -> Message:
         """Intern equal models, because batching groups parties by the identity of their model object."""
@@ -261,36 +258,25 @@ def take(scheduler: Scheduler, starter: str, digest: str) -> list[Piece]:
         traffic={name: (traffic.messages, traffic.nbytes) for name, traffic in scheduler.log.traffic().items()},
         sizes=messages.sizes,  # the table's own list, which grows with it
     )
-    if runtime.keeps_session_keys:
-        # A running program is replayed, so it needs the cache with which it began.
-        caches = {name: runtime.copy_cache(name) for name in runtime.caches}
-        caches |= {party.name: party.journal.cache for party in parties if party.journal is not None}
-        messages.put(Caches({name: entries for name, entries in caches.items() if entries}))
+
+    # A running program is replayed, so it needs the cache with which it began.
+    caches = {name: runtime.copy_cache(name) for name in runtime.caches}
+    caches |= {party.name: party.journal.cache for party in parties if party.journal is not None}
+    messages.put(Caches({name: entries for name, entries in caches.items() if entries}))
 
     header = encode(snapshot)
 
     return [len(header).to_bytes(LENGTH_PREFIX_BYTES, "little"), header, *messages.pieces]
 
 
-def restore(
-    scheduler: Scheduler,
-    content: Frame,
-    digest: str,
-    mismatch_message: str,
-    *,
-    accepts: Callable[[str], bool] = lambda _: False,
-    is_obsolete: Callable[[Message], bool] | None = None,
-) -> bool:
-    """Restore a snapshot into a fresh scheduler, so that its ``run()`` resumes from there. Return whether it did.
+def restore(scheduler: Scheduler, content: Frame, digest: str, mismatch_message: str) -> None:
+    """Restore a snapshot into a fresh scheduler, so that its ``run()`` resumes from there.
 
     Args:
         scheduler: a scheduler that has not run.
         content: the snapshot.
         digest: the fingerprint of the resuming run.
         mismatch_message: the error message for a snapshot from a different run.
-        accepts: returns whether a fingerprint in an earlier release's format also matches this run.
-        is_obsolete: returns whether the protocol cannot continue from a party's saved state. The scheduler then stays
-            fresh, so that the run starts over.
 
     Raises:
         ResumeError: the snapshot is from a different run, or is corrupt.
@@ -300,18 +286,14 @@ def restore(
     header_end = LENGTH_PREFIX_BYTES + int.from_bytes(view[:LENGTH_PREFIX_BYTES], "little")
     try:
         snapshot = decode(view[LENGTH_PREFIX_BYTES:header_end], Snapshot)
-        if snapshot.digest != digest and not accepts(snapshot.digest):
+        if snapshot.digest != digest:
             raise ResumeError(mismatch_message)
 
         offsets = accumulate(snapshot.sizes, initial=header_end)
         messages = _TableReader([view[start:end] for start, end in pairwise(offsets)])
-        states = (_load_state(scheduler, name, index, messages) for name, index in snapshot.states.items())
-        if is_obsolete is not None and any(map(is_obsolete, states)):
-            return False
         _restore(scheduler, snapshot, messages)
     except MessageError as error:
         raise ResumeError(f"the checkpoint is damaged: {error}; restart the run from scratch") from None
-    return True
 
 
 def _restore(scheduler: Scheduler, snapshot: Snapshot, messages: _TableReader) -> None:
@@ -322,17 +304,9 @@ def _restore(scheduler: Scheduler, snapshot: Snapshot, messages: _TableReader) -
         scheduler.results[name] = ended.params
         scheduler.unfinished.discard(name)
 
-    caches = messages.get_caches()
-    scheduler.runtime.keeps_session_keys = caches is not None
-    if caches is not None:
-        scheduler.runtime.caches.update(caches.entries)
-
-    dropped = []
+    scheduler.runtime.caches.update(messages.get_caches().entries)
     for program_state in snapshot.standing:
-        if not _replay_or_drop(scheduler, program_state, messages):
-            dropped.append(program_state)
-    if dropped:
-        snapshot = _drop_programs(snapshot, dropped)
+        _replay_program(scheduler, program_state, messages)
 
     # The replay has saved states, advanced counters and queued events. The snapshot's replace them.
     for name, index in snapshot.states.items():
@@ -465,43 +439,6 @@ def _deserialize_event(scheduler: Scheduler, event: Event, messages: _TableReade
     return event.code, event.party, event.restart  # a crash or a restart
 
 
-def _replay_or_drop(scheduler: Scheduler, program_state: Standing, messages: _TableReader) -> bool:
-    """Restore a program; return False if it is dropped instead.
-
-    A program that diverges from its journal is an error, with one exception. A snapshot of an earlier release may hold
-    an invited program in a closed round of a secure sum, whose thresholds or encoding have changed since.
-    """
-    try:
-        _replay_program(scheduler, program_state, messages)
-    except RunError:
-        is_invited = not scheduler.parties[program_state.name].role.starts
-        if not (scheduler.runtime.former_secure_sums and is_invited):
-            raise
-        scheduler.parties.pop(program_state.name).release()
-        return False
-    return True
-
-
-def _drop_programs(snapshot: Snapshot, dropped: Sequence[Standing]) -> Snapshot:
-    """Remove programs from a snapshot: drop their own events and redeliver their unread messages."""
-    names = {program.name for program in dropped}
-
-    def without_own_events(events: list[Event]) -> list[Event]:
-        return [event for event in events if event.party not in names or event.code not in (COMPUTED, TIMER, WOKEN)]
-
-    redeliveries = [
-        Event(time=snapshot.clock, order=0, code=REDELIVER, party=program.name, sender=sender, message=index)
-        for program in dropped
-        for sender, index in program.unread
-    ]
-    return msgspec.structs.replace(
-        snapshot,
-        ready=redeliveries + without_own_events(snapshot.ready),
-        results=without_own_events(snapshot.results),
-        later=without_own_events(snapshot.later),
-    )
-
-
 def _replay_program(scheduler: Scheduler, program_state: Standing, messages: _TableReader) -> None:
     """Replay one program to its snapshot position, reusing recorded results and suppressing recorded sends."""
     party = scheduler.create(scheduler.runtime.find(program_state.name), program_state.number)
@@ -524,9 +461,7 @@ def _replay_program(scheduler: Scheduler, program_state: Standing, messages: _Ta
         raise divergence_error(party.name, f"it waited for {program_state.waits}, but now has saved or ended")
 
     current_wait = party.describe_wait()
-    wait_of_0_6 = describe_former_wait(current_wait)
-    wait_of_0_2 = wait_of_0_6.replace(" or Withdraw", "")  # its peers did not wait for a Withdraw
-    if program_state.waits not in ("", current_wait, wait_of_0_6, wait_of_0_2):
+    if program_state.waits != current_wait:
         raise divergence_error(party.name, f"it waited for {program_state.waits}, but now waits for {current_wait}")
 
     journal.resent.clear()

@@ -13,8 +13,6 @@ from hansa.errors import RunError
 
 RECOMPUTE: Final = object()
 """Sentinel for a computed value that was not stored; replay calls the function again."""
-UNKNOWN_SEND: Final = ("", b"")
-"""Placeholder for a send in a version 1 checkpoint, which has no receiver or outline; replay only counts these."""
 
 
 class Step(msgspec.Struct, frozen=True):
@@ -78,8 +76,6 @@ class Journal:
         trail = b""
         for to, fingerprint in self.sent:
             trail = hasher.record(to, fingerprint)
-        if UNKNOWN_SEND in self.sent:
-            trail = b""
 
         self.past = Replay(self.steps, len(self.sent), trail)
         self.steps = []

@@ -28,13 +28,11 @@ from hansa.core.party import (
     Senders,
     accepts,
     format_senders,
-    get_peers,
     is_due,
 )
 from hansa.core.protocol import OBSERVER, OWNER
 from hansa.core.replay import Kind
 from hansa.core.rng import Key
-from hansa.core.wire_features import Peers, WireFeature
 from hansa.errors import DeadlineExpired, RunError
 from hansa.simulation.engine import signing
 from hansa.simulation.engine.batching import Job
@@ -241,15 +239,8 @@ class SimulatedParty(Party):
             self.journal = Journal(number, runtime.clock, saved, cache=runtime.copy_cache(name))
 
     @property
-    def wire_peers(self) -> Peers:
-        # A run keeps the features with which it began, and only one that began before 0.5.0 has no session keys.
-        if self.runtime.keeps_session_keys:
-            return super().wire_peers
-        return Peers(WireFeature.SESSION_KEYS.protocol - 1)
-
-    @property
     def keeps_session_keys(self) -> bool:
-        return self.runtime.keeps_session_keys and get_peers(self).support(WireFeature.SESSION_KEYS)
+        return True
 
     async def score_in_rehearsal(self, measure: Callable[[], Awaitable[tuple[Mapping[str, float], int]]]) -> None:
         self.runtime.exact_scores[self.name] = await measure()
@@ -482,11 +473,6 @@ class SimulatedParty(Party):
         return _done(signing.sign(self.runtime.key, self.name, label, data))
 
     def verify(self, party: str, label: str, data: bytes, signature: bytes) -> None:
-        # A run that an earlier release began may hold signatures under that release's labels.
-        if self.runtime.former_secure_sums:
-            former = signing.sign(self.runtime.key, party, label.removesuffix("/2"), data)
-            if signature == former:
-                return
         signing.verify(self.runtime.key, party, label, data, signature)
 
     def put(self, incoming: Incoming) -> None:

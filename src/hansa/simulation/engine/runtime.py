@@ -95,11 +95,9 @@ class Runtime:
         "clock",
         "delayed_invitations",
         "exact_scores",
-        "former_secure_sums",
         "heap",
         "inputs",
         "journals",
-        "keeps_session_keys",
         "key",
         "keys",
         "log",
@@ -159,12 +157,6 @@ class Runtime:
 
         # The volatile memory of each party that has asked for it.
         self.caches: dict[str, dict[str, Any]] = {}
-
-        # A run that began before 0.5.0 continues without session keys, because its clients may be in the middle of a sum.
-        self.keeps_session_keys = True
-
-        # Whether clients may still be in a secure sum of 0.2.0, which had other signature labels and thresholds.
-        self.former_secure_sums = False
 
         # How the run emulates secure sums, if it does. The scheduler sets it.
         self.secure_sum_emulation: SecureSumEmulation | None = None

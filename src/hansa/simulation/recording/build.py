@@ -94,8 +94,6 @@ class Determinants:
 
         code = self._digest_code()
         return Manifest(
-            keeps_former_request=self.plan.keeps_former_request,
-            predates_0_8=False,
             plan=to_plain(table),
             simulation=self._describe_settings(),
             inputs=inputs,

@@ -130,30 +130,22 @@ def check_offset_settings(name: str, settings: Settings) -> None:
         )
 
 
-def needs_restart(settings: Settings, part: RegressionPart) -> bool:
-    """Return whether the checkpoint is of an unfinished training on the Taylor approximation of 0.3.0 or earlier."""
-    is_unfinished = part.fit is None and part.epoch < settings.epochs
-    return is_unfinished and part.family == "logistic" and not part.minimizes_log_loss
-
-
 def init_part(
     settings: Settings,
     me: Party,
     train: Aligned,
-    discarded: RegressionPart | None = None,
     *,
     may_lack_classes: bool = False,
 ) -> RegressionPart:
     """Initialize a party's part of the model, without optimizer state.
 
-    A training that starts over keeps the randomized labels of the ``discarded`` checkpoint. With ``may_lack_classes``,
-    it is enough that two of the classes occur in the training rows.
+    With ``may_lack_classes``, it is enough that two of the classes occur in the training rows.
 
     Raises:
         DataError: the features are not tabular, or the targets do not fit the family.
     """
     trained_on = TrainedOn.of(me, train)
-    return init_from_rows(settings, me.data, trained_on, train, discarded, may_lack_classes=may_lack_classes)
+    return init_from_rows(settings, me.data, trained_on, train, may_lack_classes=may_lack_classes)
 
 
 def init_from_rows(
@@ -161,7 +153,6 @@ def init_from_rows(
     data: Shard,
     trained_on: TrainedOn,
     train: Aligned,
-    discarded: RegressionPart | None = None,
     *,
     may_lack_classes: bool,
 ) -> RegressionPart:
@@ -187,7 +178,7 @@ def init_from_rows(
         target, intercept = _init_target(settings, response)
         weights[..., -1] = intercept
         if settings.label_epsilon is not None:  # a resumed training must keep the same randomized labels
-            labels = Tensor(train.y) if discarded is None else discarded.labels
+            labels = Tensor(train.y)
 
     return RegressionPart(
         family=settings.family,

@@ -80,7 +80,6 @@ from hansa.vertical.linear.design import (
     compute_basis,
     encode_features,
     init_part,
-    needs_restart,
     split_batches,
     start_at_log_odds,
 )
@@ -288,7 +287,6 @@ class VerticalRegression(Protocol):
         return ProtocolFacts(
             reads_float64=self.reads_float64,
             batches=BatchFacts(size=self.batch_size),
-            is_obsolete=self.is_obsolete,
             constructions=tuple(constructions),
             key_level=("security_level", self.security_level),
             vertical=VerticalFacts(
@@ -299,10 +297,6 @@ class VerticalRegression(Protocol):
                 own_model=OwnRegression(self),
             ),
         )
-
-    def is_obsolete(self, state: Message) -> bool:
-        """Return whether a simulation that saved this state must start over, because its journal cannot be replayed."""
-        return isinstance(state, RegressionPart) and needs_restart(self, state)
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         async def owner(me: Party) -> RegressionPart:
@@ -417,8 +411,8 @@ async def _train(protocol: VerticalRegression, me: Party) -> RegressionPart:
     rows = await randomize_aligned_labels(me, rows, protocol.label_epsilon, protocol.classes)
     train, test = rows.divided(protocol.test)
 
-    if part is None or needs_restart(protocol, part):
-        part = _init_solver(protocol, init_part(protocol, me, train, discarded=part), train)
+    if part is None:
+        part = _init_solver(protocol, init_part(protocol, me, train), train)
     part = await _fetch_key(protocol, me, part, train)
     encryption = _make_encrypted_glm(protocol, me, part.key)
     gates = DealtGates(me, protocol.deadline, dealer=me.roster["coordinator"][0])

@@ -127,8 +127,7 @@ class RegressionPart(HasTables, Resumable, frozen=True):
         offset: the guest's offset or exposure.
         fit: None until training ends, and in a part of 0.2.0.
         train_rows: the number of training rows, which precede the test rows; None in a part of 0.3.0 or earlier.
-        minimizes_log_loss: whether the model is logistic, and not from 0.3.0 or earlier, which minimized a Taylor
-            approximation of the loss.
+        minimizes_log_loss: whether the model is logistic, and was fitted to the exact loss instead of its Taylor approximation.
         gradients: this party's shares of all gradients so far in BFGS on shares, shape (models, epochs, weights).
         history: the guest's state in that solver.
         points: set if the model is a scorecard. Each bin then holds its term of the log odds, and has the weight 1.

@@ -77,7 +77,6 @@ from hansa.vertical.linear.design import (
     compute_basis,
     encode_features,
     init_from_rows,
-    needs_restart,
     start_at_log_odds,
 )
 from hansa.vertical.linear.gates import DealtGates, GateRandomness, Gates, GateTask, GateValues
@@ -374,7 +373,6 @@ class MPCRegression(ValuesHosts):
             handles_gaps=self.handles_gaps,
             reads_float64=self.reads_float64,
             batches=BatchFacts(size=self.batch_size),
-            is_obsolete=self.is_obsolete,
             constructions=tuple(self._list_constructions()),
             wire_features=frozenset(feature for feature, needed in is_needed.items() if needed),
             key_level=None if self.encryption is None else ("encryption", self.encryption),
@@ -393,10 +391,6 @@ class MPCRegression(ValuesHosts):
                 ),
             ),
         )
-
-    def is_obsolete(self, state: Message) -> bool:
-        """Return whether a simulation that saved this state must start over, because its journal cannot be replayed."""
-        return isinstance(state, RegressionPart) and needs_restart(self, state)
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         # This check cannot run earlier, because the plan's edition fills in the ridge after the protocol is built.
@@ -500,11 +494,10 @@ async def _train(protocol: MPCRegression, me: Party) -> RegressionPart:
         if part is None or part.fit is None:  # a finished scorecard no longer has its indicators
             train, test = expand_rows(rows, get_indicator_bins(schema), me.data.features).divided(protocol.test)
 
-    if part is None or needs_restart(protocol, part):
+    if part is None:
         # A class that the source names may be too rare to occur among the training rows.
         may_lack_classes = protocol.infer_classes and bool(me.data.classes)
-        schema = schema if part is None else TrainedOn.of(me, train)
-        part = init_from_rows(protocol, me.data, schema, train, part, may_lack_classes=may_lack_classes)
+        part = init_from_rows(protocol, me.data, schema, train, may_lack_classes=may_lack_classes)
         part = structs.replace(_init_solver(protocol, part, train), notes=notes)
     if part.fit is not None or part.epoch == protocol.epochs:
         return await finalize_part(me, part, protocol.deadline)

@@ -84,7 +84,6 @@ class Settings(Protocol):
     def security_level(self) -> Level: ...
     @property
     def deadline(self) -> float: ...
-    def is_obsolete(self, state: Message) -> bool: ...
     def scale_penalty(self, penalty: float) -> float: ...
 
 
@@ -96,11 +95,10 @@ async def run_party(protocol: Settings, me: Party) -> TransferPart:
         raise ConfigError(f"TransferLearning needs exactly one host, but the run has {len(hosts)}")
 
     part = await resume_checkpoint(me, TransferPart, protocol.deadline)
-    if part is not None and not protocol.is_obsolete(part):
+    if part is not None:
         return await finalize_part(me, part, protocol.deadline)
 
-    known = None if part is None else part.alignment
-    rows = await common_rows(me, protocol.align, known, test=protocol.test, allows_host_labels=True)
+    rows = await common_rows(me, protocol.align, None, test=protocol.test, allows_host_labels=True)
     train, test = rows.divided(protocol.test)
     _check_table(me, train)
     if protocol.label_epsilon is not None:

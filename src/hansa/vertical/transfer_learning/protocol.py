@@ -29,7 +29,6 @@ from hansa.config.aliases import accepts_former_spellings
 from hansa.config.settings import coerce_fields, read_settings
 from hansa.core.capabilities import ALIGNMENT_OPTIONS, Requirements
 from hansa.core.learner import Learner
-from hansa.core.message import Message
 from hansa.core.party import Party
 from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.threat_model import EACH_HOST, THE_GUEST, Harm, Leak, ThreatModel
@@ -187,7 +186,6 @@ class TransferLearning(Protocol):
     def facts(self) -> ProtocolFacts:
         return ProtocolFacts(
             reads_float64=self.reads_float64,
-            is_obsolete=self.is_obsolete,
             key_level=("security_level", self.security_level),
             vertical=VerticalFacts(
                 label_epsilon=self.label_epsilon,
@@ -199,10 +197,6 @@ class TransferLearning(Protocol):
                 ),
             ),
         )
-
-    def is_obsolete(self, state: Message) -> bool:
-        """Return whether this is the unfinished network of an earlier release, whose training must start over."""
-        return isinstance(state, TransferPart) and state.scores is None
 
     def scale_penalty(self, penalty: float) -> float:
         """Return one of the estimator's ridge penalties, as ``l2`` scales it."""

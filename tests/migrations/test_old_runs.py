@@ -1,7 +1,9 @@
-"""Run folders of earlier releases open, and their interrupted runs resume to the end that the release itself reached."""
+"""Run folders of earlier releases open, and their interrupted runs give a model from which a new run starts."""
 
 import json
-import shutil
+import re
+import shlex
+import sys
 import tarfile
 from pathlib import Path
 
@@ -10,18 +12,19 @@ import pytest
 
 import hansa as hs
 from hansa.aggregation.contributions import Contribution
+from hansa.artifacts.model_file import UNFINISHED
+from hansa.artifacts.unfinished_model import read_mark
 from hansa.cli.app import main
-from hansa.core.message import decode, encode, tag_in
+from hansa.core.message import decode, encode
 from hansa.core.params import Params
 from hansa.core.tensor import Tensor
 from hansa.deployment.guard.policy import Policy, RunRequest, check
 from hansa.errors import ConfigError, MalformedMessage, PolicyRefused, ResumeError
 from hansa.horizontal import TrainTask
 from hansa.migrations.frames import buffer_order, upgrade_frame
-from hansa.migrations.messages import SnapshotV1, TrainTaskV1
-from hansa.simulation import FaultPlan, Simulation
-from tests.compat import old_runs
-from tests.compat.old_runs import CASES, Interrupt, simulate
+from hansa.migrations.messages import TrainTaskV1
+from tests.migrations import old_runs
+from tests.migrations.old_runs import CASES, simulate
 
 RELEASES = Path(__file__).parent.parent / "releases"
 SLOW = ("sklearn", "torch", "secure")
@@ -37,7 +40,8 @@ def cases(*releases):
 
 
 @pytest.fixture
-def stored(tmp_path):
+def stored(tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, old_runs.STORED_MODULE, old_runs)
     for release in CASES:
         with tarfile.open(old_runs.ARCHIVES / f"{release}.tar.xz") as archive:
             archive.extractall(tmp_path, filter="data")
@@ -58,40 +62,31 @@ def hansa(command):
     return end.value.code or 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("release", "name"), cases(*CASES))
-def test_resumes_to_same_model_across_a_second_interruption(stored, release, name):
+def test_interrupted_run_is_refused_and_its_last_model_starts_a_new_run(stored, release, name):
     cut = stored / f"{name}-cut"
-    copy = shutil.copytree(cut, stored / "copy")
-    assert simulate(release, name, cut, resume=True, trackers=[Interrupt(4)]).status == "interrupted"
-    run, expected = simulate(release, name, cut, resume=True).raise_if_failed(), hs.read_run(stored / name)
-    # In "secure", one client had sent a masked input in 0.2.0's encoding for a closed round. Its program is dropped, which
-    # shifts the random faults after the checkpoint of round 2. So its model is compared with a single resume.
-    reference = simulate(release, name, copy, resume=True) if name == "secure" else expected
-    for tensor, values in reference.params.tensors().items():
-        np.testing.assert_allclose(run.params[tensor], values, atol=1e-5)
-    times, expected_times = ([record.time for record in records] for records in (run.history, expected.records))
-    end = 3 if name == "secure" else None
-    assert len(times) == len(expected_times) and times[:end] == pytest.approx(expected_times[:end])
+    log = (cut / "metrics.jsonl").read_bytes()
+    with pytest.raises(ResumeError, match=r"cannot resume.*Start a new run from that model"):
+        simulate(release, name, folder=cut, resume=True)
+    assert (cut / "metrics.jsonl").read_bytes() == log
+
+    run = simulate(release, name, inputs={"model": cut / "model.safetensors"}).raise_if_failed()
+    saved_round = int(read_mark(cut / "model.safetensors")[UNFINISHED])
+    recorded = hs.read_run(cut).records[saved_round].metrics
+    if name not in ("dpsgd", "secure"):  # peers each have a model of their own, and the secure run evaluates none
+        assert run.history[0].metrics["test_loss"] == pytest.approx(recorded["test_loss"], rel=1e-4)
 
 
-@pytest.mark.slow
-def test_client_in_a_secure_sum_below_todays_threshold_is_dropped(stored):
-    run = simulate("0.2.0", "small-roster", stored / "small-roster-cut", resume=True)
-    assert [record.round for record in run.history] == [*range(7)]
+def test_refusal_gives_a_command_that_works(first_release, capsys):
+    assert hansa("simulate fedavg.toml --resume runs/fedavg-interrupted") == 2
+    message = " ".join(capsys.readouterr().err.split())
+    with pytest.warns(UserWarning, match="last saved after round 2"):
+        assert len(hs.read_run("runs/fedavg-interrupted").predict("tables/new.csv")) == 10
 
-    # So many messages are lost that every round misses its quorum.
-    assert run.status == "failed"
-    assert "no round had enough updates" in str(run.error)
-
-
-@pytest.mark.parametrize(("release", "name"), [("0.1.0", "fedbuff"), ("0.2.0", "secure")])
-def test_old_checkpoint_of_other_settings_is_refused(stored, release, name):
-    cut = stored / f"{name}-cut"
-    others = [Simulation(faults=old_runs.FAULTS), Simulation(faults=FaultPlan(drop=0.1), devices=old_runs.DEVICES)]
-    for change in [{"seed": 1}, *({"settings": settings} for settings in others)]:
-        with pytest.raises(ResumeError, match="resume with its original settings"):
-            simulate(release, name, cut, resume=True, **change)
+    command = re.search(r"that model with: hansa (.*) \(in Python", message)[1]
+    assert hansa(" ".join([*shlex.split(command), "--out", "runs/warm"])) == 0
+    first_loss = hs.read_run("runs/warm").records[0].metrics["test_loss"]
+    assert first_loss == pytest.approx(hs.read_run("runs/fedavg").records[2].metrics["test_loss"])
 
 
 @pytest.mark.slow(except_for=["True-0.1.0-fedbuff"])
@@ -101,15 +96,6 @@ def test_model_without_layout_has_its_original_order(stored, release, name, chec
     if not checkpoint:  # as in a fetched run
         (stored / name / "checkpoint.bin").unlink()
     np.testing.assert_array_equal(hs.read_run(stored / name).params.flat, np.load(stored / name / "flat.npy"))
-
-
-def test_best_model_that_was_not_kept_is_not_invented(first_release):
-    frame = Path("runs/fedavg/checkpoint.bin").read_bytes()[40:]
-    snapshot = decode(upgrade_frame(frame), SnapshotV1)
-    role = hs.Plan.load("fedavg.toml").protocol.roles(hs.learners.Softmax(), hs.mean())["server"]
-    state = decode(snapshot.letters[snapshot.states["server"]], role.saves)
-    assert state.best.round < state.round
-    assert role.best(state, None) is None
 
 
 @pytest.mark.slow
@@ -160,15 +146,6 @@ def test_dpsgd_plan_with_a_stage_of_the_first_release_opens_with_a_warning():
     assert 'name = "clip"' in plan.to_toml()
     with pytest.raises(ConfigError, match="uses no aggregation"):
         hs.Plan(hs.decentralized.DecentralizedSGD(rounds=2), hs.learners.Softmax(), hs.clip(1.0) | hs.secure_sum())
-
-
-def test_upgrade_frame_is_idempotent(stored):
-    for name in CASES["0.1.0"]:
-        snapshot = upgrade_frame((stored / f"{name}-cut" / "checkpoint.bin").read_bytes()[40:])
-        assert upgrade_frame(snapshot) == snapshot
-        frames = decode(snapshot, SnapshotV1).letters
-        assert [*map(upgrade_frame, frames)] == frames
-        assert not {"hansa.train-task/1", "hansa.peer-state/1"} & {*map(tag_in, frames)}
 
 
 def test_upgrade_frame_moves_buffers_last():

@@ -1,20 +1,15 @@
 """Runs with faults and work in flight, as the earlier releases stored them in ``archives/RELEASE.tar.xz``.
 
-To make an archive, run this file with the release's own Python: ``python old_runs.py 0.1.0``.
+The cases describe the archived runs in today's names, so that a test can start a new run from their models.
 """
 
-import sys
-import tarfile
-import tempfile
 from pathlib import Path
 
 import numpy as np
 
 import hansa as hs
-from hansa.simulation import Crash, Device, Devices, FaultPlan, Simulation
 
 ARCHIVES = Path(__file__).with_name("archives")
-CUT = 3
 
 
 def network():
@@ -33,7 +28,9 @@ def network():
     return Network()
 
 
-network.__module__ = "tests.compat.old_runs"  # the plan names it so, also when this file is run as a script
+STORED_MODULE = "tests.compat.old_runs"
+"""The name under which the stored plans import this module."""
+network.__module__ = STORED_MODULE
 
 
 def federation():
@@ -64,10 +61,6 @@ def _torch():
     return hs.Scaffold(**_rounds()), hs.learners.Torch(model=network, loss="cross_entropy", batch_size=8)
 
 
-FAULTS = FaultPlan(drop=0.1, duplicate=0.1, delay=(0, 1), crashes=(Crash("client-2", 3, 2),))
-DEVICES = Devices(
-    ((2, Device(examples_per_second=50, latency=0.1)), (1, Device(examples_per_second=9))), {"server": Device()}
-)
 CASES = {
     "0.1.0": {
         "scaffold": lambda: (hs.Scaffold(**_rounds()), hs.learners.MLP(hidden=(6,))),
@@ -84,41 +77,5 @@ CASES = {
 }
 
 
-def simulate(release, name, folder, **more):
-    faults = {
-        "small-roster": FaultPlan(drop=0.25, delay=(0, 1)),
-        # 0.2.0 corrected what a peer does that hears none of its neighbours, so no message is lost here.
-        "dpsgd": FaultPlan(duplicate=0.1, delay=(0, 1)),
-    }.get(name, FAULTS)
-    devices = Devices(DEVICES.kinds) if name == "dpsgd" else DEVICES  # it has no server
-    settings = more.pop("settings", Simulation(faults=faults, devices=devices))
-    plan = hs.Plan(*CASES[release][name](), seed=more.pop("seed", 2))
-    return hs.simulate(plan, federation(), settings=settings, folder=folder, **more)
-
-
-class Interrupt:
-    def __init__(self, round):
-        self.at = round
-
-    def begin(self, info): ...
-
-    def round(self, record):
-        if record.round == self.at:
-            raise KeyboardInterrupt
-
-    def end(self, end): ...
-
-
-if __name__ == "__main__":
-    release = sys.argv[1]
-    with tempfile.TemporaryDirectory() as place, tarfile.open(ARCHIVES / f"{release}.tar.xz", "w:xz") as archive:
-        for name in CASES[release]:
-            run = simulate(release, name, Path(place, name)).raise_if_failed()
-            np.save(Path(place, name, "flat.npy"), run.params.flat)
-            simulate(release, name, Path(place, f"{name}-cut"), trackers=[Interrupt(CUT)])
-        for file in sorted(Path(place).glob("*/*")):
-            if file.suffix not in (".html", ".csv"):
-                member = tarfile.TarInfo(file.relative_to(place).as_posix())
-                member.size = file.stat().st_size
-                with file.open("rb") as content:
-                    archive.addfile(member, content)
+def simulate(release, name, **more):
+    return hs.simulate(hs.Plan(*CASES[release][name](), seed=2), federation(), **more)

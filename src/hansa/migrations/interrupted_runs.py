@@ -1,0 +1,94 @@
+"""What becomes of a simulation that a release before 0.8.0 began.
+
+Resuming replays each party's journal, which only the code that wrote it can do. Such a run therefore does not resume. It keeps
+its records, and its last model starts a new run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from hansa._installation import join_command
+from hansa.artifacts import model_file
+from hansa.artifacts.run_files import read_json_object
+from hansa.artifacts.saved_run import read_tail
+from hansa.artifacts.unfinished_model import UnfinishedModel
+from hansa.core.learner import TreeLearner
+from hansa.errors import ConfigError, ResumeError
+from hansa.migrations import checkpoint
+from hansa.plan import Plan
+
+_FIRST_MANIFEST_FORMAT: Final = "hansa.run-manifest/1"
+
+
+def can_resume(folder: Path) -> bool:
+    """Return False if a release before 0.8.0 began the run in a folder. Any other obstacle is reported on resuming."""
+    if not (folder / checkpoint.FILE).is_file():
+        return True
+
+    path = folder / "manifest.json"
+    if not path.is_file():  # releases before 0.4.0 wrote none
+        return False
+
+    try:
+        manifest = read_json_object(path)
+    except ConfigError:
+        return True
+
+    # In the first format, 0.8.0 marked the runs that it had begun itself.
+    return manifest.get("format") != _FIRST_MANIFEST_FORMAT or manifest.get("predates_0_8") is False
+
+
+def refuse(folder: Path, plan: Plan, command: Sequence[str]) -> ResumeError:
+    """Give a run that cannot resume a model file, and return the error that says how to continue from it.
+
+    Args:
+        folder: the run folder.
+        plan: the plan with which the user tried to resume.
+        command: the words of the command that simulates this plan as a new run.
+    """
+    cause = f"the run in {folder} cannot resume, because it has no manifest of Hansa 0.8.0 or later"
+
+    path = folder / model_file.FILE
+    if not path.is_file():
+        _write_last_model(folder)
+    if not path.is_file():
+        return ResumeError(f"{cause}. Its records remain. Start a new run with: {join_command(command)}")
+
+    cause += ". Its records and its last model remain"
+    if not _accepts_initial_model(plan):
+        return ResumeError(f"{cause}, but this plan cannot start from a model. Run it with: {join_command(command)}")
+
+    warm_start = join_command([*command, "--set", f"inputs.model=file:{path.resolve()}"])
+    message = (
+        f"{cause}. Start a new run from that model with: {warm_start}"
+        f" (in Python, pass inputs={{'model': {str(path)!r}}})"
+    )
+    if plan.dp_unit:
+        message += ". The new run's privacy budget adds to what this run has spent"
+    return ResumeError(message)
+
+
+def _write_last_model(folder: Path) -> None:
+    """Write the model in a folder's checkpoint to its model file. Up to 0.5.0, a run that ended early left none."""
+    saved = checkpoint.read_model(folder)
+    if saved is None:
+        return
+
+    # The lineage carries the run's DP guarantee into the run that starts from the file.
+    run = read_tail(folder)
+    lineage = "" if run.statement is None else run.statement.dump_lineage(run.name)
+    mark = UnfinishedModel(saved.params, saved.round).metadata
+    with suppress(OSError):  # the refusal matters more than the file
+        model_file.write(folder / model_file.FILE, saved.params, lineage=lineage, metadata=mark)
+
+
+def _accepts_initial_model(plan: Plan) -> bool:
+    try:
+        plan.protocol.check_inputs(["model"])
+    except ConfigError:
+        return False
+    return not plan.protocol.builds_model and not isinstance(plan.learner, TreeLearner)
