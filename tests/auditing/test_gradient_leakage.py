@@ -37,7 +37,7 @@ def leak(aggregation: Any, each: int = 1, inversions: Any = FAST, cohort: int = 
 def test_example_is_recovered_from_individual_update() -> None:
     # Central DP does not protect clients from the server that adds the noise.
     result = leak(hs.clip(0.01) | hs.mean("uniform") | hs.gaussian(5.0))
-    assert (result.recovered, len(result.blind), result.together, result.labels) == (2, 2, 1, 1.0)
+    assert (result.recovered, len(result.baseline_psnr), result.group_size, result.labels) == (2, 2, 1, 1.0)
     assert "the server sees every update; 2 were attacked, with 2 examples behind them" in str(result)
     assert "SSIM 1.00" in str(result) and "not seen: a malicious server that sends altered models" in str(result)
 
@@ -45,7 +45,7 @@ def test_example_is_recovered_from_individual_update() -> None:
 @pytest.mark.parametrize("protected", [hs.secure_sum(), hs.encrypted_sum(), hs.two_server_sum()])
 def test_attack_fails_under_secure_aggregation(protected: Any) -> None:
     result = leak(hs.clip(1.0) | protected, each=9)
-    assert (result.recovered, len(result.blind), result.together) == (0, 36, 4)
+    assert (result.recovered, len(result.baseline_psnr), result.group_size) == (0, 36, 4)
     assert "no single update, only the sum of 4, with 36 examples behind it" in str(result)
 
 
@@ -69,13 +69,13 @@ def test_parties_that_know_initial_model_reject_imprint(stages: Any) -> None:
     rejected = audit_leak(hs.Plan(protocol, learner, stages), parties(4, 30), inversions=FAST, altered=True)
     assert rejected.refused and not rejected.recovered and "send the server nothing" in str(rejected)
     honest = audit_leak(hs.Plan(protocol, learner, stages), parties(4, 30), inversions=FAST)
-    assert not honest.refused and len(honest.blind) == 120
+    assert not honest.refused and len(honest.baseline_psnr) == 120
 
 
 @pytest.mark.slow
 def test_attacks_succeed_in_the_clear_and_fail_with_noise_or_secure_sum() -> None:
     unprotected = leak(hs.mean(), inversions=INVERSIONS)
-    assert all((psnr > unprotected.blind + 10).all() for psnr in unprotected.psnr.values()) and set(
+    assert all((psnr > unprotected.baseline_psnr + 10).all() for psnr in unprotected.psnr.values()) and set(
         unprotected.psnr
     ) == set(INVERSIONS)
     for aggregation in (hs.clip(1.0) | hs.local_gaussian(3.0) | hs.mean("uniform"), hs.clip(1.0) | hs.secure_sum()):

@@ -30,9 +30,16 @@ def test_row_matches_direct_run() -> None:
     attacks = {"flip": SignFlip(scale=20.0), "backdoor": Backdoor(target=1, value=3.0)}
     none, flip, backdoor = audit_attacks(PLAN, digits(), attacks=attacks, defences={"mean": PLAN.aggregation})
     attacked = hs.simulate(PLAN, digits(), attacks=(attacks["flip"],))
-    assert flip.scores == {"mean": attacked.metrics["test_accuracy"]} and not flip.opened and flip.untaught is None
+    assert (
+        flip.scores == {"mean": attacked.metrics["test_accuracy"]}
+        and not flip.attack_success_rate
+        and flip.baseline_success_rate is None
+    )
     assert flip.scores["mean"] < none.scores["mean"] - 0.2
-    assert backdoor.untaught is not None and backdoor.opened["mean"] > backdoor.untaught
+    assert (
+        backdoor.baseline_success_rate is not None
+        and backdoor.attack_success_rate["mean"] > backdoor.baseline_success_rate
+    )
 
 
 def test_regression_omits_label_attacks() -> None:
@@ -98,8 +105,10 @@ def test_documented_table_is_reproduced() -> None:
     for row in audit_attacks(plan, load_data(plan), attacks=attacks, defences=defences):
         scores, *success_rates = [cells for name, cells in printed if name == row.attack]
         assert [*row.scores.values()] == pytest.approx(scores[:2], abs=0.05)
-        if row.untaught is not None:
-            assert [row.untaught, *row.opened.values()] == pytest.approx(success_rates[0][:3], abs=0.1)
+        if row.baseline_success_rate is not None:
+            assert [row.baseline_success_rate, *row.attack_success_rate.values()] == pytest.approx(
+                success_rates[0][:3], abs=0.1
+            )
 
 
 def make_sites(parties: int, positive_above: float = 0.0) -> hs.data.FederatedData:

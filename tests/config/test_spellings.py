@@ -22,7 +22,6 @@ from hansa.cli.plan_summary import explanation
 from hansa.config import registry, respell, schema, spellings
 from hansa.config.settings import settings
 from hansa.config.toml import respell_text
-from hansa.core.learner import SupportsSplit
 from hansa.data import codebook
 from hansa.data.readers.encoding.columns import identify_encoding
 from hansa.data.readers.table_options import TableOptions
@@ -31,13 +30,13 @@ from hansa.deployment.guard import policy as policies
 from hansa.deployment.machine import settings as machine
 from hansa.deployment.placement import Deployment
 from hansa.errors import ConfigError, DataError, PlanError, PolicyRefused
-from hansa.learners import MLP, GradientBoosting
+from hansa.learners import GradientBoosting
 from hansa.plan import parse
 from hansa.privacy.dp_sgd import DPSGDConfig
 from hansa.reporting.compare import compare
 from hansa.search.trial_runner import with_settings
 from hansa.simulation import Simulation
-from hansa.vertical import PSI, SplitLearning
+from hansa.vertical import PSI
 from tests.cli.submission import load_submission
 from tests.config.spelling_cases import ALIAS, PLANS, spelled
 
@@ -542,46 +541,3 @@ def test_explain_shows_standard_spellings_and_its_json_keeps_the_former():
     assert data["settings"]["align"] == {"name": "align", "method": "multiplication", "least": 7}
     explained = explanation(plan_of("signsgd"))
     assert "  signsgd: " in explained.text() and explained.data()["protections"][0][0] == "one_bit"
-
-
-@dataclasses.dataclass(frozen=True)
-class FormerLearner:
-    """A learner of 0.2.0: it has ``loss_and_slope`` and no ``loss_and_grad``."""
-
-    inner: MLP
-
-    def init(self, *args):
-        return self.inner.init(*args)
-
-    def fit(self, *args):
-        return self.inner.fit(*args)
-
-    def evaluate(self, *args):
-        return self.inner.evaluate(*args)
-
-    def predict(self, *args):
-        return self.inner.predict(*args)
-
-    def forward(self, *args):
-        return self.inner.forward(*args)
-
-    def backward(self, *args):
-        return self.inner.backward(*args)
-
-    def loss_and_slope(self, output, y):
-        return self.inner.loss_and_slope(output, y)
-
-
-@pytest.mark.slow
-def test_a_learner_with_only_loss_and_slope_trains_in_split_learning():
-    top, x, ids = MLP(hidden=(4,)), np.random.default_rng(0).normal(size=(40, 2)), np.arange(40)
-    assert isinstance(FormerLearner(top), SupportsSplit) and isinstance(top, SupportsSplit)
-    data = {
-        "guest": hs.data.arrays(x[:, :1], (x[:, 1] > 0).astype(int), ids=ids),
-        "host": hs.data.arrays(x[:, 1:], None, ids=ids),
-    }
-    former, standard = (
-        hs.simulate(hs.Plan(SplitLearning(epochs=2, top=learner, hide_labels="none")), data).raise_if_failed()
-        for learner in (FormerLearner(top), top)
-    )
-    assert former.metrics["test_loss"] == pytest.approx(standard.metrics["test_loss"])

@@ -168,16 +168,42 @@ def test_only_locally_stored_frames_may_omit_new_fields() -> None:
         decode(stored_frame, Now)
 
 
-def test_terms_keep_their_short_map_header() -> None:
-    class Offered(Message, frozen=True):
-        tag = "test.offered/1"
-        discloses = "a run's terms"
-        terms: Terms
+class Offered(Message, frozen=True):
+    tag = "test.offered/1"
+    discloses = "a run's terms"
+    terms: Terms
 
-    # An int in a float field makes the decoder check that the body is minimal.
-    frame = encode(Offered(Terms(2, 600)))
-    assert b"\xa5terms\x8c" in frame
+
+def replace_in_body(frame, old, new):
+    body_start = 20 + frame[5]
+    body = frame[body_start:][: int.from_bytes(frame[8:12], "little")]
+    assert body.count(old) == 1
+    body = body.replace(old, new)
+    head = frame[:8] + len(body).to_bytes(4, "little") + frame[12:body_start] + body
+    return head + bytes(-len(head) % 16)
+
+
+@pytest.mark.parametrize("timeout", [600, 600.0])
+@pytest.mark.parametrize("header", [b"\x8c", b"\xde\x00\x0c"])
+def test_small_map_may_have_either_header(header, timeout):
+    frame = replace_in_body(encode(Offered(Terms(2, timeout))), b"\xa5terms\x8c", b"\xa5terms" + header)
     assert decode(frame, Offered) == Offered(Terms(2, 600.0))
+
+
+@pytest.mark.parametrize(
+    "start",
+    [
+        b"\xdf\x00\x00\x00\x0c\xa6rounds\x02",
+        b"\xde\x00\x0c\xa6rounds\xcc\x02",
+        b"\xde\x00\x0c\xd9\x06rounds\x02",
+        b"\xde\x00\x0d\xa6rounds\x02\xa6rounds\x02",
+    ],
+    ids=["map 32", "long number", "long key", "duplicate key"],
+)
+def test_long_map_header_excuses_nothing_else(start):
+    frame = replace_in_body(encode(Offered(Terms(2, 600))), b"\x8c\xa6rounds\x02", start)
+    with pytest.raises(MalformedMessage, match="not canonical"):
+        decode(frame, Offered)
 
 
 def test_oversized_frame_is_rejected_before_parsing() -> None:

@@ -139,7 +139,7 @@ class UnbatchedLearner:
         return cast(SupportsRepresentations, self.learner).represent(params, x)
 
     def representation_vjp(self, params: Params, x: Array, cotangent: Array) -> Array:
-        return cast(SupportsRepresentations, self.learner).pulled(params, x, cotangent)
+        return cast(SupportsRepresentations, self.learner).representation_vjp(params, x, cotangent)
 
 
 @cache

@@ -17,7 +17,8 @@ def test_figure_matches_attack() -> None:
     plain, secure = leaks()
     page = " ".join((FILE.parents[1] / "research" / "attacks.md").read_text(encoding="utf-8").split())
     assert (
-        f"the server reconstructs {plain.recovered} of the {len(plain.blind)} digits" in page and not secure.recovered
+        f"the server reconstructs {plain.recovered} of the {len(plain.baseline_psnr)} digits" in page
+        and not secure.recovered
     )
     rendered, committed = (
         np.asarray(Image.open(io.BytesIO(file)), int) for file in (draw([plain, secure]), FILE.read_bytes())

@@ -78,7 +78,7 @@ def test_party_that_missed_rounds_joins_the_schedule(programs, tmp_path):
     learner = hs.learners.HuggingFace(model=programs.make_bfloat16_lora, trainer=programs.make_trainer)
     start, options = learner.init(KEY, LocalData.empty()), {"optim": "sgd", "max_grad_norm": 1e-9}
     pull = np.ones(start.size, np.float32)  # the only gradient, so a delta is the sum of the round's learning rates
-    late = learner.fit(start, make_party(tmp_path, **options), LocalWork(3, linear=pull), KEY)
+    late = learner.fit(start, make_party(tmp_path, **options), LocalWork(3, gradient_correction=pull), KEY)
     np.testing.assert_allclose(late.delta.array, -0.01 * (3 + 2 + 1) / 7, rtol=1e-4)
 
 

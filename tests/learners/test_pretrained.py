@@ -129,7 +129,10 @@ def test_dp_sgd_applies_to_head() -> None:
         Pretrained(base=BASE, head=Softmax(classes=3, private=private)),
         Pretrained(base=BASE, head=Softmax(classes=3), private=private),
     )
-    assert inside == outside and inside.release(70) == Softmax(classes=3, private=private).release(70) is not None
+    assert (
+        inside == outside
+        and inside.privacy_event(70) == Softmax(classes=3, private=private).privacy_event(70) is not None
+    )
     params, key = inside.init(KEY, DATA), Key.of_secret(bytes(32))
     noisy = inside.fit(params, DATA, LocalWork(), key)
     assert "loss" not in noisy.scalars

@@ -10,7 +10,6 @@ import pytest
 
 import hansa as hs
 from hansa.analytics import Analysis, Cox, PerSite, Regression, Statistics, Study
-from hansa.core.disclosure import OutputChecker, Subset
 from hansa.core.disclosure.checker import NEW_NODE_CHECKER
 from hansa.core.editions import LATEST_EDITION
 from hansa.deployment.offline_node import OfflineNode
@@ -67,11 +66,6 @@ def find_line(run, *words):
 def test_default_checker_is_that_of_a_node_that_joins(tmp_path):
     assert OfflineNode(make_training(), None).checker == NEW_NODE_CHECKER
     assert OfflineNode(make_training(), write_node(tmp_path)).checker == NEW_NODE_CHECKER
-
-
-def test_released_keywords_select_the_rule_against_inference():
-    assert not OutputChecker(5, at_node=False).criteria.check_inference
-    assert Subset("rows", len, only_at_nodes=True).guards_inference
 
 
 def test_plan_without_obstacles_gets_one_line():

@@ -19,6 +19,7 @@ from hansa.artifacts.manifest import DataRecord, InputRecord, Manifest
 from hansa.artifacts.run_files import read_json_object
 from hansa.config.toml import tables_of
 from hansa.errors import ConfigError
+from hansa.migrations.manifest import upgrade_manifest
 from hansa.privacy.data_versions import list_data_versions
 
 FILE: Final = "manifest.json"
@@ -50,7 +51,8 @@ def read(folder: Path) -> Manifest | None:
         return None
 
     try:
-        manifest = msgspec.convert(formats.MANIFEST.unmark(read_json_object(path), path), Manifest)
+        stored = formats.MANIFEST.unmark(read_json_object(path), path)
+        manifest = msgspec.convert(upgrade_manifest(stored), Manifest)
     except (msgspec.ValidationError, UnicodeEncodeError) as error:
         raise ConfigError(f"{path} is damaged: {error}; restore the file, or repeat the run") from None
 

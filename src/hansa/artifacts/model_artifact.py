@@ -31,7 +31,6 @@ from hansa.core.model.bends import append_bends, name_bends
 from hansa.core.model.scaling import Scaling, remove_scaling
 from hansa.core.params import Params
 from hansa.core.protocol import get_protocol_facts
-from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.services import Service
 from hansa.core.tensor import Array
 from hansa.data import FederatedData
@@ -117,7 +116,7 @@ class ModelArtifact(NotAnEstimator):
         """
         learner = self.learner
         if isinstance(learner, SupportsNativeModel):
-            return with_standard_names(learner).to_native(self.params)
+            return learner.to_native(self.params)
         return decode_tensors(remove_scaling(learner, self.params))
 
     def transform(self, table: Any, *, scale: bool = True, strict: bool = False) -> Array:

@@ -41,7 +41,6 @@ from hansa.core.initial_model import LAYOUT_KEY, InitialModel, serialize_layout
 from hansa.core.learner import Learner, SupportsUnsharedTensors
 from hansa.core.params import Layout, Params
 from hansa.core.platforms import replacing
-from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.study.embeddings import is_embedded_whole
 from hansa.core.tensor import BFLOAT16, Array, upcast
 from hansa.data.signature.signature import UNKNOWN, Signature
@@ -170,7 +169,7 @@ def collect_unshared(params: Params, learner: Learner | None) -> dict[str, Array
         return {}
 
     federated_names = frozenset(params.layout.names)
-    state_dict = with_standard_names(learner).to_state_dict(params)
+    state_dict = learner.to_state_dict(params)
     return {name: tensor for name, tensor in state_dict.items() if name not in federated_names}
 
 

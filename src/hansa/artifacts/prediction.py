@@ -34,7 +34,6 @@ from hansa.core.capabilities import get_learner_facts
 from hansa.core.examples import has_index_names
 from hansa.core.learner import Learner, Scale, SupportsOutputScale, SupportsPredict
 from hansa.core.params import Params
-from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.tensor import Array, sigmoid, softmax
 from hansa.data import FederatedData
 from hansa.data.readers import inference_rows
@@ -491,7 +490,7 @@ def _to_probabilities(learner: Learner, scale: Scale, output: Array) -> Array:
 
 def _get_output_scale(learner: Learner, params: Params, x: Array) -> Scale:
     if isinstance(learner, SupportsOutputScale):
-        return with_standard_names(learner).output_type(params, x)
+        return learner.output_type(params, x)
     raise ConfigError(
         f"{type(learner).__name__} does not declare the scale of its outputs; implement the method 'output_type' of hansa.core.learner.SupportsOutputScale"
     )

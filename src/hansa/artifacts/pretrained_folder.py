@@ -12,7 +12,6 @@ from hansa.core.learner.optional import HasModelSetting
 from hansa.core.learner.script_reports import RunsScripts
 from hansa.core.params import Params
 from hansa.core.protocol import Protocol
-from hansa.core.renames.interfaces import with_standard_names
 from hansa.errors import ConfigError, MissingExtra
 
 
@@ -61,7 +60,7 @@ def _save_native_model(
     except ModuleNotFoundError as error:
         raise MissingExtra("save_pretrained", "lora") from error
 
-    restore = with_standard_names(learner).to_native
+    restore = learner.to_native
     model = learner.model if implements(learner, HasModelSetting) else None
     save_pretrained(model, restore, params, folder, merge, classes)
 

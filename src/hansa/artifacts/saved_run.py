@@ -38,7 +38,6 @@ from hansa.core.learner import Learner, SupportsNativeModel, has_local_statistic
 from hansa.core.model.scaling import remove_scaling
 from hansa.core.params import Params
 from hansa.core.protocol import Protocol
-from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.services import Service
 from hansa.data.signature.signature import UNKNOWN, Signature, parse_signature
 from hansa.errors import ConfigError, PlanError, nearest
@@ -444,7 +443,7 @@ class SavedRun(NotAnEstimator):
         params = self.params
         resolved = learner or self.learner
         if isinstance(resolved, SupportsNativeModel):
-            return with_standard_names(resolved).to_native(params)
+            return resolved.to_native(params)
         return decode_tensors(remove_scaling(resolved, params))
 
     def save_pretrained(

@@ -34,8 +34,6 @@ from hansa.auditing.server_view import observe_first_round
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner, SupportsPredict
 from hansa.core.params import Params
-from hansa.core.renames.classes import keep_former_names
-from hansa.core.renames.table import LEAK
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, softmax
 from hansa.data import FederatedData
@@ -83,7 +81,6 @@ class Reconstruction:
 
 
 @final
-@keep_former_names(LEAK)
 @dataclass(frozen=True)
 class Leak:
     """The result of :func:`audit_leak`.

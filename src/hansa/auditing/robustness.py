@@ -27,8 +27,6 @@ from hansa.core.introspection import get_field_values
 from hansa.core.learner import SupportsPredict
 from hansa.core.metric_names import MetricName, get_split, parse_metric_name
 from hansa.core.protocol import Aggregation
-from hansa.core.renames.classes import keep_former_names
-from hansa.core.renames.table import ATTACK_OUTCOME
 from hansa.data import FederatedData
 from hansa.errors import ConfigError
 from hansa.learners.evaluation.metric_distribution import smaller_is_better
@@ -63,7 +61,6 @@ _VARIANTS: Final[Mapping[str, Attack]] = {
 
 
 @final
-@keep_former_names(ATTACK_OUTCOME)
 @dataclass(frozen=True)
 class AttackOutcome:
     """The results of one attack against each defence.

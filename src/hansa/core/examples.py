@@ -19,8 +19,6 @@ import numpy.typing as npt
 from hansa.core import fitted_steps
 from hansa.core.disclosure import OutputChecker
 from hansa.core.editions import LATEST_EDITION
-from hansa.core.renames.classes import keep_former_names
-from hansa.core.renames.table import EXAMPLES
 from hansa.core.site import Site
 from hansa.core.table import Table
 from hansa.core.tensor import Array
@@ -30,7 +28,6 @@ UNKNOWN_LABEL: Final = -100
 """Stands for a label that is not known, among the 0 and 1 of multi-label targets. It is PyTorch's ``ignore_index``."""
 
 
-@keep_former_names(EXAMPLES)
 class Examples:
     """A dataset of features ``x`` (n, ...), with optional targets ``y`` (n, ...) and ``ids`` (n,).
 

@@ -24,7 +24,6 @@ from hansa.core.examples import Examples
 from hansa.core.learner import Learner, SupportsNativeModel, SupportsUnsharedTensors
 from hansa.core.message import Message
 from hansa.core.params import Layout, Params, mark_base_omitted
-from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key
 from hansa.core.site import uses_site
 from hansa.core.tensor import Array
@@ -176,7 +175,7 @@ def load_into_layout(learner: Learner, fresh: Params, given: Params) -> Params:
     # A file without a fingerprint holds the values of the frozen parts.
     expected: Mapping[str, Array] = {}
     if isinstance(learner, SupportsUnsharedTensors):
-        expected = with_standard_names(learner).to_state_dict(model)
+        expected = learner.to_state_dict(model)
 
     # The user's own code loads its frozen weights at each party, so the file need not hold them.
     if uses_site(learner):
@@ -243,7 +242,7 @@ def adopt_frozen(learner: Learner, model: Params, fingerprint: bytes) -> Params 
 
     adopted = Params(model.flat, replace(model.layout, frozen=fingerprint))
     try:
-        with_standard_names(learner).to_native(adopted)  # rebuilds the frozen parameters and verifies them
+        learner.to_native(adopted)  # rebuilds the frozen parameters and verifies them
     except ConfigError:
         return None
 
@@ -266,7 +265,7 @@ def load_trained_tensors(learner: Learner, fresh: Params, given: Params) -> Para
     trained = replace(layout.without(layout.names[n_tensors:]), frozen=mark_base_omitted(layout.frozen))
     model = require_finite(Params(given.flat[: trained.size].copy(), trained))
     if isinstance(learner, SupportsNativeModel):
-        with_standard_names(learner).to_native(model)  # verifies the names and the base
+        learner.to_native(model)  # verifies the names and the base
 
     return model
 

@@ -17,8 +17,9 @@ learns. A frame is::
 
 A tensor's extension holds: dtype code (1 byte), number of dimensions (1 byte), each dimension (8 bytes), and its offset
 in the tensor section (8 bytes). The encoding is canonical: the body is minimal MessagePack, with struct fields in
-declaration order and other maps sorted by key, so frames can be compared, hashed and signed. The one exception is an
-integral value in a float field, which is sent as the int or the float that the sender stored.
+declaration order and other maps sorted by key, so frames can be compared, hashed and signed. There are two exceptions. An
+integral value in a float field is sent as the int or the float that the sender stored. A map with fewer than 16 entries
+may have the header "map 16", because msgspec chooses a struct's header before it omits unset fields.
 
 :func:`wire_size` computes a frame's length for the simulator without building the frame. It repeats the arithmetic of
 :func:`parts`, so the two must change together. :func:`tag_in`, :func:`fields_of` and :func:`open_fields` read a frame
@@ -32,7 +33,6 @@ Any invalid input raises a :class:`MessageError`.
 from __future__ import annotations
 
 import math
-import re
 import struct
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -58,11 +58,12 @@ _MAGIC: Final = b"HNSA"
 _VERSION: Final = 1
 _TAG_LENGTH_OFFSET: Final = 5
 _ALIGN: Final = 16
-_LONG_HEADER_OF_TERMS: Final = re.compile(rb"\xde\x00[\x00-\x0f]\xa6rounds")
-"""Matches a "map 16" header with fewer than 16 entries before the first field of :class:`~hansa.core.terms.Terms`."""
-_OUTGROWN_HEADER: Final = re.compile(rb"\xde\x00[\x00-\x0f](\xa6method|\xa4unit)")
-"""The same for ``Statement`` and ``DPClaim``."""
-_MAP_16: Final = 0xDE
+
+_MAP_16: Final = b"\xde"
+_MIN_LONG_MAP: Final = 16
+"""The first byte of MessagePack's "map 16" header, and the number of entries from which a map needs it."""
+_OUTER_LEVEL: Final = msgspec.msgpack.Decoder(dict[Any, msgspec.Raw] | list[msgspec.Raw] | int | float)
+"""Decodes a map, an array or a number, and leaves the items of the first two encoded."""
 
 _TENSOR_EXTENSION: Final = 1
 _EXTENSION_FIXED_BYTES: Final = 10
@@ -304,69 +305,45 @@ def _check_canonical(body: memoryview, message: Message) -> None:
         section_length += _align(value.nbytes)
         return _make_extension(value, offset)
 
-    canonical = _encode_body(message, encode_custom)
-    if canonical == bytes(body):  # a memoryview compares byte by byte, which takes far longer than this copy
-        return
-
-    # The bytes may still differ where the sender stored an int in a float field, which decoding has made a float.
-    sent: Any = msgspec.msgpack.decode(body)
-    is_minimal = msgspec.msgpack.encode(sent) == body
-    if not is_minimal or not _are_equivalent(sent, msgspec.msgpack.decode(canonical)):
+    # A memoryview compares byte by byte, which takes far longer than this copy.
+    if not _are_equivalent(bytes(body), _encode_body(message, encode_custom)):
         raise MalformedMessage(f"{type(message).tag}: the body is not canonical MessagePack")
 
 
 def _encode_body(message: Message, encode_custom: Callable[[Any], Any]) -> bytes:
-    """Return a message's fields as MessagePack, in the form that earlier releases wrote.
-
-    msgspec chooses a struct's map header before it omits unset fields, so a struct with 16 or more fields keeps the long
-    header even if fewer remain. Some structs were released and stored with that header, and must keep it. Three were
-    released with the short header and have grown since:
-
-    - A body that contains ``Terms`` is encoded again from plain values, as released versions do.
-    - In any other body, only the headers of ``Statement`` and ``DPClaim`` are shortened.
-
-    :func:`wire_size` counts the long header.
-    """
-    body = msgspec.msgpack.Encoder(enc_hook=encode_custom, order="deterministic").encode(message)
-    if _LONG_HEADER_OF_TERMS.search(body):
-        return msgspec.msgpack.encode(msgspec.msgpack.decode(body))
-    return _shorten_headers(body)
+    return msgspec.msgpack.Encoder(enc_hook=encode_custom, order="deterministic").encode(message)
 
 
-def _shorten_headers(encoded: bytes) -> bytes:
-    """Return one MessagePack value with a short header in place of each :data:`_OUTGROWN_HEADER`.
-
-    The same bytes may also occur within a string of bytes, so this descends through the maps and arrays.
-    """
-    if not _OUTGROWN_HEADER.search(encoded):
-        return encoded
+def _are_equivalent(sent: bytes, expected: bytes) -> bool:
+    """Return whether two MessagePack values differ at most by the two exceptions to the canonical encoding."""
+    if sent == expected:
+        return True
 
     try:
-        parts = msgspec.msgpack.decode(encoded, type=dict[Any, msgspec.Raw] | list[msgspec.Raw])
-    except msgspec.ValidationError:
-        return encoded
-
-    if isinstance(parts, list):
-        return msgspec.msgpack.encode([msgspec.Raw(_shorten_headers(bytes(item))) for item in parts])
-
-    fields = {name: msgspec.Raw(_shorten_headers(bytes(value))) for name, value in parts.items()}
-    shortest = msgspec.msgpack.encode(fields)
-
-    keeps_long_header = encoded[0] == _MAP_16 and len(fields) < 16 and not _OUTGROWN_HEADER.match(encoded)
-    return encoded[:3] + shortest[1:] if keeps_long_header else shortest
-
-
-def _are_equivalent(sent: Any, expected: Any) -> bool:
-    """Return whether two decoded bodies are equal, allowing an int in ``sent`` for an equal float in ``expected``."""
-    if isinstance(sent, dict) and isinstance(expected, dict):
-        return list(sent) == list(expected) and all(map(_are_equivalent, sent.values(), expected.values(), strict=True))
-    if isinstance(sent, list) and isinstance(expected, list):
-        return len(sent) == len(expected) and all(map(_are_equivalent, sent, expected, strict=True))
-    if type(sent) is int and type(expected) is float:
-        return sent == expected
-    if type(sent) is not type(expected):
+        sent_value = _OUTER_LEVEL.decode(sent)
+        expected_value = _OUTER_LEVEL.decode(expected)
+    except msgspec.ValidationError:  # any other value has a single encoding
         return False
-    return bool(sent == expected) or (type(sent) is float and math.isnan(sent))
+
+    # Encoding the outer level again reveals a duplicate key, and a key, length or number in a longer form than it needs.
+    minimal = msgspec.msgpack.encode(sent_value)
+    is_short_map = isinstance(sent_value, dict) and len(sent_value) < _MIN_LONG_MAP
+    has_long_header = is_short_map and sent == _MAP_16 + len(sent_value).to_bytes(2) + minimal[1:]
+    if sent != minimal and not has_long_header:
+        return False
+
+    if isinstance(sent_value, dict) and isinstance(expected_value, dict):
+        if list(sent_value) != list(expected_value):
+            return False
+        pairs = zip(sent_value.values(), expected_value.values(), strict=True)
+    elif isinstance(sent_value, list) and isinstance(expected_value, list):
+        if len(sent_value) != len(expected_value):
+            return False
+        pairs = zip(sent_value, expected_value, strict=True)
+    else:
+        return type(sent_value) is int and type(expected_value) is float and sent_value == expected_value
+
+    return all(_are_equivalent(bytes(sent_item), bytes(expected_item)) for sent_item, expected_item in pairs)
 
 
 @lru_cache(maxsize=256)

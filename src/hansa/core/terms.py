@@ -24,8 +24,6 @@ from hansa.core.privacy.events import (
     SelfComposed,
     SkellamEvent,
 )
-from hansa.core.renames.structs import RenamedStruct
-from hansa.core.renames.table import TERMS
 from hansa.errors import ConfigError
 
 UNCOUNTED: Final = 1 << 62
@@ -141,7 +139,7 @@ Quorum: TypeAlias = Annotated[float, PartyShare]
 """The type of a fraction of the cohort that may also be a :class:`PartyShare` of it, to give it a minimum."""
 
 
-class Terms(msgspec.Struct, metaclass=RenamedStruct, former_names=TERMS, frozen=True, forbid_unknown_fields=True):
+class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A protocol's requirements on its parties.
 
     Args:
@@ -165,13 +163,13 @@ class Terms(msgspec.Struct, metaclass=RenamedStruct, former_names=TERMS, frozen=
     """
 
     rounds: int | None
-    timeout: float | None
+    timeout: float | None = msgspec.field(name="wait")
     cohort: int | None = None
     quorum: float = 1.0
-    sampling: Drawing = "all"
+    sampling: Drawing = msgspec.field(default="all", name="drawing")
     named: tuple[str, ...] | None = None
     skips: bool = False
-    min_parties: int = 1
+    min_parties: int = msgspec.field(default=1, name="needs")
     setting: str = ""
     reports: int | None = None
     rows_a_day: int | None = None

@@ -25,7 +25,6 @@ from hansa.config.settings import coerce_fields
 from hansa.core.capabilities import get_learner_facts
 from hansa.core.learner import Learner, LocalWork, example_release, uses_dp_sgd
 from hansa.core.params import Params
-from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key
 from hansa.core.stated_settings import RecordsSettings
 from hansa.core.tensor import Array, softmax
@@ -262,7 +261,7 @@ class _Chain:
         loss = 0.0
         output_grad = np.zeros(output.shape)
         if self._y is not None:
-            loss, output_grad = with_standard_names(self._networks[-1]).loss_and_grad(output, self._y[rows])
+            loss, output_grad = self._networks[-1].loss_and_grad(output, self._y[rows])
 
         if self._teacher_probabilities is not None:
             temperature = self._settings.temperature

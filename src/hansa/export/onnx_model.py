@@ -20,7 +20,6 @@ from hansa.core.learner import Learner, SupportsNativeModel, SupportsPredict
 from hansa.core.model import bends
 from hansa.core.model.scaling import Scaling, remove_scaling
 from hansa.core.params import Params
-from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.data.readers.column_types import are_numbers
@@ -202,7 +201,7 @@ def _warn_of_missing_codes(recipe: Mapping[str, Any]) -> None:
 def _build_checked_graph(learner: Learner, params: Params, shape: tuple[int, ...], are_integers: bool) -> Any:
     """Convert the model by the means that its library needs, and check that the graph predicts as the learner does."""
     is_dense = isinstance(learner, Linear | Softmax | MLP)
-    restored = with_standard_names(learner).to_native(params) if isinstance(learner, SupportsNativeModel) else None
+    restored = learner.to_native(params) if isinstance(learner, SupportsNativeModel) else None
 
     # The restored model can only be of a library that is already imported, so neither has to be imported here.
     torch = sys.modules.get("torch")

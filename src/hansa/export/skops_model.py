@@ -11,7 +11,6 @@ import numpy as np
 from hansa.core.learner import Learner, SupportsNativeModel
 from hansa.core.model.scaling import Scaling
 from hansa.core.params import Params
-from hansa.core.renames.interfaces import with_standard_names
 from hansa.data.signature.affine import Affine, add_scaling
 from hansa.errors import ConfigError, MissingExtra
 
@@ -43,7 +42,7 @@ def to_skops(learner: Learner, params: Params, recipe: Mapping[str, Any] | None 
     except ImportError:
         raise MissingExtra("a skops file", "export") from None
 
-    estimator = with_standard_names(learner).to_native(params) if isinstance(learner, SupportsNativeModel) else None
+    estimator = learner.to_native(params) if isinstance(learner, SupportsNativeModel) else None
     sklearn = sys.modules.get("sklearn.base")
     if sklearn is None or not isinstance(estimator, sklearn.BaseEstimator):
         raise ConfigError(

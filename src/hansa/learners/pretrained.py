@@ -34,8 +34,6 @@ from hansa.core.learner import (
 )
 from hansa.core.params import Params
 from hansa.core.privacy.events import DPSGDEvent
-from hansa.core.renames.classes import keep_former_names
-from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Rows
 from hansa.core.update import Update
@@ -66,7 +64,6 @@ class Head(
 
 @final
 @accepts_former_spellings
-@keep_former_names(LEARNER)
 @dataclass(frozen=True, kw_only=True)
 class Pretrained:
     """Train a small head on the features of a frozen, pretrained network.

@@ -17,7 +17,6 @@ import numpy as np
 from hansa.core.examples import Examples
 from hansa.core.learner import Learner, SupportsNativeModel
 from hansa.core.params import Layout, Params
-from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.migrations import checkpoint
@@ -45,7 +44,7 @@ def order_for(learner: Learner, params: Params) -> Params:
     """Return parameters from :func:`assemble` in the order of the learner that trained them."""
     tensors = params.tensors()
     if type(learner).__module__.startswith("hansa.learners.torch") and isinstance(learner, SupportsNativeModel):
-        return _order_as_torch_module(with_standard_names(learner).to_native(params), params, tensors)
+        return _order_as_torch_module(learner.to_native(params), params, tensors)
 
     for _, layout in probe_layouts(learner, params):
         if set(layout.names) == set(tensors):

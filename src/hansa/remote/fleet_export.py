@@ -20,7 +20,6 @@ from hansa.core.learner import Learner, SupportsOutputScale, get_full_model
 from hansa.core.params import Params
 from hansa.core.party import apply_inputs
 from hansa.core.party.intake import ModelOffer
-from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.data import FederatedData
@@ -265,7 +264,7 @@ def _read_settings(learner: Learner, export: FleetExport) -> dict[str, Any]:
     if isinstance(learner, SupportsOutputScale):
         interface = export.graphs.interface
         x = np.zeros((interface.rows, *interface.x.shape), interface.x.dtype)
-        settings["output_scale"] = with_standard_names(learner).output_type(export.params, x)
+        settings["output_scale"] = learner.output_type(export.params, x)
     return settings
 
 

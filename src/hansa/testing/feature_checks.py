@@ -11,7 +11,6 @@ from hansa.core.capabilities import Feature
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import SupportsPredict, SupportsRepresentations, SupportsSplit
 from hansa.core.local_step import StepContext, TrainingBatch
-from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
@@ -185,21 +184,21 @@ def _expect_gradient_of(trial: LearnerTrial, function: Callable[[Array], float],
 
 
 def _require_methods(trial: LearnerTrial, interface: type, methods: str) -> Any:
-    """Return the learner, with the standard names of its methods, if it implements an interface."""
+    """Return the learner without DP, if it implements an interface."""
     if isinstance(trial.learner, interface):
-        return with_standard_names(trial.learner_without_dp)
+        return trial.learner_without_dp
     raise AssertionError(f"{trial.name} needs the methods {methods}.")
 
 
 def _check_representations(trial: LearnerTrial) -> None:
-    standard_view = _require_methods(trial, SupportsRepresentations, "represent and representation_vjp")
+    learner = _require_methods(trial, SupportsRepresentations, "represent and representation_vjp")
     x = trial.batch.x
 
     # Half the squared norm has the representation as its cotangent, so the order of the examples does not matter.
     def half_squared_norm(model: Array) -> float:
-        return 0.5 * float(np.sum(np.square(standard_view.represent(trial.to_params(model), x), dtype=np.float64)))
+        return 0.5 * float(np.sum(np.square(learner.represent(trial.to_params(model), x), dtype=np.float64)))
 
-    gradient = standard_view.representation_vjp(trial.params, x, standard_view.represent(trial.params, x))
+    gradient = learner.representation_vjp(trial.params, x, learner.represent(trial.params, x))
     fault = f"{trial.name}.representation_vjp is not the gradient of (represent(params, x) * cotangent).sum()."
     _expect_gradient_of(trial, half_squared_norm, gradient, fault)
 
@@ -295,14 +294,14 @@ def _shift_output_bias(trial: LearnerTrial, offsets: Array) -> Array:
 
 
 def _check_split_training(trial: LearnerTrial) -> None:
-    standard_view = _require_methods(trial, SupportsSplit, "forward, backward and loss_and_grad")
+    learner = _require_methods(trial, SupportsSplit, "forward, backward and loss_and_grad")
     batch = Examples(trial.batch.x, trial.batch.y)
     model = trial.params.flat + trial.draw_vector("split", 0.5)
     params = trial.to_params(model)
     key = Key.root(0)
 
-    _, output_gradient = standard_view.loss_and_grad(standard_view.forward(params, batch.x, key), batch.y)
-    gradient, _ = standard_view.backward(params, batch.x, output_gradient, key)
+    _, output_gradient = learner.loss_and_grad(learner.forward(params, batch.x, key), batch.y)
+    gradient, _ = learner.backward(params, batch.x, output_gradient, key)
     fault = f"{trial.name}.backward does not return the gradient of the loss on the outputs of its forward."
     trial.expect_close(gradient, trial.make_gradient(batch)(model), fault)
 

@@ -13,15 +13,12 @@ from hansa.core.codes import Code
 from hansa.core.pipeline import ClientStage, StageContext
 from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import StageState, Verdict
-from hansa.core.renames.classes import keep_former_names
-from hansa.core.renames.table import FILTER
 from hansa.core.tensor import Array
 from hansa.core.update import Mixed
 
 THREAT_MODEL: Final = ThreatModel(extends="hansa.aggregation.robust.rule")
 
 
-@keep_former_names(FILTER)
 class Filter(ClientStage[M, Mixed]):
     """Base class of filters, which accept or exclude each update based on the current round and their own state.
 

@@ -6,12 +6,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from hansa.core.protocol import StageState
-from hansa.core.renames.classes import keep_former_names
-from hansa.core.renames.table import RULE_CONTEXT
 from hansa.core.rng import Key
 
 
-@keep_former_names(RULE_CONTEXT)
 @dataclass(frozen=True)
 class RuleContext:
     """The round context of a robust rule or filter.

@@ -63,8 +63,6 @@ from hansa.core.protocol import (
     Verdict,
     Withdraw,
 )
-from hansa.core.renames.classes import keep_former_names
-from hansa.core.renames.table import RULE
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms, share_of
@@ -123,7 +121,6 @@ class _Outcome(NamedTuple):
     used: npt.NDArray[np.bool_]
 
 
-@keep_former_names(RULE)
 class Rule(Stage, Aggregation[U, Mean[Update]]):
     """Base class of robust rules: clients send their updates in the clear, and a pure function aggregates them.
 

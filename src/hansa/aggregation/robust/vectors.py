@@ -13,8 +13,6 @@ from typing import Any, Final, TypeAlias, final
 import numpy as np
 import numpy.typing as npt
 
-from hansa.core.renames.classes import keep_former_names
-from hansa.core.renames.table import VECTORS
 from hansa.core.tensor import Array, Tensor
 
 Floats: TypeAlias = npt.NDArray[np.float64]
@@ -30,7 +28,6 @@ _MAX_SQUARED_NORM_RATIO: Final = 1e4
 
 
 @final
-@keep_former_names(VECTORS)
 class Vectors:
     """A set of ``count`` vectors: either arrays, or lazy linear combinations of the vectors of ``origin``.
 

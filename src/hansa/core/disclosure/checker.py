@@ -50,8 +50,6 @@ from hansa.core.disclosure.rules import MIN_ROWS_ONLY, NEW_NODE_RULES, Criteria,
 from hansa.core.disclosure.study_supports import Sites
 from hansa.core.disclosure.supports import CohortRows, DisclosureError, RowSource, Source, Subset, Sums, Support
 from hansa.core.disclosure.tallies import count_people
-from hansa.core.renames.classes import keep_former_names
-from hansa.core.renames.table import CRITERIA
 from hansa.core.tensor import Array
 from hansa.errors import MessageRefused, PolicyRefused
 
@@ -120,7 +118,6 @@ def _select_judged(supports: Sequence[Support[Source]], criteria: Criteria) -> l
 
 
 @final
-@keep_former_names(CRITERIA)
 @dataclass(frozen=True)
 class OutputChecker:
     """A site's disclosure control. The runtime puts it into the party's :class:`~hansa.core.examples.Shard`.

@@ -15,8 +15,6 @@ from hansa.core.disclosure.declarations import (
     raises_limit,
     setting,
 )
-from hansa.core.renames.classes import keep_former_names
-from hansa.core.renames.table import CRITERIA
 from hansa.core.tensor import Array
 from hansa.core.wire_features import UNKNOWN_PEERS, Peers, WireFeature
 from hansa.errors import ConfigError
@@ -213,7 +211,6 @@ def count_flags(peers: Peers) -> int:
 
 
 @final
-@keep_former_names(CRITERIA)
 @dataclass(frozen=True, kw_only=True)
 class Criteria:
     """The criteria by which pooled counts are judged.

@@ -29,8 +29,6 @@ from hansa.core.disclosure.suppression import (
     find_small_cells,
     thin_steps,
 )
-from hansa.core.renames.classes import keep_former_names
-from hansa.core.renames.table import SUPPORT
 from hansa.core.tensor import Array
 from hansa.core.wire_features import WireFeature
 from hansa.errors import RunError
@@ -105,7 +103,6 @@ class SingledOut(DisclosureError):
         self.choices = choices
 
 
-@keep_former_names(SUPPORT)
 @dataclass(frozen=True)
 class Support[Source: RowSource](FormerSupportFields):
     """The base of supports.

@@ -9,7 +9,6 @@ from hansa.core.examples import Examples
 from hansa.core.learner.interface import Learner, Metrics
 from hansa.core.learner.work import LocalWork
 from hansa.core.params import Params
-from hansa.core.renames.interfaces import RenamedInterface
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, stacked
 from hansa.core.update import Update
@@ -17,7 +16,7 @@ from hansa.errors import ConfigError
 
 
 @runtime_checkable
-class SupportsBatchFit(Protocol, metaclass=RenamedInterface):
+class SupportsBatchFit(Protocol):
     """A trainer of many parties in one call: a :class:`BatchLearner`, or an algorithm's own trainer.
 
     *Invariant*: as for :class:`BatchLearner`.
@@ -39,7 +38,7 @@ class SupportsBatchFit(Protocol, metaclass=RenamedInterface):
 
 
 @runtime_checkable
-class BatchLearner(Learner, Protocol, metaclass=RenamedInterface):
+class BatchLearner(Learner, Protocol):
     """A learner that can train many parties in one call.
 
     *Invariant*: ``fit_many(p, datas, works, rngs)[i]`` equals ``fit(p, datas[i], works[i], rngs[i])`` within the

@@ -11,7 +11,6 @@ from hansa.core.introspection import implements
 from hansa.core.learner.interface import Learner
 from hansa.core.params import Params
 from hansa.core.privacy.events import DPSGDEvent
-from hansa.core.renames.interfaces import RenamedInterface, with_standard_names
 from hansa.core.rng import Key
 from hansa.core.services import Service
 from hansa.core.tensor import Array, Rows
@@ -120,7 +119,7 @@ class TreeLearner(Protocol):
 
 
 @runtime_checkable
-class SupportsNativeModel(Protocol, metaclass=RenamedInterface):
+class SupportsNativeModel(Protocol):
     """A learner that can convert parameters into its library's native model object."""
 
     def to_native(self, params: Params) -> Any:
@@ -129,7 +128,7 @@ class SupportsNativeModel(Protocol, metaclass=RenamedInterface):
 
 
 @runtime_checkable
-class SupportsUnsharedTensors(Protocol, metaclass=RenamedInterface):
+class SupportsUnsharedTensors(Protocol):
     """A learner whose models have tensors that are never sent: integers, masks and aliases of tied weights."""
 
     def to_state_dict(self, params: Params) -> Mapping[str, Array]:
@@ -148,7 +147,7 @@ class SupportsAdapters(Protocol):
 
 
 @runtime_checkable
-class SupportsDP(Protocol, metaclass=RenamedInterface):
+class SupportsDP(Protocol):
     """A learner that supports DP-SGD: a dataclass with the field ``private``.
 
     The guarantee needs a secret training key, which protocols get from :func:`hansa.core.party.fit_key`.
@@ -181,7 +180,7 @@ def uses_dp_sgd(learner: Learner) -> bool:
 
 def example_release(learner: Learner, examples: int) -> DPSGDEvent | None:
     """Return the privacy event of one local training on this many examples; None without DP-SGD."""
-    return with_standard_names(learner).privacy_event(examples) if isinstance(learner, SupportsDP) else None
+    return learner.privacy_event(examples) if isinstance(learner, SupportsDP) else None
 
 
 @runtime_checkable
@@ -203,7 +202,7 @@ outputs, for example on 0/1 labels. ``label_logits`` are those of a multi-label 
 
 
 @runtime_checkable
-class SupportsOutputScale(Protocol, metaclass=RenamedInterface):
+class SupportsOutputScale(Protocol):
     """A learner that declares the kind of its outputs, so that they can be converted to classes and probabilities."""
 
     def output_type(self, params: Params, x: Array) -> Scale:
@@ -229,7 +228,7 @@ class SupportsGradients(Protocol):
 
 
 @runtime_checkable
-class SupportsRepresentations(Protocol, metaclass=RenamedInterface):
+class SupportsRepresentations(Protocol):
     """A learner that exposes the representation that feeds its model's last layer.
 
     *Invariant*: ``pulled(p, x, slope)`` is the gradient of ``(represent(p, x) * slope).sum()`` with respect to ``p``.
@@ -245,7 +244,7 @@ class SupportsRepresentations(Protocol, metaclass=RenamedInterface):
 
 
 @runtime_checkable
-class SupportsSplit(Protocol, metaclass=RenamedInterface):
+class SupportsSplit(Protocol):
     """A learner whose model can be one segment of a network in split learning.
 
     A bottom party sends the activations from ``forward`` to the party above. The top party computes the loss on its
@@ -275,7 +274,7 @@ class SupportsSplit(Protocol, metaclass=RenamedInterface):
 
 
 @runtime_checkable
-class SupportsFreezing(Protocol, metaclass=RenamedInterface):
+class SupportsFreezing(Protocol):
     """A learner whose models may have frozen parts.
 
     ``init`` and updates omit the frozen parts, so they are never sent. Each party rebuilds them from the model itself.
@@ -322,7 +321,7 @@ def has_local_statistics(learner: Learner, params: Params) -> bool:
 
 
 @runtime_checkable
-class SupportsNotes(Protocol, metaclass=RenamedInterface):
+class SupportsNotes(Protocol):
     """A learner that can warn its owner before a run, for example about a slow training path."""
 
     def describe_warnings(self, params: Params, example: Examples) -> str:
@@ -336,7 +335,7 @@ class SupportsNotes(Protocol, metaclass=RenamedInterface):
 
 def get_learner_note(learner: Learner, params: Params, example: Examples) -> str:
     """Return the learner's note, or an empty string."""
-    return with_standard_names(learner).describe_warnings(params, example) if isinstance(learner, SupportsNotes) else ""
+    return learner.describe_warnings(params, example) if isinstance(learner, SupportsNotes) else ""
 
 
 def get_full_model(learner: Learner, params: Params, example: Examples) -> Params:
@@ -344,7 +343,7 @@ def get_full_model(learner: Learner, params: Params, example: Examples) -> Param
     if params.layout.omits_base or not isinstance(learner, SupportsFreezing):
         return params
 
-    full = with_standard_names(learner).with_frozen(params, example)
+    full = learner.with_frozen(params, example)
     groups = params.layout.groups
     if groups:
         return Params(full.flat, dataclasses.replace(full.layout, groups=groups))

@@ -11,8 +11,6 @@ from msgspec.structs import replace
 
 from hansa.core.local_step import LossTerm, StepRule
 from hansa.core.params import Layout, Params
-from hansa.core.renames.structs import RenamedStruct
-from hansa.core.renames.table import LOCAL_WORK
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError, nearest
 
@@ -24,7 +22,7 @@ examples. It returns the means of the last two over all sites, of which the firs
 """
 
 
-class LocalWork(msgspec.Struct, metaclass=RenamedStruct, former_names=LOCAL_WORK, frozen=True, gc=False):
+class LocalWork(msgspec.Struct, frozen=True, gc=False):
     """An algorithm's settings for one local training, on top of the learner's own.
 
     The local objective is the learner's loss plus ``proximal / 2 * ||w - w0||^2 + <c, w - w0>``, where ``w0`` is the

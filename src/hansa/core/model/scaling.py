@@ -10,7 +10,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from dataclasses import replace
-from functools import cache, wraps
+from functools import wraps
 from typing import Any, Final, NamedTuple
 
 import numpy as np
@@ -146,10 +146,9 @@ def applies_scaling[T: type](learner_class: T) -> T:
 
     A learner whose regression targets may be scaled too defines ``rescale_outputs(params, mean, std)``.
     """
-    wrap = cache(_wrap_method)  # a method and its former name stay one object
     for name, method in list(vars(learner_class).items()):
         if inspect.isfunction(method) and not name.startswith("_") and "params" in get_signature(method).parameters:
-            setattr(learner_class, name, wrap(method))
+            setattr(learner_class, name, _wrap_method(method))
 
     learner_class.applies_scaling = True  # type: ignore[attr-defined]
     return learner_class

@@ -17,8 +17,6 @@ from hansa.core.protocol import (
     Aggregation,
     StageState,
 )
-from hansa.core.renames.classes import keep_former_names
-from hansa.core.renames.table import STAGE
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.core.update import Bounded, Encoded, Randomized, Update
@@ -33,7 +31,6 @@ V = TypeVar("V", Update, Bounded)
 W = TypeVar("W", Update, Bounded, Randomized)
 
 
-@keep_former_names(STAGE)
 class Stage(ABC):
     """The base class of all stages.
 

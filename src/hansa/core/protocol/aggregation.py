@@ -25,8 +25,6 @@ from hansa.core.protocol.round_context import (
     RoundContext,
     StageState,
 )
-from hansa.core.renames.classes import keep_former_names
-from hansa.core.renames.table import AGGREGATION
 from hansa.core.tensor import Tensor
 from hansa.core.terms import Terms
 from hansa.core.update import Credit, Seen
@@ -104,7 +102,6 @@ class Collected[Y]:
     verdict_codes: Mapping[str, Code] = field(default_factory=dict, kw_only=True)
 
 
-@keep_former_names(AGGREGATION)
 class Aggregation[X_in, Y_out](ABC):
     """A subprotocol in which n contributors each input an X and the aggregator outputs a Y.
 

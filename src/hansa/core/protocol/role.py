@@ -11,8 +11,6 @@ from hansa.core.extra_tensors import Payload
 from hansa.core.message import Message
 from hansa.core.params import Params
 from hansa.core.party import Party
-from hansa.core.renames.classes import keep_former_names
-from hansa.core.renames.table import ROLE
 from hansa.core.rng import Key
 
 RowDependence: TypeAlias = Literal["state", "journal", "none"]
@@ -24,7 +22,6 @@ RowDependence: TypeAlias = Literal["state", "journal", "none"]
 """
 
 
-@keep_former_names(ROLE)
 @dataclass(frozen=True)
 class Role:
     """A role's program, and what the runtime needs to know about it.

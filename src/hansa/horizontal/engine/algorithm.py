@@ -21,9 +21,6 @@ from hansa.core.model.layers import LayerGroup
 from hansa.core.params import Layout, Params
 from hansa.core.protocol import Collected
 from hansa.core.protocol.role import RowDependence
-from hansa.core.renames.classes import keep_former_names
-from hansa.core.renames.structs import RenamedStruct
-from hansa.core.renames.table import ALGORITHM, CLIENT_ROUND
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor, all_finite
 from hansa.core.update import Mean, Update, get_mean
@@ -36,7 +33,7 @@ Slots = Mapping[str, Array]
 _NO_EXAMPLES: Final = Examples(np.zeros((0, 0)), np.zeros(0, np.int64))
 
 
-class ClientRound(msgspec.Struct, metaclass=RenamedStruct, former_names=CLIENT_ROUND, frozen=True, gc=False):
+class ClientRound(msgspec.Struct, frozen=True, gc=False):
     """A client's inputs to one round. A hook must not write to ``params`` or ``server_state``, which clients may share.
 
     Args:
@@ -116,7 +113,6 @@ def _no_metrics(slots: Slots) -> Metrics:
     return {}
 
 
-@keep_former_names(ALGORITHM)
 @dataclass(frozen=True)
 class Algorithm:
     """The hooks that specialize the synchronous round of :mod:`hansa.horizontal.engine.server` to one algorithm.

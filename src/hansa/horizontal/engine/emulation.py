@@ -20,7 +20,6 @@ from hansa.core.examples import Examples
 from hansa.core.learner import Learner, LocalWork, SupportsGradients, make_frozen_mask
 from hansa.core.learner.work import apply_start_value
 from hansa.core.params import Params
-from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
@@ -192,5 +191,4 @@ class _Objective:
 
     def representation_vjp(self, flat: Array, batch: StepBatch, cotangent: Array) -> Array:
         x = self.data.subset(batch.indices).x
-        standard_view = with_standard_names(self.learner)
-        return np.asarray(standard_view.representation_vjp(self.params.replaced(flat.copy()), x, cotangent))
+        return np.asarray(self.learner.representation_vjp(self.params.replaced(flat.copy()), x, cotangent))

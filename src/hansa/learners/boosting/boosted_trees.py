@@ -17,8 +17,6 @@ from hansa.core.capabilities import Capabilities, LearnerFacts
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork, Metrics, Scale
 from hansa.core.params import Params
-from hansa.core.renames.classes import keep_former_names
-from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key, permutations
 from hansa.core.stated_settings import RecordsSettings
 from hansa.core.tensor import Array
@@ -44,7 +42,6 @@ _MIN_ADAPTIVE_BINS: Final = 16
 
 @final
 @accepts_former_spellings
-@keep_former_names(LEARNER)
 @dataclass(frozen=True)
 class BoostedTrees(RecordsSettings):
     """Histogram-based gradient-boosted decision trees, for :class:`hansa.horizontal.FederatedGBDT`.

@@ -23,8 +23,6 @@ from hansa.core.capabilities import Capabilities, LearnerFacts
 from hansa.core.examples import Examples
 from hansa.core.learner import LocalWork, Metrics, Scale
 from hansa.core.params import Params
-from hansa.core.renames.classes import keep_former_names
-from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
 from hansa.core.stated_settings import RecordsSettings
 from hansa.core.tensor import Array
@@ -103,7 +101,6 @@ class GrowsTrees(Protocol):
         ...
 
 
-@keep_former_names(LEARNER)
 @dataclass(frozen=True)
 class LibraryTrees(RecordsSettings, GrowsTrees):
     """A learner that grows trees with another library; its :attr:`form` does everything else."""

@@ -27,7 +27,6 @@ import numpy as np
 from hansa.core.examples import Examples
 from hansa.core.learner import Scale
 from hansa.core.params import Params
-from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.tensor import Array
 from hansa.learners.evaluation.model_scores import convert_to_probabilities
 from hansa.learners.evaluation.score_totals import MAX_CLASSES
@@ -85,7 +84,7 @@ def find_layout(
 ) -> BoundedLayout | str:
     """Return the layout for a model whose examples have this ``shape``, or else a clause that says why there is none."""
     probe = np.zeros((1, *shape), np.float32)
-    scale = with_standard_names(learner).output_type(params, probe)
+    scale = learner.output_type(params, probe)
     with np.errstate(all="ignore"):
         n_outputs = np.size(learner.predict(params, probe))
 

@@ -11,7 +11,6 @@ from hansa.core.examples import UNKNOWN_LABEL, Examples, LocalData
 from hansa.core.introspection import implements
 from hansa.core.learner import Scale, SupportsOutputScale, SupportsPredict
 from hansa.core.params import Params
-from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.study.study import MAX_TARGETS
 from hansa.core.tensor import Array, sigmoid, softmax
 from hansa.learners.evaluation.score_totals import (
@@ -60,7 +59,7 @@ def predict_scores(learner: object, params: Params, examples: Examples) -> tuple
         return None
 
     sample = examples.subset(np.arange(min(len(examples), 2))).x
-    scale = with_standard_names(learner).output_type(params, sample)
+    scale = learner.output_type(params, sample)
     if not implements(learner, SupportsPredict):
         return None
 

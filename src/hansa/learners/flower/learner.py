@@ -45,8 +45,6 @@ from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import LocalWork, Metrics, fit_sequentially
 from hansa.core.model.roles import TensorRole, TensorSpec, check_roles, has_local_tensors
 from hansa.core.params import Params
-from hansa.core.renames.classes import keep_former_names
-from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
 from hansa.core.site import Site
 from hansa.core.tensor import Array, Tensor
@@ -63,7 +61,6 @@ _log = logging.getLogger(__name__)
 
 
 @final
-@keep_former_names(LEARNER)
 @dataclass(frozen=True, kw_only=True)
 class Flower:
     """Train with an unchanged Flower ``ClientApp``: the Message API, or a ``client_fn`` with a ``NumPyClient``.

@@ -21,8 +21,6 @@ from hansa.core.model.layers import LayerGroup
 from hansa.core.model.scaling import applies_scaling
 from hansa.core.params import Params
 from hansa.core.platforms import WINDOWS
-from hansa.core.renames.classes import keep_former_names
-from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Dense, Tensor
 from hansa.core.update import Update
@@ -65,7 +63,6 @@ if not WINDOWS:
 
 
 @final
-@keep_former_names(LEARNER)
 @dataclass(frozen=True, kw_only=True)
 @applies_scaling
 class Jax:

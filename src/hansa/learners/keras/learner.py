@@ -25,8 +25,6 @@ from hansa.core.model.layers import LayerGroup
 from hansa.core.model.roles import TensorRole, TensorSpec, check_roles, has_local_tensors
 from hansa.core.model.scaling import applies_scaling
 from hansa.core.params import Params
-from hansa.core.renames.classes import keep_former_names
-from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
@@ -45,7 +43,6 @@ _BATCHES_PER_PREDICTION: Final = 16
 
 
 @final
-@keep_former_names(LEARNER)
 @dataclass(frozen=True, kw_only=True)
 @applies_scaling
 class Keras:

@@ -31,8 +31,6 @@ from hansa.core.learner import (
 from hansa.core.model.scaling import applies_scaling
 from hansa.core.params import Params
 from hansa.core.privacy.events import DPSGDEvent
-from hansa.core.renames.classes import keep_former_names
-from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
 from hansa.core.stated_settings import RecordsSettings
 from hansa.core.tensor import Array, Dense, Tensor, all_finite
@@ -63,7 +61,6 @@ _CLASS_FEATURES: Final = frozenset({Feature.LOGIT_OFFSETS, Feature.SPLIT_TRAININ
 _CLASS_METRICS: Final = ("top5_accuracy", "calibration_error", "pooled_roc_auc")
 
 
-@keep_former_names(LEARNER)
 @applies_scaling
 class NetworkLearner(RecordsSettings, ABC):
     """A dense-network learner. Subclasses are frozen dataclasses that define these fields and the architecture."""

@@ -48,9 +48,6 @@ from hansa.core.learner.work import ShareStep
 from hansa.core.model.roles import has_local_tensors
 from hansa.core.params import Layout, Params
 from hansa.core.privacy.events import DPSGDEvent
-from hansa.core.renames.classes import keep_former_names
-from hansa.core.renames.interfaces import with_standard_names
-from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
@@ -64,8 +61,6 @@ from hansa.learners.training.layer_rates import declare_frozen_tensors
 from hansa.plan.bundled_code import WRAP_LEARNER
 from hansa.privacy.dp_sgd import DP_SGD_FEATURES, DPSGDConfig, training_key
 
-_HEADER_KEYS: Final = {"lr_scale": "learning_rate"}
-"""The fields of ``LocalWork`` that a task's header still calls by their former names, which every release accepts."""
 _LAZY_LEARNERS: Final = ("torch", "torch_loop", "lightning", "hugging_face")
 """The learners that can train on the PyTorch dataset of a ``folder:`` or ``text:`` source."""
 _STATE_BY_LEARNER: Final = {
@@ -78,7 +73,6 @@ _STATE_BY_LEARNER: Final = {
 
 
 @final
-@keep_former_names(LEARNER)
 @dataclass(frozen=True)
 class Bundled:
     """A model from the plan's code bundle, trained in a process that each node's launcher starts.
@@ -302,7 +296,7 @@ class Bundled:
         with importing(self.code):
             learner = self.learner
             if isinstance(learner, SupportsNativeModel):
-                return with_standard_names(learner).to_native(params)
+                return learner.to_native(params)
             return decode_tensors(params)
 
     def to_state_dict(self, params: Params) -> Mapping[str, Array]:
@@ -310,7 +304,7 @@ class Bundled:
         if self.code.bundle is None or not isinstance(self.learner, SupportsUnsharedTensors):
             return decode_tensors(params)
         with importing(self.code):
-            return with_standard_names(self.learner).to_state_dict(params)
+            return self.learner.to_state_dict(params)
 
     def predict(self, params: Params, x: Array) -> Array:
         """Return the wrapped learner's outputs."""
@@ -324,7 +318,7 @@ class Bundled:
         if not isinstance(self.learner, SupportsOutputScale):
             raise ConfigError(f"the learner {type(self.learner).__name__} does not declare the scale of its outputs")
         with importing(self.code):
-            return with_standard_names(self.learner).output_type(params, x)
+            return self.learner.output_type(params, x)
 
     @contextmanager
     def _request(
@@ -446,8 +440,7 @@ def _fit(learner: Learner, params: Params, data: Examples, work: LocalWork, rng:
 def _serialize_work(work: LocalWork) -> tuple[dict[str, Any], dict[str, Array]]:
     """Return the fields of ``work`` for a task's header, and those that are arrays for its tensors.
 
-    The launched process may have another release of Hansa. Fields at their default are left out, so that it need not know
-    them. The header also names each array, so that a process which does not read the arrays fails and does not ignore them.
+    Fields at their default are left out. The header names each array, so that the receiver knows which tensors to read.
     """
     settings = {}
     arrays = {}
@@ -457,7 +450,7 @@ def _serialize_work(work: LocalWork) -> tuple[dict[str, Any], dict[str, Array]]:
             arrays[item.name] = value
             settings[item.name] = "array"
         elif value != item.default:
-            settings[_HEADER_KEYS.get(item.name, item.name)] = msgspec.to_builtins(value)
+            settings[item.name] = msgspec.to_builtins(value)
 
     return settings, arrays
 

@@ -33,8 +33,6 @@ from hansa.core.model.roles import (
     match_role,
 )
 from hansa.core.params import Params
-from hansa.core.renames.classes import keep_former_names
-from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
 from hansa.core.site import Site
 from hansa.core.tensor import Array, Tensor
@@ -75,7 +73,6 @@ _log = logging.getLogger(__name__)
 
 
 @final
-@keep_former_names(LEARNER)
 @dataclass(frozen=True, kw_only=True)
 class Script(TrainsWithOpacus):
     """Train with a script that uses :mod:`hansa.client`, in any framework, environment and launcher.

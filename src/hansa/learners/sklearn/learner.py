@@ -35,8 +35,6 @@ from hansa.core.introspection import get_signature
 from hansa.core.learner import LocalWork, Metrics, Scale, fit_sequentially
 from hansa.core.model.scaling import applies_scaling
 from hansa.core.params import Params
-from hansa.core.renames.classes import keep_former_names
-from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
@@ -67,7 +65,6 @@ _ESTIMATORS: dict[str, Any] = {kind.__name__: kind for kind in (*SGD_MODELS, *NE
 
 
 @final
-@keep_former_names(LEARNER)
 @dataclass(frozen=True, slots=True)
 @applies_scaling
 class Sklearn:

@@ -27,8 +27,6 @@ from hansa.core.model.layers import LayerGroup
 from hansa.core.model.roles import TensorRole, TensorSpec, has_local_tensors
 from hansa.core.model.scaling import applies_scaling
 from hansa.core.params import Params
-from hansa.core.renames.classes import keep_former_names
-from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
@@ -73,7 +71,6 @@ _RUNNING_STATISTICS = LRUCache()
 
 
 @final
-@keep_former_names(LEARNER)
 @dataclass(frozen=True, kw_only=True)
 @applies_scaling
 class TorchLoop(FreshModuleLearner, TrainsWithOpacus):

@@ -23,8 +23,6 @@ from hansa.core.learner.work import apply_start_value
 from hansa.core.model.layers import LayerGroup
 from hansa.core.model.roles import TensorRole, TensorSpec, check_roles, has_local_tensors
 from hansa.core.params import Layout, Params
-from hansa.core.renames.classes import keep_former_names
-from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Update
@@ -77,7 +75,6 @@ _CACHE: Final = _Cache()
 
 
 @final
-@keep_former_names(LEARNER)
 @dataclass(frozen=True, kw_only=True)
 class HuggingFace:
     """Train with your own ``transformers.Trainer`` or a subclass, such as TRL's ``SFTTrainer`` or ``DPOTrainer``.

@@ -36,8 +36,6 @@ from hansa.core.model.roles import TensorRole, TensorSpec, check_roles, has_loca
 from hansa.core.model.scaling import applies_scaling
 from hansa.core.params import Params
 from hansa.core.privacy.events import DPSGDEvent
-from hansa.core.renames.classes import keep_former_names
-from hansa.core.renames.table import LEARNER
 from hansa.core.rng import Key
 from hansa.core.round_notes import CodedText, LayersInEvaluationMode
 from hansa.core.stated_settings import RecordsSettings
@@ -137,7 +135,6 @@ _CHUNK_MEMORY_SHARE = 1 / 16
 
 @final
 @accepts_former_spellings
-@keep_former_names(LEARNER)
 @dataclass(frozen=True, kw_only=True)
 @applies_scaling
 class Torch(RecordsSettings):

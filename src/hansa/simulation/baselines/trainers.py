@@ -18,7 +18,6 @@ from hansa.core.learner import BatchLearner, Learner
 from hansa.core.metric_names import select_split
 from hansa.core.params import Params
 from hansa.core.protocol import get_protocol_facts
-from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key
 from hansa.core.site import SupportsSite, uses_site
 from hansa.data import FederatedData
@@ -171,7 +170,7 @@ class LearnerBaselines:
         learner = shared_trainer.learner
         batch_size = 1
         if isinstance(learner, BatchLearner) and not uses_site(learner):
-            batch_size = min(with_standard_names(learner).clients_per_batch(self.initial), _MAX_PARTIES_PER_BATCH)
+            batch_size = min(learner.clients_per_batch(self.initial), _MAX_PARTIES_PER_BATCH)
 
         for start in range(0, len(batched), batch_size):
             yield from self._train_batch(shared_trainer, batched[start : start + batch_size], tested_centrally).items()

@@ -35,7 +35,6 @@ from hansa.core.examples import Examples, LocalData, weights_of
 from hansa.core.learner import BatchLearner, uses_dp_sgd
 from hansa.core.params import Params
 from hansa.core.protocol import get_protocol_facts
-from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key
 from hansa.core.site import uses_site
 from hansa.data import FederatedData
@@ -190,7 +189,7 @@ def _count_affordable_parties(plan: Plan, data: FederatedData, initial: Params) 
 
     parties_per_call = 1
     if isinstance(learner, BatchLearner):
-        parties_per_call = with_standard_names(learner).clients_per_batch(initial)
+        parties_per_call = learner.clients_per_batch(initial)
 
     overhead = max(_PARTY_OVERHEAD, _CALL_OVERHEAD / parties_per_call)
     epochs = get_capabilities(learner).get_setting("epochs") or 1

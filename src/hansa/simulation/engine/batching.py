@@ -26,7 +26,6 @@ import numpy as np
 from hansa.core.examples import Examples
 from hansa.core.learner import BatchLearner, Learner, LocalWork, SupportsBatchFit
 from hansa.core.params import Params
-from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.rng import Key
 from hansa.core.tensor import AcceleratorRows, Dense, Tensor
 from hansa.core.update import Update
@@ -435,7 +434,7 @@ class Batching:
 
 def _get_capacity(learner: SupportsBatchFit, params: Params) -> int:
     """Return the number of calls at which a batch is full."""
-    return min(MAX_BATCH_SIZE, max(1, with_standard_names(learner).clients_per_batch(params)))
+    return min(MAX_BATCH_SIZE, max(1, learner.clients_per_batch(params)))
 
 
 def run_batch(learner: SupportsBatchFit, name: str, params: Params, calls: list[tuple[Any, ...]]) -> list[Any]:

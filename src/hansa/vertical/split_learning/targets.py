@@ -15,7 +15,6 @@ from hansa.core.capabilities import get_learner_facts
 from hansa.core.examples import Shard
 from hansa.core.introspection import implements
 from hansa.core.learner import Learner, SupportsSampleWeights, SupportsSplit
-from hansa.core.renames.interfaces import with_standard_names
 from hansa.core.tensor import Array
 from hansa.errors import ConfigError
 from hansa.learners import MLP
@@ -97,7 +96,7 @@ def compute_loss_and_grad(
         center, std = scale
         targets = ((y.reshape(len(y), -1) - center) / std).astype(output.dtype)
 
-    loss, grad = with_standard_names(top).loss_and_grad(output, targets)
+    loss, grad = top.loss_and_grad(output, targets)
     if weights is not None:
         grad = (grad.T * weights).T.astype(grad.dtype)  # Transposing puts the rows last, so the weights broadcast.
 
@@ -120,7 +119,7 @@ def _compute_weighted_loss(top: SupportsSplit, output: Array, y: Array, weights:
     weighted_losses = []
     for weight in np.unique(weights):
         rows = weights == weight
-        mean_loss, _ = with_standard_names(top).loss_and_grad(output[rows], y[rows])
+        mean_loss, _ = top.loss_and_grad(output[rows], y[rows])
         weighted_losses.append(float(weights[rows].sum()) * mean_loss)
 
     total: float = sum(weighted_losses)
