@@ -11,7 +11,7 @@ import hansa as hs
 from hansa.core.disclosure.checker import NEW_NODE_CHECKER
 from hansa.data import training_check
 from hansa.data.training_check import check_table, needs_check, neutralize_features
-from hansa.deployment.worker.data import binding, output_checks, signatures
+from hansa.deployment.worker.data import output_checks
 from hansa.deployment.worker.data.training_checks import guard_training
 from hansa.learners import BoostedTrees, Linear
 
@@ -102,18 +102,6 @@ def test_trees_noise_and_trust_need_no_check():
     assert not needs_check(PLAN, make_shard(table, replace(NEW_NODE_CHECKER, check_inference=False)))
 
 
-@pytest.mark.parametrize("is_older", [False, True])
-def test_run_resumes_with_the_rows_with_which_it_began(is_older, tmp_path):
-    table = make_table("flag")
-    entries = {"source": "csv:north.csv", binding.SIGNATURE: str(tmp_path / "run")}
-    signatures.record(load(table), "north", entries)
-    if is_older:
-        (tmp_path / "run" / "checks.json").unlink()
-    signatures.record(load(table), "north", entries)
-
-    assert bool(guard_training(make_shard(table), PLAN, entries).neutralized) != is_older
-
-
 def test_approval_is_consent_only_if_the_plan_compares_sites():
     entries = {"source": "csv:north.csv", output_checks.ASKS_OWNER: True}
     plans = (PLAN, hs.Plan(hs.CrossSiteEvaluation(), Linear()))
@@ -149,14 +137,3 @@ def test_site_keeps_its_people_if_many_stand_out():
 
     assert (checked.people_left_out, len(checked.train)) == (0, 100)
     assert compute_max_leverage(checked.train) < 0.9
-
-
-def test_run_of_0_5_resumes_with_all_its_people(tmp_path):
-    table = make_table("flag")
-    entries = {"source": "csv:north.csv", binding.SIGNATURE: str(tmp_path / "run")}
-    signatures.record(load(table), "north", entries)
-    assert len(guard_training(make_shard(table), PLAN, entries).train) == 99
-
-    (tmp_path / "run" / "checks.json").write_text('["leverage"]')
-    signatures.record(load(table), "north", entries)
-    assert len(guard_training(make_shard(table), PLAN, entries).train) == 100

@@ -55,8 +55,9 @@ def _load_node_dataset(home: Path, name: str, run: SavedRun) -> tuple[FederatedD
     from hansa.deployment.identity.credentials import Credentials, has_identity
     from hansa.deployment.machine.settings import load_node
     from hansa.deployment.worker.data.binding import PARTY, make_signature_entries
-    from hansa.deployment.worker.data.loading import population, read_as_in_run
+    from hansa.deployment.worker.data.loading import population
     from hansa.deployment.worker.setup import add_plan_entries
+    from hansa.migrations.node_data import read_as_in_run
     from hansa.plan.preparation import has_site_keys
 
     datasets = load_node(home / "node.toml").data

@@ -207,8 +207,7 @@ class Dataset:
         if self.has_table and tuple(self.raw.addresses) == assignment.names:
             origin = replace(origin, addresses=self.raw.addresses)
         if get_person_hashes(self) is not None:
-            split_by_row = partial(forget_persons(self).partition, how, parties=parties, seed=seed, test=test)
-            origin = replace(origin, groups=get_person_hashes(self), split_by_row=split_by_row)
+            origin = replace(origin, groups=get_person_hashes(self), is_split_by_person=True)
 
         return Packed(
             x,
@@ -313,11 +312,6 @@ def bind_keys_to_site(dataset: Dataset, site: str) -> Dataset:
 
 def _mix_in_sites(row_keys: Array, site_hashes: Array) -> Array:
     return mix_bits(np.bitwise_xor(row_keys, site_hashes))
-
-
-def forget_persons(dataset: Dataset) -> Dataset:
-    """Return a dataset whose split does not keep a person's rows together."""
-    return replace(dataset, raw=replace(dataset.raw, person_hashes=None))
 
 
 def _partition_again(

@@ -80,7 +80,7 @@ class Origin:
         partition: how the source was divided; None if ``test`` and ``seed`` say all that is known.
         persons_are_groups: whether the plan's group column stands in for a ``person`` column.
         named_sites: in a rehearsal, why ``per_site_output = false`` would exclude each site that a feature names.
-        split_by_row: if the split keeps each person's rows together, returns the data with one that does not, as before 0.5.0.
+        is_split_by_person: whether the split keeps each person's rows together.
         addresses: if each party has a table of its own, where that is.
         prepared_for: if those tables were prepared as at nodes, the plan's request and codebook, and the sites' ``min_rows``.
         notes: in that case, sentences on what nodes would leave out or need to be told.
@@ -112,7 +112,7 @@ class Origin:
     read_again: Callable[[Study, ReadContext], FederatedData] | None = field(default=None, kw_only=True)
     held_out: HeldOut | None = field(default=None, kw_only=True)
     partition: Partition | None = field(default=None, kw_only=True)
-    split_by_row: Callable[[], FederatedData] | None = field(default=None, kw_only=True)
+    is_split_by_person: bool = field(default=False, kw_only=True)
     addresses: Mapping[str, Address] = field(default_factory=dict, kw_only=True)
     prepared_for: tuple[Any, Mapping[str, Any], int] | None = field(default=None, kw_only=True)
     named_sites: Mapping[str, str] = field(default_factory=dict, kw_only=True)

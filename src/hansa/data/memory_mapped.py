@@ -56,7 +56,7 @@ _ORIGIN_FIELDS: Final = [
     for field in fields(Origin)
     if field.name
     not in ("groups", "unscaled", "raw", "tables", "identities", "study", "read_again", "held_out", "partition")
-    and field.name not in ("row_keys", "split_by_row", "addresses", "prepared_for", "notes")
+    and field.name not in ("row_keys", "is_split_by_person", "addresses", "prepared_for", "notes")
 ]
 """The fields of an :class:`Origin` that are stored in the metadata as they are."""
 _COPY_BLOCK_BYTES: Final = 1 << 24

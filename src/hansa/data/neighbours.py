@@ -110,7 +110,7 @@ def _split_packed(data: Packed, unit: str, key: bytes, *, is_site: bool) -> Pack
     if is_site and not n_train.all() and x.dtype.kind == "f":
         x = x.copy()
         x[rows[data.offsets[:-1][n_train == 0]]] = np.nan
-    elif origin.groups is not None and origin.split_by_row is None and not n_train.all():
+    elif origin.groups is not None and not origin.is_split_by_person and not n_train.all():
         raise DataError(
             f"split_by=group holds out every group of party '{data.names[int(n_train.argmin())]}'; lower test, "
             "or use split_by=column:COLUMN"

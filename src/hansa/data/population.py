@@ -35,7 +35,6 @@ from hansa.data.dataset import (
     arrays,
     bind_keys_to_site,
     check_test_fraction,
-    forget_persons,
     get_person_hashes,
     get_row_keys,
     shuffle_within_parties,
@@ -361,11 +360,9 @@ def _read_parties(
     )
     origin = replace(origin, row_keys=row_keys)
     if persons is not None:
-        by_row = {name: forget_persons(each) if isinstance(each, Dataset) else each for name, each in parties.items()}
-        split_by_row = partial(_read_parties, by_row, seed, test, classes, features, standardize, split_by, missing)
         _, ranks = np.unique(persons, return_inverse=True)
         numbers = np.where(persons == UNIDENTIFIED, UNIDENTIFIED, UNIDENTIFIED + 1 + ranks)
-        origin = replace(origin, groups=persons, persons=numbers, split_by_row=split_by_row)
+        origin = replace(origin, groups=persons, persons=numbers, is_split_by_person=True)
 
     return Packed(
         x=x,

@@ -60,15 +60,13 @@ def is_checked(shard: Shard) -> bool:
     return is_table and shard.train.total > 0
 
 
-def check_table(shard: Shard, declared: Collection[str], *, keeps_rows: bool = False) -> Shard:
+def check_table(shard: Shard, declared: Collection[str]) -> Shard:
     """Return the shard without the few people whom its training features single out, or else with their values replaced.
 
-    Args:
-        shard, declared: as for :func:`neutralize_features`.
-        keeps_rows: whether the run began with release 0.5.0, which always replaced values.
+    The arguments are those of :func:`neutralize_features`.
     """
     neutralized = neutralize_features(shard, declared)
-    if keeps_rows or neutralized is shard:
+    if neutralized is shard:
         return neutralized
 
     all_people = _count_people(shard.train)

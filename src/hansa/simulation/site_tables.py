@@ -77,9 +77,7 @@ def read_sites(plan: Plan, addresses: Mapping[str, Address], test: float, seed: 
     differences = compare_sites({name: _collect_values(site, shared[name]) for name, site in sites.items()})
     notes = explain_omitted_levels(_list_reduced_columns(schema, rare))
     origin = replace(origin, differences=differences, notes=(*origin.notes, *notes))
-
-    if request.guards_site:
-        origin = replace(origin, named_sites=_find_named_sites(sites, shared, None if request.dp_unit else min_rows))
+    origin = replace(origin, named_sites=_find_named_sites(sites, shared, None if request.dp_unit else min_rows))
 
     encoded: dict[str, Any] = {}
     for name, site in sites.items():

@@ -7,9 +7,7 @@ import pytest
 from PIL import Image
 
 import hansa as hs
-from hansa._compat.data_requests import restore_request_of_0_5
 from hansa.data.images.listing import list_images, report_listing
-from hansa.data.lazy.parties import restore_former_parties
 from hansa.data.site.binding import Binding
 from hansa.data.site.preparation import prepare_site
 from hansa.data.site.request import DataRequest
@@ -122,18 +120,6 @@ def test_the_only_subfolder_of_a_class_is_not_held_out(tmp_path):
     source = write_images(tmp_path, *(f"{folder}/{index}.png" for folder in ("a/x", "b/y") for index in range(5)))
     with pytest.warns(UserWarning, match="split one by one"):
         assert hs.data.from_parties({"north": hs.data.load(source)}).sizes.tolist() == [8]
-
-
-def test_an_earlier_run_keeps_its_files_split_and_pixels(tmp_path):
-    flat = write_images(tmp_path / "flat", *(f"a/{index}.png" for index in range(20)))
-    nested = write_images(tmp_path / "nested", *(f"a/p{index // 5}/{index}.png" for index in range(20)))
-    write_dicom(tmp_path / "nested" / "a" / "0.dcm")
-
-    simulated = restore_former_parties(hs.data.from_parties({"north": hs.data.load(nested)}))
-    at_node = prepare_site(Binding(nested), restore_request_of_0_5(DataRequest())).examples
-    for data in (simulated, at_node):
-        assert list_sides(data) == list_sides(hs.data.from_parties({"north": hs.data.load(flat)}))
-        assert float(data.shard(0).train.open()[0][0].max()) == pytest.approx(16 / 255)
 
 
 @pytest.mark.parametrize("stored_channels", [1, 3])

@@ -11,7 +11,6 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from hansa._compat.data_requests import restore_request_of_0_5
 from hansa.artifacts.model_artifact import ModelArtifact
 from hansa.core.table.run_schema import RunSchema
 from hansa.data.signature.agreement import agree
@@ -157,23 +156,6 @@ def test_a_servers_test_set_may_hold_a_level_that_the_sites_omit(tmp_path):
     north = bind(tmp_path / "north.csv", rare=["99.5,hospice,yes"])
     shard = load(replace(north, test=0.5), False, entries=make_schema_entries(merge(north=north)))
     assert shard.features == ("age", "ward=day", "ward=icu")
-
-
-def test_a_run_of_0_5_keeps_its_placeholder(tmp_path: Path) -> None:
-    former = restore_request_of_0_5(AS_BOUND)
-    north = bind(tmp_path / "north.csv", rare=["99.5,hospice,yes"])
-    south = bind(tmp_path / "south.csv", rare=["99.5,burns,yes"])
-    schema = agree({"north": describe(north, former), "south": describe(south, former)}).schema
-
-    assert build_signature(schema).features == ["age", "ward=day", "ward=(undisclosed 2)", "ward=icu"]
-    assert encode(north, schema, former)[0][-1].tolist() == [99.5, 0, 1, 0]
-    with pytest.warns(UserWarning, match="'burns'.*zero"):
-        assert encode(south, schema, former)[0][-1].tolist() == [99.5, 0, 0, 0]
-    assert "encoded as zero" in list_limits(schema)[0]
-
-    # A new run that starts from this model reads the level as the model does.
-    assert agree({"north": describe(north)}, schema).schema == schema
-    assert encode(north, schema)[0][-1].tolist() == [99.5, 0, 1, 0]
 
 
 def test_a_category_that_the_plan_does_not_list_stays_zero_in_another_order(tmp_path: Path) -> None:

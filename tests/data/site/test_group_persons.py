@@ -7,7 +7,6 @@ import pandas as pd
 import pytest
 
 import hansa as hs
-from hansa._compat.data_requests import restore_request_of_0_5
 from hansa.core.disclosure.checker import NEW_NODE_CHECKER
 from hansa.data.site.binding import Binding
 from hansa.data.site.preparation import prepare_site
@@ -60,14 +59,13 @@ def review(binding, plan):
     return measured, " ".join(warnings)
 
 
-def test_one_patients_visits_do_not_make_a_level_common_unless_the_run_began_so(binding):
+def test_one_patients_visits_do_not_make_a_level_common(binding):
     def list_levels(request):
         site = prepare_site(binding, request)
         return describe_shared(site.binding, site.divided, site.divided, 5).columns[0].levels.disclosed
 
     request = DataRequest.of(make_plan("Пациент", feature="diagnosis"))
     assert list_levels(request) == ["I10"]
-    assert list_levels(restore_request_of_0_5(request)) == ["B20", "I10"]
 
 
 @pytest.mark.slow

@@ -6,7 +6,6 @@ import pandas as pd
 import pytest
 
 import hansa as hs
-from hansa._compat.data_requests import restore_request_of_0_5
 from hansa.data.site.binding import Binding
 from hansa.data.site.preparation import prepare_site
 from hansa.data.site.request import DataRequest
@@ -24,15 +23,13 @@ def make_request(criterion):
     return DataRequest.of(hs.Plan(hs.FedAvg(rounds=1, cohort=2), hs.learners.Softmax(), cohort={"old": criterion}))
 
 
-def test_the_cohort_applies_unless_an_earlier_release_began_the_run():
+def test_the_cohort_applies():
     request = make_request("age >= 50")
     assert prepare_site(Binding(SOURCE, test=0.0), request).examples.sizes.tolist() == [10]
-    assert prepare_site(Binding(SOURCE, test=0.0), restore_request_of_0_5(request)).examples.sizes.tolist() == [40]
 
 
-@pytest.mark.parametrize("adapt", [replace, restore_request_of_0_5])
-def test_under_dp_no_error_tells_that_a_cohort_is_empty(adapt):
-    request = adapt(make_request("age > 200"))
+def test_under_dp_no_error_tells_that_a_cohort_is_empty():
+    request = make_request("age > 200")
     assert prepare_site(Binding(SOURCE), replace(request, dp_unit="example")).examples.features == ("age",)
     with pytest.raises(DataError, match="meets all criteria"):
         prepare_site(Binding(SOURCE), request)

@@ -7,14 +7,11 @@ import pandas as pd
 import pytest
 
 import hansa as hs
-from hansa.data.dataset import forget_persons
 from hansa.data.site.binding import Binding
 from hansa.data.site.preparation import prepare_site
 from hansa.data.site.request import DataRequest
-from hansa.deployment.wire.data_version import VersionCheck
 from hansa.deployment.wire.plan_summary import summary_of
 from hansa.deployment.worker.data.binding import ENCODING_ONLY, REQUEST
-from hansa.deployment.worker.data.bound_data import read_bound_data
 from hansa.deployment.worker.review.measuring import measure
 from hansa.deployment.worker.setup import add_plan_entries
 from hansa.errors import DataError, PlanError
@@ -79,28 +76,6 @@ def test_removing_a_person_moves_nobody_under_dp():
         return list_patients(hs.data.split_for_unit(data, "example", secret=b"secret"), "train")
 
     assert list_trained(VISITS) ^ list_trained(VISITS[4:]) <= {0.0}
-
-
-def test_a_run_that_was_split_by_row_resumes_with_its_rows(tmp_path):
-    by_row = forget_persons(load_visits(SITES))
-    longer = replace(FEDAVG, protocol=hs.FedAvg(rounds=4, cohort=2))
-    hs.simulate(FEDAVG, by_row, folder=tmp_path)
-
-    resumed = hs.simulate(longer, load_visits(SITES), folder=tmp_path, resume=True)
-    assert resumed.metrics == hs.simulate(longer, by_row).metrics != hs.simulate(longer, load_visits(SITES)).metrics
-
-
-def test_a_node_keeps_the_rows_and_columns_of_an_earlier_release(source):
-    binding = Binding(f"{source}?target=sick", person="mrn")
-    request = DataRequest.of(replace(FEDAVG, data=DataSpec("csv:pilot.csv?target=sick&drop=dose")))
-    now, before = (
-        read_bound_data(binding, VersionCheck("00", "", keeps_former_preparation=old), request) for old in (False, True)
-    )
-
-    assert now.site.examples.features == ("patient", "rare")
-    assert before.site.examples.features == ("patient", "dose", "rare")
-    assert list_patients(before.site.examples, "train") & list_patients(before.site.examples, "test")
-    assert now.version.fingerprint == before.version.fingerprint
 
 
 @pytest.mark.parametrize("option", [{"weight": "rare"}, {"exposure": "rare"}, {"split_by": "column:rare"}])

@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from hashlib import sha256
-from pathlib import Path
 from typing import Any, Final
 
 from hansa.config.source_options import RECIPES, describe_recipe
@@ -114,71 +113,61 @@ def read_folder(
     declared_classes = parse_list(classes) or get_categories(codebook, "label")
     drops_unlisted = codebook_mismatch == "adjust" and declared_classes and not parse_list(classes)
 
-    def build(listing: ImageListing, decoder: images.Decoder) -> LocalDataset:
-        collision = None if declared_classes else conversion.find_case_collision(listing.classes)
-        if collision:
-            raise conversion.case_collision_error(collision, name)
+    listing = _list_checked(rest, test, context, strict=strict)
+    collision = None if declared_classes else conversion.find_case_collision(listing.classes)
+    if collision:
+        raise conversion.case_collision_error(collision, name)
 
-        train_files = _group_by_class(listing, is_test=False)
-        test_files = _group_by_class(listing, is_test=True)
+    train_files = _group_by_class(listing, is_test=False)
+    test_files = _group_by_class(listing, is_test=True)
 
-        # Under example-level DP, one person's images must neither fail the run nor add a class to the model.
-        kept_classes = declared_classes or listing.classes
-        if context.drops_unique and not declared_classes:
-            kept_classes = context.classes or _list_shared_classes(listing)
-        if drops_unlisted or context.drops_unique:
-            train_files = _drop_unlisted_classes(train_files, kept_classes, name)
-            test_files = _drop_unlisted_classes(test_files, kept_classes, name)
+    # Under example-level DP, one person's images must neither fail the run nor add a class to the model.
+    kept_classes = declared_classes or listing.classes
+    if context.drops_unique and not declared_classes:
+        kept_classes = context.classes or _list_shared_classes(listing)
+    if drops_unlisted or context.drops_unique:
+        train_files = _drop_unlisted_classes(train_files, kept_classes, name)
+        test_files = _drop_unlisted_classes(test_files, kept_classes, name)
 
-        # The shape is only stated for labelled images, and is unknown after a user's transform.
-        shape = (num_channels, *image_size) if user_transform is None and listing.classes else ()
+    # The shape is only stated for labelled images, and is unknown after a user's transform.
+    shape = (num_channels, *image_size) if user_transform is None and listing.classes else ()
 
-        def open_images(files: Files, class_names: tuple[str, ...], convert: Callable[[Any], Any]) -> LocalData:
-            _require_known_classes(files, class_names, name)
-            given = test_transform if convert is user_test_transform else transform
-            dataset = images.ImageFolder(
-                files,
-                class_names,
-                num_channels,
-                convert,
-                strict,
-                decoder,
-                folders={"path": rest, "test": test},
-                transform_name=given if isinstance(given, str) else "",
-            )
-            return LocalData(lambda: dataset, size=len(dataset), shape=shape)
+    def open_images(files: Files, class_names: tuple[str, ...], convert: Callable[[Any], Any]) -> LocalData:
+        _require_known_classes(files, class_names, name)
+        given = test_transform if convert is user_test_transform else transform
+        dataset = images.ImageFolder(
+            files,
+            class_names,
+            num_channels,
+            convert,
+            strict,
+            decode,
+            folders={"path": rest, "test": test},
+            transform_name=given if isinstance(given, str) else "",
+        )
+        return LocalData(lambda: dataset, size=len(dataset), shape=shape)
 
-        # The dataset is a function of the classes, so that it can be rebuilt with the union of all parties' classes.
-        def with_classes(class_names: tuple[str, ...]) -> LocalDataset:
-            return LocalDataset(
-                train=open_images(train_files, class_names, for_training),
-                test=None if listing.is_test is None else open_images(test_files, class_names, for_testing),
-                name=name,
-                classes=class_names,
-                with_classes=with_classes,
-                unaugmented=open_images(train_files, class_names, for_testing),
-                identity=_hash_names(train_files),
-                preparation=describe_recipe("folder", recipe),
-                persons=_list_persons(listing, listing.persons, train_files),
-                private_persons=_list_persons(listing, listing.private_persons, train_files),
-                n_source_persons=listing.n_training_persons,
-                read_former=lambda: build_former(class_names),
-                list_files=lambda: [*_list_files(listing, train_files), *_list_files(listing, test_files)],
-            )
+    # The dataset is a function of the classes, so that it can be rebuilt with the union of all parties' classes.
+    def with_classes(class_names: tuple[str, ...]) -> LocalDataset:
+        return LocalDataset(
+            train=open_images(train_files, class_names, for_training),
+            test=None if listing.is_test is None else open_images(test_files, class_names, for_testing),
+            name=name,
+            classes=class_names,
+            with_classes=with_classes,
+            unaugmented=open_images(train_files, class_names, for_testing),
+            identity=_hash_names(train_files),
+            preparation=describe_recipe("folder", recipe),
+            persons=_list_persons(listing, listing.persons, train_files),
+            private_persons=_list_persons(listing, listing.private_persons, train_files),
+            n_source_persons=listing.n_training_persons,
+            list_files=lambda: [*_list_files(listing, train_files), *_list_files(listing, test_files)],
+        )
 
-        dataset = with_classes(kept_classes)
-        if declared_classes or not listing.classes:
-            return dataset
-        return replace(dataset, inferred_classes="distinct")
-
-    def build_former(class_names: tuple[str, ...]) -> LocalDataset:
-        from hansa._compat.image_folders import decode_to_bytes, list_former_images
-
-        former = build(list_former_images(Path(rest), test), decode_to_bytes)
-        assert former.with_classes is not None
-        return former.with_classes(class_names)
-
-    return build(_list_checked(rest, test, context, strict=strict), decode)
+    dataset = with_classes(kept_classes)
+    if declared_classes or not listing.classes:
+        return dataset
+    return replace(dataset, inferred_classes="distinct")
 
 
 def make_image_reader(preparation: Mapping[str, str]) -> Callable[[str], Any]:

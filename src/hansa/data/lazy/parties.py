@@ -73,7 +73,6 @@ class LocalDataset:
         persons: the person of each example of ``train``, whom a split keeps together; empty if unknown.
         private_persons: the same as example-level DP needs it, where no example decides the person of another.
         n_source_persons: the number of such persons before any example is skipped or held out.
-        read_former: reads the source as releases before 0.6.0 did; None if they read it alike.
         list_files: lists the training and test examples if each is a file; otherwise None.
     """
 
@@ -91,7 +90,6 @@ class LocalDataset:
     persons: tuple[str, ...] = field(default=(), kw_only=True)
     private_persons: tuple[str, ...] = field(default=(), kw_only=True)
     n_source_persons: int = field(default=0, kw_only=True)
-    read_former: Callable[[], LocalDataset] | None = field(default=None, kw_only=True)
     list_files: Callable[[], list[ExampleFile]] | None = field(default=None, kw_only=True)
 
     def __len__(self) -> int:
@@ -130,21 +128,7 @@ class LocalDataset:
         if central is None or not len(central):
             central = self._select_test(np.concatenate(test_parts))
 
-        def read_former() -> FederatedData:
-            return self.restore_former().partition(how, parties=parties, seed=seed, test=test)
-
-        return LocalParties(
-            datasets,
-            central,
-            partition=stand_in.origin.partition,
-            read_former=read_former if self.read_former else None,
-        )
-
-    def restore_former(self) -> LocalDataset:
-        """Return the dataset with which a run resumes if it began before 0.6.0."""
-        if self.read_former is None:
-            return self
-        return replace(self.read_former(), inferred_classes=self.inferred_classes, read_former=None)
+        return LocalParties(datasets, central, partition=stand_in.origin.partition)
 
     def _make_stand_in(self, how: Partitioner) -> Dataset:
         """Return a dataset without features that has a row for each example, with its label if ``how`` reads labels."""
@@ -184,7 +168,6 @@ class LocalDataset:
             selection=SelectedRows(self, train, test),
             persons=(),
             private_persons=(),
-            read_former=None,
         )
 
     def _select_test(self, positions: Rows) -> LocalData:
@@ -278,7 +261,6 @@ class LocalParties(FederatedData):
         central: the server's test set; None if it has none, in which case only the parties evaluate.
         split_apart: returns the same data with a train/test split in which no party's size affects another's.
         partition: as in :class:`~hansa.data.federated.Origin`.
-        read_former: as in :class:`LocalDataset`.
     """
 
     def __init__(
@@ -288,7 +270,6 @@ class LocalParties(FederatedData):
         split_apart: Callable[[], LocalParties] | None = None,
         *,
         partition: Partition | None = None,
-        read_former: Callable[[], FederatedData] | None = None,
     ) -> None:
         if not parties:
             raise DataError("federated data needs at least one party")
@@ -304,7 +285,6 @@ class LocalParties(FederatedData):
             inferred_classes=self._parties[0].inferred_classes, identities=identities, partition=partition
         )
         self.split_apart = split_apart
-        self.read_former = read_former
 
         # The server builds the first model from its test set, so even an empty one describes the examples.
         shape = self._parties[0].train.shape
@@ -371,27 +351,7 @@ def federate(parties: Mapping[str, LocalDataset], seed: int, test: float, apart:
     if indexed_parties and not apart:
         split_apart = partial(federate, parties, seed, test, apart=True)
 
-    def read_former() -> FederatedData:
-        return federate({name: data.restore_former() for name, data in parties.items()}, seed, test, apart)
-
-    has_former = any(data.read_former for data in parties.values())
-    return LocalParties(
-        datasets,
-        central,
-        split_apart,
-        partition=Partition(None, seed, test),
-        read_former=read_former if has_former else None,
-    )
-
-
-def restore_former_parties(data: FederatedData) -> FederatedData:
-    """Return the data with which a simulation resumes if it began before 0.6.0."""
-    if not isinstance(data, LocalParties) or data.read_former is None:
-        return data
-
-    former = data.read_former()
-    former.spec = data.spec
-    return former
+    return LocalParties(datasets, central, split_apart, partition=Partition(None, seed, test))
 
 
 def pool_test_sets(parties: Mapping[str, LocalDataset]) -> LocalData | None:

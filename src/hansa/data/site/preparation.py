@@ -41,7 +41,7 @@ from hansa.core.study import list_unapplied, restrict_study
 from hansa.core.table import Table
 from hansa.core.table.spelling import fold
 from hansa.core.tensor import Array
-from hansa.data.dataset import Dataset, bind_keys_to_site, forget_persons
+from hansa.data.dataset import Dataset, bind_keys_to_site
 from hansa.data.federated import FederatedData
 from hansa.data.folds import hold_out
 from hansa.data.forms import Tables, add_table, convert_form, prepare_for, require_form, select_study
@@ -295,8 +295,6 @@ def split_and_convert(
 
 def _partition(dataset: Dataset, binding: Binding, request: DataRequest) -> FederatedData:
     """Split a dataset among the binding's parties, and into training and test rows."""
-    if not request.keeps_persons_together:
-        dataset = forget_persons(dataset)
     if binding.partition is not None:
         return dataset.partition(binding.partition, parties=binding.parties, seed=binding.seed, test=binding.test)
 

@@ -82,8 +82,6 @@ def read_site(
         data = add_partition_keys(data, binding.partition)
     if not isinstance(data, DeferredDataset):
         data = require_one_party(data, source)
-        if request.reads_former_images and isinstance(data, LocalDataset):
-            data = data.restore_former()
         if request.source is not None and get_loader_name(source):
             data = _apply_study(data, binding.study, request.source, context)
         return Loaded(data, report)

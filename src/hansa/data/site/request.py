@@ -37,8 +37,8 @@ class DataRequest:
 
     Args:
         study: the plan's cohort, variables, target and features, with its modelling options.
-        fallbacks: the modelling options in the source of a plan without ``[preparation]``. They take the place of
-            ``source`` in a run that 0.5.0 began.
+        fallbacks: the modelling options in the source of a plan without ``[preparation]``. They apply where
+            ``source`` is None, as in a plan for devices.
         source: the options of the source of a plan that trains horizontally; otherwise None.
         allowed_code: the code and the models that those options may load on this machine.
         split: the plan's ``test`` fraction and ``seed``, where they replace the binding's.
@@ -51,11 +51,7 @@ class DataRequest:
         held_out: the fold or the site that replaces the test rows.
         is_horizontal: whether a table with ids is split at its site. Vertical FL splits the intersection instead.
         handles_gaps: whether the learner needs no imputation.
-        keeps_persons_together: whether the split does so.
-        reads_former_images: whether an image folder has the files, pixels and split that it had before 0.6.0.
         person: the plan's group column, whose groups count as persons if the binding names none.
-        guards_site: whether ``per_site_output`` applies to a feature that names the site.
-        omits_rare_levels: whether a level that too few people hold is left out of the site's description and features.
         task: the learner's task, or ``"auto"`` if it has both, for a plan with DP that chooses its rows; otherwise empty.
         model_signature: the JSON signature of a finished model, for which the rows are encoded; otherwise empty.
         other_signature: the same for a second model, with which that one is compared.
@@ -81,11 +77,7 @@ class DataRequest:
     held_out: HeldOut | None = None
     is_horizontal: bool = False
     handles_gaps: bool = False
-    keeps_persons_together: bool = True
-    reads_former_images: bool = False
     person: str = ""
-    guards_site: bool = True
-    omits_rare_levels: bool = True
     task: str = ""
     model_signature: str = ""
     other_signature: str = ""

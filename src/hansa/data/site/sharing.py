@@ -31,7 +31,7 @@ def find_omitted_levels(site: PreparedSite, min_people: int) -> RareLevels:
     request = site.request
 
     # Under DP, a threshold on exact counts would let one person change the others' features. A finished model has its levels.
-    if not request.omits_rare_levels or request.dp_unit or request.model_signature or request.form == "table":
+    if request.dp_unit or request.model_signature or request.form == "table":
         return {}
     return find_rare_levels(site.divided, min_people)
 

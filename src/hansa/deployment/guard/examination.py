@@ -130,9 +130,7 @@ class Examiner:
     async def _list_obstacles(self, offer: Offer, described: Described) -> list[Obstacle]:
         """Return all that the node's settings have against an offer, as far as its submitter may know it."""
         settings = self._settings()
-        bound = self._runs.data_versions.get(offer.run)
-        keeps_rows = bound is not None and bound.keeps_former_request
-        obstacles = list_offer_obstacles(settings, offer, described, self._name, keeps_rows=keeps_rows)
+        obstacles = list_offer_obstacles(settings, offer, described, self._name)
         if not settings.policy.grants(offer.data, offer.submitter):
             return obstacles
 

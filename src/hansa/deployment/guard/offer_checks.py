@@ -191,13 +191,11 @@ def list_offer_obstacles(
     plan: Described,
     me: str,
     *,
-    keeps_rows: bool = False,
     is_rehearsal: bool = False,
 ) -> list[Obstacle]:
     """Return the obstacles that follow from the settings of the node ``me`` alone, as far as the submitter may know them.
 
-    With ``keeps_rows``, the run goes on with the examples of an earlier release, whatever the plan's source says. A
-    rehearsal predicts the decision of other machines, so this machine's operating system plays no part in it.
+    A rehearsal predicts the decision of other machines, so this machine's operating system plays no part in it.
     """
     obstacles = list_policy_obstacles(settings.policy, offer, plan, roster=offer, me=me)
     if not settings.policy.grants(offer.data, offer.submitter):
@@ -213,7 +211,7 @@ def list_offer_obstacles(
         require_bundle_allowed(settings, offer, plan)
     if find_data_owner(offer, plan, me):
         obstacles += _find_missing_bindings(settings, offer, plan)
-        if offer.data in settings.data and not keeps_rows:
+        if offer.data in settings.data:
             policy = select_policy(settings, offer, plan)
             obstacles += list_source_obstacles(policy, settings.data[offer.data], plan, me)
 

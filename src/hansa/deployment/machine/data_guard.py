@@ -1,8 +1,8 @@
 """Binds the programs of a hub or node to one version of its data.
 
 A node's data review fixes the version before the node accepts a run. The hub reviews nothing, so its test set is bound to
-the version that an attempt's first worker reads; so is the data of a run that a release before 0.4.0 accepted. Every later
-worker verifies that version before its program starts; see :mod:`hansa.deployment.worker.data.bound_data`.
+the version that an attempt's first worker reads. Every later worker verifies that version before its program starts;
+see :mod:`hansa.deployment.worker.data.bound_data`.
 """
 
 from __future__ import annotations
@@ -84,17 +84,7 @@ class DataGuard:
 
         bound = self._table.get(run)
         order = tuple(columns) if bound is None else bound.version.columns
-
-        # Only a release without data versions has reviewed a run's data without binding one.
-        is_former = bool(columns or shape) if bound is None else bound.version.keeps_former_preparation
-        check = VersionCheck(
-            key,
-            _digest_settings(binding),
-            order,
-            shape=shape,
-            keeps_former_preparation=is_former,
-            keeps_former_request=is_former if bound is None else bound.keeps_former_request,
-        )
+        check = VersionCheck(key, _digest_settings(binding), order, shape=shape)
         return {VERSION_CHECK: msgspec.to_builtins(check)}
 
     def find_required(self, run: str, attempt: int, party: str) -> str | None:

@@ -37,6 +37,7 @@ from hansa.deployment.worker.data import loading, signatures
 from hansa.deployment.worker.data.binding import PARTY
 from hansa.deployment.worker.setup import add_plan_entries
 from hansa.errors import ConfigError
+from hansa.migrations.node_data import read_as_in_run
 from hansa.plan import Plan
 
 _BEST: Final = ".best"
@@ -248,7 +249,7 @@ def _build_personal_model(run: str, stored: owner_messages.KeptList, folder: Pat
 
     load_as_owner = partial(loading.load_serialized, many=True)
     entries = {**stored.data, PARTY: (stored.role, stored.party)}
-    shard = loading.read_as_in_run(add_plan_entries(entries, plan, code=stored.code), load_as_owner)
+    shard = read_as_in_run(add_plan_entries(entries, plan, code=stored.code), load_as_owner)
     return role.tuned(global_model, shard.train, public_rng(plan.seed, stored.party, "tune", global_model.round))
 
 

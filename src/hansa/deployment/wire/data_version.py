@@ -37,8 +37,6 @@ class DataVersion(msgspec.Struct, frozen=True):
         scope: how much of the content the fingerprint covers.
         settings: a digest of the binding's settings, which no run outlasts a change of.
         columns: the order in which a table's columns were used; empty for other data.
-        keeps_former_preparation: whether the rows were prepared as before 0.5.0, which is so for a stored
-            version without this field.
     """
 
     fingerprint: str
@@ -46,7 +44,6 @@ class DataVersion(msgspec.Struct, frozen=True):
     scope: Scope
     settings: str
     columns: tuple[str, ...] = ()
-    keeps_former_preparation: bool = msgspec.field(default=True, name="predates_0_5")
 
     def __str__(self) -> str:
         return f"{self.fingerprint} ({self.label})" if self.label else self.fingerprint
@@ -73,9 +70,6 @@ class VersionCheck(msgspec.Struct, frozen=True):
         columns: the order in which the run has used the table's columns so far.
         approved: the version that the run is bound to; None accepts any.
         shape: the shape that this node has reported for the run; None if it has reported none.
-        keeps_former_preparation: whether a release before 0.5.0 began the run, whose rows and columns must then
-            stay as they were.
-        keeps_former_request: the same for 0.6.0.
         required: the fingerprint of the only data for which the run's state or journal is valid; None if there is none.
     """
 
@@ -84,6 +78,4 @@ class VersionCheck(msgspec.Struct, frozen=True):
     columns: tuple[str, ...] = ()
     approved: DataVersion | None = None
     shape: DataShape | None = None
-    keeps_former_preparation: bool = msgspec.field(default=False, name="predates_0_5")
-    keeps_former_request: bool = msgspec.field(default=False, name="predates_0_6")
     required: str | None = None

@@ -143,7 +143,7 @@ def _describe_partition(data: FederatedData, partition: Partition) -> dict[str, 
 
     if partition.split_by != "random":
         settings["split_by"] = partition.split_by
-    if data.origin.split_by_row is not None:
+    if data.origin.is_split_by_person:
         settings["split_by"] = BY_PERSON
     if data.standardize != "none":
         settings["standardize"] = data.standardize

@@ -27,15 +27,13 @@ class BoundVersion(msgspec.Struct, frozen=True):
         attempt: the attempt that is bound to it. A later one reviews the data again.
         version: the version.
         previous: the version that the run had before, as text; empty if its data has never changed.
-        keeps_former_request: whether the run began before 0.6.0, which is so for a record without this field.
         used: see :meth:`DataVersionTable.get_used`. A review binds a version that no program may ever use.
     """
 
     attempt: int
     version: DataVersion
     previous: str = ""
-    keeps_former_request: bool = msgspec.field(default=True, name="predates_0_6")
-    used: UsedVersion | msgspec.UnsetType | None = msgspec.UNSET
+    used: UsedVersion | None = None
 
 
 @final
@@ -70,25 +68,12 @@ class DataVersionTable:
         else:
             previous = str(earlier.version)
 
-        is_former = version.keeps_former_preparation if earlier is None else earlier.keeps_former_request
-        self._put(
-            run, BoundVersion(attempt, version, previous, keeps_former_request=is_former, used=self.get_used(run))
-        )
+        self._put(run, BoundVersion(attempt, version, previous, used=self.get_used(run)))
 
     def get_used(self, run: str) -> UsedVersion | None:
         """Return the version from which a run's state and journal stem; None if its data owner has not computed yet."""
         bound = self.get(run)
-        if bound is None:
-            return None
-        if bound.used is not msgspec.UNSET:
-            return bound.used
-
-        # Up to 0.5.0 only the bound version was stored. If a resumed run has had two, its state may stem from either.
-        has_begun = self._db.read("SELECT 1 FROM programs WHERE run = ? AND (live = 1 OR time > 0)", run)
-        if not has_begun:
-            return None
-        is_unknown = bound.attempt > 1 and bool(bound.previous)
-        return UsedVersion(bound.attempt, "" if is_unknown else bound.version.fingerprint)
+        return None if bound is None else bound.used
 
     def record_use(self, run: str, attempt: int, version: DataVersion) -> None:
         """Record that the data owner of a run that is bound computes on this version."""

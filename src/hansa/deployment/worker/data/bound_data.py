@@ -12,7 +12,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, final
 
-from hansa._compat.data_requests import restore_former_preparation, restore_request_of_0_5
 from hansa.config.checkpoints.names import is_pinned
 from hansa.config.connection_strings import redact
 from hansa.config.source_strings import Source
@@ -88,11 +87,6 @@ def read_bound_data(
         DataChangedError: the run is bound to another version, and may not continue on this one.
         DataError: the data cannot be used; the message is one line.
     """
-    if check is not None and check.keeps_former_preparation:
-        request = restore_former_preparation(request)
-    elif check is not None and check.keeps_former_request:
-        request = restore_request_of_0_5(request)
-
     if not all(is_pinned(backbone) for _, backbone in request.study.embeddings):  # a node looks up no submitter's name
         raise DataError("a backbone of [embeddings] has no digest under [checkpoints]; submit the plan again")
 

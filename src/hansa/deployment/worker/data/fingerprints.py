@@ -54,7 +54,7 @@ def make_version(
     """Return the version of data whose parts have the digests in ``content``."""
     message = json.dumps([check.settings, label, list(content)]).encode()
     fingerprint = hmac.digest(bytes.fromhex(check.key), message, "sha256").hex()[:_FINGERPRINT_DIGITS]
-    return DataVersion(fingerprint, label, scope, check.settings, tuple(columns), check.keeps_former_preparation)
+    return DataVersion(fingerprint, label, scope, check.settings, tuple(columns))
 
 
 def is_approved(check: VersionCheck, version: DataVersion) -> bool:

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
 import numpy as np
 from msgspec import structs
 
-from hansa._compat.data_requests import restore_former_preparation, restore_request_of_0_5
 from hansa.core.examples import Shard, make_empty_like
 from hansa.data import Dataset, FederatedData
 from hansa.data.federated import Origin
@@ -198,16 +196,6 @@ def _build_server_shard(data: FederatedData, train_source: Dataset | None) -> Sh
     if train_source is None:
         return Shard(make_empty_like(central), central, data.features)
     return Shard(server_alignment.align_extra("train", train_source, data), central, data.features)
-
-
-def read_as_in_run[T](table: Mapping[str, Any], read: Callable[[Mapping[str, Any]], T]) -> T:
-    """Call ``read`` with a serialized binding, to get the data of a finished run that an earlier release may have begun."""
-    # The signature that the run has recorded tells the preparations apart.
-    with suppress(DataError):
-        return read(table)
-    with suppress(DataError):
-        return read({**table, REQUEST: restore_request_of_0_5(table[REQUEST])})
-    return read({**table, REQUEST: restore_former_preparation(table[REQUEST])})
 
 
 def population(table: Mapping[str, Any]) -> tuple[FederatedData, str]:

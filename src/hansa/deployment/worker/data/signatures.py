@@ -31,8 +31,6 @@ from hansa.deployment.worker.data.binding import EARLIER_SIGNATURE, SIGNATURE
 from hansa.errors import ConfigError, DataError
 
 _LISTING: Final = "digests.json"
-_CHECKED: Final = "checks.json"
-"""The file which says that the run began with a release that checks training tables."""
 _MAX_LISTED: Final = 20
 
 
@@ -96,28 +94,8 @@ def record(data: FederatedData, party: str, table: Mapping[str, Any]) -> None:
     folder.parent.mkdir(mode=0o700, exist_ok=True)
     folder.mkdir(mode=0o700, exist_ok=True)
     (folder / _LISTING).unlink(missing_ok=True)  # so that a crash leaves no digest of the previous file
-    if not (folder / prediction.FILE).exists():
-        write_atomically(folder / _CHECKED, b'["leverage", "leaves out people"]')
     write_atomically(folder / prediction.FILE, prediction.serialize_schema(signature))
     folder_digests.write_listing(folder, folder / _LISTING)
-
-
-def began_unchecked(table: Mapping[str, Any]) -> bool:
-    """Return whether a release before 0.5.0 began the run, which then resumes with its rows as they were."""
-    if SIGNATURE not in table:
-        return False
-
-    folder = Path(table[SIGNATURE])
-    return (folder / prediction.FILE).exists() and not (folder / _CHECKED).exists()
-
-
-def began_with_replaced_values(table: Mapping[str, Any]) -> bool:
-    """Return whether release 0.5.0 began the run, whose check of the training table left nobody out."""
-    if SIGNATURE not in table:
-        return False
-
-    file = Path(table[SIGNATURE]) / _CHECKED
-    return file.exists() and file.read_bytes() == b'["leverage"]'
 
 
 def _has_features(data: FederatedData) -> bool:

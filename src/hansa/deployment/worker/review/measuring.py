@@ -247,9 +247,8 @@ def _measure_for_training(site: PreparedSite, entries: Mapping[str, Any]) -> Mea
     shared = describe_shared(site.binding, data, aligned, min_people)
     if shared is not None:
         shared = structs.replace(shared, is_float64=request.form == "float64")
-        if request.guards_site:
-            is_guarded = output_checks.forbids_site_output(entries)
-            shared = add_constants(shared, site.binding, data, min_people, is_guarded=is_guarded)
+        is_guarded = output_checks.forbids_site_output(entries)
+        shared = add_constants(shared, site.binding, data, min_people, is_guarded=is_guarded)
 
     if request.setup is not None:
         shared = add_survey(shared, site, request.setup, entries)
