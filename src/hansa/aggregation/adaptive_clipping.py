@@ -28,7 +28,6 @@ against faulty devices and honest errors, and also works under secure aggregatio
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import ClassVar, Final, final
 
@@ -43,7 +42,6 @@ from hansa.core.privacy.threat_model import ThreatModel
 from hansa.core.protocol import StageState
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Bounded, Update
-from hansa.core.wire_features import WireFeature, find_min_protocol
 from hansa.errors import ConfigError, MessageError
 
 THREAT_MODEL: Final = ThreatModel(
@@ -108,16 +106,6 @@ class AdaptiveClip(Adaptive[Update, Bounded]):
     def n_scalars(self) -> int:
         return norm_histogram.BINS if self.estimation_rounds else 1
 
-    @property
-    def wire_features(self) -> Sequence[WireFeature]:
-        """What the machines of a run must support to know these settings."""
-        return () if self.max_norm is None else (WireFeature.ESTIMATED_CLIP_NORM,)
-
-    @property
-    def min_protocol(self) -> int:
-        """The oldest wire protocol whose machines know these settings."""
-        return find_min_protocol(self.wire_features)
-
     def requirements(self) -> Requirements:
         if not self.estimation_rounds % 1:
             return super().requirements()
@@ -127,8 +115,6 @@ class AdaptiveClip(Adaptive[Update, Bounded]):
     def facts(self) -> StageFacts:
         return replace(
             super().facts(),
-            min_protocol=self.min_protocol,
-            wire_features=self.wire_features,
             estimation_rounds=self.estimation_rounds,
             describe_estimation=self.describe_estimation,
             note_estimate=self.note_estimate,

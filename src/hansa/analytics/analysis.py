@@ -228,24 +228,11 @@ class Analysis(Protocol):
         # Doubled, because a dropout restarts the query.
         return Terms(rounds=2 * self._rounds, timeout=self.deadline, cohort=None, quorum=self.quorum)
 
-    @cached_property
-    def _wire_features(self) -> frozenset[WireFeature]:
-        studies = [query for query in self.subqueries if isinstance(query, Study)]
-        is_used = {
-            WireFeature.COMPOUND_QUERIES: self.is_compound,
-            WireFeature.TIGHT_NOISE: self.tight_noise,
-            WireFeature.STUDY_EXPOSURE: any(study.exposure for study in studies),
-            WireFeature.STUDY_EXPRESSIONS: any(study.expressions for study in studies),
-            WireFeature.RARE_TERMS: self.rare_terms == "omit",
-        }
-        return frozenset(feature for feature in is_used if is_used[feature])
-
     def facts(self) -> ProtocolFacts:
         return ProtocolFacts(
             lowest_quorum=self.quorum,
             waits_for="all" if self.is_compound else "all_if_secure",
             noise=NoiseFacts(budget=self.record_level_dp, count_answers=self.count_noisy_answers, bounds_persons=True),
-            wire_features=self._wire_features,
             analysis=AnalysisFacts(
                 list_subqueries=lambda: self.subqueries,
                 count_analyses=lambda: self.analysis_count,

@@ -44,7 +44,6 @@ class Folders:
         self._rows: dict[str, _CachedRow] = {}
         self._readers: dict[str, IncrementalReader] = {}
         self._lock = threading.Lock()
-        self.notice = ""
 
     def list_rows(self) -> list[RunRow]:
         """Return a row for each run, reading only the files that have changed. A corrupt run is listed as damaged."""

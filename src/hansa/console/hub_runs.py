@@ -48,11 +48,6 @@ class HubRuns:
         self._may_download_models = models
         self._rows = HubRows(credentials)
 
-    @property
-    def notice(self) -> str:
-        """Why the rows lack settings and metrics; empty if they have them."""
-        return self._rows.notice
-
     def list_rows(self) -> list[RunRow]:
         """Return the runs that the member may see.
 
@@ -219,15 +214,3 @@ class HubRun:
 def _list_answers(view: RunView) -> tuple[str, list[tuple[str, str]]]:
     """Return what the run waits for, and each invited party's answer."""
     return describe_wait(view), [(participant.party, participant.answer) for participant in view.participants]
-
-
-def _add_wait(run: SavedRun, view: RunView | None) -> SavedRun:
-    """Return an unfinished run with its real status, if its hub is of 0.2.0, whose files call every such run "running"."""
-    has_deployment_status = "deployment" in run.status  # which later hubs write
-    if view is None or has_deployment_status:
-        return run
-    if view.status in TERMINAL or run.status.get("status") in TERMINAL:
-        return run
-
-    deployment = {"started": view.status == "running", "waiting": describe_wait(view)}
-    return replace(run, status={**run.status, "status": view.status, "deployment": deployment})

@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING, TypeVar, final
 from hansa.core.assessment import OwnComparison
 from hansa.core.message import Message
 from hansa.core.site import LOG_FOLDER
-from hansa.core.wire_features import WireFeature
-from hansa.errors import ConfigError, HansaError, NotAuthorized, VersionMismatch
+from hansa.errors import ConfigError, HansaError, NotAuthorized
 
 if TYPE_CHECKING:
     from hansa.console.audit_files import AuditFiles
@@ -134,24 +133,8 @@ class Member:
             HansaError: the hub refuses, or cannot be reached.
         """
         from hansa.deployment import client
-        from hansa.deployment.wire import api, packets, versions
 
-        try:
-            return client.ask(self.credentials, request, answer)
-        except NotAuthorized:
-            if not self._is_guest:
-                raise
-
-            # A hub of 0.2.0 refuses a guest's requests other than reads, whatever the guest's permissions.
-            greeting = client.ask(self.credentials, api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
-            hub = versions.Peer(greeting.software, greeting.protocol)
-            if hub.supports(WireFeature.CONSOLE_REQUESTS) or isinstance(request, api.ListMembers):
-                raise
-
-            raise VersionMismatch(
-                f"the hub runs Hansa {hub.software}, where a console can only read for its members; upgrade the hub to"
-                " 0.3.0, or use the command line"
-            ) from None
+        return client.ask(self.credentials, request, answer)
 
     def may(self, verb: str, resource: str, owner: str = "") -> bool:
         """Return whether the hub allows this member an action on the federation, or on the run of ``owner``.
@@ -280,10 +263,7 @@ class Member:
         from hansa.deployment.node.refusals.messages import ListRefused, RefusedList
 
         self._require_owner()
-        try:
-            return owner_socket.ask(self._home, ListRefused(), RefusedList).runs
-        except VersionMismatch:  # the node has not been restarted since an upgrade
-            return ()
+        return owner_socket.ask(self._home, ListRefused(), RefusedList).runs
 
     def accept_change(self, run: str, digest: str) -> None:
         """Have the node apply the change with this digest, which admits a refused run.
@@ -305,10 +285,7 @@ class Member:
         from hansa.deployment.node import owner_socket
 
         self._require_owner()
-        try:
-            return owner_socket.ask(self._home, ListDefinitions(), DefinitionList).approvals
-        except VersionMismatch:  # the node has not been restarted since an upgrade, and so knows no definitions
-            return ()
+        return owner_socket.ask(self._home, ListDefinitions(), DefinitionList).approvals
 
     def approve_with_definitions(self, run: str) -> None:
         """Approve a run, and its definitions for later runs. Raises as :meth:`answer` does."""

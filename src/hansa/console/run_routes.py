@@ -52,9 +52,7 @@ def _list_runs(context: Context) -> str:
         columns=tuple(context.request.query_params.getlist("column")),
     )
     rows = context.view.list_rows()
-    notice = context.view.source.notice
-
-    return run_list.render_run_list(context.top, rows, notice, selection, context.page_number, PAGE_SIZE)
+    return run_list.render_run_list(context.top, rows, selection, context.page_number, PAGE_SIZE)
 
 
 def _show_run(context: Context) -> str:

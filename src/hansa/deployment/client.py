@@ -5,29 +5,27 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 from hansa.core.message import Message
-from hansa.core.wire_features import Peers, WireFeature
 from hansa.deployment.blocking import BlockingCall, run_blocking
 from hansa.deployment.identity.certificates import date
 from hansa.deployment.identity.credentials import Credentials, has_identity
 from hansa.deployment.identity.invitation import read_invitation
-from hansa.deployment.identity.names import HUB
 from hansa.deployment.process.address import Address, Route
 from hansa.deployment.process.listeners import require_free
 from hansa.deployment.transport import hub_client
 from hansa.deployment.transport.late_renewal import renew_expired
 from hansa.deployment.transport.settings import apply_node_network
 from hansa.deployment.transport.user_renewal import renew_if_due, renewing, replace_key
-from hansa.deployment.wire import api, packets, versions
-from hansa.deployment.wire.catalogue import CommonProtocol, FindCommonProtocol, ListNodes, NodeEntry, NodeList
+from hansa.deployment.wire import api
+from hansa.deployment.wire.catalogue import ListNodes, NodeEntry, NodeList
 from hansa.deployment.wire.fleet_releases import ReleaseFile
 from hansa.deployment.wire.request_checks import check_request
-from hansa.errors import ConfigError, IdentityError, LinkError, NotAuthorized, VersionMismatch
+from hansa.errors import ConfigError, IdentityError, LinkError, VersionMismatch
 
 RECONNECT_TIMEOUT: Final = 120.0
 """Seconds of continuous outage after which :func:`watch` gives up."""
@@ -189,23 +187,13 @@ def resume(credentials: Credentials, run: str, *, parties: Sequence[str] = (), m
     """Resume a run, and return the ID of the run that continues; see :class:`~hansa.deployment.wire.api.ResumeWithParties`.
 
     Raises:
-        VersionMismatch: the parties are to change, and the hub is too old for that.
         HansaError: as for :func:`ask`.
     """
     if not parties and min_parties is None:
         return ask(credentials, api.ResumeRun(run), api.Submitted).run
 
     check_request(api.Submit("", parties=tuple(parties), least=min_parties or 0))
-    require_hub_support(credentials, WireFeature.CHANGED_PARTIES)
     return ask(credentials, api.ResumeWithParties(run, tuple(parties), min_parties), api.Submitted).run
-
-
-def require_hub_support(credentials: Credentials, feature: WireFeature) -> None:
-    """Raise ``VersionMismatch`` unless the hub has a feature."""
-    greeting = ask(credentials, api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
-    hub = versions.Peer(greeting.software, greeting.protocol)
-    if not hub.supports(feature):
-        raise VersionMismatch(versions.explain_outdated_hub(hub, feature))
 
 
 def find_run(credentials: Credentials, prefix: str, *, on_newest: Callable[[str], None] | None = None) -> api.RunView:
@@ -298,18 +286,12 @@ def list_nodes(credentials: Credentials) -> list[NodeEntry]:
     """Return the federation's nodes, each with the published datasets that the caller may see.
 
     Raises:
-        VersionMismatch: the hub has no data catalogue.
         HansaError: as for :func:`ask`.
     """
 
     async def fetch_pages() -> list[NodeEntry]:
         nodes: list[NodeEntry] = []
         async with hub_client.calling(credentials) as hub:
-            greeting = await hub.ask(api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
-            peer = versions.Peer(greeting.software, greeting.protocol)
-            if not peer.supports(WireFeature.CATALOGUE):
-                raise VersionMismatch(versions.explain_outdated_hub(peer, WireFeature.CATALOGUE))
-
             while True:
                 last_name = nodes[-1].name if nodes else ""
                 page = await hub.ask(ListNodes(last_name), NodeList)
@@ -422,13 +404,3 @@ def join(home: Path, token: str) -> Credentials:
         Unreachable: the hub does not answer.
     """
     return run_blocking(hub_client.join(home, read_invitation(token), time.time()))
-
-
-def all_support(credentials: Credentials, nodes: Collection[str], feature: WireFeature) -> bool:
-    """Return whether the hub and these nodes are known to support a feature."""
-    try:
-        require_hub_support(credentials, feature)
-        common = ask(credentials, FindCommonProtocol(tuple(sorted(set(nodes) - {HUB}))), CommonProtocol)
-    except ConfigError, NotAuthorized, VersionMismatch:  # the hub will say if these prevent the run
-        return False
-    return Peers(common.protocol).support(feature)

@@ -19,7 +19,6 @@ from hansa.config import registry, schema
 from hansa.config.maturity import select_okamoto_uchiyama, select_published
 from hansa.config.toml import read_toml_text
 from hansa.core.pipeline import stages
-from hansa.core.wire_features import NEWEST_PROTOCOL
 from hansa.data import FederatedData
 from hansa.deployment.blocking import run_blocking
 from hansa.deployment.guard.data_floors import require_floors
@@ -37,7 +36,7 @@ from hansa.deployment.hub.published_variants import (
 from hansa.deployment.identity.coordinator_names import make_coordinator_name
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.machine.settings import NodeSettings, parse, template_node
-from hansa.deployment.wire.packets import Offer, OfferWithBundle
+from hansa.deployment.wire.packets import Offer
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE, summary_of
 from hansa.deployment.wire.reasons import DatasetNotBound, Obstacle, format_obstacles
 from hansa.deployment.wire.worker_messages import Described, Unusable
@@ -173,7 +172,7 @@ class OfflineNode:
             certificates={},
             seconds=0.0,
         )
-        return offer if plan.bundle is None else OfferWithBundle(**structs.asdict(offer), bundle=plan.bundle.encoded)
+        return offer if plan.bundle is None else structs.replace(offer, bundle=plan.bundle.encoded)
 
     def _examine(self, offer: Offer, described: Described, site: str) -> list[Obstacle]:
         """Return the obstacles that need no rows. The simulation's data stands in for the node's binding."""
@@ -181,7 +180,7 @@ class OfflineNode:
         obstacles = list_offer_obstacles(self._settings, offer, described, site, is_rehearsal=True)
         if needs_hold(self._policy, offer, described, site):
             with collect_into(obstacles):
-                require_holdable(self._policy, offer, described, NEWEST_PROTOCOL)
+                require_holdable(self._policy, offer, described)
 
         return [obstacle for obstacle in obstacles if not isinstance(obstacle, DatasetNotBound)]
 

@@ -293,19 +293,11 @@ class ModelEvaluation(Protocol):
 
     def facts(self) -> ProtocolFacts:
         other = ScoredModel(weights=self.other_weights, signature=self.other_signature) if self.other_name else None
-        is_needed = {
-            WireFeature.MODEL_EVALUATION: True,
-            WireFeature.SPLIT_KEYS: self.keeps_parts,
-            WireFeature.MODEL_COMPARISON: other is not None,
-            WireFeature.SUBGROUP_EVALUATION: bool(self.by),
-            WireFeature.OWN_METRICS: self.uses_own_metrics,
-        }
         return ProtocolFacts(
             lowest_quorum=self.quorum,
             waits_for="all_if_secure",
             batches=BatchFacts(sampling="full"),
             scored_model=ScoredModel(weights=self.weights, signature=self.signature, other=other, by=self.by),
-            wire_features=frozenset(feature for feature, needed in is_needed.items() if needed),
         )
 
     def _check_other_model(self) -> None:

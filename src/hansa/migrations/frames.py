@@ -29,7 +29,6 @@ from hansa.errors import MalformedMessage, MessageError
 Fields: TypeAlias = dict[str, Any]
 
 _CLASSES: Final = {
-    "hansa.api.event/1": "hansa.deployment.wire.api:EventV1",
     "hansa.api.fetch/1": "hansa.deployment.wire.api:Fetch",
     "hansa.api.member-list/1": "hansa.deployment.wire.api:MemberList",
     "hansa.api.submit/1": "hansa.deployment.wire.api:Submit",
@@ -37,7 +36,6 @@ _CLASSES: Final = {
     "hansa.computed/1": "hansa.core.replay:Computed",
     "hansa.contribution/1": "hansa.aggregation.contributions:Contribution",
     "hansa.control.approve/1": "hansa.deployment.node.owner_messages:Approve",
-    "hansa.control.asked-list/1": "hansa.deployment.node.owner_messages:AskedList",
     "hansa.control.kept-list/1": "hansa.deployment.node.owner_messages:KeptList",
     "hansa.control.offer/1": "hansa.deployment.wire.packets:Offer",
     "hansa.control.report/1": "hansa.deployment.wire.packets:Report",
@@ -57,7 +55,6 @@ _CLASSES: Final = {
 
 _NESTING: Final = frozenset(
     {
-        "hansa.api.event/1",
         "hansa.control.kept-list/1",
         "hansa.control.report/1",
         "hansa.link.sending/1",
@@ -262,7 +259,6 @@ def _convert_kept_list(fields: Fields, order: BufferOrder | None) -> Fields:
 
 
 _CONVERSIONS: Final[Mapping[str, Callable[[Fields, BufferOrder | None], Fields]]] = {
-    "hansa.api.event/1": _convert_progress,
     "hansa.computed/1": _convert_computed,
     "hansa.control.kept-list/1": _convert_kept_list,
     "hansa.control.report/1": _convert_progress,

@@ -6,7 +6,6 @@ The text here is frozen, and must not follow today's notes.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
 from typing import Final
 
 from hansa.core.codes import Code
@@ -18,7 +17,6 @@ from hansa.core.round_notes import (
     RoundNote,
     RoundSkipped,
     TreesChanged,
-    join_notes,
     make_note,
 )
 
@@ -54,16 +52,6 @@ def _parse_code(note: str) -> Code | None:
     if note.startswith("min_rows: "):
         return TreesChanged((re.sub(r"\d+", "", note),))
     return None
-
-
-def restore_note_wording(notes: Iterable[RoundNote]) -> str:
-    """Return the joined text for an earlier hub, which fails a run if every round has the words of a skipped one."""
-    restored = []
-    for note in notes:
-        restored.append(note)
-        if isinstance(note.code, RoundSkipped) and _MODEL_STAYS not in str(note):
-            restored.append(RoundNote("", _MODEL_STAYS))
-    return join_notes(restored)
 
 
 PARSE_NOTES.provide(parse_notes)

@@ -11,45 +11,11 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 import msgspec
-from msgspec import UNSET
-from msgspec.structs import replace
 
-from hansa.migrations.statements import downgrade_claim
 from hansa.privacy.statement_record import Statement
 
 _ADDED_FIELDS: Final = ("facts", "leaks", "leak_remedy", "two_site_leaks", "idle_protections", "guarantee_alone")
 _ADDED_DISCLOSURE_FIELDS: Final = ("sender_roles", "content_kind")
-
-
-def remove_facts(statement: Statement) -> Statement:
-    """Return a statement with only the fields that 0.6.0 can decode."""
-    ancestors = []
-    for ancestor in statement.ancestors:
-        claims = None if ancestor.claims is None else tuple(map(downgrade_claim, ancestor.claims))
-        ancestors.append(replace(ancestor, claims=claims))
-
-    return replace(
-        remove_details(statement),
-        dp=tuple(map(downgrade_claim, statement.dp)),
-        visibility=statement.visibility,
-        warnings=statement.warnings,
-        constructions=statement.constructions,
-        ancestors=tuple(ancestors),
-        fingerprints=statement.fingerprints,
-    )
-
-
-def remove_details(statement: Statement) -> Statement:
-    """Return a statement with only the fields that 0.2.0 can decode."""
-    return Statement(
-        method=statement.method,
-        model=statement.model,
-        disclosures=tuple(replace(each, sender_roles=UNSET, content_kind=UNSET) for each in statement.disclosures),
-        protections=statement.protections,
-        guarantee=statement.guarantee,
-        threats=statement.threats,
-        settings=statement.settings,
-    )
 
 
 def store_statement(statement: Statement) -> dict[str, Any]:

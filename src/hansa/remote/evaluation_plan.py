@@ -31,11 +31,9 @@ from hansa.errors import ConfigError
 from hansa.horizontal.model_evaluation import ModelEvaluation, Rows
 from hansa.plan import Plan
 from hansa.plan.preparation import (
-    AUTO,
     BENDS,
     NON_NEGATIVE,
     get_stated_options,
-    has_site_keys,
     has_split_key,
     is_vertical,
     may_read_table,
@@ -198,11 +196,7 @@ def make_plan(model: FinishedModel, *, rows: Rows = "auto", target: str = "", si
     if artifact.signature.targets:
         definitions["targets"] = artifact.signature.targets
 
-    # If no site scores its held-out rows, the split does not matter, and must not keep earlier releases out of the run.
     preparation = _choose_preparation(model, study)
-    holds_out_rows = not sites or any(map(protocol.holds_out, sites))
-    if training is not None and has_site_keys(training) and not holds_out_rows:
-        preparation["split_key"] = AUTO
 
     return Plan(
         protocol,

@@ -199,7 +199,7 @@ class RemoteRun(RunWithoutPartyRecords, NotAnEstimator):
 
     @property
     def data_versions(self) -> dict[str, list[str]]:
-        """The versions of each machine's data that the run used, in order. A node before release 0.4.0 reports none."""
+        """The versions of each machine's data that the run used, in order."""
         return list_data_versions(self.provenance.fingerprints)
 
     @property

@@ -8,15 +8,13 @@ from tempfile import TemporaryDirectory
 
 from hansa.artifacts import model_file
 from hansa.config.plan_files import content_of
-from hansa.core.wire_features import WireFeature
 from hansa.data.forms import check_options
 from hansa.deployment import client
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.wire import api
 from hansa.deployment.wire.catalogue import NodeEntry
 from hansa.deployment.wire.fleet_releases import FindServed, FleetModels
-from hansa.deployment.wire.plan_features import find_wire_needs
-from hansa.errors import ConfigError, NotAuthorized, PlanError, VersionMismatch, join_names
+from hansa.errors import ConfigError, NotAuthorized, PlanError, join_names
 from hansa.plan.embeddings import list_embedding_warnings
 from hansa.plan.fleet_services import LIST_SUBMISSION_NOTES
 from hansa.remote.coordinator import runs as coordinated_runs
@@ -62,15 +60,11 @@ def submit_source(credentials: Credentials, source: PlanSource, build_model: boo
         HansaError: the plan's files are invalid, or the hub rejects it.
     """
     source = fix_roster(credentials, source, notify)
-    _require_newest_features(credentials, source)
     with TemporaryDirectory(prefix="hansa-") as scratch:
         if source.population:
-            client.require_hub_support(credentials, WireFeature.FLEETS)
             _warn_of_fresh_start(credentials, source, notify)
             source = _fetch_input_models(credentials, source, Path(scratch), notify)
 
-        if source.has_driver:
-            client.require_hub_support(credentials, WireFeature.DRIVERS)
         if source.is_coordinated_here:
             source = _fetch_input_models(credentials, source, Path(scratch), notify)
 
@@ -86,26 +80,10 @@ def submit_source(credentials: Credentials, source: PlanSource, build_model: boo
         return client.submit(credentials, request, files)
 
 
-def _require_newest_features(credentials: Credentials, source: PlanSource) -> None:
-    """Check that the hub has the plan's features of 0.7.0 and later. An older hub would only report an unknown setting."""
-    if source.plan is None:
-        return
-
-    _, names = find_wire_needs(source.plan)
-    for name in names:
-        if WireFeature[name].protocol >= WireFeature.PROPOSED_TREES.protocol:
-            client.require_hub_support(credentials, WireFeature[name])
-
-
 def _warn_of_fresh_start(credentials: Credentials, source: PlanSource, notify: Notify) -> None:
     """Say so if a fleet's plan starts from a new model although the population's apps have one."""
     plan = source.plan
     if plan is None or "learner" not in plan.protocol.uses or plan.inputs.keys() & {"model", "layers"}:
-        return
-
-    try:
-        client.require_hub_support(credentials, WireFeature.ROUND_RELEASES)
-    except VersionMismatch:
         return
 
     served = client.ask(credentials, FindServed(source.population), FleetModels).models
@@ -172,12 +150,12 @@ def _find_own_run(credentials: Credentials, input_name: str, reference: str) -> 
 
 
 def _list_nodes(credentials: Credentials) -> list[NodeEntry]:
-    """Return the data catalogue; empty if the hub is too old to have one, or this member may not read it."""
+    """Return the data catalogue; empty if this member may not read it."""
     if credentials.identity.kind not in ("submitter", "operator"):  # Submitting reports that it may not.
         return []
     try:
         return client.list_nodes(credentials)
-    except VersionMismatch, NotAuthorized:
+    except NotAuthorized:
         return []
 
 

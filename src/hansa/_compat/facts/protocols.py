@@ -17,7 +17,6 @@ from hansa.core.protocol.facts import (
     VerticalFacts,
 )
 from hansa.core.protocol.lookup import ADAPT_PROTOCOL_FACTS
-from hansa.core.wire_features import WireFeature
 
 
 def adapt_protocol_facts(protocol: Any) -> ProtocolFacts:
@@ -69,7 +68,6 @@ def derive_protocol_facts(protocol: Any, inherited: ProtocolFacts) -> ProtocolFa
         noise=_derive_noise(protocol),
         constructions=constructions,
         key_level=_derive_key_level(protocol),
-        wire_features=inherited.wire_features | _derive_wire_features(protocol),
         analysis=_derive_analysis(protocol),
         vertical=_derive_vertical(protocol, inherited.vertical),
         fleet=FleetFacts(
@@ -128,15 +126,6 @@ def _derive_key_level(protocol: Any) -> tuple[str, KeyLevel] | None:
                 return setting, level
 
     return None
-
-
-def _derive_wire_features(protocol: Any) -> set[WireFeature]:
-    features = set()
-    if getattr(protocol, "verify_norms", False) or getattr(protocol, "prefix", False):
-        features.add(WireFeature.FLEET_OPTIONS)
-    if getattr(protocol, "is_compound", False):
-        features.add(WireFeature.COMPOUND_QUERIES)
-    return features
 
 
 def _derive_analysis(protocol: Any) -> AnalysisFacts:

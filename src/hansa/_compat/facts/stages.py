@@ -19,8 +19,6 @@ def adapt_stage_facts(stage: object) -> StageFacts:
     return StageFacts(
         name=getattr(stage, "called", ""),
         min_parties=getattr(stage, "min_parties", 0),
-        min_protocol=getattr(stage, "min_protocol", 1),
-        wire_features=getattr(stage, "wire_features", ()),
         allows_two_parties=getattr(stage, "two_parties", None),
         layer_groups=getattr(stage, "layer_groups", ()),
         sparsifies=getattr(stage, "sparsifies", False),

@@ -31,7 +31,6 @@ from hansa.core.privacy.threat_model import THE_SERVER, Harm, Leak, ThreatModel
 from hansa.core.protocol import Aggregation, Collected, CollectRequest, RoundContext, StageState
 from hansa.core.terms import Terms
 from hansa.core.update import Bounded, Mean
-from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError
 
 THREAT_MODEL: Final = ThreatModel(
@@ -126,10 +125,6 @@ class HelperSum(Aggregation[Bounded, Mean[Bounded]]):
     @property
     def needs_synchronous_rounds(self) -> bool:
         return True
-
-    @property
-    def wire_features(self) -> Sequence[WireFeature]:
-        return (WireFeature.FLEETS, WireFeature.FLEET_OPTIONS) if self.server_noise else (WireFeature.FLEETS,)
 
     def requirements(self) -> Requirements:
         """Return how the stage weights the devices."""

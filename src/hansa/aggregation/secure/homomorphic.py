@@ -25,7 +25,6 @@ from hansa.core.protocol import Aggregation, Collected, RoundContext
 from hansa.core.stated_settings import records_own_arguments
 from hansa.core.terms import Terms
 from hansa.core.update import Mean
-from hansa.core.wire_features import WireFeature
 from hansa.crypto.he.rlwe import MAX_MODULUS_BITS, Level
 from hansa.crypto.secagg.key_committee import signature_quorum
 from hansa.crypto.secagg.thresholds import MIN_CLIENTS, count_corrupt
@@ -128,12 +127,6 @@ class EncryptedSum(CommitteeSum[S]):
             f"{clause}; but the server must follow the protocol (semi-honest), and together with the first party by name,"
             " which makes the key, it could read every update"
         )
-
-    @property
-    def wire_features(self) -> Sequence[WireFeature]:
-        if self.scheme == "paillier":
-            return (*super().wire_features, WireFeature.PAILLIER_SUM)
-        return super().wire_features
 
     @property
     def carries_extras(self) -> bool:

@@ -42,7 +42,6 @@ from hansa.core.protocol import NOTHING, Aggregation, Collected, CollectRequest,
 from hansa.core.rng import Key
 from hansa.core.terms import Terms
 from hansa.core.update import Bounded, Mean, Update
-from hansa.core.wire_features import WireFeature
 from hansa.crypto.secagg.thresholds import MIN_CLIENTS
 from hansa.errors import ConfigError, QuorumNotReached
 
@@ -139,10 +138,6 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
         """Whether the clients verify each other's signatures."""
         return True
 
-    @property
-    def wire_features(self) -> Sequence[WireFeature]:
-        return self._secagg.wire_features
-
     def requirements(self) -> Requirements:
         return self.rule.requirements()
 
@@ -150,7 +145,6 @@ class SecureGroups(Stage, Aggregation[Bounded, Mean[Update]]):
         return dataclasses.replace(
             super().facts(),
             min_parties=self.min_parties,
-            wire_features=self.wire_features,
             rejects_noise=self.noise_hint,
             make_plaintext_input=self.make_plaintext_input,
             describe_rounding=self.describe_rounding,

@@ -123,7 +123,6 @@ from hansa.core.protocol import Aggregation, Collected, CollectRequest, Excused,
 from hansa.core.stated_settings import records_own_arguments
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Discretized, Mean
-from hansa.core.wire_features import WireFeature
 from hansa.crypto.primitives.key_agreement import public_key
 from hansa.crypto.secagg import placeholders
 from hansa.crypto.secagg.pairwise_masks import (
@@ -340,15 +339,6 @@ class SecureSum(SecureSumBase[S]):
                 " total. Without max_weight this takes 64 bits per coordinate"
             )
         return super().weighting
-
-    @property
-    def wire_features(self) -> Sequence[WireFeature]:
-        if self.weights == "examples" and self.max_weight is None:
-            return (*super().wire_features, WireFeature.UNCAPPED_WEIGHTS)
-        if self.follows_algorithm:
-            # Earlier releases give all clients equal weight.
-            return (*super().wire_features, WireFeature.ALGORITHM_AWARE_STAGES)
-        return super().wire_features
 
     def summands(self, cohort: int) -> int:
         """Return the maximum number of clients in one sum; a larger cohort is split into groups."""

@@ -65,7 +65,6 @@ from hansa.core.stated_settings import RecordsSettings
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.core.update import Bounded, Discretized, Mean
-from hansa.core.wire_features import WireFeature
 from hansa.crypto.primitives.key_agreement import check_public_key
 from hansa.crypto.secagg.thresholds import MIN_CLIENTS, count_corrupt, count_honest, min_summands
 from hansa.errors import ConfigError, IdentityError, MessageError, QuorumNotReached, RunError, SealError
@@ -228,7 +227,6 @@ class SecureSumBase(RecordsSettings, Stage, Aggregation[S, Mean[S]]):
         return replace(
             super().facts(),
             min_parties=self.min_parties,
-            wire_features=self.wire_features,
             max_colluding_fraction=self.max_colluding_fraction,
             max_weight=self.max_weight,
             weighting=self.weighting,
@@ -251,11 +249,6 @@ class SecureSumBase(RecordsSettings, Stage, Aggregation[S, Mean[S]]):
     def signed(self) -> bool:
         """Whether the clients verify each other's signatures."""
         return True
-
-    @property
-    def wire_features(self) -> Sequence[WireFeature]:
-        # Protocol 1 took its thresholds from the server's roster, and signed keys under other labels.
-        return (WireFeature.SECURE_AGGREGATION,)
 
     def honest(self, contributions: int) -> int:
         """Return the minimum number of honest clients among ``contributions``."""

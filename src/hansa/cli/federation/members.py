@@ -366,14 +366,9 @@ def members(home: Home = None, json: Json = False) -> None:
 
     rows = []
     for member in roster:
-        version = member.software
-        # A hub of 0.2.0 passes on what its nodes announce, and both of these releases announce 0.1.0.
-        if member.state == "connected" and version == "0.1.0":
-            version = "0.1.0 or 0.2.0"
-
         expires = date(member.expires)
         last_seen = date(member.seen)
-        rows.append((member.name, member.kind, member.state, version, expires, last_seen, member.fingerprint))
+        rows.append((member.name, member.kind, member.state, member.software, expires, last_seen, member.fingerprint))
 
     show(table(rows, ("name", "kind", "state", "version", "certificate expires", "last seen", "fingerprint")))
 

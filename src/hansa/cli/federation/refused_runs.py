@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from hansa.cli.home import hint, same_home
 from hansa.cli.output import emit, show
 from hansa.core.escaping import printable, unmistakable
-from hansa.errors import ConfigError, VersionMismatch
+from hansa.errors import ConfigError
 
 if TYPE_CHECKING:
     from hansa.deployment.node.refusals.messages import ProposedChange, RefusedRun
@@ -19,12 +19,7 @@ def print_refused(home_dir: Path, home: Path | None) -> None:
     """Print the latest refused run that a change of ``node.toml`` would admit, or that needs a sandbox."""
     from hansa.deployment.wire.reasons import NO_SANDBOX
 
-    try:
-        runs = _list_refused(home_dir)
-    except VersionMismatch:  # the node has not been restarted since an upgrade
-        return
-
-    for refused in runs:
+    for refused in _list_refused(home_dir):
         if refused.reasons[0].endswith(NO_SANDBOX):
             show("")
             show(printable(f"Refused {refused.run[:6]} of {refused.submitter}: {refused.reasons[0]}", 4000))

@@ -11,26 +11,15 @@ from hansa.cli.home import hint
 from hansa.cli.output import show
 from hansa.config.plan_files import content_of
 from hansa.core.message import encode
-from hansa.core.wire_features import WireFeature
 from hansa.deployment import client
 from hansa.deployment.identity import Credentials
-from hansa.deployment.wire import api, packets, versions
 from hansa.deployment.wire import fleet_releases as wire
-from hansa.errors import ConfigError, VersionMismatch
+from hansa.errors import ConfigError
 
 
 def release_run(credentials: Credentials, run: str, round: int | None) -> Sequence[wire.FleetModel]:
     """Release a model of a run, unless ``run`` is empty, and return the hub's models."""
-    greeting = client.ask(credentials, api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
-    hub = versions.Peer(greeting.software, greeting.protocol)
-    if hub.supports(WireFeature.ROUND_RELEASES):
-        return client.ask(credentials, wire.ReleaseRound(run, round), wire.ScoredModels).models
-
-    if round is not None:
-        raise VersionMismatch(versions.explain_outdated_hub(hub, WireFeature.ROUND_RELEASES))
-    if not hub.supports(WireFeature.FLEET_RELEASES):
-        raise VersionMismatch(f"the hub runs Hansa {greeting.software[:40]}, and releases need 0.5.0: upgrade the hub")
-    return client.ask(credentials, wire.ReleaseModel(run), wire.FleetModels).models
+    return client.ask(credentials, wire.ReleaseRound(run, round), wire.ScoredModels).models
 
 
 def release_file(credentials: Credentials, file: Path, plan_file: Path) -> Sequence[wire.FleetModel]:
@@ -41,7 +30,6 @@ def release_file(credentials: Credentials, file: Path, plan_file: Path) -> Seque
 
     if not file.is_file():
         raise ConfigError(f"{file} is not a file; with --plan, name a model file, such as model.safetensors")
-    client.require_hub_support(credentials, WireFeature.ROUND_RELEASES)
 
     plan, _ = load_fleet_plan(plan_file)
     plan = replace(plan, inputs={"model": content_of(file)}, files={"model": file})

@@ -215,13 +215,11 @@ def _submit(
     """Submit the evaluation that ``make_plan_for`` returns for the invited sites, follow it, and fetch its run."""
     home_dir = home_of(home, "hansa evaluate")
     from hansa.cli.federation.watch import follow
-    from hansa.core.wire_features import WireFeature
     from hansa.deployment import client
     from hansa.remote.plan_source import list_names, read_source
     from hansa.remote.submission import submit_source
 
     credentials = client.credentials_at(home_dir)
-    client.require_hub_support(credentials, WireFeature.MODEL_EVALUATION)
     sites = list(dict.fromkeys(list_names(parties) or [node.name for node in client.list_nodes(credentials)]))
 
     source = read_source(make_plan_for(sites), (), hint).place(data=data, parties=sites)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 from starlette.responses import Response
 
 from hansa.console.routing import Context, Route, redirect
-from hansa.errors import ConfigError, IdentityError, MessageError, NotAuthorized, VersionMismatch
+from hansa.errors import ConfigError, IdentityError, NotAuthorized
 from hansa.presentation.templating import render_page
 
 if TYPE_CHECKING:
@@ -41,12 +41,7 @@ def _show_members(context: Context) -> str:
     member = context.view.member
     now = time.time()
     members = member.ask(api.ListMembers(), api.MemberList).members
-
-    try:
-        credentials = member.ask(api.ListCredentials(), api.CredentialList)
-    except MessageError, VersionMismatch:  # a hub of 0.2.0
-        credentials = api.CredentialList({}, ())
-
+    credentials = member.ask(api.ListCredentials(), api.CredentialList)
     return render_members(context.top, context.csrf_token, members, credentials, now)
 
 

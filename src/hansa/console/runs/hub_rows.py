@@ -13,11 +13,10 @@ import msgspec
 from hansa.artifacts.metric_series import is_quality_metric
 from hansa.artifacts.strict_json import finite
 from hansa.console.run_rows import RunRow, flatten_settings, select_primary
-from hansa.core.wire_features import WireFeature
 from hansa.deployment import client
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.store import TERMINAL
-from hansa.deployment.wire import api, packets, versions
+from hansa.deployment.wire import api
 from hansa.deployment.wire.summaries import MAX_RUNS, RunSummaries, RunSummary, SummarizeRuns
 from hansa.deployment.wire.waiting import describe_wait
 from hansa.learners.evaluation.metric_distribution import smaller_is_better
@@ -37,7 +36,6 @@ class HubRows:
         credentials: returns the member's credentials.
 
     Attributes:
-        notice: why the rows lack settings and metrics; empty if they have them.
     """
 
     def __init__(self, credentials: Callable[[], Credentials]) -> None:
@@ -47,7 +45,6 @@ class HubRows:
         self._views: dict[str, api.RunView] = {}
         self._rows: dict[str, RunRow] = {}
         self._lock = threading.Lock()
-        self.notice = ""
 
     def refresh(self) -> list[RunRow]:
         """Return the current rows, asking for the summaries of only those runs that have changed.
@@ -93,20 +90,7 @@ class HubRows:
         return all_views
 
     def _fetch_summaries(self, runs: Sequence[str]) -> dict[str, RunSummary]:
-        """Return the summaries of some runs, or none from a hub that is too old, which ``notice`` then explains."""
-        if not runs:
-            return {}
-
-        greeting = client.ask(self._credentials(), api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
-        hub = versions.Peer(greeting.software, greeting.protocol)
-        if not hub.supports(WireFeature.CONSOLE_REQUESTS):
-            self.notice = f"The hub runs Hansa {hub.release}. This table's data, settings and metrics need 0.3.0 there."
-            return {}
-
-        if self.notice:  # the hub was upgraded, so summarize the unchanged runs too
-            runs = list(dict.fromkeys([*runs, *self._views]))
-            self.notice = ""
-
+        """Return the summaries of some runs."""
         summaries: dict[str, RunSummary] = {}
         while runs:
             answer = client.ask(self._credentials(), SummarizeRuns(tuple(runs[:MAX_RUNS])), RunSummaries)

@@ -10,7 +10,6 @@ from hansa.core.message import Message
 from hansa.core.model.layers import LayerGroup
 from hansa.core.privacy.construction import Construction
 from hansa.core.tensor import Tensor
-from hansa.core.wire_features import WireFeature
 
 
 @final
@@ -25,9 +24,6 @@ class StageFacts:
     Args:
         name: the stage's name in messages; by default that of its class.
         min_parties: the smallest number of contributions that it can aggregate.
-        min_protocol: the oldest version of the network protocol that runs a client or server stage by the same rules. An
-            aggregation has a property of this name instead.
-        wire_features: what every machine of a run must support for it. Errors name these features.
         allows_two_parties: the value of its setting ``two_parties``, which a plan turns on for a cohort of two; None if it has
             no such setting.
         layer_groups: the groups of layers that it reads from the model's layout.
@@ -57,8 +53,6 @@ class StageFacts:
 
     name: str = ""
     min_parties: int = 0
-    min_protocol: int = 1
-    wire_features: Sequence[WireFeature] = ()
     allows_two_parties: bool | None = None
     layer_groups: Sequence[LayerGroup] = ()
     sparsifies: bool = False

@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple, final
 import numpy as np
 from msgspec import structs
 
-from hansa.core.capabilities import ClientWeights, get_stage_facts
+from hansa.core.capabilities import ClientWeights
 from hansa.core.extra_tensors import WithExtras
 from hansa.core.message import Message
 from hansa.core.party import Party
@@ -49,7 +49,6 @@ from hansa.core.protocol import (
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
 from hansa.core.update import Bounded, Noised, get_mean, reclip_half, sanitize_update
-from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError, MessageRefused
 
 _MAX_BYTES_PER_ELEMENT: Final = 16
@@ -222,14 +221,6 @@ class Pipeline(Aggregation[Any, Any]):
     @property
     def signed(self) -> bool:
         return self.core.signed
-
-    @property
-    def wire_features(self) -> Sequence[WireFeature]:
-        return [feature for part in self.parts for feature in get_stage_facts(part).wire_features]
-
-    @property
-    def min_protocol(self) -> int:
-        return max(self.core.min_protocol, *(get_stage_facts(part).min_protocol for part in self.parts))
 
     def honest(self, contributions: int) -> int:
         return self.core.honest(contributions)

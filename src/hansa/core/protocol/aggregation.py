@@ -28,7 +28,6 @@ from hansa.core.protocol.round_context import (
 from hansa.core.tensor import Tensor
 from hansa.core.terms import Terms
 from hansa.core.update import Credit, Seen
-from hansa.core.wire_features import WireFeature, find_min_protocol
 from hansa.errors import ConfigError
 
 
@@ -173,23 +172,13 @@ class Aggregation[X_in, Y_out](ABC):
         """Whether the contributors verify each other's signatures."""
         return False
 
-    @property
-    def wire_features(self) -> Sequence[WireFeature]:
-        """What every machine of a run must support to compute this aggregation by the same rules."""
-        return ()
-
-    @property
-    def min_protocol(self) -> int:
-        """The oldest version of the network protocol whose releases compute this aggregation by the same rules."""
-        return find_min_protocol(self.wire_features)
-
     def requirements(self) -> Requirements:
         """Return what the aggregation needs of the learner, and what it does with the clients' weights and updates."""
         return Requirements(update_handling=UpdateHandling("unknown", reason="may not compute the mean of the updates"))
 
     def facts(self) -> StageFacts:
         """Return what others need to know about the aggregation. In a pipeline, each stage has its own record."""
-        return StageFacts(wire_features=self.wire_features)
+        return StageFacts()
 
     def adapt_to_weights(self, weights: ClientWeights | None) -> Aggregation[X_in, Y_out]:
         """Return the aggregation as it runs for an algorithm with these weights. A plan calls this, and its digest is unaffected."""

@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from hansa.core.protocol.aggregation import Aggregation
     from hansa.core.table import Table
     from hansa.core.table.reading import Reading
-    from hansa.core.wire_features import WireFeature
 
 
 @final
@@ -248,7 +247,6 @@ class ProtocolFacts:
         constructions: the cryptographic and DP building blocks that it uses, beyond those of its registry entry, its
             scheme and its alignment. With None, a plugin that uses no aggregation counts as undeclared.
         key_level: the name and the value of its setting for the size of HE keys; None if it generates none.
-        wire_features: what every machine of a run must support for it. The hub leaves older nodes out.
         analysis, vertical, fleet: the facts that concern only one kind of job.
     """
 
@@ -291,9 +289,6 @@ class ProtocolFacts:
     noised_evaluation: NoisedEvaluation | None = None
     constructions: tuple[Construction, ...] | None = None
     key_level: tuple[str, KeyLevel] | None = None
-
-    # Compatibility
-    wire_features: frozenset[WireFeature] = frozenset()
 
     # Kinds of job
     analysis: AnalysisFacts = AnalysisFacts()

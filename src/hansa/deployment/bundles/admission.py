@@ -16,7 +16,7 @@ from hansa.config.bundles.format import Bundle
 from hansa.config.programs import LAUNCHER, Program
 from hansa.core.initial_model import SCHEME
 from hansa.deployment.bundles.settings import BundleSettings
-from hansa.deployment.wire.packets import Offer, OfferWithBundle
+from hansa.deployment.wire.packets import Offer
 from hansa.deployment.wire.plan_summary import is_command_line
 from hansa.deployment.wire.reasons import format_admit_command
 from hansa.deployment.wire.worker_messages import Described
@@ -40,9 +40,9 @@ def require_acceptable(
         PolicyRefused: the settings do not allow it.
         MessageRefused, ConfigError: the bundle is missing, unexpected or invalid.
     """
-    if bool(plan.bundle) != isinstance(offer, OfferWithBundle):
+    if bool(plan.bundle) != bool(offer.bundle):
         raise MessageRefused("invalid offer: it must carry a code bundle exactly if its plan names one")
-    if not isinstance(offer, OfferWithBundle):
+    if not offer.bundle:
         return
     if not settings.enabled:
         raise PolicyRefused(explain_disabled(offer))
@@ -126,13 +126,13 @@ def record_approval(table: BundleTable, offer: Offer, plan: Described | None) ->
 
 def record_baseline(table: BundleTable, offer: Offer, now: float) -> None:
     """Keep an accepted offer's bundle, if it has one, as the base of the next diff."""
-    if isinstance(offer, OfferWithBundle):
+    if offer.bundle:
         table.keep_baseline(offer.submitter, offer.data, offer.bundle, now)
 
 
 def make_entries(settings: BundleSettings, offer: Offer, programs: Mapping[str, Program]) -> dict[str, Any]:
     """Return the entries of a worker's binding with which it launches the node's programs, and an accepted offer's bundle."""
-    if not isinstance(offer, OfferWithBundle) or not settings.enabled:
+    if not offer.bundle or not settings.enabled:
         return {PROGRAMS: schema.write(programs)}
     return {BUNDLE: offer.bundle, PROGRAMS: schema.write({**programs, LAUNCHER: settings.choose_launcher()})}
 

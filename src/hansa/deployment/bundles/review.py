@@ -24,7 +24,6 @@ from hansa.deployment.bundles.source_diff import (
     escape_source,
 )
 from hansa.deployment.store import NodeRunTable
-from hansa.deployment.wire.packets import OfferWithBundle
 from hansa.errors import ConfigError
 
 _MAX_LISTED_LINES: Final = 10
@@ -153,7 +152,7 @@ def find_pending_bundle(
 
     offer = runs.offer(run)
     plan = runs.described(run)
-    if not isinstance(offer, OfferWithBundle) or plan is None:
+    if not offer.bundle or plan is None:
         return PendingBundle()
 
     allowlist = list_code(offer.data, offer.submitter, plan.summary.protocol)

@@ -96,7 +96,7 @@ class Directory:
     def _describe(self, node: str, kind: str, name: str) -> NodeEntry:
         """Return a node's entry as the caller sees it. A submitter sees only the datasets that it may use."""
         stored = self._get(node)
-        catalogue = Catalogue() if stored is None else decode(stored.frame, Catalogue)
+        catalogue = Catalogue() if stored is None else decode(stored.frame, Catalogue, own=True)
         datasets = tuple(
             publication.dataset
             for publication in catalogue.publications

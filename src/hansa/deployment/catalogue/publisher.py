@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 import json
 import math
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from hashlib import sha256
 from typing import Final, NamedTuple, final
 
@@ -20,7 +20,6 @@ from msgspec import structs
 
 from hansa.core.message import decode, encode, wire_size
 from hansa.core.platforms import FileVersion
-from hansa.core.wire_features import WireFeature
 from hansa.data.site.binding import Binding
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.guard.policy import ANY, Policy
@@ -31,9 +30,8 @@ from hansa.deployment.process.background import report_failure
 from hansa.deployment.process.logs import Log
 from hansa.deployment.store import Database, Mailbox
 from hansa.deployment.store.tables.catalogues import CatalogueTable, StoredCatalogue
-from hansa.deployment.wire import packets, versions
+from hansa.deployment.wire import packets
 from hansa.deployment.wire.catalogue import MAX_CATALOGUE_BYTES, MAX_SUBMITTERS, Catalogue, DatasetEntry, Publication
-from hansa.deployment.wire.versions import explain_outdated_hub
 from hansa.deployment.worker.data.binding import SCHEMA, stat_files
 from hansa.errors import HansaError
 
@@ -70,7 +68,7 @@ class Publisher:
         settings: returns the node's current settings.
         workers: read the datasets.
         database, mailbox, audit, log: those of the node.
-        hub_version: returns the hub's version, once the node is connected.
+        connected: is set while the node is connected to its hub.
         clock: returns the POSIX time.
     """
 
@@ -82,7 +80,7 @@ class Publisher:
         mailbox: Mailbox,
         audit: AuditLog,
         log: Log,
-        hub_version: Callable[[], Awaitable[versions.Peer]],
+        connected: asyncio.Event,
         clock: Callable[[], float],
     ) -> None:
         self._settings = settings
@@ -91,7 +89,7 @@ class Publisher:
         self._mailbox = mailbox
         self._audit = audit
         self._log = log
-        self._hub_version = hub_version
+        self._connected = connected
         self._clock = clock
         self._described: dict[str, _Described] = {}
         self._due = asyncio.Event()  # set by `refresh`; it wakes `run`, and abandons a build in progress
@@ -119,8 +117,7 @@ class Publisher:
 
             # If the settings changed during a slow read, its result may hold a dataset that is withdrawn by now.
             if not self._due.is_set():
-                catalogue, hub = building.result()
-                self._send(catalogue, hub)
+                self._send(building.result())
 
     async def _wait_until_due(self) -> None:
         """Wait for a refresh or, if any dataset is published, until its files are to be checked again."""
@@ -129,8 +126,8 @@ class Publisher:
             async with asyncio.timeout(interval):
                 await self._due.wait()
 
-    async def _build(self) -> tuple[Catalogue, versions.Peer]:
-        """Send a preliminary catalogue, then read the published datasets; return their catalogue and the hub's version."""
+    async def _build(self) -> Catalogue:
+        """Send a preliminary catalogue, then read the published datasets; return their catalogue once it can be sent."""
         settings = self._settings()
         published = {name: binding for name, binding in sorted(settings.data.items()) if binding.publish}
         self._described = {name: cached for name, cached in self._described.items() if name in published}
@@ -149,10 +146,12 @@ class Publisher:
         if stored is not None:
             reusable = _list_reusable_entries(stored, settings.policy)
             entries = [self._get_unread(name, binding, reusable.get(name)) for name, binding in published.items()]
-            self._send(assemble(entries), await self._hub_version())
+            await self._connected.wait()
+            self._send(assemble(entries))
 
         entries = [await self._describe(name, binding) for name, binding in published.items()]
-        return assemble(entries), await self._hub_version()
+        await self._connected.wait()
+        return assemble(entries)
 
     def _get_unread(self, name: str, binding: Binding, stored: DatasetEntry | None) -> DatasetEntry:
         """Return a dataset's entry without reading the dataset.
@@ -217,29 +216,17 @@ class Publisher:
 
         return catalogue
 
-    def _send(self, catalogue: Catalogue, hub: versions.Peer) -> None:
+    def _send(self, catalogue: Catalogue) -> None:
         """Send a catalogue to the hub if it has changed, or must be sent again."""
         must_resend = self._must_resend
         self._must_resend = False
 
-        if not hub.supports(WireFeature.CATALOGUE_SHARING):
-            publications = [
-                structs.replace(each, dataset=each.dataset.without_sharing()) for each in catalogue.publications
-            ]
-            catalogue = Catalogue(tuple(publications), catalogue.complete)
-
         stored = self._table.get(_THIS_NODE)
         frame = encode(catalogue)
-        previous = Catalogue() if stored is None else decode(stored.frame, Catalogue)
+        previous = Catalogue() if stored is None else decode(stored.frame, Catalogue, own=True)
         has_published = stored is not None
         has_changed = catalogue != previous
         if not has_changed and not (must_resend and has_published):
-            return
-
-        if not hub.supports(WireFeature.CATALOGUE):
-            if must_resend:
-                reason = explain_outdated_hub(hub, WireFeature.CATALOGUE)
-                report_failure("catalogue", "datasets not published", reason)
             return
 
         if has_changed:
@@ -288,7 +275,7 @@ def _list_reusable_entries(stored: StoredCatalogue, policy: Policy) -> dict[str,
     """Return by name the entries of the last sent catalogue whose submitters are the same under ``policy``."""
     return {
         publication.dataset.name: publication.dataset
-        for publication in decode(stored.frame, Catalogue).publications
+        for publication in decode(stored.frame, Catalogue, own=True).publications
         if publication.submitters == _list_submitters(policy, publication.dataset.name)
     }
 

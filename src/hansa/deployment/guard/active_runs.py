@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Any, final
 
 from hansa.core.protocol import Withdraw
-from hansa.core.wire_features import WireFeature
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.bundles import admission
 from hansa.deployment.guard import driver_runs
@@ -45,9 +44,8 @@ from hansa.deployment.machine.supervisor import RunSpec, Supervisor
 from hansa.deployment.process.logs import Log
 from hansa.deployment.store import Journal, NodeRunTable
 from hansa.deployment.transport.direct_links import DirectLinks
-from hansa.deployment.wire import packets, versions
-from hansa.deployment.wire.packets import Absences, End, Offer, Start, StartWithSchema, Trouble
-from hansa.deployment.wire.plan_summary import DRIVER_ROLE
+from hansa.deployment.wire import packets
+from hansa.deployment.wire.packets import Absences, End, Offer, Start, Trouble
 from hansa.deployment.wire.reasons import DataChanged
 from hansa.deployment.wire.worker_messages import Described, Failed, Ready
 from hansa.deployment.worker.data import output_checks
@@ -58,7 +56,7 @@ from hansa.deployment.worker.data.binding import (
     make_shape_entries,
     make_signature_entries,
 )
-from hansa.errors import HansaError, PolicyRefused, StoreError, VersionMismatch
+from hansa.errors import HansaError, PolicyRefused, StoreError
 
 
 @final
@@ -170,7 +168,7 @@ class ActiveRuns:
             return
 
         spec = self._build_spec(offer, start, described)
-        self._active[run] = ActiveRun(spec, start.addresses, described.classes, has_driver=bool(described.driver))
+        self._active[run] = ActiveRun(spec, start.addresses, described.classes)
         self._supervisor.begin(spec)
         self.clocks.begin(run, described)
 
@@ -187,10 +185,6 @@ class ActiveRuns:
         Raises:
             HansaError: this node cannot take part after all.
         """
-        if versions.began_under_old_rules(described):
-            cause = versions.explain_upgraded(described, self._name)
-            raise VersionMismatch(f"{cause}: upgrade the hub and the other nodes too")
-
         require_as_offered(start, offer, self._name)
         # The policy is checked again, because the run may start with fewer parties than were offered.
         self._check_policy(offer, start, described)
@@ -199,9 +193,7 @@ class ActiveRuns:
             self._budgets.begin(offer, start, described.summary)
 
         self._sealed_channel.pin(offer.run, offer.certificates, self._runs.recalled(offer.run))
-        # Older nodes' envelopes lack the plan's digest, so it is bound only if no such node can take part.
-        binds_digest = versions.find_admitted_peers(described).support(WireFeature.PLAN_IN_ENVELOPES)
-        self._sealed_channel.bind(offer.run, start.epochs, plan=offer.digest if binds_digest else "")
+        self._sealed_channel.bind(offer.run, start.epochs, plan=offer.digest)
 
     def _check_policy(self, offer: Offer, start: Start, described: Described) -> None:
         """Raise a ``HansaError`` if the current settings do not allow a started run."""
@@ -216,7 +208,7 @@ class ActiveRuns:
 
         policy = select_policy(settings, offer, described)
         if needs_hold(policy, offer, described, self._name):
-            require_holdable(policy, offer, described, self._runs.hub_protocol())
+            require_holdable(policy, offer, described)
             require_announced(policy, is_announced=bool(self._runs.holds.of(offer.run)))
 
     def rebuild_spec(self, run: str) -> RunSpec:
@@ -235,7 +227,7 @@ class ActiveRuns:
         """Return what the supervisor needs to execute this node's programs in a run."""
         parties = set(chain.from_iterable(start.roles.values()))
         data = self.serialize_binding(offer, described.codebook) | self._make_data_checks(offer, start, described)
-        if described.summary.server_needs_schema and isinstance(start, StartWithSchema):
+        if described.summary.server_needs_schema:
             data |= make_schema_entries(start.schema)
         if driver_runs.coordinates(offer, described, self._name):
             data |= admission.make_entries(self._settings().bundles, offer, self._settings().programs)
@@ -260,7 +252,6 @@ class ActiveRuns:
             withdraws=Withdraw.tag in described.classes,
             counted=find_data_owner(offer, described, self._name) if self._budgets.counts(offer.run) else "",
             secret=described.summary.secret,
-            peers=versions.find_confirmed_peers(described, start),
         )
 
     def _make_data_checks(self, offer: Offer, start: Start, described: Described) -> dict[str, Any]:
@@ -270,7 +261,7 @@ class ActiveRuns:
         if binding is None or guard is None:
             return {}
 
-        entries = make_schema_entries(start.schema if isinstance(start, StartWithSchema) else None)
+        entries = make_schema_entries(start.schema)
         shape = self._runs.shape(offer.run)
         if shape is not None:  # a party on this node owns the data
             columns = described.data_use.columns if described.data_use else ()
@@ -396,10 +387,6 @@ class ActiveRuns:
             return
 
         remote = {party for party, host in active_run.spec.hosts.items() if host != self._name}
-        if active_run.has_driver and DRIVER_ROLE in remote:  # a hub before 0.6.0 announces a pause in this way
-            self._supervisor.set_paused(run, DRIVER_ROLE in absences.offline)
-            return
-
         for party in remote.intersection(absences.gone):
             self._supervisor.excuse(run, party, round=absences.round)
 

@@ -18,7 +18,7 @@ from hansa.core.message import encode
 from hansa.crypto.primitives.ssh_signature import fingerprint, read_key, verify_ssh_signature
 from hansa.deployment.identity.names import Identity
 from hansa.deployment.store import NodeRunTable
-from hansa.deployment.wire.packets import Offer, OfferWithBundle
+from hansa.deployment.wire.packets import Offer
 from hansa.errors import ConfigError, TrustError
 
 NAMESPACE: Final = "hansa-approval"
@@ -65,7 +65,7 @@ class Approvals:
 
     def text(self, offer: Offer) -> str:
         """Return the text that each approver signs."""
-        if isinstance(offer, OfferWithBundle):
+        if offer.bundle:
             code = f"code: sha256:{hashlib.sha256(offer.bundle).hexdigest()}\n"
         else:
             code = ""

@@ -8,15 +8,14 @@ submitter's choice about the rows. The review therefore sends nothing. It stores
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, final
 
-from msgspec import UNSET, UnsetType, to_builtins
+from msgspec import UnsetType, to_builtins
 from msgspec.structs import replace
 
 from hansa.core.examples import require_independent_rows
-from hansa.core.wire_features import WireFeature
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.guard.audit_fields import describe_data_use, describe_sharing
 from hansa.deployment.guard.data_floors import require_floors
@@ -31,7 +30,6 @@ from hansa.deployment.machine.supervisor import Workers
 from hansa.deployment.process.logs import Log
 from hansa.deployment.store import NodeRunTable
 from hansa.deployment.store.tables.node_runs import DataReview
-from hansa.deployment.wire import versions
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.definitions import Concern
 from hansa.deployment.wire.packets import Offer
@@ -66,7 +64,6 @@ class DataReviewer:
         workers: load the data.
         runs: stores the reviews.
         audit, log: receive the findings.
-        hub_version: returns the hub's version, once the node is connected.
         home: the node's home, which holds the model signatures of earlier runs.
         data_guard: has the key of the data's version.
         query_history: has the sketches of earlier queries and models.
@@ -80,7 +77,6 @@ class DataReviewer:
         runs: NodeRunTable,
         audit: AuditLog,
         log: Log,
-        hub_version: Callable[[], Awaitable[versions.Peer]],
         home: Path,
         data_guard: DataGuard,
         query_history: QueryHistory,
@@ -94,7 +90,6 @@ class DataReviewer:
         self._runs = runs
         self._audit = audit
         self._log = log
-        self._hub_version = hub_version
         self._home = home
 
     async def review(self, offer: Offer, *, is_approved: bool) -> bool:
@@ -130,8 +125,7 @@ class DataReviewer:
             self._record(offer, DataReview(problem=str(error)), shape=None)
             return self._is_covered(offer, earlier, has_same_shape=False)
 
-        measured = await self._withhold_constants(measured)
-        shape = await self._adapt_to_hub(measured.shape)
+        shape = measured.shape
         self._runs.keep_shape(offer.run, shape)
         self._runs.keep_described(
             offer.run, replace(described, data_use=self._add_model_columns(offer, described, measured.use))
@@ -240,24 +234,6 @@ class DataReviewer:
         if not use or training is None or not training.data_use or not training.data_use.columns:
             return use
         return replace(use, columns=training.data_use.columns)
-
-    async def _withhold_constants(self, measured: Measured) -> Measured:
-        """Remove the constant columns if the hub cannot compare them, and leave them to the owner's judgement."""
-        shared = measured.shared
-        if not shared or not shared.constants or (await self._hub_version()).supports(WireFeature.SITE_FEATURES):
-            return measured
-
-        warnings = measured.warnings
-        if shared.constants.is_guarded:
-            warnings += ("a feature is constant here, and the hub is too old to check whether it names this site",)
-        return replace(measured, shared=replace(shared, constants=UNSET), warnings=warnings)
-
-    async def _adapt_to_hub(self, shape: DataShape) -> DataShape:
-        """Return a shape that the hub can decode. One of protocol 1 does not know the field ``spelling``."""
-        plain_shape = shape.without_spelling()
-        if plain_shape != shape and not (await self._hub_version()).supports(WireFeature.COLUMN_SPELLING):
-            return plain_shape
-        return shape
 
     def _record(self, offer: Offer, review: DataReview, shape: DataShape | None) -> None:
         """Store a review, and write it to the node's logs. The audit log has the shape, which an acceptance sends."""

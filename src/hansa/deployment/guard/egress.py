@@ -16,7 +16,6 @@ from msgspec.structs import replace
 
 from hansa.core.patterns.progress import REPORTS
 from hansa.core.protocol import Progress
-from hansa.core.wire_features import WireFeature
 from hansa.crypto.transparency.update_log import UpdateLog
 from hansa.deployment.audit_log.reader import entries
 from hansa.deployment.audit_log.result_digests import record_result
@@ -29,7 +28,7 @@ from hansa.deployment.process.metrics import Metrics
 from hansa.deployment.store import Mailbox, NodeRunTable
 from hansa.deployment.store.digests import compute_digest
 from hansa.deployment.transport.direct_links import DirectLinks
-from hansa.deployment.wire import packets, translation
+from hansa.deployment.wire import packets
 from hansa.deployment.wire.packets import (
     MAX_PROGRESS,
     Answer,
@@ -72,13 +71,11 @@ class ActiveRun:
         spec: the run's specification.
         addresses: the address of each machine that accepts direct streams.
         discloses: what each of the run's message classes discloses, by tag.
-        has_driver: whether its server runs the submitter's code.
     """
 
     spec: RunSpec
     addresses: Mapping[str, str]
     discloses: Mapping[str, str]
-    has_driver: bool = False
 
     def route(self, me: str, host: str) -> str:
         """Return the next hop towards ``host``: that machine itself if there is a direct link, otherwise the hub."""
@@ -138,9 +135,8 @@ class NodeEgress:
         | packets.PlanRequirements
         | packets.StillComputing,
     ) -> None:
-        """Send a control message to the hub, in the form that the hub's release decodes."""
-        outgoing = translation.downgrade(message, self._runs.hub_protocol())
-        self._mailbox.put_control(HUB, packets.control(outgoing))
+        """Send a control message to the hub."""
+        self._mailbox.put_control(HUB, packets.control(message))
 
     def send(self, spec: RunSpec, sender: str, receiver: str, body: Body) -> None:
         """Send a message to a party on another machine, sealed unless that is the hub."""
@@ -251,9 +247,8 @@ class NodeEgress:
             self._runs.keep_evaluated_model(spec.run, digest)
 
     def computing(self, spec: RunSpec, party: str, seconds: float) -> None:
-        """Tell the hub that a party is still computing, unless its release does not know that message."""
-        if self._runs.hub_supports(WireFeature.STILL_COMPUTING):
-            self.send_to_hub(packets.StillComputing(spec.run, spec.attempt, party, seconds))
+        """Tell the hub that a party is still computing."""
+        self.send_to_hub(packets.StillComputing(spec.run, spec.attempt, party, seconds))
 
     def trouble(self, spec: RunSpec, party: str, failed: Failed, fatal: bool) -> None:
         """Report a failure to the hub; its traceback, and a message that may quote data, stay in this node's log.

@@ -6,7 +6,7 @@ therefore read a row, or depend on a row that was read before. The checks that n
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import final
 
 from msgspec.structs import replace
@@ -31,12 +31,11 @@ from hansa.deployment.guard.submitted_code import refuse_if_import, refuses_code
 from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.machine.supervisor import Workers
 from hansa.deployment.store import NodeRunTable
-from hansa.deployment.wire import versions
-from hansa.deployment.wire.packets import Offer, OfferWithLineage
+from hansa.deployment.wire.packets import Offer
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.deployment.wire.reasons import Obstacle
 from hansa.deployment.wire.worker_messages import Described
-from hansa.errors import ConfigError, VersionMismatch
+from hansa.errors import ConfigError
 
 
 @final
@@ -51,7 +50,6 @@ class Examiner:
         sealed_channel: holds the pinned keys of known machines.
         attested_hub: verifies the hub's attestation for each plan.
         budgets: the privacy budgets of the node's datasets.
-        hub_version: returns the hub's version, once the node is connected.
     """
 
     def __init__(
@@ -63,7 +61,6 @@ class Examiner:
         sealed_channel: SealedChannel,
         attested_hub: AttestedHub,
         budgets: DataBudgets,
-        hub_version: Callable[[], Awaitable[versions.Peer]],
     ) -> None:
         self._name = name
         self._settings = settings
@@ -72,7 +69,6 @@ class Examiner:
         self._sealed_channel = sealed_channel
         self._attested_hub = attested_hub
         self._budgets = budgets
-        self._hub_version = hub_version
 
     async def examine(self, offer: Offer) -> None:
         """Store the description of an offer's plan, and check the offer. Stop early if it is withdrawn meanwhile.
@@ -93,15 +89,9 @@ class Examiner:
             described = with_options
             self._runs.keep_described(offer.run, self._add_lineage(offer, described))
 
-        if versions.excludes_some_peers(described):
-            # An older hub would admit older nodes to the same run.
-            outdated = versions.explain_outdated(described, await self._hub_version(), "the hub", self._name)
-            if outdated:
-                raise VersionMismatch(outdated)
-
         owns_data = bool(party)
         self._budgets.update_accounts()
-        refuse_if_any(await self._list_obstacles(offer, described))
+        refuse_if_any(self._list_obstacles(offer, described))
 
         binding = self._settings().data.get(offer.data)
         bound = self._runs.data_versions.get(offer.run)
@@ -127,7 +117,7 @@ class Examiner:
             self._budgets.require_budget(offer, described.summary)
             self._budgets.query_history.examine(offer, described.summary)
 
-    async def _list_obstacles(self, offer: Offer, described: Described) -> list[Obstacle]:
+    def _list_obstacles(self, offer: Offer, described: Described) -> list[Obstacle]:
         """Return all that the node's settings have against an offer, as far as its submitter may know it."""
         settings = self._settings()
         obstacles = list_offer_obstacles(settings, offer, described, self._name)
@@ -140,7 +130,7 @@ class Examiner:
         policy = select_policy(settings, offer, described)
         if needs_hold(policy, offer, described, self._name):
             with collect_into(obstacles):
-                require_holdable(policy, offer, described, (await self._hub_version()).protocol)
+                require_holdable(policy, offer, described)
 
         return obstacles
 
@@ -182,6 +172,5 @@ class Examiner:
             if parent is not None:
                 earlier[run] = (parent, self._runs.offer(run).data)
 
-        recorded = offer.lineage if isinstance(offer, OfferWithLineage) else {}
         resolved = replace(described, inputs={**offer.inputs, **described.files})
-        return replace(described, statement=resolved.with_lineage(offer.data, earlier, recorded).statement)
+        return replace(described, statement=resolved.with_lineage(offer.data, earlier, offer.lineage).statement)

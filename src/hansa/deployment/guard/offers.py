@@ -48,7 +48,6 @@ from msgspec import UNSET, structs
 from hansa.core.codes import Code
 from hansa.core.embedding_progress import watch_progress
 from hansa.core.table.run_schema import RunSchema
-from hansa.core.wire_features import WireFeature
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.bundles import admission
 from hansa.deployment.guard.approvals import Approval, Approvals
@@ -72,7 +71,7 @@ from hansa.deployment.process.logs import Log
 from hansa.deployment.store import NodeRunTable
 from hansa.deployment.store.tables.bundles import StandingApproval
 from hansa.deployment.store.tables.node_runs import NodeRun
-from hansa.deployment.wire import packets, versions
+from hansa.deployment.wire import packets
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.packets import Answer, Offer, Standby
 from hansa.deployment.wire.plan_summary import looks_like_query
@@ -481,10 +480,6 @@ class Offers:
 
     def _find_slot_kind(self, run: str) -> str:
         """Return which of the node's slots a run takes. Until its plan is parsed, that is a guess."""
-        # An older hub assumes that any two runs compete for a node, and would make one yield to the other over and over.
-        if not self._runs.hub_supports(WireFeature.QUERY_SLOTS):
-            return "other"
-
         described = self._runs.described(run)
         if described is None:
             return "query" if looks_like_query(self._runs.offer(run).plan) else "other"
@@ -751,8 +746,6 @@ class Offers:
         described = self._runs.described(offer.run)
         if described is None:
             return ""
-        if versions.began_under_old_rules(described):
-            return versions.explain_upgraded(described, self._name)
 
         if find_data_owner(offer, described, self._name):
             try:
@@ -814,15 +807,13 @@ class Offers:
         shape = self._disclose_shape(offer.run) if verdict == "accepted" else None
         schema = self._disclose_schema(offer) if verdict == "accepted" else None
         holds_result = verdict == "accepted" and self._record_hold(offer)
-        traces = verdict == "accepted" and self.is_tracing and self._runs.hub_supports(WireFeature.ROUND_TRACES)
 
         sentence = str(reason)
         if note := self._notes.pop(offer.run, ""):
             sentence = f"{sentence} ({note})" if sentence else note
 
-        answer_class = packets.TracingAnswer if traces else Answer
         self._egress.send_to_hub(
-            answer_class(
+            Answer(
                 run=offer.run,
                 attempt=offer.attempt,
                 verdict=verdict,
@@ -832,6 +823,7 @@ class Offers:
                 data_version=self._disclose_version(offer.run) if verdict == "accepted" else "",
                 schema=schema,
                 holds_result=holds_result,
+                traces=verdict == "accepted" and self.is_tracing,
                 detail=packets.detail(reason) if isinstance(reason, Code) else b"",
             )
         )
@@ -851,5 +843,5 @@ def _select_terms(settings: NodeSettings, offer: Offer) -> tuple[object, ...]:
     grants = [
         dataclasses.replace(grant, rules=()) for grant in settings.policy.list_grants(offer.data, offer.submitter)
     ]
-    bundles = settings.bundles if isinstance(offer, packets.OfferWithBundle) else None
+    bundles = settings.bundles if offer.bundle else None
     return grants, settings.data.get(offer.data), settings.programs, bundles

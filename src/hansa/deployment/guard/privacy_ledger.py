@@ -23,7 +23,6 @@ from hansa.core.plurals import format_count
 from hansa.core.privacy.claim import format_scope
 from hansa.core.privacy.relation import Relation
 from hansa.core.privacy.strength import describe_weakness
-from hansa.core.wire_features import WireFeature
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.guard.ledger.copies import Ledger
 from hansa.deployment.guard.ledger.freezing import list_frozen_settings, require_not_frozen
@@ -150,8 +149,7 @@ class DataBudgets:
     def list_frozen(self, data: str) -> tuple[str, ...]:
         """Return the limits of a dataset that the node cannot enforce until its owner confirms the spend."""
         gaps = self.ledger.gaps.list_open(data)
-        hub_lists_runs = self._runs.hub_supports(WireFeature.LEDGER_HISTORY)
-        return list_frozen_settings(self._policy(), data, gaps, self._clock(), hub_lists_runs=hub_lists_runs)
+        return list_frozen_settings(self._policy(), data, gaps, self._clock())
 
     def require_thawed(self, offer: Offer, plan: PlanSummary) -> None:
         """Raise ``PolicyRefused`` if a limit that applies to the run is frozen."""

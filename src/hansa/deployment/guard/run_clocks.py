@@ -11,7 +11,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, final
 
-from hansa.core.wire_features import WireFeature
 from hansa.deployment.machine.settings import NodeLimits
 from hansa.deployment.machine.supervisor import Supervisor
 from hansa.deployment.store import NodeRunTable
@@ -113,10 +112,7 @@ class RunClocks:
 
     def _follow_link(self, run: str) -> None:
         state = self._states[run]
-        if not self._runs.hub_supports(WireFeature.PAUSES):  # such a hub pauses only a driver's run
-            state.is_paused = False
-            self._supervisor.set_paused(run, bool(state.plan.driver) and not self._is_hub_connected)
-        elif state.plan.can_pause and not self._is_hub_connected:
+        if state.plan.can_pause and not self._is_hub_connected:
             state.is_paused = True
             self._supervisor.set_paused(run, True)
 

@@ -125,8 +125,7 @@ class SealedChannel:
         Args:
             run: the run's ID.
             epochs: by machine. A machine that was restored from a backup has another, and cannot continue the run.
-            plan: the plan's digest, so that nodes that were offered different plans cannot communicate. It must be
-                empty if the run may include nodes of wire protocol 1, whose envelopes lack it.
+            plan: the plan's digest, so that nodes that were offered different plans cannot communicate.
         """
         if plan:
             self._plans[run] = plan

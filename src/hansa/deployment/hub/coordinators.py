@@ -67,8 +67,8 @@ def require_valid_hosts(plan: Described, hosts: Mapping[str, str]) -> None:
         runs_driver = bool(plan.driver) and party == DRIVER_ROLE
         if runs_driver and host == HUB:
             raise ConfigError(
-                "the hub executes no submitted code, so it cannot run the plan's driver; submit the plan with Hansa 0.4.0"
-                " or later to run the driver on your machine, or name a node with --server"
+                "the hub executes no submitted code, so it cannot run the plan's driver; submit the plan with hansa"
+                " submit to run the driver on your machine, or name a node with --server"
             )
         if is_coordinator_name(host) and not runs_driver:
             raise ConfigError(

@@ -56,7 +56,7 @@ def record_accepted_versions(run_events: RunEvents, run: str) -> None:
 def is_state_outdated(record: Record, node: str, reported: str) -> bool:
     """Return whether a node accepts a run with other data than the run's checkpoint needs.
 
-    A node checks that itself, unless it has a release up to 0.5.0, or has deleted its record of the run.
+    A node checks that itself, unless it has deleted its record of the run.
     """
     plan = record.described
     if plan.row_dependence != "state" or not record.round or plan.statement is None:

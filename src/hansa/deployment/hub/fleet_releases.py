@@ -177,14 +177,6 @@ class FleetReleases:
         ]
         return ScoredModels(tuple(entries))
 
-    def list_models(self) -> FleetModels:
-        """Return the same models as a client of protocol 4 reads them."""
-        entries = [
-            FleetModel(model.population, model.run, model.name, model.round, model.sequence, model.is_current)
-            for model in self.list_scored_models().models
-        ]
-        return FleetModels(tuple(entries))
-
     def list_served(self, population: str) -> FleetModels:
         """Return what every device of a population can learn about its served models, newest first."""
         entries = [

@@ -22,7 +22,9 @@ from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Final, final
 
-from hansa._compat.wire import first_release
+import msgspec
+
+from hansa.core.escaping import printable
 from hansa.core.message import Message, decode, encode
 from hansa.core.party.intake import MODEL_OFFERS, FinalModel, ModelOffer, ReleaseDecision, RoundModel
 from hansa.core.protocol import OWNER
@@ -70,7 +72,7 @@ from hansa.deployment.store import (
 )
 from hansa.deployment.transport.link import Link
 from hansa.deployment.transport.send_slots import SendSlots
-from hansa.deployment.wire import api, packets, translation, versions
+from hansa.deployment.wire import api, packets, versions
 from hansa.deployment.wire.catalogue import Catalogue
 from hansa.deployment.wire.packets import Cosignature, Farewell, Hello, ReadHead, Refused, Sending
 from hansa.deployment.wire.worker_messages import Body
@@ -151,6 +153,7 @@ class Hub:
         self.draining = False
         self._links: dict[str, Link] = {}
         self._send_slots = SendSlots()
+        self._hellos: dict[str, Hello] = {}  # each node's last handshake with this process, without its lanes
         self._streams: dict[str, _Stream] = {}
         self._streaming: dict[str, set[Callable[[str], None]]] = {}  # by member, a closer for each streaming response
         self._restorations = Rates(MAX_RESTORES_PER_MINUTE, clock, "member")
@@ -616,11 +619,11 @@ class Hub:
         else:
             state = "member"
 
-        # A node of an unsupported release cannot stay connected, so its version is shown to explain that.
+        # A node of another protocol version cannot connect, so its version is shown to explain that.
         software = ""
-        peer = self.runs.peers.get(member.name)
-        if peer is not None and (state == "connected" or peer == versions.UNSUPPORTED):
-            software = peer.release
+        hello = self._hellos.get(member.name)
+        if hello is not None and (state == "connected" or hello.protocol != packets.PROTOCOL):
+            software = printable(hello.software, versions.MAX_SOFTWARE_CHARS)
 
         return api.MemberView(
             name=member.name,
@@ -642,8 +645,12 @@ class Hub:
 
         Raises:
             IdentityError: another live process is connected with this identity.
+            VersionMismatch: the node speaks another protocol version.
         """
         name = node.identity.name
+        self._hellos[name] = msgspec.structs.replace(hello, lanes=[])
+        versions.require_same_protocol(hello, sender=f"node '{name}'", receiver="the hub")
+
         await self._close_previous_stream(name, hello.instance)
         self.require_valid(node)  # it may have been revoked during that wait
 
@@ -653,7 +660,7 @@ class Hub:
         stream = _Stream(hello.instance, close)
         self._streams[name] = stream
         expiry = self._close_on_expiry(node, close)
-        self._on_connect(name, versions.Peer(hello.software, hello.protocol))
+        self._on_connect(name, hello.software)
 
         try:
             yield link
@@ -705,15 +712,11 @@ class Hub:
             self.audit.append("peer-restored", peer=name)
             self.runs.node_lost_state(name, f"{name} was restored from a backup and lost its state")
 
-    def _on_connect(self, name: str, peer: versions.Peer) -> None:
-        """Record a node's new stream and its version, and tell the runs."""
+    def _on_connect(self, name: str, software: str) -> None:
+        """Record a node's new stream, and tell the runs."""
         self.members.set_seen(name, self.clock())
         self.metrics.nodes_connected.set(len(self._streams))
-        self.log.info("node connected", peer=name, software="0.1.0 or 0.2.0" if peer.ambiguous else peer.software)
-
-        if peer.ambiguous:  # a node of 0.1.0 rejects the probe; see `refused`
-            self._send_control(name, first_release.NODE_PROBE)
-        self.runs.set_version(name, peer)
+        self.log.info("node connected", peer=name, software=software)
         self.runs.node_connected(name)
 
     def _on_disconnect(self, name: str, *, shut_down: bool) -> None:
@@ -798,7 +801,7 @@ class Hub:
     def _take_control(self, peer: str, parcel: Parcel) -> None:
         """Pass a message on a node's control lane to the service that it is meant for."""
         try:
-            message = translation.upgrade(decode(parcel.body.inline or b"", packets.TO_HUB, packets.MAX_PACKET))
+            message = decode(parcel.body.inline or b"", packets.TO_HUB, packets.MAX_PACKET)
             if isinstance(message, ReadHead | Cosignature):
                 if not is_coordinator_name(peer):  # a submitter could otherwise create any number of cosigners
                     self.cosigning.receive(peer, message)
@@ -813,11 +816,7 @@ class Hub:
             raise
 
     def refused(self, peer: str, refused: Refused) -> None:
-        """Handle a node's rejection of a parcel. Rejecting the version probe shows that it runs release 0.1.0."""
-        if first_release.rejects_node_probe(refused):
-            self.runs.set_version(peer, versions.UNSUPPORTED)
-            raise versions.reject_first_release(f"node '{peer}'", "the hub")
-
+        """Handle a node's rejection of a parcel."""
         self.metrics.refusals.add("by-a-node")
         self.log.warning("node rejected a message", peer=peer, run=refused.run or None, reason=refused.reason)
         self.runs.running.refused(refused.run, peer, refused.reason)

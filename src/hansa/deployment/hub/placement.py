@@ -92,7 +92,7 @@ def _require_exported_model(plan: Described) -> None:
     if GRAPHS not in plan.files or find_original_learner(tables_of(plan.plan)) is None:
         raise ConfigError(
             "the model of a fleet must be exported for its devices; submit the plan with hansa submit or"
-            " Federation.submit, of Hansa 0.4.0 or later"
+            " Federation.submit"
         )
 
 

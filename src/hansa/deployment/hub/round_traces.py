@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import final
 
-from hansa.core.wire_features import WireFeature
 from hansa.deployment.hub.run_events import RunEvents
 from hansa.deployment.machine.tracing import ProgramSpans
 from hansa.deployment.store import Record
 from hansa.deployment.wire.packets import RoundEnded
-from hansa.deployment.wire.versions import Peer, list_lacking
 
 
 @final
@@ -21,16 +18,12 @@ class RoundTraces:
         record: the run.
         run_events: state and events of all runs.
         spans: the hub's own spans; None if it does not trace.
-        peers: each node's version at its last handshake.
     """
 
-    def __init__(
-        self, record: Record, run_events: RunEvents, spans: ProgramSpans | None, peers: Mapping[str, Peer]
-    ) -> None:
+    def __init__(self, record: Record, run_events: RunEvents, spans: ProgramSpans | None) -> None:
         self._record = record
         self._run_events = run_events
         self._spans = spans
-        self._peers = peers
         self._round_start = run_events.clock()
         self._last_round: int | None = None
 
@@ -49,8 +42,7 @@ class RoundTraces:
             self._spans.round(record.run, record.attempt, round, start, now)
             self._spans.end_round(record.run, round)
 
-        downgraded = list_lacking(WireFeature.ROUND_TRACES, self._tracing_nodes, self._peers)
-        for node in self._tracing_nodes.difference(downgraded):
+        for node in self._tracing_nodes:
             self._run_events.send(node, RoundEnded(record.run, record.attempt, round))
 
         self._round_start = now

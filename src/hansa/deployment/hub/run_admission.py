@@ -22,16 +22,13 @@ import dataclasses
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Final, final
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
-from hansa._compat.wire.truth_words import explain_unknown_truth_words
 from hansa.core.codes import encode_code
 from hansa.core.message import encode
-from hansa.core.table.run_schema import RunSchema
-from hansa.core.wire_features import OLDEST_PROTOCOL, WireFeature
 from hansa.data.signature.from_schema import explain_undisclosed
 from hansa.deployment.guard.policy import submitter_name
-from hansa.deployment.hub import data_lineage, run_features, schema_agreement
+from hansa.deployment.hub import data_lineage, schema_agreement
 from hansa.deployment.hub.lifecycle.causes import explain_missing
 from hansa.deployment.hub.lifecycle.slots import (
     Pool,
@@ -56,7 +53,7 @@ from hansa.deployment.process.address import Address
 from hansa.deployment.process.background import spawn
 from hansa.deployment.store import Journal, Mailbox, MemberTable, Record, Seat
 from hansa.deployment.store.tables.data_versions import ReportedData
-from hansa.deployment.wire import events, versions
+from hansa.deployment.wire import events
 from hansa.deployment.wire.api import Submit
 from hansa.deployment.wire.packets import (
     MAX_PACKET,
@@ -64,19 +61,12 @@ from hansa.deployment.wire.packets import (
     Answer,
     End,
     Offer,
-    OfferWithBundle,
-    OfferWithLineage,
     Standby,
     Start,
-    StartOfCurrentRun,
-    StartWithProtocol,
-    StartWithSchema,
-    TracingAnswer,
     sentence,
 )
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.deployment.wire.reasons import (
-    AwaitingApproval,
     CalledUp,
     DataMismatch,
     DataUnusable,
@@ -85,7 +75,6 @@ from hansa.deployment.wire.reasons import (
     is_occupied,
 )
 from hansa.deployment.wire.request_checks import MAX_NAME_LENGTH
-from hansa.deployment.wire.versions import list_lacking
 from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import ConfigError, MessageRefused
 
@@ -111,7 +100,6 @@ class Joining:
         rehearse: dry-runs the start with the given parties, and returns its failure or None.
         begin: called when a run starts, after its parties have been notified.
         end: called when a run cannot start.
-        peers: each node's version at its last handshake.
         on_wait: called when a run may have begun to wait for a person, and so freed its slot at the hub.
         node_history: records what each run costs its nodes.
         mailbox: queues the model files for a server on a node.
@@ -129,7 +117,6 @@ class Joining:
         begin: Callable[[Record], None],
         end: Callable[[str, Ending], None],
         *,
-        peers: Mapping[str, versions.Peer],
         on_wait: Callable[[], None],
         node_history: NodeHistory,
         mailbox: Mailbox,
@@ -146,7 +133,6 @@ class Joining:
         self._rehearse = rehearse
         self._begin = begin
         self._end = end
-        self._peers = peers
         self._on_wait = on_wait
         self._answer_counts: dict[tuple[str, str], int] = {}  # by run and node
         self._closed_windows: set[str] = set()  # the runs whose join window has closed
@@ -205,12 +191,11 @@ class Joining:
         hosts = {seat.party: seat.host for seat in self._table.seats(run)}
 
         self._table.set(run, status="joining", started=self._run_events.clock())
-        plan = self._adopt_current_rules(record)
         self._journal.rewind(run)
         self._run_events.record(run, events.Inviting())
 
         window = self._window(record)
-        self._offer_to_machines(record, plan, hosts, window)
+        self._offer_to_machines(record, record.described, hosts, window)
 
         machines = dict.fromkeys(hosts.values())
         offline = tuple(machine for machine in machines if machine != HUB and not self._connected(machine))
@@ -220,19 +205,8 @@ class Joining:
         self._run_events.schedule(run, window, self._decide)
         self._decide_if_ready(run)
 
-    def _adopt_current_rules(self, record: Record) -> Described:
-        """Return a run's plan. If an older release began the run, store that this attempt follows the current rules.
-
-        Otherwise the hub would end the attempt again at its next restart.
-        """
-        plan = record.described
-        if versions.began_under_old_rules(plan):
-            plan = replace(plan, summary=replace(plan.summary, min_protocol=versions.required_protocol(plan)))
-            self._table.set(record.run, described=encode(plan))
-        return plan
-
     def _offer_to_machines(self, record: Record, plan: Described, hosts: Mapping[str, str], window: float) -> None:
-        """Send each node its own offer. The hub answers at once for itself, and for nodes that are revoked or too old."""
+        """Send each node its own offer. The hub answers at once for itself, and for nodes that are revoked."""
         run = record.run
         request = request_of(record)
         offer = _make_common_offer(run, record.attempt, record.name, record.owner, plan, request)
@@ -248,58 +222,12 @@ class Joining:
                 self._table.set_answer(run, HUB, "accepted", "")
             elif member is None or member.revoked is not None:
                 self._table.set_answer(run, machine, "refused", "it was revoked")
-            elif not self._refuse_if_outdated(record, machine):
+            else:
                 machine_offer = replace(offer, data=resolve_dataset(machine, plan, request, hosts))
                 peer_certificates = {name: pem for name, pem in certificates.items() if name != machine}
                 machine_offer = _restrict_offer(machine_offer, plan, hosts, rosters.build(machine), peer_certificates)
                 own_bundle = bundle if _runs_bundle(plan, hosts, machine) else b""
-                self._run_events.send(machine, self._extend_offer(machine_offer, lineage, own_bundle, machine))
-
-    def _extend_offer(self, offer: Offer, lineage: dict[str, str], bundle: bytes, node: str) -> Offer:
-        """Return the offer with the code bundle, if there is one, and with the lineage of the plan's model files.
-
-        The lineage is omitted if the node cannot decode it or the offer would be too large. The node then treats the files'
-        origin as unknown.
-        """
-        if bundle:  # an older node is refused when it connects, before it gets the offer
-            bundled = OfferWithBundle(**asdict(offer), lineage=lineage, bundle=bundle)
-            if len(encode(bundled)) <= MAX_OFFER_BYTES:
-                return bundled
-            return replace(bundled, lineage={})
-
-        peer = self._peers.get(node)
-        if not lineage or peer is None or not peer.supports(WireFeature.LINEAGE):
-            return offer
-
-        extended = OfferWithLineage(**asdict(offer), lineage=lineage)
-        return extended if len(encode(extended)) <= MAX_OFFER_BYTES else offer
-
-    def _refuse_if_outdated(self, record: Record, node: str) -> bool:
-        """Record a refusal for a connected node that is too old for the run, and return whether one was recorded.
-
-        An offline node may reconnect upgraded, so only the reason is noted, and it is checked when it connects.
-        """
-        peer = self._peers.get(node)
-        reason = "" if peer is None else self.explain_outdated(record, peer, node)
-        if not reason:
-            return False
-
-        if self._connected(node):
-            self._refuse_for(record, node, reason)
-            return True
-
-        self._table.set_answer(record.run, node, "", reason)
-        return False
-
-    def explain_outdated(self, record: Record, peer: versions.Peer, node: str) -> str:
-        """Return why a node's release is too old for its part in a run, or "" if it is not."""
-        plan = record.described
-        reason = versions.explain_outdated(plan, peer, node, "the hub")
-        if reason or not plan.files or peer.supports(WireFeature.MODEL_FILES_ON_NODES):
-            return reason
-
-        hosts = {seat.party: seat.host for seat in self._table.seats(record.run)}
-        return versions.explain_no_model_files(peer, node) if node in list_file_receivers(plan, hosts) else ""
+                self._run_events.send(machine, _extend_offer(machine_offer, lineage, own_bundle))
 
     def _refuse_for(self, record: Record, node: str, reason: str) -> None:
         """Record a refusal on behalf of a node."""
@@ -348,20 +276,9 @@ class Joining:
             code = StateOutdated()
             answer = replace(answer, verdict="refused", reason=str(code), detail=encode_code(code))
 
-        self._store_answer(record, seat, self._explain_refusal(seat, answer))
+        self._store_answer(record, seat, answer)
         self._decide_if_ready(record.run)
         self._on_wait()
-
-    def _explain_refusal(self, seat: Seat, answer: Answer) -> Answer:
-        """Return an answer whose reason asks for an upgrade if the node has refused because of its release."""
-        peer = self._peers.get(seat.host)
-        if answer.verdict != "refused" or answer.code is not None or peer is None:
-            return answer
-
-        # A node that has asked its owner has read the plan, whatever words the owner then chooses.
-        if isinstance(seat.code, AwaitingApproval):
-            return answer
-        return replace(answer, reason=versions.explain_refusal(peer, answer.reason))
 
     def _store_answer(self, record: Record, seat: Seat, answer: Answer) -> None:
         """Store a node's answer and add it to the run's events. ``seat`` still holds the node's previous answer."""
@@ -373,9 +290,7 @@ class Joining:
 
         if answer.verdict == "accepted":
             self._table.set_answer(record.run, node, "accepted", "", address, answer.shape)
-            self._record_protocol(record.run, seat)
-            traces = isinstance(answer, TracingAnswer)
-            report = ReportedData(answer.data_version, answer.schema, answer.holds_result, traces=traces)
+            report = ReportedData(answer.data_version, answer.schema, answer.holds_result, traces=answer.traces)
             self._run_events.data_versions.keep_report(record.run, node, report)
         else:
             self._table.set_answer(
@@ -457,11 +372,11 @@ class Joining:
                 continue
 
             # A node that is put on standby and called up at once queues this run behind the older one.
-            held = find_pools(record, find_held(seats), self._peers)
+            held = find_pools(record, find_held(seats))
             contested = {pool.node for pool in held & wanted_by_older}
             self._set_standby(record, contested, waiting=True)
             self._set_standby(record, contested, waiting=False)
-            wanted_by_older |= find_pools(record, busy, self._peers)
+            wanted_by_older |= find_pools(record, busy)
 
     def needs_slot_of(self, record: Record, holder: Record) -> bool:
         """Return whether a queued or joining run waits for a slot that the running run ``holder`` could give it."""
@@ -473,8 +388,8 @@ class Joining:
         if shares_hub_pool and not self._has_hub_slot(record):
             return True
 
-        wanted = find_pools(record, find_busy(self._table.seats(record.run)), self._peers)
-        held = find_pools(holder, find_held(self._table.seats(holder.run)), self._peers)
+        wanted = find_pools(record, find_busy(self._table.seats(record.run)))
+        held = find_pools(holder, find_held(self._table.seats(holder.run)))
         return bool(wanted & held)
 
     def _has_hub_slot(self, record: Record) -> bool:
@@ -486,10 +401,9 @@ class Joining:
         """Put nodes on standby if ``waiting``, and otherwise call them up. Their count of answers starts again."""
         code = OnStandby() if waiting else CalledUp()
         for node in nodes:
-            if node in self._peers and self._peers[node].supports(WireFeature.STANDBY):  # others keep their slots
-                self._table.set_reason(record.run, node, str(code), code=code)
-                self._answer_counts.pop((record.run, node), None)
-                self._run_events.send(node, Standby(record.run, record.attempt, waiting))
+            self._table.set_reason(record.run, node, str(code), code=code)
+            self._answer_counts.pop((record.run, node), None)
+            self._run_events.send(node, Standby(record.run, record.attempt, waiting))
 
     def _decide_if_ready(self, run: str) -> None:
         """Start or fail the run as soon as the answers determine the outcome."""
@@ -575,12 +489,6 @@ class Joining:
             return
         seats = agreed_seats
 
-        attempts = [*self._run_events.attempts.of(record.run), history.describe_attempt(record, seats)]
-        failure = history.find_outdated(record, attempts, (seat.host for seat in seats), self._peers)
-        if failure is not None:
-            self._end(record.run, failure)
-            return
-
         has_input_files = bool(record.described.files)
         if has_input_files and not self._ensure_dry_run(record, seats):
             return  # `_on_dry_run_done` decides again
@@ -629,14 +537,7 @@ class Joining:
     def _compare_data(self, record: Record, seats: list[Seat], *, is_final: bool = False) -> schema_agreement.Outcome:
         upload = self._journal.given(record.run, "model") if "model" in record.described.files else None
         model_path = None if upload is None else self._mailbox.locate(upload[1].blob)
-        outcome = schema_agreement.compare_data(self._run_events, record, seats, model_path, is_final=is_final)
-
-        outdated = list_lacking(WireFeature.TRUTH_WORDS, (seat.host for seat in seats), self._peers)
-        if not outdated or outcome.mismatches or outcome.schema is None:
-            return outcome
-        outdated_seats = [seat for seat in seats if seat.host in outdated]
-        schemas = schema_agreement.list_site_schemas(self._run_events, record, outdated_seats)
-        return outcome._replace(mismatches=explain_unknown_truth_words(schemas, outcome.schema))
+        return schema_agreement.compare_data(self._run_events, record, seats, model_path, is_final=is_final)
 
     def _exclude(self, record: Record, seats: Collection[Seat], mismatches: Mapping[str, str]) -> None:
         for seat in seats:
@@ -715,8 +616,6 @@ class Joining:
         for seat in seats:
             if seat.shape is not None:
                 self._table.set_shape(run, seat.host, seat.shape)
-            if seat.host != HUB:
-                self._record_protocol(run, seat)  # the node may have been upgraded since it accepted
 
         schema = self._run_events.data_versions.get_schema(run)
         for notice in schema_agreement.list_notices(schema, shape_of(plan, seats)):
@@ -735,8 +634,7 @@ class Joining:
         data_lineage.record_accepted_versions(self._run_events, run)
         ResultHolds(self._run_events).begin_attempt(run)
 
-        starts = self._add_schema(run, self._build_starts(record, seats), schema)
-        starts |= self._add_protocol(run, starts)
+        starts = {node: replace(start, schema=schema) for node, start in self._build_starts(record, seats).items()}
         for machine in dict.fromkeys(seat.host for seat in self._table.seats(run)):
             if machine in starts:
                 self._run_events.send(machine, starts[machine])
@@ -791,38 +689,6 @@ class Joining:
             return {machine: replace(start, addresses={}) for machine, start in starts.items()}
         return starts
 
-    def _record_protocol(self, run: str, seat: Seat) -> None:
-        """Store the protocol version of a seat's node. If it is offline since the hub restarted, the stored one stays."""
-        peer = self._peers.get(seat.host)
-        if peer is not None:
-            self._table.set_protocol(run, seat.host, run_features.agree_on_protocol(peer))
-        elif seat.protocol is None:  # an earlier release has stored the acceptance
-            self._table.set_protocol(run, seat.host, OLDEST_PROTOCOL)
-
-    def _add_protocol(self, run: str, starts: dict[str, Start]) -> dict[str, Start]:
-        """Return the messages that tell the nodes what their peers support; none unless all can read them."""
-        peers = run_features.read_peers(seat for seat in self._table.seats(run) if seat.host in starts)
-        if peers.support(WireFeature.RUN_PROTOCOL):
-            return {node: StartWithProtocol(**asdict(start), protocol=peers.protocol) for node, start in starts.items()}
-        if peers.support(WireFeature.CONFIRMED_PEERS):
-            return {node: StartOfCurrentRun(**asdict(start)) for node, start in starts.items()}
-        return {}
-
-    def _add_schema(self, run: str, starts: dict[str, Start], schema: RunSchema | None) -> dict[str, Start]:
-        """Return the ``Start`` messages with the run's schema, for the nodes that can decode it."""
-        if schema is None:
-            return starts
-
-        outdated = run_features.list_hosts_without(WireFeature.RUN_SCHEMAS, self._table.seats(run))
-
-        # A node whose acceptance an earlier release stored has no true version, but only a current one reports a schema.
-        capable = {node for node, report in self._run_events.data_versions.list_reports(run).items() if report.schema}
-        capable |= starts.keys() - set(outdated)
-        return {
-            node: StartWithSchema(**asdict(start), schema=schema) if node in capable else start
-            for node, start in starts.items()
-        }
-
     def _send_left_out(self, record: Record, machine: str) -> None:
         """Tell a machine that the run has started without it."""
         cause = f"the run started without this site; {events.explain_late_join(record.run)}"
@@ -837,6 +703,17 @@ class Joining:
         members = [self._members.get(name) for name in dict.fromkeys(hosts.values())]
         certificates = {member.name: member.certificate.decode() for member in members if member is not None}
         return {**certificates, HUB: self._certificate().decode()}
+
+
+def _extend_offer(offer: Offer, lineage: dict[str, str], bundle: bytes) -> Offer:
+    """Return the offer with the code bundle, and with the lineage of the plan's model files.
+
+    The lineage is omitted if the offer would be too large. The node then treats the files' origin as unknown.
+    """
+    extended = replace(offer, lineage=lineage, bundle=bundle)
+    if len(encode(extended)) <= MAX_OFFER_BYTES:
+        return extended
+    return replace(extended, lineage={})
 
 
 def _runs_bundle(plan: Described, hosts: Mapping[str, str], machine: str) -> bool:

@@ -115,10 +115,10 @@ class RunEvents:
         """
 
         def stale(frame: bytes) -> bool:
-            message = decode(frame, (*packets.OFFERS, *packets.STARTS), packets.MAX_PACKET)
+            message = decode(frame, (Offer, Start), packets.MAX_PACKET)
             return isinstance(message, Offer | Start) and message.run == run
 
-        self._mailbox.withdraw(machine, [kind.tag for kind in (*packets.OFFERS, *packets.STARTS)], stale)
+        self._mailbox.withdraw(machine, [Offer.tag, Start.tag], stale)
 
     def forget(self, run: str) -> None:
         """Delete a finished run, and wake its readers."""

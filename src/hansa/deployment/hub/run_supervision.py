@@ -33,8 +33,7 @@ from hansa.core.patterns.progress import MAX_SUMS, decode_progress, read_coaliti
 from hansa.core.patterns.skipped_rounds import explain_untrained
 from hansa.core.protocol import OWNER, Progress, Release, Withdraw
 from hansa.core.terms import Terms
-from hansa.core.wire_features import WireFeature
-from hansa.deployment.hub import data_lineage, run_features
+from hansa.deployment.hub import data_lineage
 from hansa.deployment.hub.checkpoints import HubCheckpoints
 from hansa.deployment.hub.lifecycle import causes
 from hansa.deployment.hub.lifecycle.absences import Absentees
@@ -52,11 +51,10 @@ from hansa.deployment.process.background import spawn
 from hansa.deployment.process.metrics import Metrics
 from hansa.deployment.store import ACTIVE, LEFT, Mailbox, Record, Seat
 from hansa.deployment.store.tables.runs import FAILED, SUCCEEDED
-from hansa.deployment.wire import events, translation
+from hansa.deployment.wire import events
 from hansa.deployment.wire.packets import MAX_PROGRESS, Finished, PauseClocks, Report, StillComputing, Trouble
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.deployment.wire.reasons import DataChanged
-from hansa.deployment.wire.versions import Peer
 from hansa.deployment.wire.worker_messages import Body, Failed, Ready
 from hansa.deployment.worker.data.binding import ARCHIVES, make_schema_entries, make_shape_entries
 from hansa.errors import ConfigError, MessageError, MessageRefused, limit_round, nearest
@@ -143,7 +141,6 @@ class Running:
         metrics: the hub's metrics.
         rounds: writes the per-round audit records.
         end: called when a run ends.
-        peers: each node's version at its last handshake.
     """
 
     def __init__(
@@ -156,7 +153,6 @@ class Running:
         rounds: RoundRecords,
         end: Callable[[str, Ending], None],
         *,
-        peers: Mapping[str, Peer],
         checkpoints: HubCheckpoints,
     ) -> None:
         self._checkpoints = checkpoints
@@ -168,7 +164,6 @@ class Running:
         self._metrics = metrics
         self._rounds = rounds
         self._end = end
-        self._peers = peers
         self._states: dict[str, _RunState] = {}
         # By run and party: the number of its control messages and their bytes.
         self._quota_used: dict[tuple[str, str], tuple[int, int]] = {}
@@ -179,7 +174,6 @@ class Running:
             run_events=run_events,
             get_limits=lambda: self.settings.limits,
             connected=connected,
-            peers=peers,
             get_supervisor=lambda: self.supervisor,
             end=end,
         )
@@ -187,15 +181,11 @@ class Running:
             run_events=run_events,
             grace=settings.limits.offline_timeout,
             connected=connected,
-            peers=peers,
             get_supervisor=lambda: self.supervisor,
             pauses=self.pauses,
         )
         self.absentees.on_offline = self._complete_without_offline
         self._failures = Failures(run_events, end)
-        self._unrecorded = run_features.UnrecordedAttempts(
-            self._table, peers, settings.limits.offline_timeout, self._continue_with_recorded_versions
-        )
         self._cleanups: set[asyncio.Future[list[None]]] = set()
         self.supervisor: Supervisor | None = None
         self.on_model: Callable[[Record, str, Body], None] = lambda *_: None
@@ -217,17 +207,14 @@ class Running:
             round_clock=None if plan.summary.secret else RoundClock(now),
             message_names={disclosure.tag: disclosure.message for disclosure in disclosures},
             slow_parties=SlowParties(record),
-            traces=RoundTraces(record, self._run_events, self.supervisor.spans, self._peers),
+            traces=RoundTraces(record, self._run_events, self.supervisor.spans),
         )
         self._states[run] = state
         for party, used in self._table.sent_since(run, record.started or 0.0).items():
             self._quota_used[run, party] = used  # a hub restart must not reset the quota
 
         spec = self._build_spec(record, seats)
-        unrecorded_hosts = run_features.list_unrecorded_hosts(seats.values())
-        self.supervisor.begin(spec, awaits_peers=bool(unrecorded_hosts))
-        if unrecorded_hosts:
-            self._unrecorded.wait_for(run, unrecorded_hosts)
+        self.supervisor.begin(spec)
 
         self.absentees.begin(run)
         for machine in set(spec.hosts.values()):
@@ -239,14 +226,6 @@ class Running:
         time_limit = plan.summary.terms.extend_time_limit(self.settings.limits.max_run_time)
         self._schedule_time_limit(run, time_limit - running_time)
         self._failures.recover(record, [party for party in state.failed if self._is_indispensable(run, party)])
-
-    def _continue_with_recorded_versions(self, run: str) -> None:
-        """Start the hub's programs in an attempt that an earlier release began, now that its versions are known."""
-        seats = {seat.party: seat for seat in self._list_accepted(run)}
-        self._states[run].seats = seats
-
-        assert self.supervisor is not None
-        self.supervisor.confirm_peers(self._build_spec(self._run_events.get(run), seats))
 
     def _build_spec(self, record: Record, seats: Mapping[str, Seat]) -> RunSpec:
         """Build the supervisor's specification of a run with these participants."""
@@ -283,8 +262,6 @@ class Running:
             code=self.settings.policy.allowlist,
             withdraws=Withdraw.tag in plan.classes,
             secret=plan.summary.secret,
-            outdated=run_features.list_hosts_without(WireFeature.LAYER_GROUPS, seats.values()),
-            peers=run_features.read_peers(seats.values()),
         )
 
     def _make_data_checks(self, record: Record, seats: Mapping[str, Seat]) -> dict[str, Any]:
@@ -330,7 +307,6 @@ class Running:
 
         self._states.pop(run, None)
         self._failures.forget(run)
-        self._unrecorded.forget(run)
         self.absentees.forget(run)
         for key in _list_keys(self._reconnect_timers, run):
             self._reconnect_timers.pop(key).cancel()
@@ -342,7 +318,6 @@ class Running:
     def close(self) -> None:
         """Cancel all reconnection timeouts."""
         self.absentees.close()
-        self._unrecorded.close()
         for timer in self._reconnect_timers.values():
             timer.cancel()
 
@@ -369,7 +344,6 @@ class Running:
             hosts = (seat.host for seat in self._states[run].seats.values())
             if awaited == node or (awaited == ANY_MACHINE and node in hosts):
                 self._reconnect_timers.pop((run, awaited)).cancel()
-        self._unrecorded.node_connected(node)
         self.absentees.connect(node)
 
     def node_disconnected(self, node: str, *, shut_down: bool = False) -> None:
@@ -548,8 +522,6 @@ class Running:
         """Stop the clocks of a run with a default deadline, because a party is still computing."""
         state = self._states[run]
         nodes = {seat.host for seat in state.seats.values()} - {HUB}
-        if run_features.list_hosts_without(WireFeature.STILL_COMPUTING, state.seats.values()):
-            return  # its clock would keep running, and it would give up on a secure sum
 
         record = self._run_events.get(run)
         if record.described.owns_data(party) and state.slow_parties.should_announce(party, seconds, record.round):
@@ -668,7 +640,7 @@ class Running:
 
             try:
                 self._charge_quota(record, party, len(frame))
-                self._record_report(spec.run, party, translation.upgrade_progress(frame))
+                self._record_report(spec.run, party, frame)
             except MessageError as error:  # the report includes metrics supplied by other parties
                 self._run_events.log.warning("report rejected", run=spec.run, party=party, reason=str(error))
 

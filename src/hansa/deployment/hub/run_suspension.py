@@ -7,7 +7,7 @@ node that held n runs has n slots. Once its nodes are back, a suspended run goes
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import final
 
@@ -15,10 +15,9 @@ from hansa.deployment.hub.lifecycle.absences import Absentees
 from hansa.deployment.hub.lifecycle.pauses import Pauses
 from hansa.deployment.hub.lifecycle.slots import find_held, select_competitors
 from hansa.deployment.hub.run_admission import Joining
-from hansa.deployment.hub.run_events import Ending, RunEvents
+from hansa.deployment.hub.run_events import RunEvents
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.store import ACTIVE, Record
-from hansa.deployment.wire.events import join_names
 
 
 @final
@@ -31,7 +30,6 @@ class Suspension:
     pauses: Pauses
     joining: Joining
     hub_slots: int
-    end: Callable[[str, Ending], None]
 
     def list_occupying(self) -> list[Record]:
         """Return the runs that hold slots or are about to. One that waits for a person, or is suspended, does not."""
@@ -55,33 +53,16 @@ class Suspension:
 
     def free_slots(self) -> bool:
         """Take the slots of one paused run that another run needs, and return whether there was one."""
-        for run in self.pauses.list_suspended():
-            if self.pauses.list_outdated(run):  # its release was unknown while it was offline
-                self._stop(run)
-                return True
-
         for run in self.absentees.list_paused():
             paused = self.run_events.get(run)
             if self.pauses.get(run).is_suspended or not self._is_in_the_way(paused):
                 continue
 
-            if self.pauses.list_outdated(run):
-                self._stop(run)
-            else:
-                self.pauses.suspend(run, self._count_holders(paused))
-                self.joining.reconsider()
+            self.pauses.suspend(run, self._count_holders(paused))
+            self.joining.reconsider()
             return True
 
         return False
-
-    def _stop(self, run: str) -> None:
-        outdated = join_names(self.pauses.list_outdated(run))
-        awaited = join_names(list(self.pauses.get(run).awaited)) or outdated
-        cause = (
-            f"another run needed its slot while it waited for {awaited}, "
-            f"and {outdated} must be upgraded for such a run to continue by itself"
-        )
-        self.end(run, Ending("stopped", cause, "", f"continue it with: hansa resume {run}"))
 
     def _is_in_the_way(self, paused: Record) -> bool:
         if any(paused.run in self._find_blockers(record) for record in self._list_ready()):

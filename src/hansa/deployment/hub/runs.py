@@ -29,7 +29,6 @@ from msgspec.structs import replace
 from hansa.config.extras import require_model_libraries
 from hansa.core.codes import encode_code
 from hansa.core.message import encode
-from hansa.core.wire_features import WireFeature
 from hansa.deployment.hub.checkpoints import HubCheckpoints
 from hansa.deployment.hub.coordinators import list_coordinators_of
 from hansa.deployment.hub.lifecycle.slots import awaits_approval, select_competitors
@@ -58,7 +57,8 @@ from hansa.deployment.process.logs import Log
 from hansa.deployment.process.metrics import Metrics
 from hansa.deployment.store import ACTIVE, TERMINAL, Database, Journal, Mailbox, MemberTable, Record, Seat
 from hansa.deployment.store.tables.attempts import Attempt
-from hansa.deployment.wire import events, packets, versions
+from hansa.deployment.store.tables.wire_protocol import has_protocol_changed, record_protocol
+from hansa.deployment.wire import events, packets
 from hansa.deployment.wire.api import Participant, RunView, Submit
 from hansa.deployment.wire.packets import Answer, End, Finished, Report, Trouble
 from hansa.deployment.wire.reasons import Awaited
@@ -101,8 +101,7 @@ class Runs:
         self.table = self.run_events.table
         self.checkpoints = HubCheckpoints(self.table, journal, mailbox.spool)
         self.holds = ResultHolds(self.run_events)
-        self.peers: dict[str, versions.Peer] = {}  # from each node's last handshake with this process
-        self.requirements: dict[str, packets.PlanRequirements] = {}  # announced by each node since that handshake
+        self.requirements: dict[str, packets.PlanRequirements] = {}  # of the nodes that have connected to this process
         self.running = Running(
             self.run_events,
             mailbox,
@@ -111,7 +110,6 @@ class Runs:
             metrics,
             rounds,
             self._end,
-            peers=self.peers,
             checkpoints=self.checkpoints,
         )
         self.node_history = NodeHistory(database, mailbox, self.table)
@@ -127,7 +125,6 @@ class Runs:
             rehearse=self.running.rehearse,
             begin=self.running.begin,
             end=self._end,
-            peers=self.peers,
             on_wait=self._begin_next,
             node_history=self.node_history,
         )
@@ -137,9 +134,9 @@ class Runs:
             pauses=self.running.pauses,
             joining=self.joining,
             hub_slots=settings.limits.max_concurrent_runs,
-            end=self._end,
         )
         self.running.absentees.on_pause = self._begin_next
+        self._database = database
         self._mailbox = mailbox
         self._journal = journal
         self._members = members
@@ -251,7 +248,7 @@ class Runs:
 
         # A run that can start without the nodes that refuse its quorum keeps its plan, and so its digest.
         clients = {party for party, host in hosts.items() if party == host}
-        refusing = {node for node in announced if getattr(announced[node], "several_parties", False)}
+        refusing = {node for node in announced if announced[node].several_parties}
         can_start = len(clients - refusing) >= (request.least or len(clients))
         variant = None if can_start else await find_quorum_variant(request.plan, plan, clients, describe)
         if variant is not None:
@@ -261,13 +258,9 @@ class Runs:
         return request, plan, changes
 
     def _admits_okamoto_uchiyama(self, node: str) -> bool:
-        """Return whether a node is known to admit that scheme. One of an earlier release cannot say so."""
+        """Return whether a node is known to admit that scheme."""
         required = self.requirements.get(node)
-        if isinstance(required, packets.SchemeRequirements):
-            return not required.refuses_okamoto_uchiyama
-
-        peer = self.peers.get(node)
-        return required is None and peer is not None and peer.supports(WireFeature.SCHEME_REQUIREMENTS)
+        return required is not None and not required.refuses_okamoto_uchiyama
 
     def _list_nodes(self, owner: tuple[str, str]) -> list[str]:
         """Return the nodes that a run of this owner may invite."""
@@ -591,7 +584,8 @@ class Runs:
             self.run_events.record(record.run, events.Waiting(tuple(sorted(reasons)), text))
 
     def node_connected(self, node: str) -> None:
-        """Continue the runs that were waiting for a node."""
+        """Continue the runs that were waiting for a node. If its policy requires anything of plans, it says so next."""
+        self.requirements[node] = packets.PlanRequirements()
         self.running.node_connected(node)
         self._reconsider(node)
 
@@ -619,28 +613,6 @@ class Runs:
                 self._end(record.run, failed("state-lost", f"{cause}, so the run cannot resume", node, remedy))
             else:
                 self._remove_node(record, node, cause)
-
-    def set_version(self, node: str, peer: versions.Peer) -> None:
-        """Record a node's version, and exclude the node from active runs that need a newer one.
-
-        Call this before serving the node's stream: a node that was offline may have an offer waiting in the mailbox.
-        """
-        self.peers[node] = peer
-        self.requirements.pop(node, None)
-        if peer.supports_everything:
-            return
-
-        # Each record is read afresh, because the end of one run can change the state of the others.
-        for run in [record.run for record in self.table.all(ACTIVE)]:
-            record = self.run_events.get(run)
-            reason = self.joining.explain_outdated(record, peer, node)
-            if not reason:
-                continue
-            if not any(seat.host == node and seat.answer != "refused" for seat in self.table.seats(run)):
-                continue
-
-            self.run_events.withdraw(node, run)
-            self._remove_node(record, node, reason)
 
     def _remove_node(self, record: Record, node: str, cause: str) -> None:
         """Have an active run do without a node, as if it had lost its state. The run continues or fails."""
@@ -684,8 +656,9 @@ class Runs:
 
         # Restarting a run starts queued ones too, so all others are recovered first.
         restarts: dict[str, Ending] = {}
+        was_upgraded = has_protocol_changed(self._database)
         for record in self.table.all(ACTIVE):
-            ending = _find_forced_ending(record, doubtful)
+            ending = _find_forced_ending(record, doubtful, was_upgraded=was_upgraded)
             if ending is not None:
                 restarts[record.run] = ending
                 continue
@@ -700,6 +673,7 @@ class Runs:
         for run, ending in restarts.items():
             self._begin_new_attempt(run, ending)
 
+        record_protocol(self._database)
         self._begin_next()
 
     def _begin_new_attempt(self, run: str, ending: Ending) -> None:
@@ -811,14 +785,13 @@ class Runs:
                 self.run_events.send(machine, end)
 
 
-def _find_forced_ending(record: Record, doubtful: Sequence[str]) -> Ending | None:
+def _find_forced_ending(record: Record, doubtful: Sequence[str], *, was_upgraded: bool) -> Ending | None:
     """Return the end of an attempt that cannot continue after the hub's restart, or None."""
     remedy = "it resumes automatically from its last checkpoint"
     if record.run in doubtful:
         return failed(
             "power-lost", "a power failure or a damaged file on the hub's machine lost in-flight messages", "", remedy
         )
-    if versions.began_under_old_rules(record.described):
-        # A new attempt asks every node again, which checks their versions.
-        return Ending("stopped", versions.explain_upgraded(record.described, "the hub"), "", remedy)
+    if was_upgraded:
+        return Ending("stopped", f"the hub was upgraded to Hansa {packets.SOFTWARE} during this attempt", "", remedy)
     return None

@@ -1,8 +1,8 @@
 """The hub's part in the agreement on a run's schema: which parties can share a model, and what the submitter must know.
 
 Each node that accepts a run reports a data shape, which holds only digests, and for a table also its schema, as far as its
-owner shares it. If every party has a schema, they are merged, and each machine encodes its table by the result. A node of an
-earlier release cannot do that, and neither can data without named columns, so the shapes must then be equal as they are.
+owner shares it. If every party has a schema, they are merged, and each machine encodes its table by the result. Data without
+named columns has no schema, so the shapes must then be equal as they are.
 """
 
 from __future__ import annotations

@@ -14,14 +14,13 @@ import asyncio
 import contextlib
 import errno
 import os
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from hashlib import sha256
 from typing import Final, final
 
 import grpc
 import grpc.aio
 
-from hansa._compat.wire import first_release
 from hansa.core.codes import Code, encode_code
 from hansa.core.message import Message, decode, encode
 from hansa.core.party.intake import ModelOffer
@@ -51,8 +50,8 @@ from hansa.deployment.transport import rpc
 from hansa.deployment.transport.handshake import lanes_received, read_hello, welcome
 from hansa.deployment.transport.idle_connections import IdleConnections
 from hansa.deployment.transport.tunnel import FILES_PER_TUNNEL, serve_tunnel
-from hansa.deployment.wire import api, events, packets, translation, versions
-from hansa.deployment.wire.catalogue import CommonProtocol, FindCommonProtocol, ListNodes
+from hansa.deployment.wire import api, events, packets
+from hansa.deployment.wire.catalogue import ListNodes
 from hansa.deployment.wire.charges import ReadHistory
 from hansa.deployment.wire.fleet_releases import (
     UPLOAD_NAME,
@@ -60,14 +59,13 @@ from hansa.deployment.wire.fleet_releases import (
     NextModel,
     ReadModelBlob,
     ReleaseFile,
-    ReleaseModel,
     ReleaseRound,
 )
 from hansa.deployment.wire.health import HealthList, ListHealth, ReportHealth
 from hansa.deployment.wire.releases import DecideRelease, ListHeld, ReleaseLog
 from hansa.deployment.wire.results import ListResults
 from hansa.deployment.wire.summaries import SummarizeRuns
-from hansa.errors import ConfigError, HansaError, IdentityError, LinkError, MalformedMessage, NotAuthorized
+from hansa.errors import ConfigError, HansaError, IdentityError, LinkError, NotAuthorized
 
 MAX_ATTESTATIONS_PER_MINUTE: Final = 30
 """Rate limit on attestation requests per node and minute; each spawns a process."""
@@ -135,17 +133,16 @@ class Service:
             self._auth.record_refusal(caller, context, error)
             kind, _, description = rpc.error_text(error).partition(": ")
             code = error.code if isinstance(error.code, Code) else None
-            answer = api.ProblemWithCode(kind, description, encode_code(code))
+            answer = api.Problem(kind, description, encode_code(code))
         except Exception as error:
             self._hub.log.failed("internal error in RPC", error, peer=None if caller is None else caller.identity.name)
-            answer = api.ProblemWithCode("LinkError", describe_internal_error(error))
+            answer = api.Problem("LinkError", describe_internal_error(error))
 
-        return encode(translation.downgrade(answer, _read_protocol(context)))
+        return encode(answer)
 
     async def _answer_member(self, caller: Certificate, frame: bytes, context: Context) -> Message:
         """Decode the request of an authenticated caller, find out for whom it acts, and answer it."""
-        with _explaining_first_release(frame):
-            request = decode(frame, api.REQUESTS, packets.MAX_PACKET)
+        request = decode(frame, api.REQUESTS, packets.MAX_PACKET)
 
         who = self._auth.find_actor(caller, context)
         if who is not caller and not isinstance(request, api.DELEGABLE):
@@ -228,16 +225,14 @@ class Service:
 
             # The other kinds of event are the run's logs, which may quote a party's errors.
             may_see_logs = may(who.identity.kind, who.identity.name, "see", Resource("logs", record.owner))
-            protocol = _read_protocol(context)
             async for event in stream_events(self._hub.runs, request, who.identity):
                 if may_see_logs or event.kind in ("status", "round"):
-                    await context.write(encode(translation.downgrade(event, protocol)))
+                    await context.write(encode(event))
 
     async def fetch(self, frame: bytes, context: Context) -> None:
         """Stream a run's files in sequence."""
         async with self._auth.authenticated_stream(context) as (caller, who):
-            with _explaining_first_release(frame):
-                request = decode(frame, api.Fetch, packets.MAX_PACKET)
+            request = decode(frame, api.Fetch, packets.MAX_PACKET)
 
             record = self._get_authorized_run(who, request.run, "fetch", "metrics")
             access = Access.of(who.identity.kind, who.identity.name, self._to_resource(record, "model"))
@@ -278,10 +273,10 @@ class Service:
             interrupter = Interrupter()
             async with hub.stream(node, hello, interrupter.close) as link:
                 try:
-                    answer = welcome(hub.authority.federation, hub.clock(), link, protocol=hello.protocol)
+                    answer = welcome(hub.authority.federation, hub.clock(), link)
                     await context.write(encode(answer))
                     received = lanes_received(hello, link)
-                    await link.serve(rpc.reader(context.read), context.write, received, protocol=hello.protocol)
+                    await link.serve(rpc.reader(context.read), context.write, received)
                 except asyncio.CancelledError:
                     if not interrupter.reason:
                         raise  # the node disconnected
@@ -318,12 +313,9 @@ class Service:
                 return await self._administer(who, request, through)
             case ListNodes() | api.ListMembers() | api.ListCredentials():
                 return self._read_members(who, request)
-            case FindCommonProtocol():
-                allow(who.identity.kind, who.identity.name, "see", Resource("catalogue"))
-                return CommonProtocol(versions.combine_peers(request.nodes, self._hub.runs.peers).protocol)
             case ReportHealth() | ListHealth():
                 return self._answer_about_health(who, request)
-            case ReleaseModel() | ReleaseRound() | FindServed() | NextModel() | ReadModelBlob():
+            case ReleaseRound() | FindServed() | NextModel() | ReadModelBlob():
                 return await self._answer_about_fleets(who, request)
         raise ConfigError(f"{type(request).__name__} is not a unary request")
 
@@ -359,7 +351,7 @@ class Service:
         return api.Done()
 
     async def _answer_about_fleets(
-        self, who: Actor, request: ReleaseModel | ReleaseRound | FindServed | NextModel | ReadModelBlob
+        self, who: Actor, request: ReleaseRound | FindServed | NextModel | ReadModelBlob
     ) -> Message:
         """Release a model for an operator, or give a node a release. Any node may be a gateway, and releases are public."""
         kind = who.identity.kind
@@ -375,12 +367,6 @@ class Service:
             if request.run:
                 releases.release(request.run, describe_actor(who), round=request.round)
             return releases.list_scored_models()
-
-        if isinstance(request, ReleaseModel):
-            allow(kind, name, "release", Resource("run"))
-            if request.run:
-                releases.release(request.run, describe_actor(who))
-            return releases.list_models()
 
         allow(kind, name, "link", Resource("link", (kind, name)))
         if isinstance(request, NextModel):
@@ -417,7 +403,7 @@ class Service:
                     federation=who.identity.federation,
                     software=packets.SOFTWARE,
                     protocol=packets.PROTOCOL,
-                    oldest=packets.OLDEST,
+                    oldest=packets.PROTOCOL,
                     time=hub.clock(),
                     name=name,
                     kind=kind,
@@ -562,26 +548,6 @@ class Service:
         # A node that has left a resumed run must still see the result that it holds.
         parties |= frozenset(self._hub.runs.holds.list_holders(record.run))
         return Resource(thing, record.owner, parties)
-
-
-@contextlib.contextmanager
-def _explaining_first_release(frame: bytes) -> Iterator[None]:
-    """Turn the failure to decode a request of release 0.1.0 into an error that names both versions."""
-    try:
-        yield
-    except MalformedMessage:
-        if first_release.is_first_release_request(frame):
-            raise versions.reject_first_release("the client", "the hub") from None
-        raise
-
-
-def _read_protocol(context: Context) -> int:
-    """Return the newest protocol version that a caller states; the oldest version if it states none."""
-    for key, value in context.invocation_metadata() or ():
-        if key == rpc.PROTOCOL:
-            with contextlib.suppress(ValueError):
-                return int(value)
-    return packets.OLDEST
 
 
 def _name_console(caller: Certificate, who: Actor) -> str | None:

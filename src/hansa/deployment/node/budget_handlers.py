@@ -21,8 +21,7 @@ def confirm_budget(node: Node, request: ConfirmBudget) -> BudgetList:
     if data not in node.settings.data:
         raise ConfigError(f"no dataset named {data!r} is bound in node.toml; see: hansa budget")
 
-    frozen = node.budgets.list_frozen(data)
-    node.ledger_recovery.confirm(data, frozen, epsilon=request.epsilon, queries=request.queries)
+    node.ledger_recovery.confirm(data, epsilon=request.epsilon, queries=request.queries)
     return BudgetList((_describe_budget(node, data),))
 
 

@@ -25,7 +25,6 @@ from pathlib import Path
 from typing import Any, Final, final
 
 from hansa.core.message import decode
-from hansa.core.wire_features import WireFeature
 from hansa.deployment.audit_log.writer import AuditLog
 from hansa.deployment.catalogue.publisher import Publisher
 from hansa.deployment.guard.active_runs import ActiveRuns
@@ -68,6 +67,7 @@ from hansa.deployment.process.rate_limit import Rates
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import UNDER_WAY, Database, Journal, Mailbox, NodeRunTable, Parcel, PowerLoss
 from hansa.deployment.store.loss import explain_node_loss
+from hansa.deployment.store.tables.wire_protocol import has_protocol_changed, record_protocol
 from hansa.deployment.transport import rpc
 from hansa.deployment.transport.direct_links import PORT_FILE, DirectLinks
 from hansa.deployment.transport.handshake import open_stream
@@ -286,7 +286,6 @@ class Node:
         self.connected = asyncio.Event()
         self._renewed = asyncio.Event()  # set while the stream to the hub still has the former certificate
         self.dialled = ""  # the address of the hub that is connected, or was tried last
-        self._hub = versions.Peer("", 0)  # until the first welcome
         self.metrics.link_connected.set(0)
         self._instance = secrets.token_hex(16)
         self.direct_links = DirectLinks(
@@ -313,7 +312,6 @@ class Node:
             sealed_channel=self.sealed_channel,
             attested_hub=self.attested_hub,
             budgets=self.budgets,
-            hub_version=self._hub_version,
         )
         data_guard = DataGuard(
             self.runs.data_versions,
@@ -333,7 +331,6 @@ class Node:
             runs=self.runs,
             audit=self.audit,
             log=self.log,
-            hub_version=self._hub_version,
             home=home.resolve(),
         )
         checkpoints = NodeCheckpoints(
@@ -423,7 +420,7 @@ class Node:
             mailbox=self.mailbox,
             audit=self.audit,
             log=self.log,
-            hub_version=self._hub_version,
+            connected=self.connected,
             clock=self.clock,
         )
 
@@ -471,6 +468,9 @@ class Node:
                 self.active_runs.rewind(run)
             self.mailbox.sweep()
 
+        if has_protocol_changed(self.database):
+            self._end_attempts_after_upgrade()
+
         if self.settings.listen is not None:
             await self.direct_links.listen(self.settings.listen, port_file=self.spool.folder.parent / PORT_FILE)
 
@@ -481,6 +481,14 @@ class Node:
         self.retention.sweep()
         self._spawn(self.publisher.run())
         self._spawn(self.requirements.launcher.run())
+
+    def _end_attempts_after_upgrade(self) -> None:
+        """End the attempts that began under another protocol version. The upgraded hub offers their runs again."""
+        cause = f"this node was upgraded to Hansa {packets.SOFTWARE} during this attempt"
+        for started in self.runs.all(("started",)):
+            self.active_runs.end(End(started.run, self.runs.attempt(started.run), "stopped", cause))
+
+        record_protocol(self.database)
 
     async def run(self) -> None:
         """Stay connected to the hub, reconnecting with backoff, until it rejects this node permanently.
@@ -641,9 +649,15 @@ class Node:
     async def _serve_stream(self, address: str) -> None:
         """Open a stream to the hub at ``address``, and exchange messages until it ends."""
         async with self.attested_hub.connection(self.credentials, address) as channel:
-            accept = partial(self._accept_welcome, Caller(channel, address))
+            hub = Caller(channel, address)
+            accept = partial(self._accept_welcome, hub)
             try:
                 reason = await open_stream(channel, rpc.LINK, address, self._instance, self.link, accept)
+            except VersionMismatch:
+                await (
+                    hub.greet()
+                )  # the hub has worded the refusal for its own log, and this says it for the node's owner
+                raise
             finally:
                 self.connected.clear()
                 self.active_runs.clocks.note_hub_link(is_connected=False)
@@ -655,10 +669,8 @@ class Node:
         if welcome.federation != self.credentials.identity.federation:
             raise IdentityError(f"federation mismatch: the hub belongs to '{welcome.federation}'")
 
-        self._hub = versions.Peer(welcome.software, welcome.protocol)
-        if self._hub.ambiguous:  # 0.1.0 and 0.2.0 announce the same version, so a probe must tell them apart.
-            await hub.reject_first_release()
-        self.runs.set_hub_protocol(welcome.protocol)
+        versions.require_same_protocol(welcome, sender="the hub", receiver="this machine")
+
         has_new_database = self.link.greet(welcome.epoch)
         if has_new_database:
             self._on_hub_restored()
@@ -675,17 +687,11 @@ class Node:
         self.active_runs.clocks.note_hub_link(is_connected=True)
         self.publisher.refresh(resend=True)
         self.metrics.link_connected.set(1)
-        self.log.info("connected", peer=HUB, software=self._hub.release)
+        self.log.info("connected", peer=HUB, software=welcome.software)
 
     def _announce_requirements(self) -> None:
         """Tell the hub what the policy requires of every plan. It forgets this at each handshake."""
-        required = packets.SchemeRequirements(*self.settings.policy.plan_requirements)
-        if self._hub.supports(WireFeature.SCHEME_REQUIREMENTS):
-            self.egress.send_to_hub(required)
-        elif self._hub.supports(WireFeature.QUORUM_REQUIREMENTS):
-            self.egress.send_to_hub(packets.QuorumRequirements(required.published_only, required.several_parties))
-        elif self._hub.supports(WireFeature.PLAN_REQUIREMENTS):
-            self.egress.send_to_hub(packets.PlanRequirements(required.published_only))
+        self.egress.send_to_hub(packets.PlanRequirements(*self.settings.policy.plan_requirements))
 
     async def _compare_ledger(self, hub: Caller, welcome: Welcome) -> None:
         """Find out from the hub whether this home was set back in time, and which runs its ledger then lacks."""
@@ -697,11 +703,6 @@ class Node:
             self._control(End(run, self.runs.attempt(run), "failed", "this home was set back to an older copy"))
 
         await self.ledger_recovery.compare_with_hub(hub, welcome.epoch, end_run)
-
-    async def _hub_version(self) -> versions.Peer:
-        """Wait until the node is connected, and return the hub's version."""
-        await self.connected.wait()
-        return self._hub
 
     def _on_hub_restored(self) -> None:
         """End all runs in progress, because the hub was restored from a backup and has lost them."""

@@ -23,7 +23,6 @@ from hansa.deployment.machine.settings import NodeSettings
 from hansa.deployment.machine.supervisor import Supervisor
 from hansa.deployment.node.comparison_messages import StartComparison, locate_compared_model
 from hansa.deployment.store import NodeRunTable
-from hansa.deployment.wire.packets import OfferWithBundle
 from hansa.errors import HansaError
 
 _RUNNING: Final = OwnComparison("running")
@@ -83,7 +82,7 @@ class OwnComparisons:
         """Return what rules out a comparison, as far as the node's records tell; otherwise nothing."""
         offer = self.runs.offer(run)
         shape = self.runs.shape(run)
-        if isinstance(offer, OfferWithBundle):
+        if offer.bundle:
             return "the run's submitted code was approved for that run, and a node does not start it again"
         if shape is not None and shape.is_lazy:
             return "the data is read lazily or by a program, and the comparison needs a table or arrays"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from hansa.core.message import Message
@@ -32,7 +31,6 @@ from hansa.deployment.node.node import Node
 from hansa.deployment.node.owner_messages import (
     Approve,
     Approved,
-    AskedList,
     AskProgram,
     DataWarnings,
     Decide,
@@ -47,21 +45,18 @@ from hansa.deployment.node.owner_messages import (
     ShowKept,
     Spent,
     UnfinishedKeptList,
-    Waiting,
 )
 from hansa.deployment.node.refusals.messages import AcceptChange, ListRefused
 from hansa.deployment.node.release_handlers import answer_release, list_releases, release_log, show_log
 from hansa.deployment.store.digests import list_results, list_states, require_intact
 from hansa.deployment.wire.api import Done, RecordBackup
 from hansa.deployment.wire.worker_messages import ComparisonState
-from hansa.migrations.statement_sentences import remove_details, remove_facts
-from hansa.privacy.statement import Statement
 
 
 async def handle_owner_request(node: Node, request: Message) -> Message:
     """Carry out a request, and return its response."""
     if isinstance(request, ListAsked):
-        return _list_offers(node, request)
+        return _list_offers(node)
 
     if isinstance(request, ShowKept):
         stored = _list_local_results(node, request.run)
@@ -223,38 +218,16 @@ def _list_local_results(node: Node, run: str) -> KeptList:
     return UnfinishedKeptList(**asdict(local_results), unfinished=unfinished)
 
 
-def _list_offers(node: Node, request: ListAsked) -> PendingList | AskedList:
-    """Return the pending runs and the privacy budgets; without ``details``, in the form that release 0.2.0 reads."""
-    offers = node.offers.pending()
-    spends = node.offers.spent()
-    if request.details:
-        runs = []
-        for offer in offers:
-            facts = offer.facts
-            if facts is not None and not request.risks:
-                facts = replace(facts, risks=UNSET)
-            if facts is not None and not request.typed:
-                facts = replace(facts, trained_run="")
-
-            statement = offer.statement
-            if statement is not None and not request.typed:
-                statement = remove_facts(statement)
-            runs.append(PendingRun(**asdict(_to_waiting(offer, statement)), facts=facts))
-        return PendingList(
-            tuple(runs), tuple(Spent(spend.data, spend.epsilon, spend.limit, spend.scope) for spend in spends)
-        )
-
-    # The commands of 0.2.0 can decode neither the statement's details nor the budget's scope.
-    waiting = []
-    for offer in offers:
-        statement = None if offer.statement is None else remove_details(offer.statement)
-        waiting.append(_to_waiting(offer, statement))
-    return AskedList(tuple(waiting), tuple(Spent(spend.data, spend.epsilon, spend.limit) for spend in spends))
+def _list_offers(node: Node) -> PendingList:
+    """Return the pending runs and the privacy budgets."""
+    runs = tuple(map(_to_pending_run, node.offers.pending()))
+    spent = tuple(Spent(spend.data, spend.epsilon, spend.limit, spend.scope) for spend in node.offers.spent())
+    return PendingList(runs, spent)
 
 
-def _to_waiting(offer: PendingOffer, statement: Statement | None) -> Waiting:
-    """Convert an offer to its form on the wire, with ``statement`` in place of the offer's privacy statement."""
-    return Waiting(
+def _to_pending_run(offer: PendingOffer) -> PendingRun:
+    """Convert an offer to its form on the wire."""
+    return PendingRun(
         run=offer.run,
         name=offer.name,
         submitter=offer.submitter,
@@ -265,5 +238,6 @@ def _to_waiting(offer: PendingOffer, statement: Statement | None) -> Waiting:
         approvals=offer.approvals,
         missing=offer.missing,
         before=offer.before,
-        statement=statement,
+        statement=offer.statement,
+        facts=offer.facts,
     )

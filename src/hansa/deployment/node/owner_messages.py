@@ -26,24 +26,30 @@ from hansa.deployment.wire.worker_messages import Body
 from hansa.privacy.statement import Statement
 
 
-class ListAsked(Message, frozen=True, omit_defaults=True):
-    """Request for the runs that await the owner's decision.
+class OwnerRequest(Message, frozen=True):
+    """The envelope of every request. Its layout never changes, so that a node recognizes a command of any version.
 
-    ``details`` asks for the whole privacy statement and the run's facts, which the commands of 0.2.0 cannot decode.
-    ``risks`` asks for the facts of that name, which those of 0.4.0 cannot. ``typed`` asks for the statement's facts and
-    ``trained_run``, which those of 0.6.0 cannot.
+    Args:
+        software: the command's software version, which must be the node's.
+        frame: the encoded request.
     """
+
+    tag = "hansa.control.owner-request/1"
+    discloses = "the software version, and what its request discloses"
+
+    software: str
+    frame: bytes
+
+
+class ListAsked(Message, frozen=True):
+    """Request for the runs that await the owner's decision."""
 
     tag = "hansa.control.list-asked/1"
     discloses = "only the caller's identity"
 
-    details: bool = False
-    risks: bool = False
-    typed: bool = False
 
-
-class Waiting(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A run awaiting the owner's decision, as the commands of 0.2.0 know it."""
+class PendingRun(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A run awaiting the owner's decision; see :class:`hansa.deployment.guard.offers.PendingOffer`."""
 
     run: str
     name: str
@@ -56,11 +62,6 @@ class Waiting(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     missing: tuple[str, ...] = ()
     before: str = ""
     statement: Statement | None = None
-
-
-class PendingRun(Waiting, frozen=True):
-    """A run awaiting the owner's decision; see :class:`hansa.deployment.guard.offers.PendingOffer`."""
-
     facts: RunFacts | None = None
 
     @property
@@ -83,21 +84,11 @@ class Spent(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     scope: str = ""
 
 
-class AskedList(Message, frozen=True):
-    """The form of :class:`PendingList` that answers :class:`ListAsked` without ``details``."""
-
-    tag = "hansa.control.asked-list/1"
-    discloses = "this party's pending runs and its datasets' privacy spend, to its owner"
-
-    runs: tuple[Waiting, ...]
-    spent: tuple[Spent, ...] = ()
-
-
 class PendingList(Message, frozen=True):
     """The pending runs, oldest first, and the privacy budgets of the node's datasets."""
 
     tag = "hansa.control.asked-list/3"
-    discloses = AskedList.discloses
+    discloses = "this party's pending runs and its datasets' privacy spend, to its owner"
 
     runs: tuple[PendingRun, ...]
     spent: tuple[Spent, ...] = ()

@@ -22,10 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from msgspec.structs import asdict
-
-from hansa._compat.wire.pending_list import PendingListV2
-from hansa.core.message import Message, decode
+from hansa.core.message import Message, decode, encode
 from hansa.core.platforms import WINDOWS
 from hansa.deployment.bundles.review import (
     CheckHardware,
@@ -40,17 +37,15 @@ from hansa.deployment.node import owner_pipe
 from hansa.deployment.node.owner_frames import LENGTH, MAX_FRAME_BYTES, TIMEOUT, Link, encode_with_length, receive_frame
 from hansa.deployment.node.owner_messages import (
     OWNER_REQUESTS,
-    AskedList,
     ListAsked,
+    OwnerRequest,
     PendingList,
-    PendingRun,
 )
 from hansa.deployment.process.listeners import local_socket, short_path
 from hansa.deployment.process.logs import Log
 from hansa.deployment.store.tables.bundles import StandingApproval
 from hansa.deployment.wire.api import Problem
 from hansa.deployment.wire.packets import SOFTWARE
-from hansa.deployment.wire.translation import is_unknown_request
 from hansa.errors import (
     ConfigError,
     HansaError,
@@ -122,12 +117,15 @@ async def _serve_connection(
 async def _answer(handle: _Handler, frame: bytes) -> Message:
     """Return the response to a request's frame; a :class:`Problem` if it is undecodable or fails."""
     try:
-        request = decode(frame, OWNER_REQUESTS, MAX_FRAME_BYTES)
-    except MessageError as error:  # presumably a command of another release sent it
+        envelope = decode(frame, OwnerRequest, MAX_FRAME_BYTES)
+    except MessageError as error:
         return Problem("VersionMismatch", str(error))
 
+    if envelope.software != SOFTWARE:
+        return Problem("VersionMismatch", f"Hansa {SOFTWARE}")
+
     try:
-        return await handle(request)
+        return await handle(decode(envelope.frame, OWNER_REQUESTS, MAX_FRAME_BYTES))
     except (ConfigError, MessageError) as error:
         return Problem("ConfigError", str(error))
     except HansaError as error:
@@ -156,14 +154,15 @@ def ask[M: Message](home: Path, request: Message, answer: type[M], *, subclasses
     Raises:
         Unreachable: no node is running there.
         ConfigError: the node rejects the request.
-        VersionMismatch: the node runs an incompatible release.
+        VersionMismatch: the node runs another version of Hansa than this program.
     """
+    envelope = OwnerRequest(SOFTWARE, encode(request))
     try:
         with _connecting(home) as link:
-            link.sendall(encode_with_length(request))
+            link.sendall(encode_with_length(envelope))
             response = decode(receive_frame(link), (answer, *subclasses, Problem), MAX_FRAME_BYTES)
-    except (MalformedMessage, UnknownMessage) as error:
-        raise _version_mismatch(home, str(error)) from None
+    except MalformedMessage, UnknownMessage:
+        raise _version_mismatch(home, "another version of Hansa") from None
     except FileNotFoundError, ConnectionRefusedError:
         raise Unreachable(f"no node is running in {home}; start it with: hansa node --home {home}") from None
     except PermissionError:
@@ -172,7 +171,7 @@ def ask[M: Message](home: Path, request: Message, answer: type[M], *, subclasses
         raise Unreachable(f"the node in {home} is not responding: {error}") from None
 
     if isinstance(response, Problem):
-        if is_unknown_request(response, request):
+        if response.kind == "VersionMismatch":
             raise _version_mismatch(home, response.what)
         if response.kind == "ConfigError":
             raise ConfigError(response.what)
@@ -198,55 +197,32 @@ def _connecting(home: Path) -> Iterator[Link]:
 
 def list_pending(home: Path) -> PendingList:
     """Return the pending runs and the privacy budgets of the node running in ``home``. Raises as :func:`ask` does."""
-    # A node that has not been restarted since an upgrade answers in the form of its own release.
-    with contextlib.suppress(VersionMismatch):
-        return ask(home, ListAsked(details=True, risks=True, typed=True), PendingList)
-    with contextlib.suppress(VersionMismatch):
-        return ask(home, ListAsked(details=True, risks=True), PendingList)
-    with contextlib.suppress(VersionMismatch):
-        return ask(home, ListAsked(details=True), PendingList)
-    with contextlib.suppress(VersionMismatch):
-        return ask(home, ListAsked(details=True), PendingListV2).upgrade()
-
-    old = ask(home, ListAsked(), AskedList)
-    return PendingList(tuple(PendingRun(**asdict(run)) for run in old.runs), old.spent)
+    return ask(home, ListAsked(), PendingList)
 
 
 def read_pending_bundle(home: Path, run: str) -> PendingBundle:
     """Return the code bundle of a pending run of the node running in ``home``. Raises as :func:`ask` does."""
-    try:
-        return ask(home, ShowBundle(run), PendingBundle)
-    except VersionMismatch:  # a node of 0.2.0 is never offered a bundle
-        return PendingBundle()
+    return ask(home, ShowBundle(run), PendingBundle)
 
 
 def check_requirements(home: Path, run: str) -> str:
     """Return which of a pending run's requirements the node's launcher lacks. Raises as :func:`ask` does."""
-    try:
-        return ask(home, CheckRequirements(run), RequirementWarning).text
-    except VersionMismatch:  # the node has not been restarted since an upgrade
-        return ""
+    return ask(home, CheckRequirements(run), RequirementWarning).text
 
 
 def check_hardware(home: Path, run: str) -> str:
     """Return which GPUs and threads a pending run's code gets. Raises as :func:`ask` does."""
-    try:
-        return ask(home, CheckHardware(run), HardwareReport).text
-    except VersionMismatch:  # the node has not been restarted since an upgrade
-        return ""
+    return ask(home, CheckHardware(run), HardwareReport).text
 
 
 def list_standing(home: Path) -> tuple[StandingApproval, ...]:
     """Return the standing approvals of bundles of the node running in ``home``. Raises as :func:`ask` does."""
-    try:
-        return ask(home, ListStanding(), StandingList).approvals
-    except VersionMismatch:  # the node has not been restarted since an upgrade, and so has none
-        return ()
+    return ask(home, ListStanding(), StandingList).approvals
 
 
-def _version_mismatch(home: Path, detail: str) -> VersionMismatch:
-    """Return the error for an undecodable frame. This socket has no handshake, so the node's version is unknown."""
+def _version_mismatch(home: Path, running: str) -> VersionMismatch:
+    """Return the error for a node that is ``running`` another version, as it does between an upgrade and its restart."""
     return VersionMismatch(
-        f"the node in {home} runs a release (such as 0.1.0) that is incompatible with this command's Hansa "
-        f"{SOFTWARE}: restart the node to load the installed version ({detail})"
+        f"the node in {home} runs {running}, and this command is Hansa {SOFTWARE}; restart it, so that it loads the"
+        " installed version"
     )

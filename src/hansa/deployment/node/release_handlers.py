@@ -17,7 +17,6 @@ from typing import Final
 from hansa.core.escaping import printable_lines, unmistakable
 from hansa.core.message import Message
 from hansa.core.site import LAUNCH_PREFIX, LOG_FOLDER
-from hansa.core.wire_features import WireFeature
 from hansa.crypto.primitives.ssh_signature import fingerprint, read_key
 from hansa.deployment.guard.approvals import find_signer, is_signed_by
 from hansa.deployment.guard.offer_checks import select_policy
@@ -123,8 +122,6 @@ async def release_log(node: Node, request: AnswerLog) -> Approved:
         raise ConfigError("the program has written more since its log was shown; read it again, or wait for its end")
     if not node.connected.is_set():
         raise ConfigError("this node is not connected to its hub; see: hansa doctor")
-    if not node.runs.hub_supports(WireFeature.RELEASED_LOGS):
-        raise ConfigError("the hub needs Hansa 0.5.0 or later to pass on a log; ask its operator to upgrade it")
 
     by = "owner" if request.user is None else request.user.label
     if approvers := _get_approvers(node, held):
@@ -152,7 +149,7 @@ def _read_end(path: Path) -> str:
 async def _list_held(node: Node, prefix: str) -> tuple[HeldResult, ...]:
     if not node.connected.is_set():
         raise ConfigError("the hub holds the results, and this node is not connected to it; see: hansa doctor")
-    if not node.runs.hub_supports(WireFeature.HELD_RESULTS) or len(prefix) > _RUN_ID_LENGTH:
+    if len(prefix) > _RUN_ID_LENGTH:
         return ()
     return (await _ask_hub(node, ListHeld(prefix), HeldList)).results
 

@@ -24,7 +24,6 @@ from hansa.deployment.machine.settings import NodeLimits, NodeSettings
 from hansa.deployment.node.launcher_hardware import LauncherHardware
 from hansa.deployment.process.logs import Log
 from hansa.deployment.store import NodeRunTable
-from hansa.deployment.wire.packets import OfferWithBundle
 from hansa.deployment.worker.launcher_request import Findings
 
 _MAX_CHARS: Final = 1500
@@ -121,7 +120,7 @@ class RequirementCheck:
     async def _probe(self, run: str, *, for_hardware: bool) -> Findings:
         """Start the launcher for a run whose code this node would run, if it has requirements or ``for_hardware``."""
         described = self._runs.described(run)
-        if described is None or not isinstance(offer := self._runs.offer(run), OfferWithBundle):
+        if described is None or not (offer := self._runs.offer(run)).bundle:
             return Findings()
 
         files = Bundle.decode(offer.bundle).files

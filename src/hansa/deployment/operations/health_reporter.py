@@ -11,7 +11,6 @@ import shutil
 from pathlib import Path
 from typing import Final
 
-from hansa.core.wire_features import WireFeature
 from hansa.deployment.machine.settings import NodeLimits
 from hansa.deployment.node.node import Node
 from hansa.deployment.operations.backup_record import read_last_backup
@@ -25,9 +24,8 @@ from hansa.deployment.operations.doctor.machine import (
 )
 from hansa.deployment.operations.doctor.witness import check_witnessed_log
 from hansa.deployment.process.background import reporting
-from hansa.deployment.wire import api, packets
+from hansa.deployment.wire import api
 from hansa.deployment.wire.health import REPORT_INTERVAL, ReportHealth
-from hansa.deployment.wire.versions import Peer
 
 _DISK_RESOLUTION: Final = 100 * 10**6
 """Free space is rounded down to this many bytes, so that it does not show the size of an export or a message."""
@@ -43,11 +41,9 @@ async def report_periodically(node: Node, home: Path) -> None:
 
 
 async def send_report(node: Node, home: Path) -> None:
-    """Send one report, unless the hub's release is too old for it."""
+    """Send one report."""
     async with node.attested_hub.calling(node.credentials, node.dialled) as hub:
-        greeting = await hub.ask(api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
-        if Peer(greeting.software, greeting.protocol).supports(WireFeature.HEALTH_REPORTS):
-            await hub.ask(_make_report(node, home), api.Done)
+        await hub.ask(_make_report(node, home), api.Done)
 
 
 def _make_report(node: Node, home: Path) -> ReportHealth:

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 from typing import Final
 
 import msgspec
 
-from hansa.core.wire_features import WireFeature
 from hansa.deployment import client
 from hansa.deployment.identity.certificates import date
 from hansa.deployment.identity.credentials import Credentials
@@ -16,7 +14,6 @@ from hansa.deployment.wire import api
 from hansa.deployment.wire.health import HealthList, ListHealth, NodeHealth
 from hansa.deployment.wire.reasons import CalledUp, LoadingData, OnStandby
 from hansa.deployment.wire.waiting import describe_pause, find_waits
-from hansa.errors import VersionMismatch
 
 HEADS: Final = (
     "node",
@@ -48,7 +45,7 @@ class SlotHolder(msgspec.Struct, frozen=True):
 
 
 class NodeStatus(msgspec.Struct, frozen=True):
-    """What the hub knows of a node. ``health`` is None if it has not reported, as no node before 0.4.0 does."""
+    """What the hub knows of a node. ``health`` is None if it has not reported yet."""
 
     member: api.MemberView
     health: NodeHealth | None
@@ -63,11 +60,7 @@ def read_status(credentials: Credentials) -> list[NodeStatus]:
         HansaError: the caller is no operator, or the hub is unreachable.
     """
     members = client.ask(credentials, api.ListMembers(), api.MemberList).members
-
-    reports = {}
-    with contextlib.suppress(VersionMismatch):  # an older hub has no reports
-        client.require_hub_support(credentials, WireFeature.HEALTH_REPORTS)
-        reports = {health.name: health for health in client.ask(credentials, ListHealth(), HealthList).nodes}
+    reports = {health.name: health for health in client.ask(credentials, ListHealth(), HealthList).nodes}
 
     blocked: dict[str, list[BlockedRun]] = {}
     holders: dict[str, list[SlotHolder]] = {}

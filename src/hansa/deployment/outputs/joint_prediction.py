@@ -12,8 +12,6 @@ from hansa.artifacts.plan_text import apply_overrides
 from hansa.artifacts.run_files import read_text
 from hansa.config.respell import to_canonical
 from hansa.config.toml import tables_of
-from hansa.core.wire_features import WireFeature
-from hansa.deployment import client
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.outputs import fetching
 from hansa.deployment.outputs.locations import locate_results
@@ -75,9 +73,8 @@ def build_request(
         training_plan = to_canonical(tables_of(read_text(folder / "plan.toml")))
 
     plan = derive_prediction_plan(training_plan, training.name, training.run, serve=serve)
-    nodes = {node for placement in roles.values() for node in placement.nodes}
     sets_idle = any(override.startswith("protocol.idle") for override in overrides)
-    if serve and not sets_idle and client.all_support(credentials, nodes, WireFeature.SERVICE_PERIOD):
+    if serve and not sets_idle:
         plan["protocol"]["days"] = _SERVICE_DAYS
 
     apply_overrides(plan, overrides)

@@ -12,7 +12,6 @@ from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.wire.events import join_names
 from hansa.deployment.wire.results import ListResults, ResultList, RoleResult
-from hansa.errors import MessageError
 
 
 def locate_results(credentials: Credentials, run: str) -> tuple[RoleResult, ...]:
@@ -21,11 +20,7 @@ def locate_results(credentials: Credentials, run: str) -> tuple[RoleResult, ...]
     Raises:
         HansaError: as for :func:`hansa.deployment.client.ask`.
     """
-    try:
-        results = client.ask(credentials, ListResults(run), ResultList).roles
-    except MessageError:  # a hub of 0.2.0 does not know the request
-        return ()
-
+    results = client.ask(credentials, ListResults(run), ResultList).roles
     return tuple(replace(result, fetchable=True) if _is_in_home(credentials, result) else result for result in results)
 
 

@@ -15,10 +15,9 @@ from hansa.deployment.store.backends.sqlite import DAMAGE_REMEDY, explain_error,
 from hansa.deployment.store.digests import Stored, list_bundles, list_results, list_states
 from hansa.deployment.store.rows import decode_value
 from hansa.deployment.wire.api import Submit
-from hansa.deployment.wire.packets import OFFERS, STARTS
 from hansa.deployment.wire.plan_summary import Answered
-from hansa.deployment.wire.worker_messages import Described
 from hansa.errors import HansaError, StoreError
+from hansa.migrations.home.control_messages import read_description, read_offer, read_start
 from hansa.migrations.home.schema import has_legacy_schema
 from hansa.privacy.renyi_filter import Expense
 
@@ -102,11 +101,11 @@ class Inspection:
         self._require_columns()
         decoders: dict[str, Callable[[bytes], object]] = {
             "SELECT certificate FROM members WHERE revoked IS NULL": lambda pem: read_undated(pem, authority_pem),
-            "SELECT described FROM runs": lambda frame: decode(frame, Described, own=True),
+            "SELECT described FROM runs": read_description,
             "SELECT request FROM runs": lambda frame: decode(frame, Submit),
-            "SELECT described FROM node_runs": lambda frame: decode(frame, Described, own=True),
-            "SELECT offer FROM node_runs": lambda frame: decode(frame, OFFERS),
-            "SELECT start FROM node_runs": lambda frame: decode(frame, STARTS),
+            "SELECT described FROM node_runs": read_description,
+            "SELECT offer FROM node_runs": read_offer,
+            "SELECT start FROM node_runs": read_start,
         }
         for query, decode_cell in decoders.items():
             cells = [cell for (cell,) in self.read(query) if cell]

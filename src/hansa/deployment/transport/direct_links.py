@@ -35,6 +35,7 @@ from hansa.deployment.transport.link import Ingress, Link, Read
 from hansa.deployment.transport.send_slots import SendSlots
 from hansa.deployment.wire import packets
 from hansa.deployment.wire.packets import Hello, Welcome
+from hansa.deployment.wire.versions import require_same_protocol
 from hansa.errors import ConfigError, HansaError, IdentityError, LinkError
 
 INITIAL_BACKOFF = 0.1
@@ -231,6 +232,7 @@ class DirectLinks:
 
     def _accept_welcome(self, peer_name: str, answer: Welcome) -> None:
         """Check the ``Welcome`` of a peer that this node has dialled."""
+        require_same_protocol(answer, sender=f"node '{peer_name}'", receiver="this node")
         if answer.federation != self._credentials().identity.federation:
             raise IdentityError(f"federation mismatch: peer '{peer_name}' belongs to '{answer.federation}'")
         self._greet(self._get_link(peer_name), answer.epoch)
@@ -249,6 +251,8 @@ class DirectLinks:
             peer_name = self._authenticate(context).identity.name
             reader = rpc.reader(context.read)
             hello = await read_hello(reader)
+            own_name = self._credentials().identity.name
+            require_same_protocol(hello, sender=f"node '{peer_name}'", receiver=f"node '{own_name}'")
 
             await self._close_stream(peer_name)
             serving = asyncio.ensure_future(self._serve_stream(peer_name, hello, reader, context))
@@ -271,11 +275,11 @@ class DirectLinks:
         """Welcome a peer, and exchange messages with it until the stream ends."""
         link = self._get_link(peer_name)
         self._greet(link, hello.epoch)
-        answer = welcome(self._credentials().identity.federation, self._clock(), link, protocol=hello.protocol)
+        answer = welcome(self._credentials().identity.federation, self._clock(), link)
         await context.write(encode(answer))
         self._log.info("connected directly", peer=peer_name)
 
-        return await link.serve(reader, context.write, lanes_received(hello, link), protocol=hello.protocol)
+        return await link.serve(reader, context.write, lanes_received(hello, link))
 
     async def _wait_for_stream(self, peer_name: str, serving: asyncio.Task[str]) -> None:
         """Wait until an incoming stream ends, and then forget it.

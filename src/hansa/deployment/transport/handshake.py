@@ -1,6 +1,6 @@
 """The handshake of a long-lived stream: the client sends Hello, the server replies Welcome, then both serve the link.
 
-Besides the protocol versions, each side states how far it has received on each *lane*, the ordered channel of one run, so
+Besides its protocol version, each side states how far it has received on each *lane*, the ordered channel of one run, so
 that delivery resumes there; see :mod:`hansa.deployment.transport.link`. These positions hold only for one *epoch* of the
 sender's database, so the Hello also names the epoch to which they refer.
 """
@@ -19,7 +19,6 @@ from hansa.deployment.transport import rpc
 from hansa.deployment.transport.link import Link
 from hansa.deployment.wire import packets
 from hansa.deployment.wire.packets import Hello, Lane, Welcome
-from hansa.deployment.wire.versions import Peer, reject_protocol
 from hansa.errors import LinkError, Unreachable
 
 HELLO_TIMEOUT: Final = 10.0
@@ -33,7 +32,7 @@ def hello(instance: str, link: Link) -> Hello:
     mailbox = link.mailbox
     return Hello(
         protocol=packets.PROTOCOL,
-        oldest=packets.OLDEST,
+        oldest=packets.PROTOCOL,
         software=packets.SOFTWARE,
         instance=instance,
         epoch=mailbox.epoch,
@@ -42,11 +41,10 @@ def hello(instance: str, link: Link) -> Hello:
     )
 
 
-def welcome(federation: str, time: float, link: Link, *, protocol: int = packets.PROTOCOL) -> Welcome:
-    """Build the reply to a Hello whose newest supported version is ``protocol``."""
-    negotiated = min(protocol, packets.PROTOCOL)
+def welcome(federation: str, time: float, link: Link) -> Welcome:
+    """Build the reply to a Hello."""
     return Welcome(
-        protocol=negotiated,
+        protocol=packets.PROTOCOL,
         software=packets.SOFTWARE,
         federation=federation,
         time=time,
@@ -61,11 +59,10 @@ def lanes_received(hello: Hello, link: Link) -> list[Lane]:
 
 
 async def read_hello(read: Callable[[], Awaitable[bytes | None]]) -> Hello:
-    """Read and validate a client's Hello.
+    """Read a client's Hello. The caller checks its protocol version.
 
     Raises:
         LinkError, MessageError: it timed out, or the packet is not a Hello.
-        VersionMismatch: the two sides share no protocol version.
     """
     try:
         async with asyncio.timeout(HELLO_TIMEOUT):
@@ -76,10 +73,7 @@ async def read_hello(read: Callable[[], Awaitable[bytes | None]]) -> Hello:
     if packet is None:
         raise LinkError("stream closed before the Hello")
 
-    hello = decode(packet, Hello, packets.MAX_PACKET)
-    if hello.protocol < packets.OLDEST or hello.oldest > packets.PROTOCOL:
-        raise reject_protocol(hello.protocol, hello.oldest, Peer(hello.software, hello.protocol).release)
-    return hello
+    return decode(packet, Hello, packets.MAX_PACKET)
 
 
 async def open_stream(
@@ -118,7 +112,7 @@ async def _serve(
         if accepting is not None:
             await accepting
 
-        reason = await link.serve(read, call.write, reply.lanes, protocol=reply.protocol)
+        reason = await link.serve(read, call.write, reply.lanes)
         if call.done():
             status = await _status(call)
             if status.code() is not grpc.StatusCode.OK:

@@ -7,7 +7,6 @@ import contextlib
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from functools import partial
-from importlib.metadata import version
 from pathlib import Path
 from typing import Final, TypeVar, final
 
@@ -15,12 +14,9 @@ import grpc
 import grpc.aio
 import msgspec
 
-from hansa._compat.wire import first_release
-from hansa.config.bundles.format import DIGEST, UPLOAD
+from hansa.config.bundles.format import DIGEST
 from hansa.config.checkpoints.archive import pack_archive
 from hansa.core.message import Message, decode, encode
-from hansa.core.wire_features import WireFeature
-from hansa.deployment.identity.certificates import read_undated
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.identity.enrolment import Enrolment, joined
 from hansa.deployment.identity.invitation import Invitation
@@ -36,14 +32,14 @@ from hansa.deployment.transport.reachability import (
 )
 from hansa.deployment.transport.settings import apply_node_network, read_node_network
 from hansa.deployment.transport.shared_connection import connect_or_reuse
-from hansa.deployment.wire import api, packets, translation, versions
+from hansa.deployment.wire import api, packets
 from hansa.deployment.wire.fleet_releases import ReleaseFile
+from hansa.deployment.wire.versions import require_same_protocol
 from hansa.errors import (
     ConfigError,
     HansaError,
     IdentityError,
     LinkError,
-    MessageError,
     NotAuthorized,
     Unreachable,
     VersionMismatch,
@@ -56,7 +52,7 @@ REQUEST_TIMEOUT: Final = 30.0
 SUBMIT_TIMEOUT: Final = 3600.0
 """Timeout for a submission. The hub reads its plan, which may import large libraries, after the owner's earlier ones."""
 _HANDSHAKE_TIMEOUT: Final = 10.0
-"""Timeout for a greeting or a version probe, in seconds."""
+"""Timeout for a greeting, in seconds."""
 
 FILES: Final = frozenset(
     (
@@ -91,7 +87,7 @@ class Caller:
         self, channel: grpc.aio.Channel, address: str, member: str = "", *, user: OidcUser | None = None
     ) -> None:
         self._channel = channel
-        metadata: list[tuple[str, str | bytes]] = [(rpc.PROTOCOL, str(packets.PROTOCOL))]
+        metadata: list[tuple[str, str | bytes]] = []
         if user is not None:
             metadata.append((rpc.USER, msgspec.json.encode(user)))
         elif member:
@@ -112,8 +108,8 @@ class Caller:
         except grpc.aio.AioRpcError as error:
             raise rpc.from_grpc(error, self.address) from None
 
-        response = _decode_answer(frame, answer, api.ProblemWithCode)
-        if isinstance(response, api.ProblemWithCode):
+        response = decode(frame, (answer, api.Problem), packets.MAX_PACKET)
+        if isinstance(response, api.Problem):
             rejection = rpc.parse_error(f"{response.kind}: {response.what}")
             rejection.code = response.code
             raise rejection
@@ -121,20 +117,16 @@ class Caller:
         assert isinstance(response, answer)
         return response
 
-    async def reject_first_release(self) -> None:
-        """Raise if the hub runs 0.1.0. That release and 0.2.0 announce the same version, so only a probe tells them apart.
+    async def greet(self, seconds: float = _HANDSHAKE_TIMEOUT) -> api.Greeting:
+        """Exchange versions with the hub. Its answer also names the identity as which it treats the caller.
 
         Raises:
-            VersionMismatch: it runs 0.1.0; its own log then names both versions too.
-            HansaError: as :meth:`ask`.
+            VersionMismatch: the hub speaks another protocol version.
+            HansaError: as in :meth:`ask`.
         """
-        try:
-            await self.ask(first_release.make_hub_probe(), api.Done, _HANDSHAKE_TIMEOUT)
-        except MessageError as error:
-            if first_release.rejects_hub_probe(error):
-                with contextlib.suppress(HansaError):
-                    await self.ask(first_release.make_hub_notice(), api.Done, _HANDSHAKE_TIMEOUT)
-                raise versions.reject_first_release("the hub", "this machine") from None
+        greeting = await self.ask(api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting, seconds)
+        require_same_protocol(greeting, sender="the hub", receiver="this machine")
+        return greeting
 
     async def submit(self, request: api.Submit | ReleaseFile, files: Mapping[str, Path]) -> api.Submitted:
         """Submit a plan and upload its initial model files and its code bundle, keyed by their names in the plan.
@@ -147,12 +139,6 @@ class Caller:
         """
         checkpoints = {name: path for name, path in files.items() if DIGEST.fullmatch(name)}
         files = {name: path for name, path in files.items() if name not in checkpoints}
-        if checkpoints or UPLOAD in files:
-            greeting = await self.ask(api.Greet(version("hansa"), packets.PROTOCOL), api.Greeting)
-            hub = versions.Peer(greeting.software, greeting.protocol)
-            if checkpoints and not hub.supports(WireFeature.CHECKPOINTS):
-                raise VersionMismatch(versions.explain_outdated_hub(hub, WireFeature.CHECKPOINTS))
-            versions.require_bundle_support(hub)
 
         method: grpc.aio.StreamUnaryMultiCallable[bytes, bytes] = self._channel.stream_unary(rpc.SUBMIT)
         with contextlib.ExitStack() as stack:
@@ -209,9 +195,7 @@ class Caller:
         frames = aiter(call)
         try:
             while (frame := await self._next(frames)) is not None:
-                event = _decode_answer(frame, api.Event)
-                assert isinstance(event, api.Event)
-                yield event
+                yield decode(frame, api.Event, packets.MAX_PACKET)
         finally:
             call.cancel()
 
@@ -261,12 +245,6 @@ class Caller:
             raise rpc.from_grpc(error, self.address) from None
 
 
-def _decode_answer(frame: bytes, *kinds: type[Message]) -> Message:
-    """Decode an answer of one of today's ``kinds``, or of the kind that an older hub sends in its place."""
-    former_kinds = [translation.FORMER_ANSWERS[kind] for kind in kinds if kind in translation.FORMER_ANSWERS]
-    return translation.upgrade(decode(frame, (*kinds, *former_kinds), packets.MAX_PACKET))
-
-
 @contextlib.asynccontextmanager
 async def calling(credentials: Credentials) -> AsyncIterator[Caller]:
     """Connect to the hub in ``credentials``, trying the leader first if there are several.
@@ -274,26 +252,17 @@ async def calling(credentials: Credentials) -> AsyncIterator[Caller]:
     Raises:
         Unreachable: no hub responds; the message gives the failure at each address.
         IdentityError: the client's or the hub's certificate was rejected.
-        VersionMismatch: the hub's release is incompatible with this one.
+        VersionMismatch: the hub speaks another protocol version.
     """
     credentials = credentials.reload_if_due(time.time())  # a long command may outlast the certificate that it loaded
     identity = (credentials.certificate.pem, credentials.addresses, credentials.member, credentials.user)
-    async with connect_or_reuse(identity, partial(_connect, credentials)) as (caller, greeting):
-        try:
-            yield caller
-        except Unreachable, VersionMismatch:
-            raise
-        except MessageError, LinkError:
-            # The failure may mean that the hub runs 0.1.0. The probe for that leaves a warning in the log of a 0.2.0
-            # hub, so it is sent only now.
-            if versions.Peer(greeting.software, greeting.protocol).ambiguous:
-                await _raise_if_first_release(caller)
-            raise
+    async with connect_or_reuse(identity, partial(_connect, credentials)) as caller:
+        yield caller
 
 
 @contextlib.asynccontextmanager
-async def _connect(credentials: Credentials) -> AsyncIterator[tuple[Caller, api.Greeting]]:
-    """Open a new connection for :func:`calling`, and yield it with the hub's greeting."""
+async def _connect(credentials: Credentials) -> AsyncIterator[Caller]:
+    """Open a new connection for :func:`calling`, and check the hub's version."""
     failures: dict[str, LinkError] = {}
     addresses: Sequence[str] = credentials.addresses
     if len(addresses) > 1:
@@ -304,7 +273,7 @@ async def _connect(credentials: Credentials) -> AsyncIterator[tuple[Caller, api.
         async with rpc.channel_of(credentials, address) as channel:
             caller = Caller(channel, address, credentials.member, user=credentials.user)
             try:
-                greeting = await _handshake(caller, credentials)
+                await caller.greet()
             except VersionMismatch:
                 raise
             except LinkError as error:  # another hub may have taken over from one that is down or stopping
@@ -312,7 +281,7 @@ async def _connect(credentials: Credentials) -> AsyncIterator[tuple[Caller, api.
                 continue
 
             # This hub answers, so no other is tried, whatever happens in the caller's block.
-            yield caller, greeting
+            yield caller
             return
 
     # A diagnosis can take seconds, so it waits until no address is left that might answer.
@@ -327,52 +296,6 @@ async def _diagnose_failure(credentials: Credentials, address: str, error: LinkE
     return error
 
 
-async def _handshake(hub: Caller, credentials: Credentials) -> api.Greeting:
-    """Greet the hub, and check that it supports this client's protocol and, for a console, its logged-in user."""
-    greeting = await _greet(hub)
-    versions.require_hub_protocol(greeting.software, greeting.protocol, greeting.oldest)
-    if credentials.member or credentials.user:
-        _require_delegation(greeting, credentials)
-    return greeting
-
-
-async def _greet(hub: Caller) -> api.Greeting:
-    """Exchange versions with the hub. Its answer also names the identity as which it treats the caller."""
-    return await hub.ask(api.Greet(version("hansa"), packets.PROTOCOL), api.Greeting, _HANDSHAKE_TIMEOUT)
-
-
-async def _raise_if_first_release(hub: Caller) -> None:
-    """Raise :class:`VersionMismatch` if the hub runs 0.1.0; any other outcome leaves the original error standing."""
-    try:
-        await hub.reject_first_release()
-    except VersionMismatch:
-        raise
-    except HansaError:
-        return
-
-
-def _require_delegation(greeting: api.Greeting, credentials: Credentials) -> None:
-    """Check that the hub treats a console's calls as the logged-in member's; an older hub treats them as the operator's.
-
-    Raises:
-        VersionMismatch: the hub is too old.
-    """
-    user = credentials.user
-    if user:
-        if (greeting.kind, greeting.name) != (user.role, user.hub_name):
-            raise VersionMismatch(
-                f"this hub (Hansa {greeting.software[:40]}) has no single sign-on; upgrade it to 0.3.0"
-            )
-        return
-
-    member = read_undated(credentials.member.encode(), credentials.authority_pem).identity
-    if (greeting.kind, greeting.name) != (member.kind, member.name):
-        raise VersionMismatch(
-            f"this hub (Hansa {greeting.software[:40]}) is too old for member logins at an operator's console "
-            f"(Hansa {packets.SOFTWARE}); upgrade the hub first"
-        )
-
-
 async def join(home: Path, invitation: Invitation, now: float) -> Credentials:
     """Enrol with an invitation and return the credentials.
 
@@ -385,6 +308,7 @@ async def join(home: Path, invitation: Invitation, now: float) -> Credentials:
     Raises:
         IdentityError: the invitation is invalid, or the hub rejected it.
         Unreachable: the hub does not respond.
+        VersionMismatch: the hub speaks another protocol version.
     """
     hubs, route = read_node_network(home)
     existing = joined(home, invitation, now)
@@ -401,6 +325,7 @@ async def join(home: Path, invitation: Invitation, now: float) -> Credentials:
         ) as channel:
             hub = Caller(channel, address)
             try:
+                await hub.greet()
                 certified = await hub.ask(api.Enrol(enrolment.request()), api.Certified)
             except IdentityError, NotAuthorized, ConfigError:
                 if not maybe_certified or await _accepts_client(hub):
@@ -437,7 +362,7 @@ async def _accepts_client(hub: Caller) -> bool:
     A hub with a wrong clock rejects every client, but may still return a certificate that it issued earlier.
     """
     try:
-        await _greet(hub)
+        await hub.greet()
     except HansaError:
         return False
     return True

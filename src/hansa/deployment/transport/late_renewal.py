@@ -55,8 +55,7 @@ async def _request_from(address: str, credentials: Credentials, now: float) -> b
     raise IdentityError(
         f"the certificate of {credentials.identity} expired on {date(credentials.certificate.not_after)}, the local time"
         f" is {date(now)}, and the hub at {address} does not renew it: its [certificates] {setting} is over, the member"
-        " was revoked, a newer certificate has replaced this one, or the hub's release is older than 0.4.0; ask the"
-        " operator for a new invitation"
+        " was revoked, or a newer certificate has replaced this one; ask the operator for a new invitation"
     )
 
 

@@ -31,7 +31,6 @@ from typing import Final, Protocol, TypeAlias, final
 
 from hansa.core.message import Message, decode, encode
 from hansa.core.platforms import release_pages
-from hansa.core.wire_features import Peers, WireFeature
 from hansa.deployment.process.spool import Draft, Spool
 from hansa.deployment.store import Database, Mailbox, Parcel
 from hansa.deployment.transport.send_slots import SendSlots
@@ -176,14 +175,13 @@ class Link:
             self._abandon(run)
         return True
 
-    async def serve(self, read: Read, write: Write, received: Iterable[Lane], *, protocol: int = 1) -> str:
+    async def serve(self, read: Read, write: Write, received: Iterable[Lane]) -> str:
         """Send and receive over one stream until it ends, and return the peer's reason for closing it.
 
         Args:
             read: returns the next packet, or None at the end of the stream.
             write: sends one packet, with backpressure.
             received: the peer's receive position on each lane, from its handshake.
-            protocol: the newest protocol version that the peer speaks.
 
         Raises:
             LinkError, MalformedMessage: the peer violated the protocol.
@@ -196,9 +194,7 @@ class Link:
 
         tasks = [
             asyncio.ensure_future(self._read_loop(read)),
-            asyncio.ensure_future(
-                self._write_loop(write, batching=Peers(protocol).support(WireFeature.PACKET_BATCHES))
-            ),
+            asyncio.ensure_future(self._write_loop(write)),
         ]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -296,7 +292,7 @@ class Link:
 
     # Sending
 
-    async def _write_loop(self, write: Write, batching: bool) -> str:
+    async def _write_loop(self, write: Write) -> str:
         """Write acknowledgements, messages and parcels, in that priority. End after a Farewell, with its reason."""
         while True:
             await self._wake.wait()
@@ -311,7 +307,7 @@ class Link:
                 else:
                     self.database.commit_if_due()
 
-                batch = self._next_batch() if batching and not self._messages else None
+                batch = self._next_batch() if not self._messages else None
                 if batch is not None and batch.parcels:
                     await self._write_on_lane(write, batch.parcels[0].run, encode(batch))
                 elif batch is not None:

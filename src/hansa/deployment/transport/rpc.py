@@ -42,10 +42,8 @@ LINK: Final = f"/{SERVICE}/Link"
 
 MEMBER: Final = "hansa-member-bin"
 """Metadata key for the certificate of the member on whose behalf a console calls. A name could be reused after revocation."""
-PROTOCOL: Final = "hansa-protocol"
-"""Metadata key for the newest protocol version that the caller speaks. Callers up to protocol 2 do not send it."""
 NO_REPORT: Final = ("hansa-report", "no")
-"""The metadata of a fetch that needs no report, whose figures take seconds to draw. A hub before 0.5.0 sends one anyway."""
+"""The metadata of a fetch that needs no report, whose figures take seconds to draw."""
 USER: Final = "hansa-user-bin"
 """Metadata key for the single sign-on user on whose behalf a console calls, as JSON."""
 

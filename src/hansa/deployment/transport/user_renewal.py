@@ -13,13 +13,12 @@ import time
 from collections.abc import Iterator
 from typing import Final
 
-from hansa.core.wire_features import WireFeature
 from hansa.deployment.blocking import run_blocking
 from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.identity.csr import make_request
 from hansa.deployment.identity.keys import make_tls_key
 from hansa.deployment.transport import hub_client
-from hansa.deployment.wire import api, packets, versions
+from hansa.deployment.wire import api
 from hansa.errors import HansaError
 
 _ATTEMPTS: Final = 10
@@ -44,12 +43,7 @@ async def renew_if_due(credentials: Credentials, hub: hub_client.Caller) -> None
 
 
 async def replace_key(credentials: Credentials, hub: hub_client.Caller) -> Credentials:
-    """Obtain and store a certificate for a new TLS key, unless the hub's release is too old for this kind of member."""
-    if credentials.identity.kind != "operator":  # such a hub would record a denied request in its audit log
-        greeting = await hub.ask(api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
-        if not versions.Peer(greeting.software, greeting.protocol).supports(WireFeature.USER_RENEWAL):
-            return credentials
-
+    """Obtain and store a certificate for a new TLS key."""
     key = make_tls_key()
     request = make_request(credentials.identity.name, key, credentials.sealing)
     certified = await hub.ask(api.Renew(request), api.Certified)

@@ -1,8 +1,6 @@
 """The hub's API: requests from users and nodes, and the responses. A run's events and files are streamed.
 
-A released encoding never changes. A class whose name ends in ``V1`` is therefore the form that older peers decode, and
-its subclass is the current one. The subclass adds a ``detail``: the typed code from which a text field was rendered; see
-:mod:`hansa.core.codes`.
+A message's ``detail`` is the typed code from which one of its text fields was rendered; see :mod:`hansa.core.codes`.
 """
 
 from __future__ import annotations
@@ -13,7 +11,7 @@ import msgspec
 
 from hansa.core.codes import Code, decode_code
 from hansa.core.message import Message
-from hansa.deployment.wire.catalogue import CommonProtocol, FindCommonProtocol, ListNodes, NodeList
+from hansa.deployment.wire.catalogue import ListNodes, NodeList
 from hansa.deployment.wire.charges import History, ReadHistory
 from hansa.deployment.wire.events import EVENT_CODES, EventCode
 from hansa.deployment.wire.fleet_releases import (
@@ -21,7 +19,6 @@ from hansa.deployment.wire.fleet_releases import (
     FleetModels,
     NextModel,
     ReadModelBlob,
-    ReleaseModel,
     ReleaseRound,
     ScoredModels,
     SignedModel,
@@ -115,14 +112,15 @@ class ListRuns(Message, frozen=True):
     begins: Name = ""
 
 
-class ParticipantV1(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A party invited to a run, up to protocol 2.
+class Participant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A party invited to a run.
 
     Args:
         party, host: the party's name, and the machine that runs it.
         answer: "accepted", "refused", "pending", or empty if it has not answered yet.
         reason: why it refused.
         connected: whether its machine is connected.
+        detail: the code of ``reason``; empty if it has none.
     """
 
     party: str
@@ -130,15 +128,6 @@ class ParticipantV1(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     answer: str
     reason: str
     connected: bool
-
-
-class Participant(ParticipantV1, frozen=True):
-    """A party invited to a run.
-
-    Args:
-        detail: the code of ``reason``; empty if it has none.
-    """
-
     detail: bytes = b""
 
     @property
@@ -147,8 +136,8 @@ class Participant(ParticipantV1, frozen=True):
         return decode_code(self.detail, ANSWER_CODES)
 
 
-class RunViewV1(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A run's status, as shown to an authorized caller, up to protocol 2.
+class RunView(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A run's status, as shown to an authorized caller.
 
     Args:
         run, name: the run ID and its display name.
@@ -159,6 +148,7 @@ class RunViewV1(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         created, started, ended: POSIX seconds on the hub's clock.
         digest: the plan's digest, 64 hexadecimal digits.
         participants: the invited parties.
+        holds: the nodes whose owners must release the result, with their decisions.
     """
 
     run: str
@@ -174,41 +164,23 @@ class RunViewV1(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     started: float | None
     ended: float | None
     digest: str
-    participants: tuple[ParticipantV1, ...]
-
-
-class RunView(RunViewV1, frozen=True):
-    """A run's status, as shown to an authorized caller.
-
-    Args:
-        holds: the nodes whose owners must release the result, with their decisions.
-    """
-
     participants: tuple[Participant, ...]
     holds: tuple[Hold, ...] = ()
 
 
-class RunListV1(Message, frozen=True):
-    """One page of the runs visible to the caller, up to protocol 2.
+class RunList(Message, frozen=True):
+    """One page of the runs visible to the caller.
 
     Args:
         runs: newest first; fewer than requested if more would not fit in a packet.
         more: the number of remaining runs, all of them older.
     """
 
-    tag = "hansa.api.run-list/1"
+    tag = "hansa.api.run-list/2"
     discloses = "the names, submitters and statuses of runs"
 
-    runs: tuple[RunViewV1, ...]
-    more: Count = 0
-
-
-class RunList(RunListV1, frozen=True):
-    """One page of the runs visible to the caller, from protocol 3 on."""
-
-    tag = "hansa.api.run-list/2"
-
     runs: tuple[RunView, ...]
+    more: Count = 0
 
 
 class StopRun(Message, frozen=True):
@@ -255,7 +227,7 @@ class ResumeRun(Message, frozen=True):
 
 
 class ResumeWithParties(ResumeRun, frozen=True):
-    """Request to resume a run with other parties, or with another minimum of them; from protocol 3 on.
+    """Request to resume a run with other parties, or with another minimum of them.
 
     Args:
         parties: the nodes to invite; empty for those invited last, without the revoked ones.
@@ -306,8 +278,8 @@ class ReadEvents(Message, frozen=True):
     follow: bool = False
 
 
-class EventV1(Message, frozen=True):
-    """An event in a run, up to protocol 2.
+class Event(Message, frozen=True):
+    """An event in a run.
 
     Args:
         number: a sequence number that increases across all of the hub's events.
@@ -318,9 +290,10 @@ class EventV1(Message, frozen=True):
         text: a human-readable message.
         progress: for a round, an encoded :class:`~hansa.core.protocol.Progress` frame.
         pace: the round's timing breakdown, a :class:`~hansa.artifacts.round_timing.RoundTiming` as JSON.
+        detail: the code of ``text``; empty if it has none, as for a round.
     """
 
-    tag = "hansa.api.event/1"
+    tag = "hansa.api.event/2"
     discloses = "a run's events, its averaged metrics, and the stragglers of each round"
 
     number: int
@@ -332,17 +305,6 @@ class EventV1(Message, frozen=True):
     text: str
     progress: bytes | None = None
     pace: bytes | None = None
-
-
-class Event(EventV1, frozen=True):
-    """An event in a run, from protocol 3 on.
-
-    Args:
-        detail: the code of ``text``; empty for a round, and for some events that an older release stored.
-    """
-
-    tag = "hansa.api.event/2"
-
     detail: bytes = b""
 
     @property
@@ -367,7 +329,7 @@ class Fetch(Message, frozen=True):
 
 
 class ReadCheckpoint(Message, frozen=True):
-    """A node's request for a part of a pretrained checkpoint's archive, from protocol 5 on.
+    """A node's request for a part of a pretrained checkpoint's archive.
 
     Args:
         run: the ID of a run that pins the checkpoint.
@@ -496,7 +458,7 @@ class MemberList(Message, frozen=True):
 
 
 class ListCredentials(Message, frozen=True):
-    """Request for the renewal times of the members' certificates, and the open invitations; from protocol 2 on."""
+    """Request for the renewal times of the members' certificates, and the open invitations."""
 
     tag = "hansa.api.list-credentials/1"
     discloses = "only the caller's identity"
@@ -557,7 +519,7 @@ class Renew(Message, frozen=True):
 
 
 class EnrolCoordinator(Message, frozen=True):
-    """A submitter's request for a certificate for the node on its own machine that runs a driver; from protocol 3 on.
+    """A submitter's request for a certificate for the node on its own machine that runs a driver.
 
     Args:
         request: an enrolment request with the submitter's sealing keys, for a name `SUBMITTER--coordinator-` and 8
@@ -600,10 +562,12 @@ class Greet(Message, frozen=True):
 class Greeting(Message, frozen=True):
     """Response with the hub's versions and current time, and the caller's authenticated identity.
 
+    Its layout and that of :class:`Greet` never change, so that a caller of any version learns the hub's.
+
     Args:
         federation: the federation's name.
         software: the hub's software version, for display.
-        protocol, oldest: the newest and oldest protocol versions that the hub supports.
+        protocol, oldest: the range of protocol versions that the hub speaks, which has one member.
         time: POSIX seconds on the hub's clock.
         name, kind: the caller's member name and kind.
     """
@@ -663,24 +627,14 @@ class Problem(Message, frozen=True):
     Args:
         kind: the error class, as named in the table of errors.
         what: the error message.
-    """
-
-    tag = "hansa.api.problem/1"
-    discloses = "why a request was rejected"
-
-    kind: str
-    what: str
-
-
-class ProblemWithCode(Problem, frozen=True):
-    """Error response to a rejected request, from protocol 3 on.
-
-    Args:
         detail: the code of ``what``; empty if it has none.
     """
 
     tag = "hansa.api.problem/2"
+    discloses = "why a request was rejected"
 
+    kind: str
+    what: str
     detail: bytes = b""
 
     @property
@@ -717,12 +671,10 @@ REQUESTS: Final[tuple[type[Message], ...]] = (
     DecideRelease,
     ReleaseLog,
     EnrolCoordinator,
-    ReleaseModel,
     ReleaseRound,
     FindServed,
     NextModel,
     ReadModelBlob,
-    FindCommonProtocol,
     ReadCheckpoint,
 )
 DELEGABLE: Final = (
@@ -743,10 +695,8 @@ DELEGABLE: Final = (
 """Requests that an operator's console may make on a member's behalf. It may also watch runs and fetch their files."""
 ANSWERS: Final[tuple[type[Message], ...]] = (
     Submitted,
-    RunListV1,
     RunList,
     Done,
-    EventV1,
     Event,
     FilePart,
     Invited,
@@ -755,7 +705,6 @@ ANSWERS: Final[tuple[type[Message], ...]] = (
     Greeting,
     Evidence,
     Problem,
-    ProblemWithCode,
     NodeList,
     CredentialList,
     HealthList,
@@ -766,5 +715,4 @@ ANSWERS: Final[tuple[type[Message], ...]] = (
     FleetModels,
     ScoredModels,
     SignedModel,
-    CommonProtocol,
 )

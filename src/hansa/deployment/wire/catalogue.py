@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Annotated, Final, Literal, final
 
 import msgspec
-from msgspec import field
 
 from hansa.core.message import Message
 from hansa.core.table.run_schema import MAX_DESCRIPTION_CHARS
@@ -35,7 +34,7 @@ class ColumnEntry(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknow
             ID or a column that cannot be parsed.
         role: "feature", "target", "outcome" (the event or exposure beside the target, or a linked table's column
             as TABLE.COLUMN) or "id".
-        categories: its categories or classes, if the owner shares them. Omitted before protocol 3.
+        categories: its categories or classes, if the owner shares them.
     """
 
     name: Label
@@ -58,26 +57,17 @@ class DatasetEntry(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkno
         hides_columns: whether the table has further columns, which its owner dropped, reserved or has not confirmed.
         has_codebook: whether the binding has its own codebook, which replaces a plan's.
         private: what a run does not learn although its model needs it: the "columns", "categories" or "classes" that the
-            owner does not share, and the "statistics" of standardization. Omitted if there is none, and before protocol 3.
+            owner does not share, and the "statistics" of standardization. Omitted if there is none.
     """
 
     name: Label
 
-    # Release 0.3.0 always writes these fields. A default that comes from a factory is never omitted, so they stay.
-    description: Annotated[str, msgspec.Meta(max_length=MAX_DESCRIPTION_CHARS)] = field(default_factory=lambda: "")
-    columns: Annotated[tuple[ColumnEntry, ...], msgspec.Meta(max_length=MAX_COLUMNS)] = field(
-        default_factory=lambda: ()
-    )
-    classes: Annotated[tuple[Label, ...], msgspec.Meta(max_length=MAX_CLASSES)] = field(default_factory=lambda: ())
-    hides_columns: bool = field(default_factory=lambda: False)
-    has_codebook: bool = field(default_factory=lambda: False)
-
+    description: Annotated[str, msgspec.Meta(max_length=MAX_DESCRIPTION_CHARS)] = ""
+    columns: Annotated[tuple[ColumnEntry, ...], msgspec.Meta(max_length=MAX_COLUMNS)] = ()
+    classes: Annotated[tuple[Label, ...], msgspec.Meta(max_length=MAX_CLASSES)] = ()
+    hides_columns: bool = False
+    has_codebook: bool = False
     private: Annotated[tuple[Private, ...], msgspec.Meta(max_length=4)] | msgspec.UnsetType = msgspec.UNSET
-
-    def without_sharing(self) -> DatasetEntry:
-        """Return the entry without the fields that protocol 2 lacks."""
-        columns = tuple(msgspec.structs.replace(column, categories=msgspec.UNSET) for column in self.columns)
-        return msgspec.structs.replace(self, columns=columns, private=msgspec.UNSET)
 
     @property
     def target(self) -> str:
@@ -105,7 +95,7 @@ class Publication(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Catalogue(Message, frozen=True):
-    """All datasets that a node publishes, at most 2^19 bytes. It replaces the node's previous catalogue. Needs protocol 2.
+    """All datasets that a node publishes, at most 2^19 bytes. It replaces the node's previous catalogue.
 
     Args:
         publications: the datasets; empty to withdraw all.
@@ -120,7 +110,7 @@ class Catalogue(Message, frozen=True):
 
 
 class ListNodes(Message, frozen=True):
-    """Request for the federation's nodes and their published datasets. Needs protocol 2.
+    """Request for the federation's nodes and their published datasets.
 
     Args:
         after: the pagination cursor: the last node of the previous page.
@@ -130,32 +120,6 @@ class ListNodes(Message, frozen=True):
     discloses = "only the caller's identity"
 
     after: Label = ""
-
-
-class FindCommonProtocol(Message, frozen=True):
-    """Request for the newest protocol version that the hub and some nodes all speak. Needs protocol 5.
-
-    Args:
-        nodes: their names.
-    """
-
-    tag = "hansa.api.find-common-protocol/1"
-    discloses = "the nodes that the caller means to invite"
-
-    nodes: tuple[Label, ...] = ()
-
-
-class CommonProtocol(Message, frozen=True):
-    """Response with the protocol version on which a plan for those nodes can rely.
-
-    Args:
-        protocol: that version; the oldest supported one if the hub does not know some node's.
-    """
-
-    tag = "hansa.api.common-protocol/1"
-    discloses = "the protocol version that some nodes have in common"
-
-    protocol: int
 
 
 @final

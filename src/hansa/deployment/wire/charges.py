@@ -136,7 +136,7 @@ def _is_valid(expense: Expense) -> bool:
 
 
 class ReadHistory(Message, frozen=True):
-    """A node's request for the runs that have used its data; from protocol 3 on.
+    """A node's request for the runs that have used its data.
 
     Args:
         after: list only the entries with a higher number; 0 for all.

@@ -61,9 +61,8 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
         standardize: "party" or "global" if the features were standardized; omitted otherwise.
         codes: for each column of a table, a digest of its categories and agreed scale; omitted if all columns are
             plain numbers.
-        folded: a digest of ``names`` and ``codes`` with a table's names in lower case; omitted if they are already, and
-            under protocol 1.
-        units: digests of the name and the unit of each table column that states a unit; omitted under protocol 1. For a
+        folded: a digest of ``names`` and ``codes`` with a table's names in lower case; omitted if they are already.
+        units: digests of the name and the unit of each table column that states a unit. For a
             query, further pairs say which of its columns hold dates and which hold numbers. Others say which columns
             may not suit the plan; see :func:`add_faults`.
         reading: a digest of how the party reads the columns of a driver's queries; omitted unless the driver both trains
@@ -85,7 +84,7 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
     absent: Annotated[tuple[str, ...], msgspec.Meta(max_length=MAX_CODES)] | msgspec.UnsetType = msgspec.UNSET
 
     def without_spelling(self) -> DataShape:
-        """Return the shape without the fields that protocol 1 lacks, which only the hub's comparison needs."""
+        """Return the shape without the fields that only the hub's comparison needs."""
         return msgspec.structs.replace(self, folded="", units=(), absent=msgspec.UNSET)
 
     def without_encoding(self) -> DataShape:
@@ -220,8 +219,7 @@ class DataShape(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
             if code != other_code:
                 raise DataError(
                     f"feature column {column} of its table has different categories or a different scale than the "
-                    "other sites', or its columns are in another order; add a codebook to the plan, or upgrade all "
-                    "nodes to Hansa 0.4.0, which agree on these by themselves"
+                    "other sites', or its columns are in another order; add a codebook to the plan"
                 )
 
     def _require_same_reading(self, other: DataShape) -> None:

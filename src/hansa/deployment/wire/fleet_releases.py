@@ -1,4 +1,4 @@
-"""The requests by which an operator releases a fleet's models, and gateways get them; from protocol 4 on."""
+"""The requests by which an operator releases a fleet's models, and gateways get them."""
 
 from __future__ import annotations
 
@@ -17,19 +17,6 @@ MAX_NAME_LENGTH: Final = 64
 
 _Short = Annotated[str, msgspec.Meta(max_length=MAX_NAME_LENGTH)]
 _Number = Annotated[int, msgspec.Meta(ge=0, le=2**53)]
-
-
-class ReleaseModel(Message, frozen=True):
-    """An operator's request to release the model of a run to devices, from protocol 4 on.
-
-    Args:
-        run: the run's ID or a unique prefix of it; empty to only list the models.
-    """
-
-    tag = "hansa.api.release-model/1"
-    discloses = "only the caller's identity"
-
-    run: _Short
 
 
 class FleetModel(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -65,7 +52,7 @@ class FleetModels(Message, frozen=True):
 
 
 class ReleaseRound(Message, frozen=True):
-    """An operator's request to release the model of one round to devices, from protocol 5 on.
+    """An operator's request to release the model of one round to devices.
 
     Args:
         run: the run's ID or a unique prefix of it; empty to only list the models.
@@ -80,7 +67,7 @@ class ReleaseRound(Message, frozen=True):
 
 
 class ReleaseFile(Message, frozen=True):
-    """An operator's request to Submit to release a model without a run, from protocol 5 on. The file ``model`` follows.
+    """An operator's request to Submit to release a model without a run. The file ``model`` follows.
 
     Args:
         name: the name under which the hub lists the model.
@@ -95,7 +82,7 @@ class ReleaseFile(Message, frozen=True):
 
 
 class FindServed(Message, frozen=True):
-    """A submitter's request for the models that apps get, without their names, from protocol 5 on.
+    """A submitter's request for the models that apps get, without their names.
 
     Args:
         population: the apps' population.
@@ -134,7 +121,7 @@ class ScoredModels(Message, frozen=True):
 
 
 class NextModel(Message, frozen=True):
-    """A gateway's request for the first current release that it lacks, from protocol 4 on.
+    """A gateway's request for the first current release that it lacks.
 
     Args:
         after: the highest sequence number that it has.
@@ -162,7 +149,7 @@ class SignedModel(Message, frozen=True):
 
 
 class ReadModelBlob(Message, frozen=True):
-    """A gateway's request for one part of a released model's file, from protocol 4 on.
+    """A gateway's request for one part of a released model's file.
 
     Args:
         sha256: the file's digest.

@@ -1,4 +1,4 @@
-"""A node's report on its health, and the hub's list of these reports; from protocol 3 on.
+"""A node's report on its health, and the hub's list of these reports.
 
 A report has no free text, so it can hold neither a path nor a value from the node's data.
 """
@@ -19,7 +19,7 @@ Subjects = Annotated[tuple[Subject, ...], msgspec.Meta(max_length=32)]
 
 
 class ReportHealth(Message, frozen=True):
-    """A node's report on its machine, from protocol 3 on.
+    """A node's report on its machine.
 
     Args:
         time: POSIX seconds on the node's clock.
@@ -39,7 +39,7 @@ class ReportHealth(Message, frozen=True):
 
 
 class ListHealth(Message, frozen=True):
-    """Request for the last health report of each node, from protocol 3 on."""
+    """Request for the last health report of each node."""
 
     tag = "hansa.api.list-health/1"
     discloses = "only the caller's identity"

@@ -4,8 +4,7 @@ A link multiplexes *lanes*: ordered, acknowledged channels, one per run plus a c
 Hansa's codec, except the chunks of a large body, which have a fixed binary header (:func:`piece`). A receiver accepts
 only the message classes listed for its position in the protocol. ``specs/wire-protocol.md`` specifies the encoding.
 
-A *parcel* is one message on a lane, and is sent as a :class:`Sending`. A class whose name ends in ``V1`` is the form of
-its subclass that peers of older releases decode.
+A *parcel* is one message on a lane, and is sent as a :class:`Sending`.
 """
 
 from __future__ import annotations
@@ -19,7 +18,6 @@ import msgspec
 from hansa.core.codes import Code, decode_code, encode_code
 from hansa.core.message import Message, encode
 from hansa.core.table.run_schema import RunSchema
-from hansa.core.wire_features import NEWEST_PROTOCOL, OLDEST_PROTOCOL
 from hansa.deployment.wire.catalogue import Catalogue
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.data_version import VersionText
@@ -29,10 +27,8 @@ from hansa.errors import MalformedMessage
 
 SOFTWARE: Final = version("hansa")
 """The software version, for display. Compatibility depends on :data:`PROTOCOL`."""
-PROTOCOL: Final = NEWEST_PROTOCOL
-"""The newest supported protocol version; ``specs/wire-protocol.md`` lists the versions."""
-OLDEST: Final = OLDEST_PROTOCOL
-"""The oldest supported protocol version."""
+PROTOCOL: Final = 8
+"""The version of the wire protocol, which all machines of a federation must share."""
 PIECE_BYTES: Final = 1 << 20
 """Chunk size, in bytes, for sending a large body."""
 MAX_PACKET: Final = 4 << 20
@@ -100,8 +96,10 @@ class Lane(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Hello(Message, frozen=True):
     """The first handshake packet, sent by the side that opens the connection.
 
+    Its layout never changes, so that machines of any two versions can tell their users which one to upgrade.
+
     Args:
-        protocol, oldest: the newest and oldest supported protocol versions.
+        protocol, oldest: the range of protocol versions that the caller speaks. Both are :data:`PROTOCOL`.
         software: the software version, for display.
         instance: a random ID chosen at process start, which distinguishes two processes that share an identity.
         epoch: the epoch of the caller's database.
@@ -125,7 +123,7 @@ class Welcome(Message, frozen=True):
     """The response to :class:`Hello`.
 
     Args:
-        protocol: the negotiated protocol version.
+        protocol: the responder's protocol version.
         software: the software version, for display.
         federation: the federation's name.
         time: POSIX seconds on the hub's clock, from which a node detects clock skew.
@@ -187,7 +185,7 @@ class Received(Message, frozen=True):
 
 
 class Batch(Message, frozen=True):
-    """Acknowledgements and parcels in one packet, equivalent to a packet for each in this order; from protocol 2 on.
+    """Acknowledgements and parcels in one packet, equivalent to a packet for each in this order.
 
     Args:
         received: the acknowledgements, at most 16.
@@ -305,10 +303,13 @@ class Offer(Message, frozen=True):
         seconds: the timeout for the answer.
         others: the number of additional invited parties, by role.
         inputs: the earlier runs whose states initialize the parties, by input name in the plan.
+        lineage: the ancestors that each model file records, as JSON, by input name in the plan.
+        bundle: the encoding of the plan's code bundle, whose SHA-256 the plan states as ``code``; empty if this node
+            runs none.
     """
 
-    tag = "hansa.control.offer/1"
-    discloses = "a plan, its submitter and its invited parties"
+    tag = "hansa.control.offer/2"
+    discloses = "a plan, its source code, its submitter, its invited parties and the origin of its initial model"
 
     run: RunName
     attempt: Count
@@ -323,39 +324,12 @@ class Offer(Message, frozen=True):
     seconds: float
     others: dict[str, Parties] = {}
     inputs: dict[Name, RunName] = {}
-
-
-class OfferWithLineage(Offer, frozen=True):
-    """An :class:`Offer` whose plan starts from a model file that records its origin; from protocol 2 on.
-
-    Args:
-        run, attempt, name, plan, digest, submitter, data, roles, hosts, certificates, seconds, others, inputs: as in the offer.
-        lineage: the ancestors that each model file records, as JSON, by input name in the plan.
-    """
-
-    tag = "hansa.control.offer-with-lineage/1"
-    discloses = "a plan, its submitter, its invited parties and the runs that its initial model derives from"
-
     lineage: dict[Name, str] = {}
-
-
-class OfferWithBundle(OfferWithLineage, frozen=True):
-    """An :class:`Offer` whose plan names a code bundle; from protocol 2 on.
-
-    Args:
-        run, attempt, name, plan, digest, submitter, data, roles, hosts, certificates, seconds, others, inputs: as in the offer.
-        lineage: as in :class:`OfferWithLineage`.
-        bundle: the bundle's encoding, whose SHA-256 the plan states as ``code``.
-    """
-
-    tag = "hansa.control.offer-with-bundle/1"
-    discloses = "a plan, its source code, its submitter, its invited parties and the origin of its initial model"
-
     bundle: bytes = b""
 
 
-class AnswerV1(Message, frozen=True):
-    """A node's response to an :class:`Offer`, up to protocol 2.
+class Answer(Message, frozen=True):
+    """A node's response to an :class:`Offer`.
 
     Args:
         run, attempt: as in the offer.
@@ -363,12 +337,19 @@ class AnswerV1(Message, frozen=True):
         reason: the policy line that applied, or whom to ask.
         address: the ``host:port`` at which other nodes can connect to this one; empty for none.
         shape: the shape of the party's data, if it takes part with data.
+        detail: the code of ``reason``; empty if it has none.
+        data_version: with an acceptance, the keyed fingerprint of the node's data and its owner's label for it.
+        schema: with an acceptance, the table's columns, levels and classes, as far as the node's owner shares them.
+        holds_result: with an acceptance, whether the hub must hold the run's result until this node releases it.
+        traces: with an acceptance, whether the node exports traces, and so asks for :class:`RoundEnded`.
     """
 
-    tag = "hansa.control.answer/1"
+    tag = "hansa.control.answer/3"
     discloses = (
         "whether a party joins a run, and the policy line if it refuses; its dataset's numbers of features "
-        "and classes, and whether their names and categories match the other parties'"
+        "and classes, and whether their names and categories match the other parties'; a keyed version of the data; "
+        "the order and types of its columns, and those names of columns, categories and classes that its owner shares; "
+        "whether the node exports traces"
     )
 
     run: RunName
@@ -377,40 +358,16 @@ class AnswerV1(Message, frozen=True):
     reason: Sentence = ""
     address: Tag = ""
     shape: DataShape | None = None
-
-
-class Answer(AnswerV1, frozen=True):
-    """A node's response to an :class:`Offer`, from protocol 3 on.
-
-    Args:
-        detail: the code of ``reason``; empty if it has none.
-        data_version: with an acceptance, the keyed fingerprint of the node's data and its owner's label for it.
-        schema: with an acceptance, the table's columns, levels and classes, as far as the node's owner shares them.
-        holds_result: with an acceptance, whether the hub must hold the run's result until this node releases it.
-    """
-
-    tag = "hansa.control.answer/2"
-    discloses = (
-        f"{AnswerV1.discloses}; a keyed version of the data; the order and types of its columns, and those names of "
-        "columns, categories and classes that its owner shares"
-    )
-
     detail: Detail = b""
     data_version: VersionText = ""
     schema: RunSchema | None = None
     holds_result: bool = False
+    traces: bool = False
 
     @property
     def code(self) -> Code | None:
         """Why the node waits or refuses; None if the reason has no code, or an unknown one."""
         return decode_code(self.detail, ANSWER_CODES)
-
-
-class TracingAnswer(Answer, frozen=True):
-    """The acceptance of a node that exports traces, and so asks for :class:`RoundEnded`; from protocol 5 on."""
-
-    tag = "hansa.control.tracing-answer/1"
-    discloses = f"{Answer.discloses}; that the node exports traces"
 
 
 class Start(Message, frozen=True):
@@ -423,10 +380,11 @@ class Start(Message, frozen=True):
         shape: the shape of the parties' data, for a node that runs a role without data.
         epochs: the epochs of the nodes whose parties this node would exchange messages with; those messages are bound to them.
         others: the number of additional participating parties, by role.
+        schema: how every machine encodes its table, if the parties have agreed on that.
     """
 
-    tag = "hansa.control.start/1"
-    discloses = "a run's parties, their addresses, and the shape of their data"
+    tag = "hansa.control.start/2"
+    discloses = "a run's parties, their addresses, the shape of their data, and the names that they have shared"
 
     run: RunName
     attempt: Count
@@ -435,49 +393,7 @@ class Start(Message, frozen=True):
     shape: DataShape | None = None
     epochs: dict[str, Epoch] = {}
     others: dict[str, Parties] = {}
-
-
-class StartWithSchema(Start, frozen=True):
-    """A :class:`Start` for a run whose parties have agreed on a schema; from protocol 3 on.
-
-    Args:
-        run, attempt, roles, addresses, shape, epochs, others: as in :class:`Start`.
-        schema: how every machine encodes its table.
-    """
-
-    tag = "hansa.control.start-with-schema/1"
-    discloses = "a run's parties, their addresses, the shape of their data, and the names that they have shared"
-
     schema: RunSchema | None = None
-
-
-class StartOfCurrentRun(StartWithSchema, frozen=True):
-    """A :class:`StartWithSchema` for a run whose machines all speak protocol 4.
-
-    Args:
-        run, attempt, roles, addresses, shape, epochs, others, schema: as in :class:`StartWithSchema`.
-    """
-
-    tag = "hansa.control.start-with-schema/2"
-    discloses = (
-        "a run's parties, their addresses, the shape of their data, their shared names, and that all are up to date"
-    )
-
-
-class StartWithProtocol(StartOfCurrentRun, frozen=True):
-    """A :class:`StartOfCurrentRun` that states the run's protocol version; from protocol 6 on.
-
-    Args:
-        run, attempt, roles, addresses, shape, epochs, others, schema: as in :class:`StartWithSchema`.
-        protocol: the version that all machines of the run speak. Its protections hold until the attempt ends.
-    """
-
-    tag = "hansa.control.start-with-schema/3"
-    discloses = (
-        "a run's parties, their addresses, the shape of their data, their shared names, and their common version"
-    )
-
-    protocol: Annotated[int, msgspec.Meta(ge=6)] = 6
 
 
 class End(Message, frozen=True):
@@ -499,7 +415,7 @@ class End(Message, frozen=True):
 
 
 class Standby(Message, frozen=True):
-    """Instruction to release or renew the reservations for an accepted run that has not started; from protocol 2 on.
+    """Instruction to release or renew the reservations for an accepted run that has not started.
 
     Args:
         run, attempt: as in the offer.
@@ -520,12 +436,11 @@ MODEL_FILE: Final = "model-file"
 
 
 class Absences(Message, frozen=True):
-    """The parties for which a node's aggregator or peer need not wait; from protocol 2 on. It replaces the previous list.
+    """The parties for which a node's aggregator or peer need not wait. It replaces the previous list.
 
     Args:
         run, attempt: as in the offer.
-        offline: parties whose nodes are offline, and may return. A driver's clients are told only of the server, and
-            pause their timeouts while it is listed.
+        offline: parties whose nodes are offline, and may return.
         gone: parties that have left the attempt.
         round: the round in progress, as far as the hub knows.
     """
@@ -545,7 +460,7 @@ COMPUTING_INTERVAL = 30.0
 
 
 class StillComputing(Message, frozen=True):
-    """Notification that a party has been computing for some time without waiting for a message; from protocol 4 on.
+    """Notification that a party has been computing for some time without waiting for a message.
 
     Args:
         run, attempt, party: identify the program.
@@ -562,7 +477,7 @@ class StillComputing(Message, frozen=True):
 
 
 class PauseClocks(Message, frozen=True):
-    """Request to let no timeout of a run advance for 90 seconds, because a party is still computing; from protocol 4 on.
+    """Request to let no timeout of a run advance for 90 seconds, because a party is still computing.
 
     Args:
         run, attempt: as in the offer.
@@ -576,7 +491,7 @@ class PauseClocks(Message, frozen=True):
 
 
 class PauseState(Message, frozen=True):
-    """Whether a run waits for a node that it needs; from protocol 5 on. It is sent at each change and each connection.
+    """Whether a run waits for a node that it needs. It is sent at each change and each connection.
 
     Args:
         run, attempt: as in the offer.
@@ -596,7 +511,7 @@ class PauseState(Message, frozen=True):
 
 
 class RoundEnded(Message, frozen=True):
-    """Notice to a node that exports traces that a round has ended; from protocol 5 on.
+    """Notice to a node that exports traces that a round has ended.
 
     Args:
         run, attempt: as in the offer.
@@ -628,8 +543,8 @@ class Report(Message, frozen=True):
     progress: bytes
 
 
-class TroubleV1(Message, frozen=True):
-    """Notification that a party's program or worker failed, up to protocol 2.
+class Trouble(Message, frozen=True):
+    """Notification that a party's program or worker failed.
 
     Args:
         run, attempt, party: identify the program.
@@ -638,9 +553,10 @@ class TroubleV1(Message, frozen=True):
         round: the round, if known.
         remedy: a hint for fixing the error; may be empty.
         fatal: whether the party is unable to continue in this run.
+        detail: the code of ``cause``; empty if it has none.
     """
 
-    tag = "hansa.control.trouble/1"
+    tag = "hansa.control.trouble/2"
     discloses = "that a party's program failed, and the error message"
 
     run: RunName
@@ -651,17 +567,6 @@ class TroubleV1(Message, frozen=True):
     round: Count | None = None
     remedy: Sentence = ""
     fatal: bool = False
-
-
-class Trouble(TroubleV1, frozen=True):
-    """Notification that a party's program or worker failed, from protocol 3 on.
-
-    Args:
-        detail: the code of ``cause``; empty if it has none.
-    """
-
-    tag = "hansa.control.trouble/2"
-
     detail: Detail = b""
 
 
@@ -758,37 +663,13 @@ class Committed(Message, frozen=True):
 
 
 class PlanRequirements(Message, frozen=True):
-    """What a node's policy requires of every plan, so that the hub can adapt those that are submitted. Needs protocol 3.
+    """What a node's policy requires of every plan, so that the hub can adapt those that are submitted.
 
     It holds until the node's next handshake. A node that sends none requires nothing.
 
     Args:
         published_only: whether it refuses plans that can use an unpublished construction.
-    """
-
-    tag = "hansa.control.plan-requirements/1"
-    discloses = "whether this node's policy allows only published constructions"
-
-    published_only: bool
-
-
-class QuorumRequirements(PlanRequirements, frozen=True):
-    """A :class:`PlanRequirements` that also concerns the quorum; from protocol 4 on.
-
-    Args:
         several_parties: whether it refuses plans in which an aggregate may be one party's contribution.
-    """
-
-    tag = "hansa.control.plan-requirements/2"
-    discloses = "whether this node's policy allows only published constructions, and only aggregates of several parties"
-
-    several_parties: bool
-
-
-class SchemeRequirements(QuorumRequirements, frozen=True):
-    """A :class:`QuorumRequirements` that also concerns SecureBoost's encryption; from protocol 5 on.
-
-    Args:
         refuses_okamoto_uchiyama: whether any of its rules refuses SecureBoost with that scheme.
     """
 
@@ -797,31 +678,26 @@ class SchemeRequirements(QuorumRequirements, frozen=True):
         "which constructions this node's policy allows, and whether it allows only aggregates of several parties"
     )
 
-    refuses_okamoto_uchiyama: bool
+    published_only: bool = False
+    several_parties: bool = False
+    refuses_okamoto_uchiyama: bool = False
 
 
 TO_HUB: Final[tuple[type[Message], ...]] = (
-    AnswerV1,
     Answer,
-    TracingAnswer,
     Report,
-    TroubleV1,
     Trouble,
     Finished,
     ReadHead,
     Cosignature,
     Catalogue,
     PlanRequirements,
-    QuorumRequirements,
-    SchemeRequirements,
     StillComputing,
 )
 """The control messages that a hub accepts from a node."""
-OFFERS: Final[tuple[type[Message], ...]] = (Offer, OfferWithLineage, OfferWithBundle)
-STARTS: Final[tuple[type[Message], ...]] = (Start, StartWithSchema, StartOfCurrentRun, StartWithProtocol)
 TO_NODE: Final[tuple[type[Message], ...]] = (
-    *OFFERS,
-    *STARTS,
+    Offer,
+    Start,
     End,
     Standby,
     Absences,

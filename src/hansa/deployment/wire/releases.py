@@ -1,6 +1,6 @@
 """The messages with which a node lists the results that wait for its owner, and releases or withholds one.
 
-They need protocol 3, and the release of a log needs protocol 4. :mod:`hansa.deployment.hub.result_holds` explains what a hold is.
+:mod:`hansa.deployment.hub.result_holds` explains what a hold is.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class Hold(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ListHeld(Message, frozen=True):
-    """A node's request for the completed runs whose results it has not released; from protocol 3 on.
+    """A node's request for the completed runs whose results it has not released.
 
     Args:
         prefix: list only runs whose ID has this prefix, including withheld ones. If it is empty, those are left out.
@@ -81,7 +81,7 @@ class HeldList(Message, frozen=True):
 
 
 class DecideRelease(Message, frozen=True):
-    """A node's decision on a result that it holds; from protocol 3 on. A release is final.
+    """A node's decision on a result that it holds. A release is final.
 
     Args:
         run: the run ID.
@@ -98,7 +98,7 @@ class DecideRelease(Message, frozen=True):
 
 
 class ReleaseLog(Message, frozen=True):
-    """The end of a program's log, which a node's owner has released; from protocol 4 on. It becomes an event of the run.
+    """The end of a program's log, which a node's owner has released. It becomes an event of the run.
 
     Args:
         run: the run ID.

@@ -14,7 +14,7 @@ MAX_RUNS: Final = 200
 
 
 class SummarizeRuns(Message, frozen=True):
-    """Request for the summaries of runs; from protocol 2 on.
+    """Request for the summaries of runs.
 
     Args:
         runs: the run IDs.

@@ -7,22 +7,18 @@ import contextlib
 from pathlib import Path
 from typing import Final
 
-from hansa.core.wire_features import WireFeature
 from hansa.deployment.guard.policy.table import is_listed
 from hansa.deployment.node.node import Node
 from hansa.deployment.process.background import report_failure
 from hansa.deployment.transport.hub_client import Caller
-from hansa.deployment.wire import api, packets
+from hansa.deployment.wire import api
 from hansa.deployment.wire.fleet_releases import NextModel, ReadModelBlob, SignedModel
-from hansa.deployment.wire.versions import Peer
 from hansa.device.task import Blob
 from hansa.errors import HansaError, LinkError
 from hansa.fleet.intake.folder import IntakeFolder
 from hansa.fleet.intake.models import add_model, open_envelope, read_blob
 
 _RETRY_SECONDS: Final = 2.0
-_OLD_HUB_SECONDS: Final = 60.0
-"""How often a gateway looks whether a hub without releases has been upgraded."""
 
 
 async def follow_releases(node: Node, home: Path) -> None:
@@ -31,10 +27,7 @@ async def follow_releases(node: Node, home: Path) -> None:
         await node.connected.wait()
         try:
             async with node.attested_hub.calling(node.credentials, node.dialled) as hub:
-                greeting = await hub.ask(api.Greet(packets.SOFTWARE, packets.PROTOCOL), api.Greeting)
-                if Peer(greeting.software, greeting.protocol).supports(WireFeature.FLEET_RELEASES):
-                    await _follow(node, hub, home)
-            await asyncio.sleep(_OLD_HUB_SECONDS)
+                await _follow(node, hub, home)
         except (HansaError, OSError) as error:
             report_failure("model-releases", "releases not updated", str(error))
             await asyncio.sleep(_RETRY_SECONDS)

@@ -28,7 +28,6 @@ from hansa.core.privacy.construction import PINE
 from hansa.core.privacy.events import is_mechanism
 from hansa.core.protocol import Aggregation, FleetFacts, Protocol, ProtocolFacts
 from hansa.core.terms import Terms, share_of
-from hansa.core.wire_features import WireFeature
 from hansa.crypto.zk.field32 import MODULUS
 from hansa.crypto.zk.pine import MAX_NORM_BOUND, choose_chunk_lengths
 from hansa.device.policy import DEFAULT_PERIOD_DAYS, DEFAULT_TOTAL_EPSILON
@@ -71,7 +70,7 @@ class FleetProtocol(Protocol):
         differential_privacy: whether a plan without ``[privacy]`` and without a noise stage gets the budget ε = 8, δ = 1e-8.
             Devices join a run without DP only if their app allows it.
         verify_norms: whether each report carries a proof (PINE) that its norm is in bounds, without which one faulty device
-            can outweigh its cohort. It is on with ``defaults = "0.8"``. Apps with an SDK of 0.4.0 cannot join such a run.
+            can outweigh its cohort. It is on with ``defaults = "0.8"``.
         allowance: the privacy budget. It is set from the plan's budget and never appears here in a plan file.
     """
 
@@ -179,7 +178,6 @@ class FleetProtocol(Protocol):
             lowest_quorum=self.quorum,
             cohort=self.cohort,
             over_selection=self.over_selection,
-            wire_features=frozenset([WireFeature.FLEET_OPTIONS] if self.verify_norms else []),
             constructions=(PINE,) if self.verify_norms else None,
             fleet=FleetFacts(population=self.population, uses_dp=self.differential_privacy),
         )

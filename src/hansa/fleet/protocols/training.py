@@ -36,7 +36,6 @@ from hansa.core.protocol import OWNER, Aggregation, Collected, ProtocolFacts, Ro
 from hansa.core.round_notes import CodedText, RoundSkipped, Topic
 from hansa.core.tensor import Array, Tensor
 from hansa.core.update import Mean
-from hansa.core.wire_features import WireFeature
 from hansa.device import statistics
 from hansa.device.report import get_update_weight
 from hansa.device.task import HELPER, Model, Work
@@ -151,7 +150,7 @@ class Fleet(FleetProtocol):
             they allow no comparison with the served model. ``"every_round"`` releases each model unchecked, from the initial
             one on, and ``"manual"`` leaves all to ``hansa fleet release``. A run that only evaluates releases nothing.
         prefix: whether devices get the scaling of ``[data]`` and a frozen encoder as a forward-only graph. Apps then give
-            raw values, and need the SDKs of 0.5.0. ``defaults = "0.8"`` turns it on.
+            raw values. ``defaults = "0.8"`` turns it on.
 
     The other arguments are those of :class:`~hansa.fleet.protocols.settings.FleetProtocol`.
     """
@@ -229,14 +228,7 @@ class Fleet(FleetProtocol):
     def facts(self) -> ProtocolFacts:
         inherited = super().facts()
         fleet = dataclasses.replace(inherited.fleet, ships_preprocessing=self.prefix)
-
-        features = inherited.wire_features
-        if self.prefix:
-            features |= {WireFeature.FLEET_OPTIONS}
-        if self.release == "if_not_worse":
-            features |= {WireFeature.COMPARED_RELEASES}
-
-        return dataclasses.replace(inherited, evaluation=self.evaluation.facts(), fleet=fleet, wire_features=features)
+        return dataclasses.replace(inherited, evaluation=self.evaluation.facts(), fleet=fleet)
 
     def roles(self, learner: Learner, aggregation: Aggregation[Any, Any]) -> Mapping[str, Role]:
         check_learner(learner)

@@ -72,7 +72,6 @@ from hansa.core.protocol import (
 from hansa.core.rng import Key
 from hansa.core.round_notes import CodedText, RoundSkipped, Topic
 from hansa.core.terms import Drawing, PartyShare, Quorum, Terms, share_of
-from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError, QuorumNotReached, RunError
 from hansa.horizontal.engine import roster_change
 from hansa.horizontal.engine.algorithm import Algorithm, unwrap_mean
@@ -256,7 +255,6 @@ class Synchronous(ValuesClients):
         return self.allowance is not None and self.allowance.shares_noise
 
     def facts(self) -> ProtocolFacts:
-        features = {WireFeature.REFIT: self.refit, WireFeature.SHARED_NOISE: self._shares_noise}
         return ProtocolFacts(
             lowest_quorum=self.quorum,
             cohort=self.cohort,
@@ -269,7 +267,6 @@ class Synchronous(ValuesClients):
             refits=self.refit,
             explain_no_shared_noise=self._explain_no_shared_noise,
             waits_for="all" if self._shares_noise else "quorum",
-            wire_features=frozenset(feature for feature, is_used in features.items() if is_used),
         )
 
     def _explain_no_shared_noise(self, learner: Learner) -> str:

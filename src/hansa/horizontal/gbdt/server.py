@@ -44,7 +44,6 @@ from hansa.core.privacy.threat_model import THE_SERVER, Harm, Leak, SiteOutput, 
 from hansa.core.protocol import Aggregation, NoiseFacts, Protocol, ProtocolFacts, Role, Withdraw, sent_by
 from hansa.core.tensor import Tensor
 from hansa.core.terms import Terms, share_of
-from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError, QuorumNotReached, join_names
 from hansa.horizontal.engine.early_stopping import Best, EarlyStopping
 from hansa.horizontal.engine.evaluation import (
@@ -455,7 +454,6 @@ class FederatedGBDT(ValuesClients):
                 with_evaluation=self._with_evaluation,
                 with_setup_share=None if self.ranges else self._with_setup_share,
             ),
-            wire_features=self._list_wire_features(),
             can_evaluate_privately=self._can_evaluate_privately,
             noised_evaluation=None if self.record_level_dp is None else self.noised_evaluation,
         )
@@ -464,15 +462,6 @@ class FederatedGBDT(ValuesClients):
         if self.stop.ends:
             return self.stop.metric
         return HELD_OUT_LOSS if self.stops_by_itself else ""
-
-    def _list_wire_features(self) -> frozenset[WireFeature]:
-        is_needed = {
-            WireFeature.TIGHT_NOISE: self.tight_noise or self.guided_splits,
-            WireFeature.PROPOSED_TREES: self.propose_trees,
-            WireFeature.ADDITIVE_BENDS: self.additive_bends,
-            WireFeature.REFIT: self.refit,
-        }
-        return frozenset(feature for feature in is_needed if is_needed[feature])
 
     @property
     def stops_by_itself(self) -> bool:

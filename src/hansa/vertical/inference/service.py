@@ -37,7 +37,6 @@ from hansa.core.protocol import (
     sent_by,
 )
 from hansa.core.terms import DEFAULT_ROWS_PER_DAY, Terms
-from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError
 from hansa.vertical.engine import masked_scores
 from hansa.vertical.engine.receive import needed
@@ -196,7 +195,6 @@ class PredictionService(Protocol):
     def facts(self) -> ProtocolFacts:
         return ProtocolFacts(
             waits_for="nobody",
-            wire_features=frozenset([WireFeature.SERVICE_PERIOD] if self.days else []),
             reads_source=self.reads_source,
             vertical=VerticalFacts(
                 uses_labels=False,

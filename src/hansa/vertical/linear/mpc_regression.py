@@ -53,7 +53,6 @@ from hansa.core.protocol import (
 )
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
-from hansa.core.wire_features import WireFeature
 from hansa.crypto.he.additive import Level
 from hansa.errors import ConfigError, DataError
 from hansa.learners.optimizers import SGD
@@ -362,19 +361,11 @@ class MPCRegression(ValuesHosts):
             yield construction.SECURE_EXPONENTIAL
 
     def facts(self) -> ProtocolFacts:
-        is_needed = {
-            WireFeature.RIDGE_REGRESSION: self.ridge or self.infer_classes,
-            WireFeature.BANDS: self.bands,
-            WireFeature.OT_REGRESSION: self.oblivious_transfer,
-            WireFeature.STATED_BANDS: self.binning,
-            WireFeature.WHOLE_POINTS: self.scorecard is not None and self.scorecard.departs_from_regression,
-        }
         return ProtocolFacts(
             handles_gaps=self.handles_gaps,
             reads_float64=self.reads_float64,
             batches=BatchFacts(size=self.batch_size),
             constructions=tuple(self._list_constructions()),
-            wire_features=frozenset(feature for feature, needed in is_needed.items() if needed),
             key_level=None if self.encryption is None else ("encryption", self.encryption),
             vertical=VerticalFacts(
                 label_epsilon=self.label_epsilon,

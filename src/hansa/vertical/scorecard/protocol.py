@@ -38,7 +38,6 @@ from hansa.core.protocol import (
 from hansa.core.round_notes import RoundNote, Topic
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import UNCOUNTED, Terms
-from hansa.core.wire_features import WireFeature
 from hansa.errors import DataError
 from hansa.vertical.engine import checkpoint, masked_scores
 from hansa.vertical.engine.aligned_rows import Aligned, fingerprint_ids
@@ -181,7 +180,6 @@ class Scorecard(Protocol):
         return ProtocolFacts(
             reads_float64=self.reads_float64,
             handles_gaps=self.handles_gaps,
-            wire_features=frozenset([WireFeature.WHOLE_POINTS] if self.scale.departs_from_regression else []),
             vertical=VerticalFacts(uses_labels=False),
         )
 

@@ -44,7 +44,6 @@ from hansa.core.privacy.claim import DPClaim
 from hansa.core.privacy.threat_model import EACH_HOST, THE_GUEST, Harm, Leak, ThreatModel, ThreatStatement
 from hansa.core.protocol import Aggregation, ProtocolFacts, Role, VerticalFacts, Withdraw, sent_by
 from hansa.core.terms import Terms
-from hansa.core.wire_features import WireFeature
 from hansa.crypto.he.schemes import Scheme
 from hansa.errors import ConfigError
 from hansa.learners.boosting import GradientBoosting
@@ -281,7 +280,6 @@ class SecureBoost(ValuesHosts):
         return ProtocolFacts(
             reads_float64=self.reads_float64,
             handles_gaps=self.handles_gaps,
-            wire_features=frozenset([WireFeature.LARGER_MODELS] if self.trees.prefer_larger else []),
             key_level=None if self.scheme == "oblivious_transfer" else ("security_level", self.security_level),
             vertical=VerticalFacts(
                 label_epsilon=self.label_epsilon,

@@ -47,7 +47,6 @@ from hansa.core.rng import Key
 from hansa.core.round_notes import RoundNote
 from hansa.core.tensor import Array, Tensor
 from hansa.core.terms import Terms
-from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError, MessageError
 from hansa.learners import MLP
 from hansa.learners.evaluation.metric_checks import note_withheld
@@ -412,7 +411,6 @@ class SplitLearning(ValuesHosts):
             reads_float64=self.reads_float64,
             batches=BatchFacts(size=self.batch_size),
             constructions=tuple(constructions),
-            wire_features=frozenset([WireFeature.LARGER_MODELS] if self.prefer_larger else []),
             vertical=VerticalFacts(
                 label_epsilon=self.label_epsilon,
                 test_fraction=self.test,

@@ -36,9 +36,7 @@ _REFUSED_RUNS: Final = {
 """What each frozen setting refuses."""
 
 
-def list_frozen_settings(
-    policy: Policy, data: str, gaps: Sequence[Gap], now: float, *, hub_lists_runs: bool = True
-) -> tuple[str, ...]:
+def list_frozen_settings(policy: Policy, data: str, gaps: Sequence[Gap], now: float) -> tuple[str, ...]:
     """Return the settings of the policy that the node cannot enforce on a dataset.
 
     Args:
@@ -46,7 +44,6 @@ def list_frozen_settings(
         data: the dataset's name.
         gaps: the gaps that are open for it.
         now: POSIX seconds.
-        hub_lists_runs: whether the hub's release can tell the node which runs it has missed.
     """
     if not gaps:
         return ()
@@ -59,8 +56,7 @@ def list_frozen_settings(
 
     # Without `peers` the guard against differencing already believes the hub about who the other parties are. The hub's
     # list of missed queries is then as good as the node's own, and the owner need not be asked.
-    relies_on_hub = hub_lists_runs and not policy.peers
-    if _guards_against_differencing(policy, data) and not relies_on_hub:
+    if _guards_against_differencing(policy, data) and policy.peers:
         frozen.append("min_parties")
 
     # Rows that were served before the accident leave the sliding window by themselves.

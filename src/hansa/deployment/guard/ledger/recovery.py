@@ -21,9 +21,8 @@ from typing import Final, final
 
 from msgspec.structs import replace
 
-from hansa.core.wire_features import WireFeature
 from hansa.deployment.guard.ledger.copies import Ledger
-from hansa.deployment.guard.policy import ANY, Policy
+from hansa.deployment.guard.policy import Policy
 from hansa.deployment.process.logs import Log
 from hansa.deployment.store import UNDER_WAY, NodeRunTable
 from hansa.deployment.store.tables.ledger_gaps import ALL_DATASETS, Gap, GapCause, MissedRun
@@ -70,11 +69,6 @@ class LedgerRecovery:
         self._last_number = 0
         self._has_reached_hub = False
 
-    @property
-    def hub_lists_runs(self) -> bool:
-        """Whether the hub's release can tell the node which runs it has missed."""
-        return self._runs.hub_supports(WireFeature.LEDGER_HISTORY)
-
     # Finding gaps.
 
     def recover(self, *, lost_database: bool, epoch: str) -> None:
@@ -111,9 +105,6 @@ class LedgerRecovery:
         Raises:
             HansaError: the hub did not answer, or its list is invalid.
         """
-        if not self.hub_lists_runs:
-            self._has_reached_hub = True
-            return
         if hub_epoch != self._hub_epoch:
             self._hub_epoch = hub_epoch
             self._last_number = 0
@@ -199,12 +190,11 @@ class LedgerRecovery:
             missed for name in names for missed in self._ledger.gaps.list_missed(name) if not self._is_covered(missed)
         ]
 
-    def confirm(self, data: str, frozen: Sequence[str], *, epsilon: float | None, queries: int | None) -> None:
+    def confirm(self, data: str, *, epsilon: float | None, queries: int | None) -> None:
         """Charge a dataset's missed runs in full, and close its gaps.
 
         Args:
             data: the dataset's name.
-            frozen: its frozen settings.
             epsilon, queries: what the owner knows to have been spent beyond the hub's list; None if not stated.
 
         Raises:
@@ -213,7 +203,10 @@ class LedgerRecovery:
         if not self._ledger.gaps.list_open(data):
             raise ConfigError(f"the ledger of {data!r} is complete, so there is nothing to confirm")
         _require_valid_amounts(epsilon, queries)
-        self._require_missed_runs_known(frozen, epsilon, queries)
+        if not self._has_reached_hub:
+            raise ConfigError(
+                "the node has not reached the hub yet, which lists the runs that it has missed; confirm once it has"
+            )
 
         now = self._clock()
         for run, _, charge in self.list_missed(data):
@@ -225,10 +218,6 @@ class LedgerRecovery:
             self._charge_stated(Charge(data, expense=self._make_stated_expense(data, epsilon)))
         for _ in range(queries or 0):
             self._charge_stated(make_refusal_charge(data))  # which is one query on no column
-
-        if "max_rows_per_day" in frozen and not self.hub_lists_runs:
-            limits = self._policy().max_rows_per_day
-            self._ledger.add_served_rows(data, now, limits.get(data, limits.get(ANY, 0)))
 
         for name in self._ledger.data_keys.list_names(data):
             self._ledger.confirm(name, by="owner")
@@ -245,26 +234,6 @@ class LedgerRecovery:
 
         self._ledger.charge_in_full(run, charge)
         self._retire(run)
-
-    def _require_missed_runs_known(self, frozen: Sequence[str], epsilon: float | None, queries: int | None) -> None:
-        """Check that the hub has listed the missed runs or, if its release cannot, that the owner states their cost."""
-        if not self._has_reached_hub:
-            raise ConfigError(
-                "the node has not reached the hub yet, which lists the runs that it has missed; confirm once it has"
-            )
-        if self.hub_lists_runs:
-            return
-
-        lacking = []
-        if "max_epsilon" in frozen and epsilon is None:
-            lacking.append("--epsilon")
-        if "max_queries" in frozen and queries is None:
-            lacking.append("--queries")
-        if lacking:
-            raise ConfigError(
-                "the hub's release cannot list the runs that this node has missed. Find them with hansa runs, and "
-                f"state their total with {' and '.join(lacking)}, which may be 0"
-            )
 
     def _charge_stated(self, charge: Charge) -> None:
         """Charge an amount that the owner or the hub has stated, as a run with an ID of its own."""

@@ -28,7 +28,7 @@ def refuse(policy: Policy, setting: str, reason: str) -> NoReturn:
 
 
 def refuse_if_any(obstacles: Iterable[Obstacle]) -> None:
-    """Raise one ``PolicyRefused`` for all obstacles. A single one keeps its own code, which earlier releases know."""
+    """Raise one ``PolicyRefused`` for all obstacles. A single one keeps its own code."""
     distinct = tuple(dict.fromkeys(obstacles))
     if distinct:
         raise PolicyRefused.from_code(Obstacles(distinct) if len(distinct) > 1 else distinct[0])

@@ -589,7 +589,7 @@ class Policy:
 
     @property
     def plan_requirements(self) -> tuple[bool, bool, bool]:
-        """The fields of :class:`~hansa.deployment.wire.packets.SchemeRequirements`, by which a hub adapts plans."""
+        """The fields of :class:`~hansa.deployment.wire.packets.PlanRequirements`, by which a hub adapts plans."""
         variants = self.variants
         needs_several = all(variant.min_parties > 1 for variant in variants)
         refuses_okamoto_uchiyama = any(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from hansa.core.wire_features import Peers, WireFeature
 from hansa.deployment.guard.offer_checks import find_data_owner
 from hansa.deployment.guard.policy import Policy
 from hansa.deployment.guard.policy.refusal import refuse
@@ -17,11 +16,8 @@ def needs_hold(policy: Policy, offer: Offer, plan: Described, me: str) -> bool:
     return policy.release == "manual" and bool(find_data_owner(offer, plan, me))
 
 
-def require_holdable(policy: Policy, offer: Offer, plan: Described, hub_protocol: int) -> None:
+def require_holdable(policy: Policy, offer: Offer, plan: Described) -> None:
     """Raise ``PolicyRefused`` unless the hub can hold a run's result, and may show it to this node's owner."""
-    if not Peers(hub_protocol).support(WireFeature.HELD_RESULTS):
-        refuse(policy, "release", '= "manual" needs a hub of Hansa 0.4.0 or later to hold the result; upgrade the hub')
-
     if plan.driver:
         refuse(
             policy,

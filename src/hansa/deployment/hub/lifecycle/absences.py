@@ -13,10 +13,9 @@ Such a run is paused from the moment of the disconnection; see :mod:`.pauses`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from typing import Final, NamedTuple, final
 
-from hansa.core.wire_features import WireFeature
 from hansa.deployment.hub.lifecycle.causes import explain_shortfall, is_irreplaceable
 from hansa.deployment.hub.lifecycle.needs import find_needed_nodes
 from hansa.deployment.hub.lifecycle.pauses import Pauses
@@ -28,7 +27,6 @@ from hansa.deployment.store.tables.runs import FAILED, LEFT
 from hansa.deployment.wire import events
 from hansa.deployment.wire.packets import Absences
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
-from hansa.deployment.wire.versions import Peer
 from hansa.deployment.wire.worker_messages import Described
 
 REPORT_OFFLINE_AFTER: Final = 10.0
@@ -50,7 +48,6 @@ class Absentees:
         run_events: state and events of all runs.
         grace: seconds after which a disconnected node counts as offline.
         connected: returns whether a node is connected.
-        peers: each node's version at its last handshake.
         get_supervisor: returns the supervisor of the hub's own programs.
         pauses: pauses the runs that need a disconnected node.
     """
@@ -60,7 +57,6 @@ class Absentees:
         run_events: RunEvents,
         grace: float,
         connected: Callable[[str], bool],
-        peers: Mapping[str, Peer],
         get_supervisor: Callable[[], Supervisor | None],
         pauses: Pauses,
     ) -> None:
@@ -68,7 +64,6 @@ class Absentees:
         self._pauses = pauses
         self._grace = grace
         self._connected = connected
-        self._peers = peers
         self._get_supervisor = get_supervisor
         self._hosts: dict[str, set[str]] = {}  # the nodes of each run
         self._announced: dict[str, _Absent] = {}  # by run
@@ -187,7 +182,7 @@ class Absentees:
 
         for node in _find_waiting_nodes(plan, seats):
             needs_update = changed or node == also_to
-            if needs_update and self._connected(node) and self._peers[node].supports(WireFeature.ABSENCES):
+            if needs_update and self._connected(node):
                 self._run_events.send(node, Absences(run, record.attempt, absent.offline, absent.gone, round))
 
     def _find_absent(self, plan: Described, seats: list[Seat]) -> _Absent:
@@ -254,7 +249,7 @@ class Absentees:
 
 def _find_waiting_nodes(plan: Described, seats: list[Seat]) -> set[str]:
     """Return the nodes whose programs wait for other parties: those that run a server, an edge or a peer."""
-    if plan.driver:  # an older client would take its list for the notice of a pause
+    if plan.driver:  # its clients wait only for the driver, whose absence pauses the run
         return {seat.host for seat in seats if seat.party == DRIVER_ROLE}
 
     nodes = set()

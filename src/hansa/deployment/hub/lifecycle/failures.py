@@ -6,12 +6,13 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, final
 
+from hansa.core.codes import decode_code
 from hansa.deployment.hub.lifecycle.causes import SECONDARY_ERRORS, to_ending
 from hansa.deployment.hub.run_events import Ending, RunEvents, failed
 from hansa.deployment.store import Record
 from hansa.deployment.wire.events import join_names
 from hansa.deployment.wire.packets import Trouble
-from hansa.deployment.wire.translation import find_missing_parties
+from hansa.deployment.wire.reasons import PartiesMissing
 
 ROOT_CAUSE_GRACE: Final = 3.0
 """Seconds to wait for the error of a party that withdrew. It travels on another lane, so it can arrive second."""
@@ -71,7 +72,7 @@ class Failures:
             # The awaited party withdrew because of a third one, so its error is nearer to the root cause.
             del self._unexplained[run]
 
-        code = find_missing_parties(trouble, parties)
+        code = decode_code(trouble.detail, [PartiesMissing]) or PartiesMissing((), ())
         other_parties = set(parties) - {trouble.party}
         failure = _SecondaryFailure(
             trouble, frozenset(other_parties.intersection(code.missing)), is_silence=not code.failed

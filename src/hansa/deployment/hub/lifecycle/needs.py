@@ -23,7 +23,6 @@ from hansa.crypto.secagg.thresholds import min_summands
 from hansa.deployment.hub.lifecycle.causes import is_irreplaceable
 from hansa.deployment.store import Seat
 from hansa.deployment.store.tables.runs import FAILED, LEFT
-from hansa.deployment.wire.versions import uses_secure_aggregation
 from hansa.deployment.wire.worker_messages import Described
 
 
@@ -95,7 +94,7 @@ def _count_required_clients(plan: Described, clients: Sequence[str]) -> int:
         return 1
 
     # Some protocols need all their sums to be over the same clients.
-    is_secure = uses_secure_aggregation(plan)
+    is_secure = plan.uses_secure_aggregation
     if plan.waits_for == "all" or (plan.waits_for == "all_if_secure" and is_secure):
         return len(clients)
 

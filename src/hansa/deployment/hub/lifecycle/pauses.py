@@ -13,7 +13,6 @@ from typing import final
 
 from msgspec.structs import replace
 
-from hansa.core.wire_features import WireFeature
 from hansa.deployment.hub.lifecycle.causes import is_irreplaceable
 from hansa.deployment.hub.run_events import Ending, RunEvents, failed
 from hansa.deployment.identity.names import HUB
@@ -23,7 +22,6 @@ from hansa.deployment.store.tables.runs import Pause
 from hansa.deployment.wire import events, packets
 from hansa.deployment.wire.plan_summary import DRIVER_ROLE
 from hansa.deployment.wire.reasons import OnStandby
-from hansa.deployment.wire.versions import Peer, list_lacking
 
 
 @final
@@ -34,7 +32,6 @@ class Pauses:
         run_events: state and events of all runs.
         get_limits: returns the hub's current limits.
         connected: returns whether a node is connected.
-        peers: each node's version at its last handshake.
         get_supervisor: returns the supervisor of the hub's own programs.
         end: ends a run.
     """
@@ -44,7 +41,6 @@ class Pauses:
         run_events: RunEvents,
         get_limits: Callable[[], HubLimits],
         connected: Callable[[str], bool],
-        peers: Mapping[str, Peer],
         get_supervisor: Callable[[], Supervisor | None],
         end: Callable[[str, Ending], None],
     ) -> None:
@@ -52,12 +48,10 @@ class Pauses:
         self._table = run_events.table
         self._get_limits = get_limits
         self._connected = connected
-        self._peers = peers
         self._get_supervisor = get_supervisor
         self._end = end
         self._pauses: dict[str, Pause] = {}
         self._limit_timers: dict[str, asyncio.TimerHandle] = {}
-        self._reminders: dict[str, asyncio.TimerHandle] = {}
 
     def begin(self, run: str) -> None:
         """Track a run that has started, or restore its pause after a restart of the hub."""
@@ -70,11 +64,10 @@ class Pauses:
         """Stop tracking a run that has ended."""
         self._pauses.pop(run, None)
         _cancel(self._limit_timers, run)
-        _cancel(self._reminders, run)
 
     def close(self) -> None:
         """Cancel all timers."""
-        for timer in (*self._limit_timers.values(), *self._reminders.values()):
+        for timer in self._limit_timers.values():
             timer.cancel()
 
     def get(self, run: str) -> Pause:
@@ -112,10 +105,6 @@ class Pauses:
         until = min(pause.awaited[node] for node in nodes) + self._get_limits().pause_timeout
         self._run_events.record(run, events.Paused(tuple(nodes), until))
 
-    def list_outdated(self, run: str) -> list[str]:
-        """Return the nodes of a run whose release cannot suspend it."""
-        return list(list_lacking(WireFeature.PAUSES, self._list_nodes(run) & self._peers.keys(), self._peers))
-
     def suspend(self, run: str, capacities: Mapping[str, int]) -> None:
         """Stop a paused run's workers and free its slots; see :class:`Pause` for ``capacities``."""
         for node in self._list_nodes(run):
@@ -131,22 +120,15 @@ class Pauses:
         self._update(run, replace(self._pauses[run], capacities={}))
 
     def notify(self, run: str, node: str) -> None:
-        """Tell a connected node whether a run is paused, in the terms that its release knows."""
+        """Tell a connected node whether a run is paused."""
         record = self._run_events.get(run)
         if not record.described.can_pause:
             return
 
         pause = self._pauses[run]
         is_paused = pause.since is not None
-        peer = self._peers[node]
-        if peer.supports(WireFeature.PAUSES):
-            seconds = round(self.measure_paused_time(run))
-            self._run_events.send(node, packets.PauseState(run, record.attempt, is_paused, pause.is_suspended, seconds))
-        elif record.described.driver and not self._hosts_party(run, node, DRIVER_ROLE):
-            offline = [DRIVER_ROLE] if is_paused else []
-            self._run_events.send(node, packets.Absences(run, record.attempt, offline, [], (record.round or 0) + 1))
-        elif is_paused and peer.supports(WireFeature.STILL_COMPUTING):
-            self._run_events.send(node, packets.PauseClocks(run, record.attempt))
+        seconds = round(self.measure_paused_time(run))
+        self._run_events.send(node, packets.PauseState(run, record.attempt, is_paused, pause.is_suspended, seconds))
 
     def _update(self, run: str, pause: Pause) -> None:
         """Store a run's new state, and begin or end its pause accordingly."""
@@ -171,18 +153,9 @@ class Pauses:
         assert supervisor is not None
         supervisor.set_paused(run, pause.since is not None)
         supervisor.set_suspended(run, pause.is_suspended)
-        self._notify_all(run, self._list_nodes(run))
 
-    def _notify_all(self, run: str, nodes: Collection[str]) -> None:
-        """Notify these nodes. Those of release 0.5 pause only briefly, so they are reminded while the pause lasts."""
-        for node in filter(self._connected, nodes):
+        for node in filter(self._connected, self._list_nodes(run)):
             self.notify(run, node)
-
-        _cancel(self._reminders, run)
-        if self._pauses[run].since is not None:
-            self._reminders[run] = asyncio.get_running_loop().call_later(
-                packets.COMPUTING_INTERVAL, lambda: self._notify_all(run, self.list_outdated(run))
-            )
 
     def _schedule_limit(self, run: str, *, at_least: float) -> None:
         """End the run once it has waited ``pause_timeout`` for any one node. A coordinator has a limit of its own."""

@@ -14,14 +14,12 @@ within a pool.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
-from hansa.core.wire_features import WireFeature
 from hansa.deployment.identity.names import HUB
 from hansa.deployment.store import Record, Seat
 from hansa.deployment.wire.reasons import Busy, CalledUp, OnStandby, is_occupied
-from hansa.deployment.wire.versions import Peer
 
 
 class Pool(NamedTuple):
@@ -31,13 +29,9 @@ class Pool(NamedTuple):
     kind: str
 
 
-def find_pools(record: Record, nodes: Iterable[str], peers: Mapping[str, Peer]) -> set[Pool]:
-    """Return the pool that a run uses at each of these nodes. A node before 0.5.0 has only one."""
-    pools = set()
-    for node in nodes:
-        has_query_slots = node in peers and peers[node].supports(WireFeature.QUERY_SLOTS)
-        pools.add(Pool(node, record.described.slot_kind if has_query_slots else "other"))
-    return pools
+def find_pools(record: Record, nodes: Iterable[str]) -> set[Pool]:
+    """Return the pool that a run uses at each of these nodes."""
+    return {Pool(node, record.described.slot_kind) for node in nodes}
 
 
 def select_competitors(record: Record, others: Iterable[Record]) -> list[Record]:

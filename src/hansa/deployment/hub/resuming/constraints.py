@@ -7,19 +7,14 @@ The hub imports no plan, so it reads them from the plan's description and its ca
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-from hansa.config.built_in_entries import ENTRIES
 from hansa.config.registry import standard_name
 from hansa.config.toml import respell_text, tables_of
 from hansa.core.terms import share_of
 from hansa.crypto.secagg.thresholds import MIN_CLIENTS
-from hansa.deployment.wire import versions
 from hansa.deployment.wire.worker_messages import Described
 from hansa.reporting.facts import get_table
-
-_ALGORITHMS_WITH_COUPLED_STATE: Final = ("scaffold", "feddyn", "adabest", "afl")
-"""The built-in algorithms for which :func:`hansa.horizontal.engine.roster_change.has_coupled_state` holds."""
 
 
 class Constraint(NamedTuple):
@@ -51,7 +46,7 @@ def find_constraint(plan: Described) -> Constraint | None:
     # A run of queries alone begins again with the new parties, but that would discard a driver's training.
     if plan.summary.driver_queries and not plan.summary.only_queries:
         return Constraint("the sums of its driver's queries with and without a site would reveal that site's")
-    if name == "boosting" and versions.uses_secure_aggregation(plan):
+    if name == "boosting" and plan.uses_secure_aggregation:
         return Constraint("secure sums of histograms with and without a site would reveal that site's")
     if name == "boosting":
         return Constraint("a new site would lack the bins and scores of the earlier trees", allows_leaving=True)
@@ -84,15 +79,9 @@ def find_minimum(plan: Described, *, has_checkpoint: bool) -> Minimum:
 
     allows_two = any(stage.get("two_parties") for stage in tables_of(plan.plan).get("aggregation", ()))
     min_summands = 2 if allows_two else MIN_CLIENTS
-    if versions.uses_secure_aggregation(plan) and minimum.parties < min_summands:
+    if plan.uses_secure_aggregation and minimum.parties < min_summands:
         return Minimum(min_summands, "its secure aggregation")
     return minimum
-
-
-def may_have_coupled_state(plan: Described) -> bool:
-    """Return whether the plan's clients may have to discard their state when the parties change."""
-    name = _get_protocol_name(plan)
-    return name in _ALGORITHMS_WITH_COUPLED_STATE or name not in ENTRIES["protocols"]
 
 
 def _get_protocol_name(plan: Described) -> str:

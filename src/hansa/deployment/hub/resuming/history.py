@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from hansa.core.wire_features import WireFeature
-from hansa.deployment.hub.resuming.constraints import may_have_coupled_state
-from hansa.deployment.hub.run_events import Ending, failed, request_of, shape_of
+from hansa.deployment.hub.run_events import request_of, shape_of
 from hansa.deployment.store import Record, Seat
 from hansa.deployment.store.tables.attempts import Attempt
-from hansa.deployment.wire import events, packets
+from hansa.deployment.wire import events
 from hansa.deployment.wire.api import Participant, RunView
-from hansa.deployment.wire.versions import Peer, list_lacking
 from hansa.errors import DataError
 
 
@@ -58,33 +55,6 @@ def explain_mismatch(previous: Attempt | None, seat: Seat) -> str:
     except DataError as error:
         return str(error)
     return ""
-
-
-def find_outdated(
-    record: Record, attempts: Sequence[Attempt], hosts: Iterable[str], peers: Mapping[str, Peer]
-) -> Ending | None:
-    """Return the failure of an attempt whose nodes would keep state that a change of parties has voided, or None.
-
-    Args:
-        record: the run.
-        attempts: its started attempts, and the one that is about to start.
-        hosts: the machines of that attempt.
-        peers: each node's version.
-    """
-    have_parties_changed = len({frozenset(attempt.parties) for attempt in attempts}) > 1
-    if not have_parties_changed or not may_have_coupled_state(record.described):
-        return None
-
-    outdated = list_lacking(WireFeature.CHANGED_PARTIES, hosts, peers)
-    if not outdated:
-        return None
-
-    names = events.join_names(outdated)
-    cause = (
-        f"{record.described.summary.protocol} can continue with other sites only if all discard their state, which needs"
-        f" Hansa 0.4.0 on {names}; the hub runs {packets.SOFTWARE}"
-    )
-    return failed("joining", cause, "", f"upgrade {names}, then: hansa resume {record.run}")
 
 
 def add_former_parties(view: RunView, attempts: Sequence[Attempt]) -> RunView:

@@ -5,11 +5,9 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterator
-from importlib.metadata import version
 from pathlib import Path
 from typing import Final
 
-from hansa.core.wire_features import WireFeature
 from hansa.deployment.client import credentials_at, is_free, listens_at
 from hansa.deployment.identity.certificates import BACKDATE
 from hansa.deployment.identity.credentials import Credentials
@@ -20,8 +18,7 @@ from hansa.deployment.transport import hub_client
 from hansa.deployment.transport.dialer import Dialer
 from hansa.deployment.transport.reachability import diagnose_member
 from hansa.deployment.transport.settings import apply_node_network
-from hansa.deployment.wire import api, packets
-from hansa.deployment.wire.versions import Peer
+from hansa.deployment.wire import api
 from hansa.errors import HansaError, IdentityError, Unreachable, VersionMismatch
 
 MAX_CLOCK_SKEW: Final = 60.0
@@ -96,7 +93,9 @@ def check_remote_hub(credentials: Credentials) -> Iterator[Diagnostic]:
         text = f"reachable{route}, federation '{greeting.federation}', authenticated as {identity}"
         yield Diagnostic("ok", f"hub {address}", text)
         yield _check_clock(greeting)
-        yield _check_versions(greeting)
+        yield Diagnostic(
+            "ok", "versions", f"the hub has Hansa {greeting.software} and speaks protocol {greeting.protocol}"
+        )
 
 
 def _describe_address_change(credentials: Credentials) -> str:
@@ -128,13 +127,8 @@ async def _greet(credentials: Credentials, address: str) -> api.Greeting:
     from hansa.deployment.transport import rpc
 
     async with rpc.channel_of(credentials, address) as channel:
-        hello = api.Greet(version("hansa"), packets.PROTOCOL)
         try:
-            hub = hub_client.Caller(channel, address)
-            greeting = await hub.ask(hello, api.Greeting, _GREETING_TIMEOUT)
-            if Peer(greeting.software, greeting.protocol).ambiguous:  # it may be release 0.1.0, which a probe shows
-                await hub.reject_first_release()
-            return greeting
+            return await hub_client.Caller(channel, address).greet(_GREETING_TIMEOUT)
         except Unreachable, rpc.DeadlineExceeded:
             pass
 
@@ -152,20 +146,3 @@ def _check_clock(greeting: api.Greeting) -> Diagnostic:
     if abs(skew) > MAX_CLOCK_SKEW:
         return Diagnostic("warning", "clock", f"{text}; synchronize both with NTP")
     return Diagnostic("ok", "clock", f"within {MAX_CLOCK_SKEW:g} s of the hub's")
-
-
-def _check_versions(greeting: api.Greeting) -> Diagnostic:
-    release = Peer(greeting.software, greeting.protocol).release
-    hub = f"the hub has Hansa {release} and speaks {greeting.oldest} to {greeting.protocol}"
-    local = f"this one ({packets.SOFTWARE})"
-
-    if greeting.protocol < packets.OLDEST:
-        return Diagnostic("problem", "versions", f"{hub}, {local} needs {packets.OLDEST}; the hub must be upgraded")
-    if greeting.oldest > packets.PROTOCOL:
-        return Diagnostic("problem", "versions", f"{hub}, {local} {packets.PROTOCOL}; upgrade Hansa here")
-
-    feature = WireFeature.SECURE_AGGREGATION
-    if not Peer(greeting.software, greeting.protocol).supports(feature):
-        text = f"{hub}; nodes of {packets.SOFTWARE} refuse {feature.label} until the hub is upgraded"
-        return Diagnostic("warning", "versions", text)
-    return Diagnostic("ok", "versions", hub)

@@ -12,9 +12,8 @@ from typing import Final, final
 import msgspec
 
 from hansa.core.codes import Code, decode_code, encode_code
-from hansa.core.message import decode, encode
+from hansa.core.message import encode
 from hansa.core.table.run_schema import RunSchema
-from hansa.core.wire_features import Peers, WireFeature
 from hansa.deployment.store.database import Database
 from hansa.deployment.store.digests import compute_digest
 from hansa.deployment.store.tables.bundles import BundleTable
@@ -23,13 +22,14 @@ from hansa.deployment.store.tables.definitions import DefinitionTable
 from hansa.deployment.store.tables.result_holds import HoldTable
 from hansa.deployment.store.tables.row_sketches import SketchTable
 from hansa.deployment.store.tables.runs import decode_description
-from hansa.deployment.wire import translation
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.data_version import DataVersion
 from hansa.deployment.wire.definitions import Concern, DefinitionFindings
-from hansa.deployment.wire.packets import MAX_PACKET, OFFERS, OLDEST, STARTS, Offer, Start
+from hansa.deployment.wire.packets import Offer, Start
 from hansa.deployment.wire.reasons import ANSWER_CODES, DatasetNotBound, Obstacles, OnStandby, PolicyViolation
 from hansa.deployment.wire.worker_messages import Body, Described
+from hansa.migrations.home.control_messages import read_offer, read_start
+from hansa.migrations.home.reasons import upgrade_node_reason
 
 UNDER_WAY: Final = ("offered", "examined", "pending", "approved", "accepted", "started")
 """The states of a run that is still in progress at its node."""
@@ -220,24 +220,6 @@ class NodeRunTable:
             run,
         )
 
-    def hub_protocol(self) -> int:
-        """Return the protocol version of the last connection to the hub, or the oldest version if there was none.
-
-        It is stored because a node that restarts queues messages for the hub before it has connected again.
-        """
-        rows = self._db.read("SELECT version FROM hub_protocol")
-        return int(rows[0][0]) if rows else OLDEST
-
-    def hub_supports(self, feature: WireFeature) -> bool:
-        """Return whether the hub had a feature at the last connection."""
-        return Peers(self.hub_protocol()).support(feature)
-
-    def set_hub_protocol(self, version: int) -> None:
-        """Store the protocol version that the hub and this node have negotiated."""
-        if version != self.hub_protocol():
-            self._db.write("DELETE FROM hub_protocol")
-            self._db.write("INSERT INTO hub_protocol VALUES (?)", version)
-
     def state(self, run: str) -> str:
         """Return the state of a run; empty for an unknown one."""
         rows = self._db.read("SELECT state FROM node_runs WHERE run = ?", run)
@@ -247,9 +229,7 @@ class NodeRunTable:
         """Return the offer of a known run."""
         if run not in self._offers:
             frame = self._db.read("SELECT offer FROM node_runs WHERE run = ?", run)[0][0]
-            offer = decode(frame, OFFERS, MAX_PACKET)
-            assert isinstance(offer, Offer)
-            self._remember(offer)
+            self._remember(read_offer(frame))
         return self._offers[run]
 
     def _remember(self, offer: Offer) -> None:
@@ -267,9 +247,7 @@ class NodeRunTable:
         """Return the start of a run, once it has begun."""
         rows = self._db.read("SELECT start FROM node_runs WHERE run = ?", run)
         if rows and rows[0][0] is not None:
-            start = decode(rows[0][0], STARTS, MAX_PACKET)
-            assert isinstance(start, Start)
-            return start
+            return read_start(rows[0][0])
         return None
 
     def all(self, states: Sequence[str]) -> list[NodeRun]:
@@ -423,7 +401,7 @@ def _is_covered_by(offer: Offer, approved: Offer) -> bool:
     is_same_request = (
         offer.digest == approved.digest and offer.submitter == approved.submitter and offer.data == approved.data
     )
-    has_known_hosts = offer.hosts.items() <= approved.hosts.items()  # a newer hub may only count some of them
+    has_known_hosts = offer.hosts.items() <= approved.hosts.items()  # an offer may only count some of them
     return is_same_request and has_known_hosts and _count_parties(offer) == _count_parties(approved)
 
 
@@ -433,5 +411,5 @@ def _count_parties(offer: Offer) -> int:
 
 def _decode_run(run: str, state: str, reason: str, since: float, detail: bytes | None) -> NodeRun:
     if detail is None:  # an older release stored the state
-        detail = translation.upgrade_node_reason(state, reason)
+        detail = upgrade_node_reason(state, reason)
     return NodeRun(run, state, reason, since, code=decode_code(detail, ANSWER_CODES))

@@ -17,15 +17,16 @@ import msgspec
 from msgspec import structs
 
 from hansa.core.codes import Code, decode_code, encode_code
-from hansa.core.message import decode, encode
+from hansa.core.message import encode
 from hansa.deployment.store.database import Database
 from hansa.deployment.store.digests import compute_digest
 from hansa.deployment.store.tables.mailbox import Mailbox
-from hansa.deployment.wire import translation
-from hansa.deployment.wire.api import Event, EventV1
+from hansa.deployment.wire.api import Event
 from hansa.deployment.wire.data_shape import DataShape
 from hansa.deployment.wire.reasons import ANSWER_CODES
 from hansa.deployment.wire.worker_messages import Body, Described
+from hansa.migrations.home import reasons
+from hansa.migrations.home.control_messages import read_description
 from hansa.migrations.home.summaries import complete_summary, infer_row_dependence
 
 ACTIVE: Final = ("joining", "running")
@@ -101,8 +102,6 @@ class Seat:
         shape: the machine's self-reported data shape.
         finished: :data:`SUCCEEDED`, :data:`FAILED` or :data:`LEFT`; 0 while none of these applies.
         code: the code of ``reason``, if it has one.
-        protocol: the protocol version that the hub and this node use in the attempt. It is None for the hub's own
-            seats, until the node has answered, and in an attempt that 0.6.0 or earlier began.
     """
 
     party: str
@@ -113,7 +112,6 @@ class Seat:
     shape: DataShape | None
     finished: int
     code: Code | None = field(default=None, kw_only=True)
-    protocol: int | None = field(default=None, kw_only=True)
 
 
 @final
@@ -273,7 +271,7 @@ class RunTable:
 
     def _read_seats(self, condition: str, *values: str) -> dict[str, Seat]:
         """Return the seats that match an SQL condition, by party, in invitation order."""
-        columns = "party, host, answer, reason, address, shape, finished, detail, protocol"
+        columns = "party, host, answer, reason, address, shape, finished, detail"
         rows = self._db.read(f"SELECT {columns} FROM seats WHERE {condition} ORDER BY rowid", *values)  # noqa: S608 - constant SQL
         return {row[0]: _decode_seat(*row) for row in rows}
 
@@ -309,10 +307,6 @@ class RunTable:
     def set_reason(self, run: str, host: str, reason: str, *, code: Code | None = None) -> None:
         """Replace the reason of a machine's answer, keeping its address and data shape."""
         self._update_seats(run, "host", host, reason=reason, detail=encode_code(code))
-
-    def set_protocol(self, run: str, host: str, protocol: int) -> None:
-        """Store the protocol version that the hub and a node use in the run's current attempt."""
-        self._update_seats(run, "host", host, protocol=protocol)
 
     def set_finished(self, run: str, party: str, how: int) -> None:
         """Record how a party finished: :data:`SUCCEEDED`, :data:`FAILED` or :data:`LEFT`."""
@@ -441,7 +435,7 @@ def _find_end_of_page(sizes: Sequence[tuple[int, int]], after: int) -> int:
 @lru_cache(maxsize=16)
 def decode_description(frame: bytes) -> Described:
     """Decode a plan's description. Cached, because a hub or node reads a run's record several times per round."""
-    described = decode(frame, Described, own=True)
+    described = read_description(frame)
     row_dependence = described.row_dependence or infer_row_dependence(described)
     return structs.replace(described, summary=complete_summary(described.summary), row_dependence=row_dependence)
 
@@ -455,21 +449,19 @@ def _decode_seat(
     shape: bytes | None,
     finished: int,
     detail: bytes | None,
-    protocol: int | None,
 ) -> Seat:
     if detail is None:  # an older release stored the answer
-        detail = translation.upgrade_reason(answer, reason)
+        detail = reasons.upgrade_reason(answer, reason)
 
     decoded = None if shape is None else msgspec.json.decode(shape, type=DataShape)
     code = decode_code(detail, ANSWER_CODES)
-    return Seat(party, host, answer, reason, address, decoded, finished, code=code, protocol=protocol)
+    return Seat(party, host, answer, reason, address, decoded, finished, code=code)
 
 
 def _decode_event(row: Sequence[Any]) -> Event:
-    *fields, detail = row
-    if detail is None:  # an older release stored the event
-        return translation.upgrade_event(EventV1(*fields))
-    return Event(*row)
+    event = Event(*row)
+    *_, detail = row
+    return reasons.upgrade_event(event) if detail is None else event
 
 
 def _decode_record(run: str, name: str, kind: str, owner: str, *rest: Any) -> Record:
