@@ -11,7 +11,6 @@ from hansa.config import registry
 from hansa.core.capabilities import StageFacts, get_stage_facts
 from hansa.core.pipeline import ClientStage
 from hansa.core.privacy.events import is_mechanism
-from hansa.core.protocol import Aggregation
 
 REQUIRED = {"share": 0.1, "bits": 8, "trusted": "north", "rule": hs.trimmed_mean(1), "groups": 3}
 VARIANTS = [
@@ -34,8 +33,6 @@ def test_built_in_record_agrees_with_the_attributes(name, settings):
     stage = kind(**required | settings)
 
     declared = get_stage_facts(stage)
-    if isinstance(stage, Aggregation):
-        declared = replace(declared, min_protocol=stage.min_protocol)
 
     # No attribute of an earlier release said this, and a site's share of the noise must not rest on a guess.
     assert replace(declared, max_colluding_fraction=None) == adapt_stage_facts(stage)

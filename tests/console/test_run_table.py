@@ -105,9 +105,8 @@ class FakeHub:
         return RunSummaries((), len(request.runs))
 
 
-@pytest.mark.parametrize("protocol", [1, 2])
-def test_refresh_asks_the_hub_only_for_changes(monkeypatch: pytest.MonkeyPatch, protocol: int) -> None:
-    hub, rows = FakeHub(protocol), HubRows(lambda: cast(Any, None))
+def test_refresh_asks_the_hub_only_for_changes(monkeypatch: pytest.MonkeyPatch) -> None:
+    hub, rows = FakeHub(), HubRows(lambda: cast(Any, None))
     monkeypatch.setattr(client, "list_runs", hub.list_runs)
     monkeypatch.setattr(client, "ask", hub.ask)
 
@@ -115,11 +114,10 @@ def test_refresh_asks_the_hub_only_for_changes(monkeypatch: pytest.MonkeyPatch, 
         assert [(row.key, row.status) for row in rows.refresh()] == [(view.run, view.status) for view in hub.views]
 
     check()
-    assert ("need 0.3.0" in rows.notice) == (protocol == 1)
     hub.listed = hub.summarized = 0
     hub.views.insert(0, replace_view(hub.views.pop(700), status="running"))  # resumed
     check()
-    assert hub.listed < 50 and hub.summarized == protocol - 1
+    assert hub.listed < 50 and hub.summarized == 1
     hub.views[0] = replace_view(hub.views[0], status="failed")
     hub.views.insert(0, replace_view(hub.views.pop(500), run="f" * 16))  # one is deleted, and another submitted
     check()
@@ -155,7 +153,7 @@ def test_hub_rows_equal_those_of_the_fetched_folders(tmp_path: Path) -> None:
 
 def test_scores_of_two_months_get_a_caveat_and_their_paired_difference() -> None:
     def render(*rows: RunRow) -> str:
-        return render_run_list("", rows, "", Selection(), 1, 50)
+        return render_run_list("", rows, Selection(), 1, 50)
 
     may = RunRow("may", "may", "completed", owner="ada", final={"party_roc_auc": 0.78}, primary="party_roc_auc")
     june = replace(may, key="june", final={"party_roc_auc": 0.76})

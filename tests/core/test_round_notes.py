@@ -7,12 +7,9 @@ import pytest
 import hansa as hs
 from hansa.artifacts.metrics_log import read_lines
 from hansa.artifacts.records import build_round_record
-from hansa.core.assessment import Assessment
-from hansa.core.message import encode, tag_in
+from hansa.core.message import encode
 from hansa.core.patterns.progress import (
-    PooledProgress,
     add_notes,
-    attach_assessments,
     decode_progress,
     read_codes,
     read_notes,
@@ -21,7 +18,7 @@ from hansa.core.patterns.skipped_rounds import explain_untrained
 from hansa.core.protocol import Progress, Quarantined, Verdict
 from hansa.core.round_notes import CodedText, LayersInEvaluationMode, RoundNote, RoundSkipped, make_note
 from hansa.deployment.wire import packets
-from hansa.deployment.wire.translation import downgrade, upgrade_progress
+from hansa.deployment.wire.translation import upgrade_progress
 from tests.deployment.federation import PLAN, drive, federation, iris
 
 RUN = "00000000000000ff"
@@ -81,23 +78,6 @@ def test_codes_decide_and_words_do_not(monkeypatch):
 
     warn_of(monkeypatch, CodedText("reworded", LayersInEvaluationMode()))
     assert "training: reworded" in hs.simulate(hs.Plan(hs.FedAvg(rounds=1), hs.learners.Softmax()), iris()).summary()
-
-
-@pytest.mark.parametrize(
-    "make",
-    [
-        lambda note: Progress(1, {}, note=note),
-        lambda note: PooledProgress(1, {}, note=note, counts=[1.0]),
-        lambda note: attach_assessments(Progress(1, {}, note=note), [Assessment(source="parties")]),
-    ],
-)
-def test_earlier_release_gets_its_own_frame_with_the_words_that_it_decides_by(make):
-    noted = add_notes(make(""), [make_note("cohort", CodedText("reworded", RoundSkipped()))])
-    report = packets.Report(RUN, "server", encode(noted))
-
-    assert downgrade(report, protocol=7) == report
-    assert downgrade(report, protocol=6).progress == encode(make("cohort: reworded; the model stays"))
-    assert tag_in(downgrade(report, protocol=1).progress).endswith("progress/1")
 
 
 def test_verdict_without_a_code_gets_one_beside_notes():

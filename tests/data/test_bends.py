@@ -14,7 +14,6 @@ import hansa as hs
 from hansa.artifacts import formats, model_file
 from hansa.core.examples import Examples
 from hansa.core.rng import Key
-from hansa.deployment.wire.plan_features import find_wire_needs
 from hansa.errors import ConfigError, DataError, PlanError
 from hansa.reporting.importance import measure_effects
 
@@ -165,9 +164,7 @@ def test_the_file_the_estimator_and_the_onnx_graph_take_raw_rows(run, tmp_path):
     assert "sodium (distance from the mean)" in (tmp_path / "card.md").read_text()
 
 
-def test_earlier_releases_refuse_the_plan_and_the_file(run, sites):
-    assert "BENDS" in find_wire_needs(run.plan)[1] and "BENDS" not in find_wire_needs(make_plan(sites))[1]
-
+def test_reader_of_the_plain_format_refuses_the_file(run):
     marker = model_file.read_metadata(run.folder / "model.safetensors")["hansa.format"]
     with pytest.raises(ConfigError, match="upgrade Hansa"):
         formats.WHOLE_MODEL.check(marker, "the file")

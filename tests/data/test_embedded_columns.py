@@ -17,7 +17,6 @@ from hansa.data.embedding import features
 from hansa.data.site.binding import Binding
 from hansa.data.site.preparation import prepare_site
 from hansa.data.site.request import DataRequest
-from hansa.deployment.wire.plan_features import find_wire_needs
 from hansa.errors import DataError, HansaError, PlanError
 from hansa.export import export
 from hansa.plan.embeddings import list_embedding_warnings
@@ -55,7 +54,6 @@ def test_the_edition_embeds_whole_cells_unless_the_plan_declines():
     old, new, declining = make_plan(), make_plan(edition="0.7"), make_plan("embed_whole = false", edition="0.7")
 
     assert [plan.study.embed_whole for plan in (old, new, declining)] == [False, True, False]
-    assert ["WHOLE_EMBEDDINGS" in find_wire_needs(plan)[1] for plan in (old, new, declining)] == [False, True, False]
     assert [len(list_embedding_warnings(plan)) for plan in (old, new, declining)] == [1, 0, 0]
     assert "embed_whole" not in old.to_toml() + declining.to_toml()
     assert hs.plan.parse(new.to_toml(), {})[0] == new != declining

@@ -1,6 +1,5 @@
 """The sites hold out equal rows independently, and all that repeats a split finds the same rows."""
 
-import asyncio
 import json
 import shutil
 import warnings
@@ -119,30 +118,3 @@ def test_starter_keeps_the_keys_of_distinct_rows():
 
     assert hs.starter_plan(distinct, "died").preparation["split_key"] == "auto"
     assert hs.starter_plan(draw(), "died").preparation["split_key"] == "site+content"
-
-
-def test_submission_does_without_what_an_invited_node_lacks(tmp_path):
-    pytest.importorskip("grpc")
-    from hansa.deployment.wire.versions import Peer
-    from hansa.remote.plan_source import read_source
-    from hansa.remote.roster import fix_roster
-    from tests.deployment.federation import drive, federation
-    from tests.reporting.networked import log_in
-
-    sites = hs.data.load("sklearn:iris").partition(hs.data.IID(), parties=3)
-    source = read_source(hs.starter_plan(draw().assign(cost=1.5 * (np.arange(600) % 3)), "cost"), [], print)
-    notes = []
-
-    async def scenario():
-        async with federation(tmp_path, sites) as fed:
-            credentials = log_in(fed)
-            current = await asyncio.to_thread(fix_roster, credentials, source, notes.append)
-            assert "site+content" in current.text and "non_negative" in current.text
-
-            fed.hub.runs.peers[sites.names[2]] = Peer("0.7.0", 6)
-            mixed = await asyncio.to_thread(fix_roster, credentials, source, notes.append)
-            assert 'split_key = "auto"' in mixed.text and "non_negative" not in mixed.text
-            assert not mixed.plan.learner.non_negative
-
-    drive(scenario())
-    assert sum("too narrow" in note or "may predict negative" in note for note in notes) == 2

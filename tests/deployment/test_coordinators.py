@@ -268,7 +268,7 @@ def test_data_owner_decides_on_the_submitters_coordinator(tmp_path):
             run = await fed.submit(DRIVEN, ada, server=coordinator.name)
             await fed.until(lambda: node.runs.state(run) == "pending", "the owner is asked")
 
-            (pending,) = (await handle_owner_request(node, ListAsked(details=True))).runs
+            (pending,) = (await handle_owner_request(node, ListAsked())).runs
             (item,) = [item for item in review_run(pending)[0].items if item.label == "Coordinator"]
             assert "ada's own machine" in item.text and fingerprint in item.text
 

@@ -18,7 +18,6 @@ from hansa.deployment.node import owner_socket
 from hansa.deployment.operations import load_checks
 from hansa.deployment.outputs import own_comparison
 from hansa.deployment.wire import api, packets
-from hansa.deployment.wire.plan_features import find_wire_needs
 from hansa.deployment.worker import serve
 from hansa.deployment.worker.inline import InlineWorkers
 from hansa.remote import evaluation_plan
@@ -164,7 +163,6 @@ def test_other_data_is_refused_before_approval(tmp_path):
             return await fed.end(await submit(fed, make_plan()))
 
     assert "need a table or a folder of classes" in drive(scenario()).cause
-    assert "EMBEDDINGS" in find_wire_needs(make_plan())[1]
 
 
 def test_only_a_worker_that_embeds_holds_off_deadlines_while_it_loads(monkeypatch):

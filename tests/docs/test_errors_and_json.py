@@ -9,7 +9,7 @@ import pytest
 from docs.tools.replay.reader import open_page
 from hansa import errors
 from hansa.cli import app, main
-from hansa.deployment.wire.api import RunViewV1
+from hansa.deployment.wire.api import RunView
 from tests.docs.pages import ROOT
 
 pytestmark = pytest.mark.essential
@@ -107,7 +107,7 @@ def test_each_error_ends_a_command_with_its_exit_code(row, hansa, monkeypatch):
 
 def test_page_lists_the_statuses_of_the_api():
     sentence = re.search(r"The `status` of a networked run is (.*?)\.", PAGE)[1]
-    assert list_names(sentence) == list_names(re.search(r"status: (.*)", RunViewV1.__doc__)[1])
+    assert list_names(sentence) == list_names(re.search(r"status: (.*)", RunView.__doc__)[1])
 
 
 def test_local_commands_print_the_documented_json(hansa, tmp_path, monkeypatch):

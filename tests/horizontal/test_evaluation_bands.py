@@ -1,7 +1,5 @@
 """The evaluation of a finished model gives the server no total of outcomes that covers fewer than ten people."""
 
-from dataclasses import replace
-
 import numpy as np
 import pytest
 from scipy.special import softmax
@@ -9,7 +7,6 @@ from sklearn.metrics import r2_score, roc_auc_score
 
 import hansa as hs
 from hansa.core.examples import UNKNOWN_LABEL
-from hansa.deployment.wire.plan_features import find_wire_needs
 from hansa.horizontal.engine.packed_totals import Packing
 from hansa.horizontal.model_evaluation import ModelEvaluation
 from hansa.learners.evaluation import pooled_totals
@@ -145,16 +142,3 @@ def test_weights_that_follow_the_class_do_not_show_it():
     add_rank_correction(totals, rank_sums, hides_weights=True)
     expected = roc_auc_score(targets, scores, sample_weight=weights)
     assert assess(totals, "parties").metrics["roc_auc"] == pytest.approx(expected, abs=3e-4)
-
-
-def test_subgroups_need_current_machines():
-    plan = hs.Plan(ModelEvaluation(by="sex", signature="{}", site="north"), hs.learners.Softmax(), hs.mean())
-
-    assert "SUBGROUP_EVALUATION" in find_wire_needs(plan)[1]
-
-
-def test_only_the_secure_sum_needs_current_machines():
-    plan = hs.Plan(ModelEvaluation(), hs.learners.Softmax(), hs.secure_sum())
-
-    assert "BANDED_EVALUATION" in find_wire_needs(plan)[1]
-    assert "BANDED_EVALUATION" not in find_wire_needs(replace(plan, aggregation=hs.mean()))[1]

@@ -12,7 +12,6 @@ import hansa as hs
 from hansa.core.examples import UNKNOWN_LABEL
 from hansa.deployment.machine.granting import _parse_binding
 from hansa.deployment.wire.definitions import summarize_study
-from hansa.deployment.wire.plan_features import find_wire_needs
 from hansa.errors import DataError, PlanError
 from hansa.simulation.plan_data import load_data
 from hansa.starter.head import format_head
@@ -152,12 +151,11 @@ def test_no_row_causes_an_error_under_dp(cohort):
     assert set(np.unique(data.shard(0).train.y)) == ({0} if cohort else {UNKNOWN_LABEL, 0, 1})
 
 
-def test_a_node_reviews_each_target_and_needs_the_feature():
+def test_a_node_reviews_each_target():
     plan = make_plan()
     definitions = summarize_study(plan.study)
     assert set(definitions.columns) == {"Mass", "Edema", "findings", "Hernia"}
     assert "targets: Mass, Edema, Effusion, Hernia" in definitions.list_lines()
-    assert "SEVERAL_TARGETS" in find_wire_needs(plan)[1]
 
 
 @pytest.mark.parametrize(

@@ -212,34 +212,6 @@ def test_a_default_that_is_written_out_yields_with_a_warning(protocol: Any, rest
     simulate(protocol, MLP)  # there is nothing to warn of if the learner agrees, or has its own defaults
 
 
-def test_earlier_releases_take_part_only_if_they_train_alike() -> None:
-    assert summary_of(hs.Plan(hs.MOON(epochs=2, **COMMON), MLP)).min_protocol == 1
-    assert summary_of(hs.Plan(hs.MOON(**COMMON), replace(MLP, epochs=2))).min_protocol == 3
-
-
-def test_earlier_releases_are_excluded_by_a_learners_own_defaults() -> None:
-    @dataclass(frozen=True)
-    class SmallBatches(UndeclaredWithGradients):
-        batch_size: int = 8
-
-    assert summary_of(hs.Plan(hs.FedSAM(**COMMON), UndeclaredWithGradients())).min_protocol == 1
-    assert summary_of(hs.Plan(hs.FedSAM(**COMMON), SmallBatches())).min_protocol == 3
-
-
-@pytest.mark.parametrize(
-    ("settings", "expected"),
-    [
-        ({}, 1),
-        ({"roles": {"0.*": "local"}}, 3),
-        ({"buffers": "local"}, 3),
-        ({"loss": "torch.nn.functional:cross_entropy"}, 3),
-    ],
-)
-def test_earlier_releases_run_fedlc_only_if_shifted_biases_give_the_same(settings: Any, expected: int) -> None:
-    learner = hs.learners.Torch(model="torch.nn:Identity", **settings)
-    assert summary_of(hs.Plan(hs.FedLC(**COMMON), learner)).min_protocol == expected
-
-
 @pytest.mark.parametrize("optimizer", [hs.Adam(0.01), hs.SGD(0.05, momentum=0.9, nesterov=True, weight_decay=0.1)])
 def test_perfedavg_personalizes_with_a_plain_step_under_any_optimizer(optimizer: Any) -> None:
     learner = replace(MLP, optimizer=optimizer)

@@ -1,7 +1,5 @@
 """``Torch.channels_last`` changes the memory format of the images, and neither the update nor which models train."""
 
-import asyncio
-
 import numpy as np
 import pytest
 import torch
@@ -108,28 +106,3 @@ def test_edition_leaves_out_tables_and_bundles(tmp_path):
     table = hs.Plan(hs.FedAvg(), Torch(model=Net), target="ill", defaults="0.8")
     bundle = hs.Plan(hs.FedAvg(), Torch(model="network:build"), code=tmp_path, defaults="0.8")
     assert "channels_last =" not in table.to_toml() + bundle.to_toml()
-
-
-def test_submission_omits_the_setting_if_an_invited_node_lacks_it(tmp_path):
-    pytest.importorskip("grpc")
-    from hansa.deployment.wire.versions import Peer
-    from hansa.remote.plan_source import read_source
-    from hansa.remote.roster import fix_roster
-    from tests.deployment.federation import drive, federation
-    from tests.reporting.networked import log_in
-
-    data = make_data()
-    sites = hs.data.from_parties({f"site-{index}": (data.x, data.y) for index in range(3)}, test=0)
-    source = read_source(hs.Plan(hs.FedAvg(rounds=1, cohort=2), Torch(model=Net), defaults="0.8"), [], print)
-    notes = []
-
-    async def scenario():
-        async with federation(tmp_path, sites) as fed:
-            credentials = log_in(fed)
-            fed.hub.runs.peers["site-2"] = Peer("0.7.0", 6)
-            for parties, is_kept in (("site-0,site-1", True), ("site-0,site-2", False)):
-                fitted = await asyncio.to_thread(fix_roster, credentials, source.place(parties=parties), notes.append)
-                assert ("channels_last =" in fitted.text) == fitted.plan.learner.channels_last == is_kept
-
-    drive(scenario())
-    assert sum("channels_last is off" in note for note in notes) == 1

@@ -10,11 +10,9 @@ from hansa.config.bundles.format import Code
 from hansa.core.examples import Examples, LocalData
 from hansa.core.learner import LocalWork, uses_dp_sgd
 from hansa.core.rng import Key
-from hansa.core.wire_features import WireFeature
 from hansa.data.site.binding import Binding
 from hansa.data.site.preparation import prepare_site
 from hansa.data.site.request import DataRequest
-from hansa.deployment.wire.plan_features import find_wire_needs
 from hansa.errors import ConfigError
 from hansa.learners import DPSGDConfig
 from hansa.learners.script.bundled import wrap_learner
@@ -186,15 +184,12 @@ def test_bundle_trains_on_folders_as_the_installed_model_does(tmp_path, partitio
     assert "test_accuracy" in actual.metrics
 
 
-def test_bundle_states_its_assumption_and_needs_current_machines(tmp_path):
+def test_bundle_states_its_assumption(tmp_path):
     plan = hs.Plan.load(write(tmp_path, {"model.py": NET, "plan.toml": PLAN}) / "plan.toml")
     plan = plan.for_parties(2)
     (claim,) = list_claims(plan, 2, [100, 200])
     assert (claim.unit, claim.epsilon, claim.clip_norm) == ("example", 8.0, 0.5)
     assert "relies on the approved code" in claim.assumptions[0]
-
-    protocol, features = find_wire_needs(plan)
-    assert protocol == 7 and WireFeature.PRIVATE_BUNDLES.name in features
 
     with pytest.raises(ConfigError, match="only the learners torch and script"):
         hs.Plan.load(write(tmp_path, {"plan.toml": PLAN.replace('"torch"', '"torch_loop"')}) / "plan.toml").for_parties(

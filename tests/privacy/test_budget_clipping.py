@@ -107,7 +107,6 @@ def test_former_digest_identifies_only_the_plan_that_the_budget_derives() -> Non
 @pytest.mark.slow
 def test_policy_that_requires_clip_accepts_the_estimate_within_its_limit() -> None:
     summary = summary_of(make_plan())
-    assert summary.min_protocol == 4
     assert not list(_check_stages(Policy(require_stages=(Required("clip", max={"clip_norm": 1.0}),)), summary))
     assert list(_check_stages(Policy(require_stages=(Required("clip", max={"clip_norm": 0.5}),)), summary))
 

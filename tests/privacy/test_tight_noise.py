@@ -8,7 +8,6 @@ import pytest
 import hansa as hs
 from hansa.analytics import RecordLevelDP
 from hansa.core.protocol import get_protocol_facts
-from hansa.core.wire_features import WireFeature
 from hansa.deployment.wire.plan_summary import summary_of
 from hansa.plan import parse
 from hansa.privacy import GaussianEvent, noise_multiplier
@@ -101,17 +100,15 @@ def test_a_query_has_the_noise_of_the_library(epsilon):
     multiplier = protocol._calibrate_noise(1.0) / protocol.terms().rounds ** 0.5
 
     assert 1 < multiplier / dp.get_sigma_gaussian(epsilon, 1e-6) < 1.002
-    assert WireFeature.TIGHT_NOISE in get_protocol_facts(protocol).wire_features
 
 
-def test_earlier_plans_keep_their_noise_and_earlier_nodes_get_no_other(tmp_path):
+def test_earlier_plans_keep_their_noise(tmp_path):
     old = read_trees(tmp_path, share=0, edition="0.5")
     noise = old.protocol._make_noise(old.learner)
 
     assert (noise.answers, noise.rows.deviation(1.0, 1)) == (16, pytest.approx(4.90056, abs=1e-5))
     assert "tight_noise" not in old.to_toml()
     assert "tight_noise" not in read_trees(tmp_path, protocol=", tight_noise = false").to_toml()
-    assert WireFeature.TIGHT_NOISE in get_protocol_facts(read_trees(tmp_path, share=0).protocol).wire_features
 
 
 @pytest.mark.slow

@@ -8,7 +8,6 @@ from hansa.artifacts import model_file
 from hansa.cli.fleet.plan_devices import PlanDevices
 from hansa.config.toml import tables_of
 from hansa.core.params import Params
-from hansa.deployment.wire import versions
 from hansa.deployment.worker.description import describe
 from hansa.device.local_model import LocalModel, ModelGraphs
 from hansa.device.task import LocalTraining
@@ -42,15 +41,6 @@ def test_hubs_plan_names_no_code_and_remembers_its_learner(tmp_path):
     assert set(described.summary.code) == set(described.files.values())
     assert described.summary.learner == "softmax"
     assert restore_learner(tables_of(text))["learner"]["name"] == "softmax"
-
-
-def test_release_0_3_is_refused_by_name(tmp_path):
-    text, _ = pack_plan(tmp_path)
-
-    reason = versions.explain_outdated(describe(text), versions.Peer("0.3.0", 2), "university", "the hub")
-
-    assert "a fleet of devices needs protocol 3" in reason
-    assert "upgrade university" in reason
 
 
 def test_plan_without_data_asks_for_a_sample(tmp_path):

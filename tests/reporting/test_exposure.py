@@ -8,7 +8,6 @@ import pytest
 import hansa as hs
 from hansa import analytics as an
 from hansa.artifacts.saved_run import read_run
-from hansa.deployment.wire.plan_features import find_wire_needs
 from hansa.errors import ConfigError
 from hansa.reporting.exposure.estimates import list_panels
 from hansa.reporting.exposure.main_table import summarize_exposure, tabulate_panel
@@ -30,11 +29,9 @@ def read_column(table, name):
     return {row.label: row.cells[index] for row in table.rows if row.cells[index]}
 
 
-def test_exposure_must_be_a_covariate_and_needs_a_wire_feature():
+def test_exposure_must_be_a_covariate():
     study = an.Study({"crude": logistic("ill ~ treated")})
     assert "exposure" not in make_plan(study).to_toml()
-    assert "STUDY_EXPOSURE" not in find_wire_needs(make_plan(study))[1]
-    assert "STUDY_EXPOSURE" in find_wire_needs(make_plan(replace(study, exposure="Treated")))[1]
 
     for name in ("treat", "ill"):
         with pytest.raises(ConfigError, match="covariate of none"):

@@ -75,11 +75,6 @@ class RunEvent:
 class Source(Protocol):
     """The runs that a console shows."""
 
-    @property
-    def notice(self) -> str:
-        """What a reader of the latest :meth:`list_rows` must know, such as that they lack metrics; empty if nothing."""
-        ...
-
     def list_rows(self) -> list[RunRow]:
         """Return all runs, as rows of the table.
 

@@ -177,7 +177,7 @@ class HubRun:
         with tempfile.TemporaryDirectory() as tmp_dir:
             folder = Path(tmp_dir, self._run)
             fetching.fetch(self._credentials(), self._run, folder, model=False)
-            saved = _add_wait(read_run(folder), self._view)
+            saved = read_run(folder)
 
         has_model = saved.status.get("status") in TERMINAL and saved.number("parameters")
         return replace(saved, models={model_file.FILE: 0} if has_model else {})

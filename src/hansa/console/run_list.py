@@ -46,16 +46,16 @@ _ALWAYS_SHOWN: Final = ("name", "status")
 _NUMERIC: Final = frozenset({"round", "seconds", "epsilon"})
 
 
-def render_run_list(top: str, rows: Sequence[RunRow], notice: str, selection: Selection, page: int, size: int) -> str:
+def render_run_list(top: str, rows: Sequence[RunRow], selection: Selection, page: int, size: int) -> str:
     """Render one page of the table.
 
     Args:
         top: the page header.
         rows: all runs.
-        notice: what the source says about its rows, if anything.
         selection: the filters, order and columns.
         page, size: the page number, starting at 1, and the number of rows on a page.
     """
+    notice = ""
     try:
         matches = select_rows(rows, selection)
     except ConfigError as error:

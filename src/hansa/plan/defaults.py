@@ -8,12 +8,12 @@ from typing import Any, Final, final
 
 from hansa.config import registry
 from hansa.core.examples import Examples
+from hansa.core.introspection import get_field_values
 from hansa.core.learner import LocalWork, Metrics
 from hansa.core.params import Params
 from hansa.core.protocol import Aggregation, Protocol
 from hansa.core.rng import Key
 from hansa.core.update import Update
-from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError
 
 _NO_LEARNER: Final = "this plan has no learner, because its protocol uses none"
@@ -56,7 +56,7 @@ def add_implied_clip(protocol: object, parts: Sequence[Any], is_standardized: bo
     if is_bare_secure_sum and isinstance(protocol, Protocol) and protocol.sums:
         return [registry.find("stages", "clip")(1.0), *parts]
     if is_bare_secure_sum and is_standardized:
-        # Earlier releases cannot report clipping, and they cannot run this kind of sum either.
-        reports = WireFeature.UNCAPPED_WEIGHTS in parts[0].wire_features
+        settings = get_field_values(parts[0])
+        reports = settings.get("weights") == "examples" and settings.get("max_weight") is None
         return [registry.find("stages", "clip")(100.0, reports_clipping=reports), *parts]
     return list(parts)

@@ -7,7 +7,6 @@ import hansa as hs
 from hansa.config import registry
 from hansa.core.pipeline import stages
 from hansa.core.round_notes import Topic
-from hansa.deployment.wire.plan_summary import summary_of
 from hansa.privacy.budget import PrivacyBudget
 from hansa.privacy.statement import statement
 
@@ -46,10 +45,9 @@ def test_earlier_editions_and_stated_weights_stay_equal(data):
     assert np.abs(uniform - hs.simulate(make_plan(hs.mean()), data).params.flat).max() > 1e-3
 
 
-def test_only_the_new_edition_needs_the_new_protocol_and_reveals_the_counts():
+def test_only_the_new_edition_reveals_the_counts():
     for defaults, is_new in [("0.7", False), ("0.8", True)]:
         plan = make_plan(hs.clip(1.0) | hs.secure_sum(), defaults=defaults)
-        assert (summary_of(plan).min_protocol == 7) == is_new
         assert statement(plan, 3).sums_example_counts == is_new
 
 

@@ -7,7 +7,6 @@ from sklearn import cluster, datasets, mixture
 
 import hansa as hs
 from hansa.analytics import Analysis, GaussianMixture, KMeans, RecordLevelDP
-from hansa.deployment.wire.plan_summary import summary_of
 
 pytestmark = pytest.mark.slow
 
@@ -72,9 +71,3 @@ def test_mixture_reaches_the_likelihood_of_scikit_learn(name, seed):
     expected = mixture.GaussianMixture(5, n_init=3, random_state=0).fit(x).score(x)
     assert answer.notes["likelihood"] == pytest.approx(expected, abs=0.01)
     assert not answer.sentences
-
-
-@pytest.mark.parametrize("kind", [KMeans, GaussianMixture])
-def test_machines_of_0_3_are_refused(kind):
-    plan = hs.Plan(Analysis(query=kind(("x",), 2, (0.0,), (1.0,)), min_rows=1))
-    assert summary_of(plan).min_protocol == 3

@@ -126,7 +126,6 @@ def test_summary_has_the_condition():
 
     assert "where" not in plans[0].to_toml()
     assert plain.definitions is None
-    assert plain.min_protocol < dosed.min_protocol == 5
     assert dosed.columns == ("dose", "pressure")
     assert dosed.definitions.digest == respaced.definitions.digest != other.definitions.digest
 

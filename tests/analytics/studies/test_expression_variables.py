@@ -5,7 +5,6 @@ import pytest
 
 import hansa as hs
 from hansa.analytics import ModelVariable, Regression, Statistics, Study
-from hansa.deployment.wire.plan_features import find_wire_needs
 from hansa.deployment.wire.plan_summary import summary_of
 from hansa.errors import ConfigError, HansaError
 from hansa.privacy.query_text import format_study
@@ -92,7 +91,6 @@ def test_owner_approves_the_expression_and_sees_its_columns(tmp_path):
     }
     assert definitions.digest != summary_of(make_plan(make_study("2 * ipw"))).safeguards.definitions.digest
     assert "visits > 3" in format_study(hs.config.schema.write(plan.protocol.query))["variable w"]
-    assert "STUDY_EXPRESSIONS" in find_wire_needs(plan)[1]
 
     (tmp_path / "plan.toml").write_text(plan.to_toml())
     assert hs.Plan.load(tmp_path / "plan.toml").protocol.query == plan.protocol.query

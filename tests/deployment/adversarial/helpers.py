@@ -150,7 +150,7 @@ class ScriptedNode:
 
 def hello(lanes: list[Lane] | None = None, instance: str = "puppet", **changed: Any) -> Hello:
     """Return a valid Hello, with ``changed`` overriding its fields."""
-    defaults = Hello(packets.PROTOCOL, packets.OLDEST, "0", instance, "e" * 32, "", lanes or [])
+    defaults = Hello(packets.PROTOCOL, packets.PROTOCOL, "0", instance, "e" * 32, "", lanes or [])
     return Hello(**{**{name: getattr(defaults, name) for name in defaults.__struct_fields__}, **changed})
 
 

@@ -16,9 +16,9 @@ from hansa.deployment.identity import Credentials, SealingKeys, make_request, ma
 from hansa.deployment.machine.settings import HubLimits, HubSettings
 from hansa.deployment.transport.hub_client import Caller, calling
 from hansa.deployment.wire import api
-from hansa.deployment.wire.catalogue import FindCommonProtocol, ListNodes
+from hansa.deployment.wire.catalogue import ListNodes
 from hansa.deployment.wire.charges import ReadHistory
-from hansa.deployment.wire.fleet_releases import FindServed, NextModel, ReadModelBlob, ReleaseModel, ReleaseRound
+from hansa.deployment.wire.fleet_releases import FindServed, NextModel, ReadModelBlob, ReleaseRound
 from hansa.deployment.wire.health import ListHealth, ReportHealth
 from hansa.deployment.wire.releases import DecideRelease, ListHeld, ReleaseLog
 from hansa.deployment.wire.results import ListResults
@@ -44,7 +44,6 @@ REQUESTS: dict[type[Message], Callable[[str], Message]] = {
     ListHeld: lambda _: ListHeld(),
     DecideRelease: lambda _: DecideRelease(ABSENT, release=True),
     ReleaseLog: lambda run: ReleaseLog(run, "a log"),
-    ReleaseModel: ReleaseModel,
     ReleaseRound: lambda run: ReleaseRound(run, 1),
     FindServed: lambda _: FindServed("phones"),
     NextModel: lambda _: NextModel(0, seconds=0.0),
@@ -56,7 +55,6 @@ REQUESTS: dict[type[Message], Callable[[str], Message]] = {
     api.RecordBackup: lambda _: api.RecordBackup(),
     api.ListMembers: lambda _: api.ListMembers(),
     ListNodes: lambda _: ListNodes(),
-    FindCommonProtocol: lambda _: FindCommonProtocol(),
     SummarizeRuns: lambda run: SummarizeRuns((run,)),
     ReadHistory: lambda _: ReadHistory(),
     api.ListCredentials: lambda _: api.ListCredentials(),
@@ -74,10 +72,10 @@ REQUIRED_PERMISSIONS: dict[type[Message], tuple[str, str]] = {
     api.RecordBackup: ("record", "audit"), api.ListCredentials: ("see", "invitation"),
     api.Enrol: ("enrol", "invitation"), api.Renew: ("renew", "member"),
     ReadHistory: ("link", "link"), ListHeld: ("link", "link"), DecideRelease: ("link", "link"),
-    ReleaseLog: ("link", "link"), ReleaseModel: ("release", "run"), NextModel: ("link", "link"),
+    ReleaseLog: ("link", "link"), NextModel: ("link", "link"),
     ReadModelBlob: ("link", "link"), api.ReadCheckpoint: ("link", "link"),
     api.Attest: ("link", "link"), ListNodes: ("see", "catalogue"), api.EnrolCoordinator: ("submit", "run"),
-    FindCommonProtocol: ("see", "catalogue"), ReleaseRound: ("release", "run"), FindServed: ("submit", "run"),
+    ReleaseRound: ("release", "run"), FindServed: ("submit", "run"),
 }  # fmt: skip
 """The permission that each request needs. Other requests are open to all identities or checked separately."""
 
@@ -153,8 +151,6 @@ def test_authorization_matrix(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
                                 verb, thing = "watch", "run"
                             scope = whose if thing == "run" and verb != "submit" else "own"
                             if (verb, thing) in (("invite", "invitation"), ("revoke", "member"), ("see", "member")):
-                                scope = "federation"
-                            if request is FindCommonProtocol:  # it concerns other nodes
                                 scope = "federation"
                             permitted = not verb or allowed(kind, verb, thing, scope)
                             if request in (ReleaseLog, api.ReadCheckpoint):  # only for a run of that node

@@ -307,15 +307,12 @@ def test_incompatible_protocol_version_is_rejected(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with federation(tmp_path, start=["node-0", "node-1"]) as fed:
             with capture_logs() as lines:
-                for newest, oldest, expected_text in ((0, 0, "peer is older"), (9, 8, "peer is newer")):
+                for newest, oldest, expected_text in ((7, 1, "upgrade node 'node-2'"), (9, 8, "upgrade the hub")):
                     with pytest.raises(VersionMismatch, match=expected_text):
                         async with connect_as(fed, "node-2", protocol=newest, oldest=oldest):
                             pass
                     assert any(expected_text in reason for reason in refusals(lines))
                 await assert_still_serving(fed)
             assert_no_traceback(lines)
-            # A newer node that also supports this version is accepted.
-            async with connect_as(fed, "node-2", protocol=9, oldest=1):
-                assert fed.hub.connected("node-2")
 
     drive(scenario())

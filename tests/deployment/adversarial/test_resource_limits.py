@@ -16,7 +16,7 @@ from hansa.deployment.identity import Credentials
 from hansa.deployment.machine.settings import HubLimits, HubSettings
 from hansa.deployment.store import Parcel
 from hansa.deployment.wire import api
-from hansa.deployment.wire.packets import OLDEST, PROTOCOL, Hello, Sending
+from hansa.deployment.wire.packets import PROTOCOL, Hello, Sending
 from hansa.deployment.wire.worker_messages import Body
 from hansa.errors import LinkError
 from tests.deployment.federation import PLAN, TWO, drive, federation, refusal
@@ -77,7 +77,7 @@ def test_database_restores_are_rate_limited(tmp_path: Path) -> None:
             presented = Credentials.load(fed.folder / "node-0", fed.clock()).certificate
 
             async def connect(epoch: int) -> None:
-                hello = Hello(PROTOCOL, OLDEST, "0", f"{epoch:032x}", f"{epoch:032x}", "", [])
+                hello = Hello(PROTOCOL, PROTOCOL, "0", f"{epoch:032x}", f"{epoch:032x}", "", [])
                 async with fed.hub.stream(presented, hello, lambda _: None):
                     pass
 

@@ -13,7 +13,7 @@ from hansa.deployment.guard.source_checks import list_source_obstacles
 from hansa.deployment.machine.settings import NodeSettings, parse
 from hansa.deployment.node.refusals import handlers
 from hansa.deployment.node.refusals.messages import AcceptChange, AdmitRun
-from hansa.deployment.wire.packets import OfferWithBundle
+from hansa.deployment.wire.packets import Offer
 from hansa.deployment.wire.reasons import Obstacles
 from hansa.deployment.worker.data.binding import Binding
 from hansa.deployment.worker.description import describe
@@ -62,7 +62,7 @@ def test_only_the_command_line_admits_code(tmp_path):
     file = tmp_path / "node.toml"
     file.write_text(NODE)
     plan = replace(describe(FEDAVG + LEARNERS["script"]), cast={"server": "server", "north": "client"})
-    offer = OfferWithBundle(
+    offer = Offer(
         run="abcdef12",
         attempt=1,
         name="trial",

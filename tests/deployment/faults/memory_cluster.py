@@ -24,7 +24,7 @@ from hansa.deployment.process.metrics import Metrics
 from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import TERMINAL, Database, Record
 from hansa.deployment.transport import handshake
-from hansa.deployment.wire import packets, versions
+from hansa.deployment.wire import packets
 from hansa.deployment.wire.api import Event, Submit
 from hansa.deployment.wire.packets import Hello, Welcome
 from hansa.deployment.wire.worker_messages import Body, Lost, Measured, Result, Setup
@@ -341,13 +341,8 @@ class MemoryCluster:
             if first is not None:
                 welcome = decode(first, Welcome, packets.MAX_PACKET)
                 node.link.greet(welcome.epoch)
-
-                # A node asks for the hub's version before it accepts a plan that needs a recent protocol.
-                node._hub = versions.Peer(welcome.software, welcome.protocol)
                 node.connected.set()
-                await node.link.serve(
-                    channel.reader(channel.down), channel.writer(channel.up), welcome.lanes, protocol=welcome.protocol
-                )
+                await node.link.serve(channel.reader(channel.down), channel.writer(channel.up), welcome.lanes)
 
         ends = [asyncio.ensure_future(hub_side()), asyncio.ensure_future(node_side())]
         try:

@@ -20,8 +20,6 @@ from hansa.deployment.guard.policy.comparison import list_relaxed_settings, list
 from hansa.deployment.guard.policy.query_checks import count_queries
 from hansa.deployment.node import owner_socket
 from hansa.deployment.node.review.sections import review_run
-from hansa.deployment.wire import versions
-from hansa.deployment.worker.description import describe
 from hansa.errors import ConfigError, PolicyRefused
 from hansa.learners import Softmax
 from tests.deployment.federation import ANYTHING, DATA, drive
@@ -84,14 +82,6 @@ def test_column_allowlist_applies_to_what_definitions_read(plan):
     check_plan(replace(ANYTHING, disclosure=DisclosureRules(columns=("age", "cd4"))), plan)
     with pytest.raises(PolicyRefused, match=r"(?i)disclosure.columns does not allow a definition to read 'cd4'"):
         check_plan(replace(ANYTHING, disclosure=DisclosureRules(columns=("age", "a", "b"))), plan)
-
-
-def test_definitions_need_release_0_4():
-    old_node = versions.Peer("0.3.0", 2)
-    assert not versions.explain_outdated(describe(make_training().to_toml(), ()), old_node, "lund", "the hub")
-
-    reason = versions.explain_outdated(describe(make_training(**OLDER).to_toml(), ()), old_node, "lund", "the hub")
-    assert "a plan with a cohort, variables" in reason and "0.4.0" in reason and "upgrade lund" in reason
 
 
 @pytest.mark.slow

@@ -14,7 +14,6 @@ from hansa.core.party import broadcast
 from hansa.core.tensor import Tensor
 from hansa.deployment.guard.policy import Policy, RunRequest, list_obstacles
 from hansa.deployment.guard.policy.defaults import EDITIONS
-from hansa.deployment.wire.plan_summary import summary_of
 from hansa.errors import QuorumNotReached
 from hansa.horizontal import TrainTask
 from hansa.horizontal.engine import server, shared_steps
@@ -197,7 +196,3 @@ def test_new_home_counts_shared_noise_towards_a_budget_only_among_named_peers():
     assert list_refusals("0.8") == []
     assert list_refusals("0.8", max_epsilon={DATA: 8.0}) == ["trust_hub"]
     assert list_refusals("0.8", max_epsilon={DATA: 8.0}, peers=PEERS) == []
-
-
-def test_older_machines_are_refused_by_name():
-    assert "SHARED_NOISE" in summary_of(make_plan()).wire_features

@@ -32,7 +32,7 @@ def offer(releases, run, content, is_released=True):
     model = Model("phones", 1, Blob.of(content), None, LocalTraining("sgd", (0.1,)))
     message = ModelOffer(msgspec.json.encode(model), [Tensor(np.frombuffer(content, np.uint8))], is_released)
     releases.take(SimpleNamespace(run=run, name="plan"), message)
-    return releases.list_models().models[0].sequence
+    return releases.list_scored_models().models[0].sequence
 
 
 def test_store_is_bounded_and_numbers_rise(tmp_path):
@@ -44,7 +44,7 @@ def test_store_is_bounded_and_numbers_rise(tmp_path):
         offer(releases, "unreleased", b"candidate", is_released=False)
         releases.forget("unreleased")
         releases.forget(runs[-1])
-        assert [model.run for model in releases.list_models().models] == runs[::-1][:KEPT_RELEASES]
+        assert [model.run for model in releases.list_scored_models().models] == runs[::-1][:KEPT_RELEASES]
         assert len(database.read("SELECT 1 FROM fleet_blobs")) == KEPT_RELEASES
 
         with pytest.raises(ConfigError):
@@ -129,7 +129,7 @@ def test_rounds_are_bounded_and_a_released_round_stays(tmp_path, monkeypatch):
             releases.release("run", by="the operator", round=6)
 
         releases.forget("run")
-        assert [(model.round, model.is_current) for model in releases.list_models().models] == [(1, True)]
+        assert [(model.round, model.is_current) for model in releases.list_scored_models().models] == [(1, True)]
         assert len(database.read("SELECT 1 FROM fleet_blobs")) == 1
 
     run_with_releases(tmp_path / "hub.db", scenario)

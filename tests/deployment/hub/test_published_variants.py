@@ -9,7 +9,7 @@ from hansa.deployment.guard.policy import PolicyRule
 from hansa.deployment.machine.reloading import Reload
 from hansa.deployment.wire.api import RolePlacement
 from hansa.deployment.wire.events import PublishedSelected
-from hansa.deployment.wire.packets import QuorumRequirements
+from hansa.deployment.wire.packets import PlanRequirements
 from hansa.privacy import PrivacyBudget
 from tests.deployment.federation import ANYTHING, DATA, drive, federation, iris
 
@@ -107,7 +107,8 @@ def test_secureboost_gets_okamoto_uchiyama_only_if_every_node_admits_it(tmp_path
         async with federation(tmp_path, iris(6), start=()) as fed:
             for index, policy in enumerate([new, new, ANYTHING, STRICT, replace(ANYTHING, rules=(strict_rule,))]):
                 await fed.start_node(f"node-{index}", fed.settings(f"node-{index}", policy))
-            await fed.until(lambda: {"node-0", "node-1", "node-3", "node-4"} <= set(fed.hub.runs.requirements))
+            announced = fed.hub.runs.requirements
+            await fed.until(lambda: sum(each != PlanRequirements() for each in announced.values()) == 4)
 
             async def find_digest(text, host="node-1"):
                 run = await fed.submit(
@@ -128,8 +129,7 @@ def test_secureboost_gets_okamoto_uchiyama_only_if_every_node_admits_it(tmp_path
 
             assert await find_digest(default.to_toml(), "node-2") == fast.digest
 
-            fed.hub.runs.requirements["node-1"] = QuorumRequirements(False, True)  # as 0.5.0 announces them
-            for host in ("node-1", "node-3", "node-4", "node-5"):  # the last has never connected
+            for host in ("node-3", "node-4", "node-5"):  # the last has never connected
                 assert await find_digest(default.to_toml(), host) == published.digest, host
 
     drive(scenario(), 600.0)

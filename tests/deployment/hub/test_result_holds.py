@@ -37,7 +37,7 @@ from hansa.deployment.wire.reasons import ResultAwaitsRelease, ResultWithheld
 from hansa.deployment.wire.releases import DecideRelease, HeldList, ListHeld
 from hansa.deployment.wire.summaries import RunSummaries, SummarizeRuns
 from hansa.deployment.wire.waiting import Wait, describe_wait, find_waits
-from hansa.errors import ConfigError, NotAuthorized, PolicyRefused
+from hansa.errors import ConfigError, NotAuthorized
 from hansa.remote.job import Job
 from tests.console.asgi_client import log_in
 from tests.deployment.federation import ANYTHING, PLAN, TWO, Federation, drive, federation, iris
@@ -71,10 +71,10 @@ OTHER_REQUESTS = {
     "ListRuns", "StopRun", "ReleaseParty", "ResumeRun", "ResumeWithParties", "ForgetRun", "Invite", "Revoke",
     "EnrolCoordinator",
     "ReadCheckpoint",  # the submitter's own upload
-    "ReleaseModel", "NextModel", "ReadModelBlob",  # only data owners hold results, and no node of a fleet is one
+    "NextModel", "ReadModelBlob",  # only data owners hold results, and no node of a fleet is one
     "ReleaseRound", "FindServed",
     "RecordBackup", "ListMembers", "Enrol", "Renew", "Greet", "Attest", "ReportHealth", "ListNodes", "ListCredentials",
-    "ListHealth", "ListResults", "ReadHistory", "ListHeld", "DecideRelease", "ReleaseLog", "FindCommonProtocol",
+    "ListHealth", "ListResults", "ReadHistory", "ListHeld", "DecideRelease", "ReleaseLog",
 }  # fmt: skip
 """The requests whose answers have no field for either."""
 
@@ -369,8 +369,6 @@ def test_node_takes_no_part_in_runs_that_the_hub_does_not_hold(tmp_path: Path) -
 
             described = node.runs.described(accepted)
             assert described is not None
-            require_holdable(MANUAL, node.runs.offer(accepted), described, hub_protocol=3)
-            with pytest.raises(PolicyRefused, match="upgrade the hub"):
-                require_holdable(MANUAL, node.runs.offer(accepted), described, hub_protocol=2)
+            require_holdable(MANUAL, node.runs.offer(accepted), described)
 
     drive(scenario())

@@ -12,7 +12,7 @@ import pytest
 
 import hansa as hs
 from hansa.config.plan_files import content_of
-from hansa.core.message import decode, encode
+from hansa.core.message import encode
 from hansa.core.patterns.progress import decode_progress
 from hansa.deployment.audit_log.reader import records
 from hansa.deployment.catalogue.codebook_draft import draft_codebook
@@ -20,7 +20,7 @@ from hansa.deployment.identity.credentials import Credentials
 from hansa.deployment.machine.settings import load_node
 from hansa.deployment.node.review.sections import review_run
 from hansa.deployment.outputs import fetching
-from hansa.deployment.wire import api, events, translation
+from hansa.deployment.wire import api, events
 from hansa.deployment.wire.catalogue import ListNodes, NodeList
 from hansa.deployment.worker.data.binding import Binding
 from hansa.plan import parse
@@ -311,8 +311,6 @@ def test_a_drafted_codebook_trains_and_holds_only_what_owners_publish(tmp_path: 
         assert note in draft, draft
 
     assert b"hospice" not in encode(listing) and b"burns" not in encode(listing)
-    for_older_client = encode(translation.downgrade(listing, protocol=2))
-    assert b"categories" not in for_older_client and len(decode(for_older_client, NodeList).nodes) == 3
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,6 @@ from hansa.deployment.guard.run_facts import BudgetFacts, DataFacts, RiskFacts, 
 from hansa.deployment.node.owner_messages import PendingRun
 from hansa.deployment.node.review.overview import split_review
 from hansa.errors import PlanError
-from hansa.migrations.statement_sentences import remove_facts
 from hansa.privacy.statement import statement
 from tests.deployment.node.reviews import ANALYSIS, FEDAVG, SECURE, flatten, make_facts, parse
 
@@ -100,7 +99,6 @@ def test_risk_follows_the_placement_and_the_roster(tmp_path, others):
 
     assert risk.lead.startswith("The server's operator (north)")
     assert ("only two sites" in flatten(risk)) == (others == 1)
-    assert "assume that" in read_risk(replace_struct(remove_facts(declared), threats=()), **roles).lead
 
 
 def test_no_warning_is_folded_or_repeated(tmp_path):

@@ -34,7 +34,7 @@ async def send_request(home: Path, request: Any, answer: Any) -> Any:
 def test_list_approve_and_refuse(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(tmp_path) as node:
-            (offer,) = (await send_request(tmp_path, owner_messages.ListAsked(), owner_messages.AskedList)).runs
+            (offer,) = (await send_request(tmp_path, owner_messages.ListAsked(), owner_messages.PendingList)).runs
             assert (offer.run, offer.submitter, offer.plan) == ("00ff00ff00ff00ff", "ada", "name = 'trial'")
             await send_request(tmp_path, owner_messages.Approve(offer.run), owner_messages.Approved)
             await send_request(tmp_path, owner_messages.Refuse(offer.run, "no"), Done)
@@ -101,7 +101,7 @@ def test_socket_is_private_and_removed_on_exit(tmp_path: Path) -> None:
             assert stat.S_IMODE((tmp_path / owner_socket.SOCKET).stat().st_mode) == 0o600
         assert not (tmp_path / owner_socket.SOCKET).exists()
         with pytest.raises(Unreachable, match="no node is running in"):
-            await send_request(tmp_path, owner_messages.ListAsked(), owner_messages.AskedList)
+            await send_request(tmp_path, owner_messages.ListAsked(), owner_messages.PendingList)
 
     asyncio.run(scenario())
 
@@ -112,9 +112,9 @@ def test_stale_socket_is_replaced(tmp_path: Path) -> None:
 
     async def scenario() -> None:
         with pytest.raises(Unreachable, match="no node is running in"):
-            await send_request(tmp_path, owner_messages.ListAsked(), owner_messages.AskedList)
+            await send_request(tmp_path, owner_messages.ListAsked(), owner_messages.PendingList)
         async with running(tmp_path):
-            await send_request(tmp_path, owner_messages.ListAsked(), owner_messages.AskedList)
+            await send_request(tmp_path, owner_messages.ListAsked(), owner_messages.PendingList)
 
     asyncio.run(scenario())
 
@@ -125,7 +125,7 @@ def test_home_with_long_path(tmp_path: Path) -> None:
 
     async def scenario() -> None:
         async with running(home):
-            await send_request(home, owner_messages.ListAsked(), owner_messages.AskedList)
+            await send_request(home, owner_messages.ListAsked(), owner_messages.PendingList)
 
     asyncio.run(scenario())
 
@@ -152,7 +152,7 @@ def test_malformed_request_does_not_affect_next(tmp_path: Path, sent: bytes) -> 
             writer.close()
             await writer.wait_closed()
             assert b"approved" not in answer
-            await send_request(tmp_path, owner_messages.ListAsked(), owner_messages.AskedList)
+            await send_request(tmp_path, owner_messages.ListAsked(), owner_messages.PendingList)
             assert not [call for call in node.calls if call[0] != "committed"]
 
     asyncio.run(scenario())

@@ -21,11 +21,11 @@ from hansa.deployment.transport import direct_links as direct
 from hansa.deployment.transport.direct_links import DirectLinks
 from hansa.deployment.transport.link import Link
 from hansa.deployment.wire import api
-from hansa.deployment.wire.packets import OLDEST, PROTOCOL, Hello
+from hansa.deployment.wire.packets import PROTOCOL, Hello
 from tests.deployment.adversarial.helpers import capture_logs
 from tests.deployment.federation import drive, federation
 
-HELLO = encode(Hello(PROTOCOL, OLDEST, "0", "one", "e" * 32, "", []))
+HELLO = encode(Hello(PROTOCOL, PROTOCOL, "0", "one", "e" * 32, "", []))
 GOSSIP = '[protocol]\nname = "d_psgd"\nrounds = 20\ntopology = "ring"\n[learner]\nname = "linear"\n'
 
 

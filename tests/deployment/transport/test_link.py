@@ -121,15 +121,13 @@ def piece_bytes(packets_: list[bytes]) -> int:
     return sum(len(packets.read_piece(packet).data) for packet in packets_ if packets.is_piece(packet))
 
 
-async def connect(left: Endpoint, right: Endpoint, pipe: Pipe, protocol: int = packets.PROTOCOL) -> None:
+async def connect(left: Endpoint, right: Endpoint, pipe: Pipe) -> None:
     """Run one stream until the pipe breaks, or both ends have nothing unacknowledged."""
     ours, theirs = left.link.lanes(), right.link.lanes()
 
     async def end(link: Link, direction: int, lanes: list[Lane]) -> None:
         with contextlib.suppress(LinkError):
-            await link.serve(
-                lambda: pipe.read(1 - direction), lambda packet: pipe.write(direction, packet), lanes, protocol=protocol
-            )
+            await link.serve(lambda: pipe.read(1 - direction), lambda packet: pipe.write(direction, packet), lanes)
         pipe.cut.set()
 
     async def close_when_idle() -> None:
@@ -244,7 +242,7 @@ def test_small_parcel_is_acknowledged_after_its_commit_and_with_the_reply(
 
     async def scenario() -> None:
         inbox, outbox = asyncio.Queue[bytes | None](), asyncio.Queue[bytes]()
-        serving = asyncio.ensure_future(right.link.serve(inbox.get, outbox.put, [], protocol=2))
+        serving = asyncio.ensure_future(right.link.serve(inbox.get, outbox.put, []))
         inbox.put_nowait(encode(Sending(A, 1, "x", "y", False, "t", 4, b"task")))
         for _ in range(20):
             await asyncio.sleep(0)

@@ -22,7 +22,7 @@ from hansa.core.patterns.progress import REPORTS
 from hansa.core.table.run_schema import ColumnSchema, Scale
 from hansa.deployment.transport import rpc
 from hansa.deployment.transport.handshake import read_hello
-from hansa.deployment.wire import api, packets, versions
+from hansa.deployment.wire import api, packets
 from hansa.deployment.wire.catalogue import DatasetEntry
 from hansa.deployment.wire.fleet_releases import ReleaseFile
 from hansa.deployment.wire.packets import Hello, Received, Sending
@@ -183,12 +183,6 @@ def test_version_negotiation() -> None:
         # The error keeps its class and message across an RPC.
         received = rpc.parse_error(rpc.error_text(caught.value))
         assert (type(received), str(received)) == (VersionMismatch, str(caught.value)), case["name"]
-
-
-def test_version_mismatch_names_older_side() -> None:
-    assert "peer is older" in str(versions.reject_protocol(0, 0, "0.0.1"))
-    assert "peer is newer" in str(versions.reject_protocol(9, 9, "9.0.0"))
-    assert len(str(versions.reject_protocol(9, 9, "x" * 10_000))) < 300
 
 
 def test_golden_error_strings() -> None:

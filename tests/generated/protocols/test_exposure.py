@@ -19,7 +19,6 @@ from hansa.deployment.guard.policy.table import Policy
 from hansa.deployment.worker.description import describe
 from hansa.export.model_card import model_card
 from hansa.learners import BoostedTrees, Softmax
-from hansa.migrations.statement_sentences import remove_details
 from hansa.privacy.budget import PrivacyBudget
 from hansa.privacy.statement import Statement, statement
 from hansa.privacy.threat_models import list_revealed
@@ -63,9 +62,6 @@ def test_exposure_agrees_with_the_roles_and_the_guarantee(name, tmp_path):
     situation = Situation(plan.protocol, plan.learner, is_secure=True, cohort=3)
     for revealed in list_revealed(type(plan.protocol).__module__):
         assert revealed.when is None or bool(revealed.when(situation)) == situation.meets(revealed.when)
-
-    as_released = msgspec.json.decode(msgspec.json.encode(remove_details(stated)), type=Statement)
-    assert as_released.exposure == stated.exposure
 
 
 @pytest.mark.parametrize("name", RECIPES)

@@ -200,17 +200,6 @@ def test_restarts_of_the_hub_change_nothing(name, tmp_path):
     assert actual.classes == expected.classes
 
 
-@pytest.mark.essential
-def test_run_that_an_earlier_release_began_keeps_its_protections(tmp_path, monkeypatch):
-    monkeypatch.setattr("hansa.deployment.hub.run_features.PROTOCOL", 5)  # that of 0.6.0, which stored no versions
-
-    def forget_versions(hub):
-        hub.database.write("UPDATE seats SET protocol = NULL")
-
-    expected, actual = drive(trace_both_runs(tmp_path, "fedavg_evaluated_in_sum", forget_versions))
-    assert_same_results(actual, expected, tolerance=1e-3)
-
-
 def run_protected(folder, name):
     async def scenario():
         async with start_federation(folder, is_protected=True) as traced:

@@ -1,6 +1,5 @@
 """Under edition 0.6, every learner with scores gets scikit-learn's AUC or R² of the pooled test rows."""
 
-import asyncio
 from dataclasses import replace
 
 import numpy as np
@@ -151,41 +150,3 @@ def test_undeclared_totals_are_not_sent(case, simulate):
     run, seen = simulate(plan, make_data(), "none")
 
     assert not (seen or list_pooled(run) or declares_totals(run.plan))
-
-
-def test_submission_pools_only_if_every_invited_node_can(tmp_path):
-    pytest.importorskip("grpc")
-    from hansa.deployment.wire.versions import Peer
-    from hansa.remote.plan_source import read_source
-    from hansa.remote.roster import fix_roster
-    from tests.deployment.federation import drive, federation
-    from tests.reporting.networked import log_in
-
-    source = read_source(hs.Plan(hs.FedAvg(rounds=1, cohort=2), Softmax(), defaults="0.6"), [], print)
-    trees = tmp_path / "trees.toml"
-    trees.write_text(
-        'defaults = "0.6"\nprotocol = "boosting"\nlearner = "boosted_trees"\naggregation = [{ name = "secure_sum" }]'
-    )
-    boosting = read_source(trees, [], print)
-    notes = []
-
-    async def scenario():
-        async with federation(tmp_path, make_data(sizes=(40,) * 3)) as fed:
-            credentials = log_in(fed)
-            fed.hub.runs.peers["site-2"] = Peer("0.5.0", 4)
-            current = await asyncio.to_thread(
-                fix_roster, credentials, source.place(parties="site-0,site-1"), notes.append
-            )
-            mixed = await asyncio.to_thread(fix_roster, credentials, source, notes.append)
-
-            assert "pool_scores" in current.text
-            assert "pool_scores" not in mixed.text
-            assert not declares_totals(mixed.plan)
-
-            for parties, is_adaptive in (("site-0,site-1", True), ("site-0,site-2", False)):
-                fitted = await asyncio.to_thread(fix_roster, credentials, boosting.place(parties=parties), print)
-                assert ("adaptive_bins" in fitted.text) == fitted.plan.learner.adaptive_bins == is_adaptive
-                assert "defaults" not in fitted.table
-
-    drive(scenario())
-    assert sum("pool_scores is off" in note for note in notes) == 1

@@ -10,13 +10,9 @@ from sklearn import metrics
 
 import hansa as hs
 from hansa.artifacts.assessments import read_assessments
-from hansa.core.assessment import Assessment
 from hansa.core.disclosure.checker import NEW_NODE_CHECKER
-from hansa.core.message import encode
-from hansa.core.patterns.progress import AssessedProgress, attach_assessments, list_assessments
-from hansa.core.protocol import Progress
+from hansa.core.patterns.progress import AssessedProgress, list_assessments
 from hansa.decentralized import DecentralizedSGD
-from hansa.deployment.wire import packets, translation
 from hansa.horizontal import Hierarchical
 from hansa.horizontal.engine.packed_totals import choose_packing
 from hansa.learners import BoostedTrees, Linear, Softmax
@@ -217,10 +213,5 @@ def test_packed_totals_add_up_when_one_bin_has_all_rows(scale):
     np.testing.assert_allclose(total.weighted, 4 * totals.weighted, rtol=1e-12)
 
 
-def test_older_peer_gets_the_report_without_its_assessments():
-    plain = Progress(3, {"party_roc_auc": 0.8})
-    sent = packets.Report("r-0123456789ab", "server", encode(attach_assessments(plain, [Assessment(source="parties")])))
-
-    assert translation.downgrade(sent, 5) == sent
-    assert {translation.downgrade(sent, protocol).progress for protocol in (1, 2, 3, 4)} == {encode(plain)}
+def test_malformed_assessments_are_ignored():
     assert not list_assessments(AssessedProgress(3, {}, assessments=[b"{", b'{"source": "moon"}']))

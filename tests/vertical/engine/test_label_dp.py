@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from hansa.deployment.wire.plan_summary import summary_of
 from hansa.privacy.statement import statement
 from hansa.vertical import MPCRegression, SecureBoost, SplitLearning, TransferLearning, VerticalRegression
 from hansa.vertical.engine import aligned_labels
@@ -50,8 +49,6 @@ def test_statement_declares_label_dp(protocol):
         ("label", "replace-one", 3.0, 0.0)
     ]
     assert "label differential privacy" in private.guarantee and "no differential privacy" not in private.guarantee
-    later_versions = {VerticalRegression: 3, MPCRegression: 3, TransferLearning: 4}
-    assert summary_of(plan).min_protocol == later_versions.get(type(protocol), 2)
     assert not statement(hs.Plan(protocol)).dp
 
 

@@ -5,7 +5,6 @@ import pandas as pd
 import pytest
 
 import hansa as hs
-from hansa.core.wire_features import WireFeature
 from hansa.errors import HansaError
 from hansa.vertical import MPCRegression
 from tests.vertical.linear.default_fits import fit_joined, he, mpc, read_coefficients, split, train
@@ -132,7 +131,6 @@ def test_the_edition_fills_only_what_the_plan_leaves_open(edition, settings, rid
     protocol = hs.Plan(MPCRegression(**settings), defaults=edition).protocol
 
     assert (protocol.ridge, protocol.infer_classes) == (ridge, infers)
-    assert (WireFeature.RIDGE_REGRESSION in protocol.facts().wire_features) == bool(ridge or infers)
 
 
 @pytest.mark.slow

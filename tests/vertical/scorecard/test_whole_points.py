@@ -10,10 +10,9 @@ import pytest
 from sklearn.metrics import log_loss, roc_auc_score
 
 import hansa as hs
-from hansa.core.wire_features import WireFeature
 from hansa.errors import ConfigError
 from hansa.testing import laws
-from hansa.vertical import Binning, JointPrediction, MPCRegression, OnlinePrediction, Scorecard
+from hansa.vertical import Binning, JointPrediction, MPCRegression, OnlinePrediction
 from hansa.vertical.engine.masked_scores import HostScores
 from hansa.vertical.linear.point_scale import PointSettings
 from tests.vertical.feature_selection.bin_tables import select_rows
@@ -304,14 +303,6 @@ def test_binning_that_cannot_take_effect_is_refused():
         MPCRegression(binning={"age": Binning(cuts=[1])})
     with pytest.raises(ConfigError, match="set scorecard"):
         MPCRegression(bands=4, binning={"age": Binning(trend="peak")})
-
-
-@pytest.mark.parametrize("protocol", [MPCRegression(bands=4, scorecard=PointSettings()), Scorecard()], ids=type)
-def test_only_the_new_edition_needs_new_machines(protocol):
-    inputs = {"model": "run:model"} if isinstance(protocol, Scorecard) else {}
-    for edition in ("0.7", "0.8"):
-        features = hs.Plan(protocol, inputs=inputs, defaults=edition).protocol.facts().wire_features
-        assert (WireFeature.WHOLE_POINTS in features) == (edition == "0.8")
 
 
 @pytest.mark.slow

@@ -34,8 +34,6 @@ class HubRows:
 
     Args:
         credentials: returns the member's credentials.
-
-    Attributes:
     """
 
     def __init__(self, credentials: Callable[[], Credentials]) -> None:

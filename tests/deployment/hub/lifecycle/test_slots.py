@@ -3,11 +3,9 @@
 import asyncio
 import random
 from dataclasses import replace
-from types import SimpleNamespace
 
 import pytest
 
-from hansa.deployment.hub.lifecycle.slots import find_pools
 from hansa.deployment.machine.settings import HubLimits, HubSettings
 from hansa.deployment.wire import api, versions
 from hansa.deployment.wire.reasons import OnStandby
@@ -242,11 +240,3 @@ def test_training_and_query_in_their_own_slots_share_one_privacy_budget(tmp_path
             assert (await fed.end(await fed.submit(query, parties=OTHERS))).status == "completed"
 
     drive(scenario())
-
-
-def test_query_and_training_compete_only_at_a_node_of_0_4():
-    peers = {"old": versions.Peer("0.4.0", 3), "new": versions.Peer("0.5.0", 4)}
-    query, training = (SimpleNamespace(described=SimpleNamespace(slot_kind=kind)) for kind in ("query", "other"))
-
-    contested = find_pools(query, peers, peers) & find_pools(training, peers, peers)
-    assert [pool.node for pool in contested] == ["old"]

@@ -17,7 +17,6 @@ from hansa.deployment.guard.policy.definition_checks import check_definitions
 from hansa.deployment.machine.data_guard import _digest_settings
 from hansa.deployment.machine.settings import load_new_node_policy
 from hansa.deployment.wire.data_version import VersionCheck
-from hansa.deployment.wire.versions import Peer, explain_outdated
 from hansa.deployment.worker.data import binding as bindings
 from hansa.deployment.worker.data.bound_data import read_bound_data
 from hansa.deployment.worker.data.connections import list_sources
@@ -187,7 +186,7 @@ def test_the_node_knows_the_linked_files_and_credentials():
         bindings.read({"source": "people.csv", "tables": tables})
 
 
-def test_approval_policy_and_older_nodes_see_the_link():
+def test_approval_and_policy_see_the_link():
     plan = hs.Plan(Analysis(query=Statistics(columns=("x",))), variables={"x": {**MEAN, "where": "secret=7"}})
     described = describe(plan.to_toml(), ())
     policy = load_new_node_policy()
@@ -196,7 +195,6 @@ def test_approval_policy_and_older_nodes_see_the_link():
     assert described.summary.definitions.list_lines() == ["variable x: MEAN(crp) FROM labs WHERE secret = 7"]
     ((_, violation),) = check_definitions(policy, described.summary)
     assert "labs.secret" in violation
-    assert "linked tables" in explain_outdated(described, Peer("0.4.0", 3), "north", "the hub")
 
 
 @pytest.mark.slow
