@@ -17,7 +17,6 @@ from typing import Any, Final
 from importlinter.api import read_configuration
 
 from docs.tools.format_versions import render_versions
-from docs.tools.mixed_versions import render_mixed_versions
 from hansa.config import registry
 from hansa.core.learner import batching, interface, optional
 
@@ -119,7 +118,6 @@ TABLES: Final[Mapping[str, Callable[[], str]]] = {
     "contracts": render_contracts,
     "interfaces": render_interfaces,
     "formats": render_versions,
-    "mixed_versions": render_mixed_versions,
 }
 
 

@@ -88,10 +88,10 @@ def test_completed_run_says_that_it_waits_for_release() -> None:
 class FakeHub:
     """Lists a thousand runs, and counts what it sends."""
 
-    def __init__(self, protocol: int) -> None:
+    def __init__(self) -> None:
         ended = api.RunView("", "sweep", "ada", "completed", "", "", "", 3, 3, 0.0, 0.0, 1.0, "", ())
         self.views = [replace_view(ended, run=f"{n:016x}") for n in range(1000)]
-        self.protocol, self.listed, self.summarized = protocol, 0, 0
+        self.listed = self.summarized = 0
 
     def list_runs(self, _: object, most: int | None = None) -> tuple[list[api.RunView], int]:
         views = self.views[:most]
@@ -99,8 +99,6 @@ class FakeHub:
         return views, len(self.views) - len(views)
 
     def ask(self, _: object, request: Any, answer: object) -> Any:
-        if isinstance(request, api.Greet):
-            return api.Greeting("trial", "0.2.0", self.protocol, 1, 0.0, "ada", "operator")
         self.summarized += len(request.runs)
         return RunSummaries((), len(request.runs))
 

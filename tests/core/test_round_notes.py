@@ -11,14 +11,12 @@ from hansa.core.message import encode
 from hansa.core.patterns.progress import (
     add_notes,
     decode_progress,
-    read_codes,
     read_notes,
 )
 from hansa.core.patterns.skipped_rounds import explain_untrained
-from hansa.core.protocol import Progress, Quarantined, Verdict
+from hansa.core.protocol import Progress
 from hansa.core.round_notes import CodedText, LayersInEvaluationMode, RoundNote, RoundSkipped, make_note
 from hansa.deployment.wire import packets
-from hansa.deployment.wire.translation import upgrade_progress
 from tests.deployment.federation import PLAN, drive, federation, iris
 
 RUN = "00000000000000ff"
@@ -78,13 +76,6 @@ def test_codes_decide_and_words_do_not(monkeypatch):
 
     warn_of(monkeypatch, CodedText("reworded", LayersInEvaluationMode()))
     assert "training: reworded" in hs.simulate(hs.Plan(hs.FedAvg(rounds=1), hs.learners.Softmax()), iris()).summary()
-
-
-def test_verdict_without_a_code_gets_one_beside_notes():
-    code = Quarantined(since_round=4, strikes=3.5)
-    report = add_notes(Progress(5, {}, verdicts={"eve": Verdict(9.0, False, str(code))}), [NOTE])
-    upgraded = decode_progress(upgrade_progress(encode(report)))
-    assert read_codes(upgraded) == {"eve": code} and read_notes(upgraded) == (NOTE,)
 
 
 def test_program_that_replaces_the_text_replaces_the_notes():

@@ -9,11 +9,8 @@ import numpy as np
 import pytest
 
 import hansa as hs
-from hansa._compat.wire.truth_words import explain_unknown_truth_words
 from hansa.config.toml import to_toml
-from hansa.core.table.run_schema import ColumnSchema, RunSchema
 from hansa.data.readers.detection.categories import DeclaredCategories
-from hansa.data.signature.agreement import agree
 from hansa.data.signature.comparison import compare_sites
 from hansa.data.signature.magnitudes import find_codes
 from hansa.data.signature.site_values import SiteValues
@@ -70,15 +67,6 @@ def test_code_must_stand_apart_from_the_values(values, codes):
 def test_new_truth_words_keep_stored_digests_and_levels():
     assert make_vocabulary(["Да", "Нет"]).digest == sha256(json.dumps(["да", "нет"]).encode()).hexdigest()[:32]
     assert DeclaredCategories(["0", "1", "Да", "Нет"]).match("да") == "Да"
-
-
-@pytest.mark.parametrize(("other", "expected"), [(["0", "1"], ["omsk"]), (["ДА", "НЕТ"], [])])
-def test_earlier_node_is_excluded_only_if_it_would_have_to_translate(other, expected):
-    sites = {
-        site: RunSchema(make_vocabulary(["age"]), (ColumnSchema(),), make_vocabulary(classes))
-        for site, classes in {"omsk": ["Да", "Нет"], "riga": other}.items()
-    }
-    assert list(explain_unknown_truth_words(sites, agree(sites).schema)) == expected
 
 
 def number_outcome(table):

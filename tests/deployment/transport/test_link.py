@@ -217,18 +217,17 @@ def list_headers(packet: bytes) -> list[Sending]:
     return message.parcels if isinstance(message, Batch) else [message]
 
 
-@pytest.mark.parametrize("protocol", [1, 2])
-def test_only_protocol_2_batches_and_within_the_limits(protocol: int, ends: tuple[Endpoint, Endpoint]) -> None:
+def test_batches_stay_within_the_limits(ends: tuple[Endpoint, Endpoint]) -> None:
     left, right = ends
 
     async def scenario() -> None:
         for size in (*[1] * 40, *[1 << 16] * 5, 3 << 20, 3 << 20, 1):
             left.put("", bytes(size), large=False)
         pipe = Pipe(random.Random(0), None)
-        await connect(left, right, pipe, protocol)
+        await connect(left, right, pipe)
         counts = [len(list_headers(packet)) for direction, packet in pipe.seen if direction == 0]
-        assert counts == ([1] * 48 if protocol == 1 else [16, 16, 11, 2, 1, 1, 1])
-        assert any(Batch.tag.encode() in packet for _, packet in pipe.seen) == (protocol == 2)
+        assert counts == [16, 16, 11, 2, 1, 1, 1]
+        assert any(Batch.tag.encode() in packet for _, packet in pipe.seen)
 
     drive(scenario())
     assert right.taken[""] == left.sent[""]
@@ -257,9 +256,8 @@ def test_small_parcel_is_acknowledged_after_its_commit_and_with_the_reply(
     drive(scenario())
 
 
-@pytest.mark.parametrize("protocol", [1, 2])
 def test_control_first_and_no_head_of_line_blocking(
-    protocol: int, ends: tuple[Endpoint, Endpoint], monkeypatch: pytest.MonkeyPatch
+    ends: tuple[Endpoint, Endpoint], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(packets, "PIECE_BYTES", 1 << 10)
     left, right = ends
@@ -271,7 +269,7 @@ def test_control_first_and_no_head_of_line_blocking(
         for number in range(3):
             left.put("", b"%d" % number, large=False)
         pipe = Pipe(random.Random(0), None)
-        await connect(left, right, pipe, protocol)
+        await connect(left, right, pipe)
         runs = []
         for packet in (packet for direction, packet in pipe.seen if direction == 0):
             runs += ["piece"] if packets.is_piece(packet) else [header.run for header in list_headers(packet)]

@@ -9,8 +9,7 @@ import pytest
 
 from hansa.deployment.machine.settings import HubLimits, HubSettings, NodeLimits
 from hansa.deployment.machine.supervisor import Supervisor
-from hansa.deployment.wire import api, events, packets
-from hansa.deployment.wire.versions import Peer
+from hansa.deployment.wire import api, events
 from hansa.deployment.wire.waiting import describe_wait
 from hansa.deployment.worker import party
 from hansa.deployment.worker.clock import PartyClock
@@ -299,22 +298,5 @@ def test_revoked_site_is_not_waited_for(stage, name):
         run = await stage.interrupt(PLANS[name], 3)
         await fed.caller.ask(api.Revoke(ABSENT), api.Done)
         assert "node-1 was revoked" in (await fed.end(run)).cause
-
-    stage.play(scenario)
-
-
-def test_older_node_is_reminded_of_a_pause_but_cannot_be_suspended(stage, monkeypatch):
-    monkeypatch.setattr(packets, "COMPUTING_INTERVAL", 0.05)
-    reminders = []
-
-    async def scenario(fed):
-        run = await stage.interrupt(PLANS["secure_fedavg"])
-        fed.nodes["node-0"].supervisor.pause_briefly = reminders.append
-        fed.hub.runs.peers["node-0"] = Peer("0.5.0", 4)
-        await fed.until(lambda: reminders.count(run) >= 3, "it is reminded")
-
-        assert (await fed.end(await stage.submit(FEDAVG, OTHERS))).status == "completed"
-        view = await fed.view(run)
-        assert view.status == "stopped" and "node-0 must be upgraded" in view.cause
 
     stage.play(scenario)

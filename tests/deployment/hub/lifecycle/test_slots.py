@@ -7,8 +7,7 @@ from dataclasses import replace
 import pytest
 
 from hansa.deployment.machine.settings import HubLimits, HubSettings
-from hansa.deployment.wire import api, versions
-from hansa.deployment.wire.reasons import OnStandby
+from hansa.deployment.wire import api
 from hansa.deployment.wire.waiting import describe_wait
 from hansa.errors import ConfigError
 from tests.deployment.federation import ANYTHING, DATA, drive, federation, iris
@@ -20,7 +19,6 @@ from tests.deployment.hub.lifecycle.waiting_runs import (
     ONE_SLOT,
     OTHERS,
     ask_owner_of_third,
-    stands_by,
     submit_unapproved,
 )
 from tests.deployment.hub.runs import LONG, get_record, wait_for_round
@@ -160,29 +158,6 @@ def test_waiting_run_reserves_no_privacy_budget(sampling, tmp_path):
             view = await fed.end(waiting)
             assert view.status == "failed" and "max_epsilon = 2 does not allow" in view.cause
             assert budgets.spent(DATA) == 1.7
-
-    drive(scenario())
-
-
-@pytest.mark.slow
-def test_node_of_protocol_1_gets_no_standby(tmp_path):
-    async def scenario():
-        async with federation(tmp_path, iris(3), start=OTHERS) as fed:
-            owner = await ask_owner_of_third(fed)
-            fed.hub.runs.peers["node-0"] = versions.Peer("0.1.0", 1)
-            run = await fed.submit(ONE_ROUND)
-            await fed.until(lambda: stands_by(fed.nodes["node-1"], run), "the new node stands by")
-
-            # The hub puts a node on standby in the step in which it records its acceptance.
-            def get_old_seat():
-                return next(seat for seat in fed.hub.runs.table.seats(run) if seat.host == "node-0")
-
-            await fed.until(lambda: get_old_seat().answer == "accepted", "the old node accepts")
-            assert not isinstance(get_old_seat().code, OnStandby)
-            assert fed.nodes["node-0"].runs.state(run) == "accepted"
-
-            owner.offers.approve(run)
-            assert (await fed.end(run)).status == "completed"
 
     drive(scenario())
 

@@ -1,4 +1,4 @@
-"""Codes are recovered from the sentences of 0.2.0 and 0.3.0, and older peers get messages without them."""
+"""The codes of reasons and events, and their recovery from the sentences that 0.2.0 and 0.3.0 stored."""
 
 import contextlib
 import sqlite3
@@ -21,13 +21,17 @@ from hansa.deployment.process.spool import Spool
 from hansa.deployment.store import Database, Mailbox, NodeRunTable, RunTable
 from hansa.deployment.store.backends.migrations import MIGRATIONS
 from hansa.deployment.wire import api, events, packets, reasons
-from hansa.deployment.wire.translation import downgrade, find_missing_parties, upgrade, upgrade_progress
+from hansa.migrations.home.reasons import upgrade_event, upgrade_reason
 from tests.deployment.rewording import ALL_CODES, REWORDED, reword
 
 RUN = "00000000000000ff"
 BUSY = "busy with another run; it will answer when that run ends"
 QUARANTINED = "it is in quarantine since round 4, with 3.4 strikes"
 SCHEMA_OF_0_3_0 = 12
+
+
+def upgrade_progress(frame):
+    return upgrade_event(api.Event(1, 0.0, RUN, "round", "server", 5, "", frame)).progress
 
 
 @pytest.mark.parametrize(
@@ -49,9 +53,8 @@ SCHEMA_OF_0_3_0 = 12
         ("accepted", "", None),
     ],
 )
-def test_answer_of_an_older_node(verdict, reason, code):
-    answer = upgrade(packets.AnswerV1(RUN, 1, verdict, reason))
-    assert (answer.verdict, answer.reason, answer.code) == (verdict, reason, code)
+def test_stored_answer_gets_its_code(verdict, reason, code):
+    assert decode_code(upgrade_reason(verdict, reason), reasons.ANSWER_CODES) == code
 
 
 @pytest.mark.parametrize(
@@ -71,80 +74,36 @@ def test_answer_of_an_older_node(verdict, reason, code):
         ("round", "runs with 12 parties", None),
     ],
 )
-def test_event_of_an_older_hub(kind, text, code):
-    event = upgrade(api.EventV1(1, 0.0, RUN, kind, "", None, text))
+def test_stored_event_gets_its_code(kind, text, code):
+    event = upgrade_event(api.Event(1, 0.0, RUN, kind, "", None, text))
     assert (event.text, event.code) == (text, code)
 
 
-@pytest.mark.parametrize(
-    ("text", "needed"),
-    [
-        ("the plan needs 3 parties, and 2 are invited: invite more parties", 3),
-        (
-            "the plan needs 4 parties, but with --min-parties 2 the run could start with fewer: raise --min-parties to 4",
-            4,
-        ),
-    ],
-)
-def test_problem_of_an_older_hub(text, needed):
-    code = upgrade(api.Problem("ConfigError", text)).code
-    assert (code.needed, code.min_parties, code.setting) == (needed, 2, "")
-    assert str(code) == text
 
 
-@pytest.mark.parametrize(
-    ("cause", "missing", "failed"),
-    [
-        ("lab withdrew (DataError), and every party is required", ("lab",), ("lab",)),
-        (
-            "1 of 3 invited parties contributed, the quorum is 3; silent: lab-2; refused: lab: DataError",
-            ("lab", "lab-2"),
-            ("lab",),
-        ),
-        ("1 of 2 invited parties contributed, the quorum is 2; refused: lab-2: it is offline", ("lab-2",), ()),
-        ("no labels from the collab", (), ()),
-    ],
-)
-def test_trouble_of_an_older_node(cause, missing, failed):
-    trouble = upgrade(packets.TroubleV1(RUN, 1, "server", "QuorumNotReached", cause))
-    assert find_missing_parties(trouble, ["server", "lab", "lab-2"]) == reasons.PartiesMissing(missing, failed)
 
 
 @pytest.mark.parametrize(
     ("progress", "tag"),
     [(Progress(5, {}), "hansa.progress/2"), (PooledProgress(5, {}, counts=[2.0, 1.0]), "hansa.pooled-progress/2")],
 )
-def test_report_survives_the_way_through_an_older_hub(progress, tag, monkeypatch):
-    reword(monkeypatch)
-    code = Quarantined(since_round=4, strikes=3.4)
-    verdicts = {"eve": Verdict(9.0, False, str(code)), "bob": Verdict(5.0, False, "its norm is large")}
-    sent = packets.Report(RUN, "server", encode(attach_codes(replace(progress, verdicts=verdicts), {"eve": code})))
-    assert tag_in(sent.progress) == tag and upgrade(sent) == sent
+def test_stored_verdict_gets_its_code(progress, tag):
+    verdicts = {"eve": Verdict(9.0, False, QUARANTINED), "bob": Verdict(5.0, False, "its norm is large")}
+    frame = upgrade_progress(encode(replace(progress, verdicts=verdicts)))
 
-    report = downgrade(sent, protocol=2)
-    former = {"eve": Verdict(9.0, False, QUARANTINED), "bob": verdicts["bob"]}
-    assert report.progress == encode(replace(progress, verdicts=former))
-
-    event = upgrade(api.EventV1(1, 0.0, RUN, "round", "server", 5, "", report.progress))
-    for frame in (event.progress, upgrade(report).progress):
-        assert tag_in(frame) == tag and read_codes(decode_progress(frame)) == {"eve": code}
-    assert downgrade(event, protocol=2).progress == report.progress
+    assert tag_in(frame) == tag
+    assert read_codes(decode_progress(frame)) == {"eve": Quarantined(since_round=4, strikes=3.4)}
 
 
 def test_report_without_codes_keeps_its_frame():
     progress = Progress(5, {}, note=QUARANTINED, verdicts={"bob": Verdict(5.0, False, "its norm is large")})
-    report = packets.Report(RUN, "server", encode(attach_codes(progress, {})))
-    assert report.progress == encode(progress)
-    assert upgrade(report) == downgrade(report, protocol=2) == report
+    assert encode(attach_codes(progress, {})) == upgrade_progress(encode(progress)) == encode(progress)
 
 
-def test_unknown_verdict_code_is_ignored_and_withheld_from_an_older_peer():
+def test_unknown_verdict_code_is_ignored():
     verdicts = {"eve": Verdict(9.0, False, "a reason of a later release")}
     progress = ProgressWithCodes(5, {}, verdicts=verdicts, details={"eve": b'{"code":"added-later"}'})
     assert read_codes(progress) == {}
-
-    report = downgrade(packets.Report(RUN, "server", encode(progress)), protocol=2)
-    assert report.progress == encode(Progress(5, {}, verdicts=verdicts))
 
 
 def test_codes_that_would_make_a_report_too_large_are_omitted():
@@ -156,24 +115,6 @@ def test_codes_that_would_make_a_report_too_large_are_omitted():
     assert len(largest) == packets.MAX_PROGRESS and upgrade_progress(largest) == largest
 
 
-@pytest.mark.parametrize("protocol", [1, 2])
-def test_older_peer_gets_the_sentences_that_it_decides_by(protocol, monkeypatch):
-    reword(monkeypatch)
-    busy = encode_code(reasons.Busy())
-    answer = packets.Answer(RUN, 1, "pending", REWORDED, detail=busy)
-    assert downgrade(answer, protocol) == packets.AnswerV1(RUN, 1, "pending", BUSY)
-
-    started = api.Event(1, 0.0, RUN, "status", "", None, REWORDED, detail=encode_code(events.Started(3)))
-    assert downgrade(started, protocol) == api.EventV1(1, 0.0, RUN, "status", "", None, "runs with 3 parties")
-
-    participant = api.Participant("lab", "lab", "pending", REWORDED, True, busy)
-    view = api.RunView(RUN, "hearts", "ada", "joining", "", "", "", None, 5, 0.0, None, None, "", (participant,))
-    runs = decode(encode(downgrade(api.RunList((view,), 7), protocol)), api.RunListV1)
-    assert runs.more == 7 and runs.runs[0].participants[0].reason == BUSY
-    assert upgrade(runs).runs[0].participants[0].code == reasons.Busy()
-
-    assert downgrade(api.ProblemWithCode("ConfigError", "no", busy), protocol) == api.Problem("ConfigError", "no")
-    assert downgrade(answer, packets.PROTOCOL) is answer
 
 
 @pytest.mark.parametrize(
@@ -191,7 +132,7 @@ def test_older_peer_gets_the_sentences_that_it_decides_by(protocol, monkeypatch)
 )
 def test_unknown_or_malformed_code_is_no_code(detail):
     event = decode(encode(api.Event(1, 0.0, RUN, "status", "", None, "runs with 3 parties", detail=detail)), api.Event)
-    assert upgrade(event).code is None
+    assert event.code is None
 
 
 def test_every_code_is_listed_once_and_accepts_new_fields():

@@ -1,4 +1,4 @@
-"""A fleet of 0.4.0 is upgraded piece by piece: its servers first, and its apps, on the real former SDKs, last."""
+"""Apps that ship the device SDKs of the previous release work with today's hub, helper and gateway."""
 
 import json
 import shutil
@@ -13,6 +13,7 @@ from hansa.fleet.gateway.tokens import issue_token
 from tests.deployment.faults.process_cluster import free_port
 from tests.releases.harness import ROOT, TIMEOUT, wait_for, write_text
 from tests.releases.live import CURRENT, Federation, extract_release
+from tests.releases.versions import COMMITS, PREVIOUS
 
 SDK = ROOT / "sdk"
 pytestmark = [
@@ -32,7 +33,8 @@ allowed_models = ["sha256:*"]
 aggregators = ["*"]
 """
 PLAN = f"""name = "phones"
-protocol = {{ name = "fleet", population = "phones", rounds = 1, cohort = 2, quorum = 1.0 }}
+defaults = "0.8"
+protocol = {{ name = "fleet", population = "phones", release = "on_completion", rounds = 1, cohort = 2, quorum = 1.0 }}
 learner = {{ name = "softmax", optimizer = {{ name = "sgd", learning_rate = 0.5 }} }}
 privacy = {{ epsilon = 3.0, delta = 1e-8 }}
 data = {{ source = "csv:rows.csv?target=ill", partition = {{ name = "iid" }}, parties = 2 }}
@@ -84,7 +86,7 @@ console.log(JSON.stringify({
 
 def build_former_sdk(folder):
     archive = folder / "sdk.tar"
-    subprocess.run(["git", "archive", "--output", archive, "ebc13814", "sdk"], cwd=ROOT, check=True)
+    subprocess.run(["git", "archive", "--output", archive, COMMITS[PREVIOUS], "sdk"], cwd=ROOT, check=True)
     with tarfile.open(archive) as files:
         files.extractall(folder, filter="data")
 
@@ -99,18 +101,18 @@ class Fleet(Federation):
         self.address = f"127.0.0.1:{free_port()}"
         self.sdks = {CURRENT: SDK, former: build_former_sdk(folder)}
 
-    def set_up(self, former):
-        self.enrol(former, former, {HELPER: former, GATEWAY: former})
+    def set_up(self):
+        self.enrol(CURRENT, CURRENT, {HELPER: CURRENT, GATEWAY: CURRENT})
         write_text(self.folder / HELPER / "node.toml", HELPER_POLICY)
         (self.folder / GATEWAY / "node.toml").unlink()
         write_text(self.folder / "plan.toml", PLAN)
-        self.keys = [self.output(former, home, "fleet", "key").strip() for home in ("hub", HELPER)]
+        self.keys = [self.output(CURRENT, home, "fleet", "key").strip() for home in ("hub", HELPER)]
 
-    def start_gateway(self, release):
-        self._spawn(release, "gateway", GATEWAY, "--listen", self.address)
+        self.start_nodes({HELPER: CURRENT})
+        self._spawn(CURRENT, "gateway", GATEWAY, "--listen", self.address)
         wait_for(lambda: "connected" in self.read_log(GATEWAY))
 
-    def run_apps(self, release, step, installation="user"):
+    def run_apps(self, release, step):
         """Run both apps on a release's SDKs, and return what each prints."""
         secret = (self.folder / GATEWAY / "token-secret").read_bytes().strip()
         programs = {
@@ -120,47 +122,33 @@ class Fleet(Federation):
 
         printed = []
         for language, program in programs.items():
-            name = f"{installation}-{language}"
+            name = f"user-{language}"
             arguments = [step, f"http://{self.address}", *self.keys, issue_token(secret, "phones", name, 3600)]
             command = [*program, *arguments, self.folder / name]
             output = subprocess.check_output(command, cwd=self.sdks[release], env=release.env, timeout=TIMEOUT)
             printed.append(json.loads(output))
         return printed
 
-    def train(self, commands, apps):
+    def train(self, apps):
         """Run the plan on the apps, and return what they must then print as their model."""
-        run = self.output(commands, "ada", "submit", "plan.toml").strip()
+        run = self.output(CURRENT, "ada", "submit", "plan.toml").strip()
         assert [app["outcome"][0] for app in self.run_apps(apps, "report")] == ["reported"] * 2
 
         result = hs.connect(self.folder / "ada").job(run).result(progress=False)
         return [run, result.params.flat.tolist(), 1]
 
-    def wait_for_model(self, release, model, installation="user"):
-        wait_for(lambda: [app["model"] for app in self.run_apps(release, "fetch", installation)] == [model] * 2)
+    def wait_for_model(self, release, model):
+        wait_for(lambda: [app["model"] for app in self.run_apps(release, "fetch")] == [model] * 2)
 
 
-def test_fleet_and_apps_of_0_4_survive_the_upgrade(tmp_path):
-    former = extract_release("0.4.0")
+def test_apps_of_the_previous_release_train_and_survive_their_upgrade(tmp_path):
+    former = extract_release(PREVIOUS)
     with Fleet(tmp_path, former) as fleet:
-        fleet.set_up(former)
-        fleet.start_nodes({HELPER: former})
-        fleet.start_gateway(former)
-        first = fleet.train(commands=former, apps=former)
-        fleet.wait_for_model(former, first)
-
-        # The upgraded servers still serve the model, although their hub has never released it.
-        fleet.stop("hub", GATEWAY)
-        fleet.start_hub(CURRENT)
-        fleet.start_gateway(CURRENT)
-        fleet.wait_for_model(CURRENT, first, installation="new")
-
-        # The helper's organisation and the users have not upgraded yet.
-        second = fleet.train(commands=CURRENT, apps=former)
-        fleet.wait_for_model(former, second)
+        fleet.set_up()
+        model = fleet.train(apps=former)
+        fleet.wait_for_model(former, model)
         stored = fleet.run_apps(former, "offline")
-        assert [app["runs"] for app in stored] == [[first[0], second[0]]] * 2
+        assert [app["runs"] for app in stored] == [[model[0]]] * 2
 
-        # Today's SDKs find the model and both participations, and go on from there.
+        # Today's SDKs find the model and the participation.
         assert fleet.run_apps(CURRENT, "offline") == stored
-        third = fleet.train(commands=CURRENT, apps=CURRENT)
-        fleet.wait_for_model(CURRENT, third)
