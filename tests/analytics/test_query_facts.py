@@ -1,14 +1,15 @@
-"""Queries declare the facts that earlier releases read from their attributes, and plugins need not declare any."""
+"""A user's query need not declare facts."""
 
+import copy
 from dataclasses import dataclass, replace
 
 import pytest
 
 from hansa import analytics
-from hansa._compat.facts.queries import derive_query_facts
 from hansa.analytics import QueryFacts
 from hansa.analytics.options import Groupable, Weightable
 from hansa.core.query_facts.lookup import get_query_facts
+from hansa.errors import ConfigError
 from tests.reporting.queries import QUERIES
 
 BUILT_IN = [
@@ -27,13 +28,12 @@ BUILT_IN = [
 
 
 def drop_relaxations(facts):
-    """Remove the facts that relax a rule in runs without earlier releases. They must be declared, and are never derived."""
+    """Remove the facts that relax a rule. They must be declared, and are never inherited."""
     return replace(facts, list_centred_covariates=None, block_settings=())
 
 
 @pytest.mark.parametrize("query", BUILT_IN, ids=lambda query: type(query).__name__)
-def test_declared_facts_equal_those_that_earlier_releases_derive(query):
-    # The columns decide the layout of the sums, so a difference would break a run with a machine of such a release.
+def test_a_subclass_inherits_all_facts_that_relax_no_rule(query):
     variants = [query]
     if isinstance(query, Groupable):
         variants.append(replace(query, by="group"))
@@ -41,8 +41,13 @@ def test_declared_facts_equal_those_that_earlier_releases_derive(query):
         variants.append(replace(query, weights="weight"))
 
     for variant in variants:
-        for part in (variant, *analytics.Analysis(query=variant).subqueries):
-            assert drop_relaxations(get_query_facts(part)) == derive_query_facts(part)
+        subclass = copy.copy(variant)
+        object.__setattr__(subclass, "__class__", type("Subclass", (type(variant),), {"__module__": __name__}))
+        inherited = get_query_facts(subclass)
+        declared = drop_relaxations(variant.facts())
+
+        assert replace(inherited, list_covariates=None) == replace(declared, list_covariates=None)
+        assert (inherited.list_covariates is None) == (declared.list_covariates is None)
 
 
 @dataclass(frozen=True)
@@ -79,3 +84,21 @@ def test_a_delegating_wrapper_has_the_facts_of_its_query():
             return getattr(inner, name)
 
     assert get_query_facts(Wrapper()) == drop_relaxations(inner.facts())
+
+
+def test_a_query_without_a_base_class_has_its_usual_settings():
+    @dataclass(frozen=True)
+    class Own:
+        columns: tuple[str, ...] = ("age", "dose")
+        by: str = "ward"
+
+    expected = QueryFacts(analysed_columns=("age", "dose", "ward"), listed_columns=("age", "dose"), group_column="ward")
+    assert get_query_facts(Own()) == expected
+
+
+def test_columns_that_the_policy_would_not_see_are_rejected():
+    class Hiding(Plugin):
+        formula_columns = ("income",)
+
+    with pytest.raises(ConfigError, match="'formula_columns', which Hansa does not read"):
+        get_query_facts(Hiding(("age",)))

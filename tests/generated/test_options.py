@@ -10,7 +10,7 @@ import pytest
 import hansa as hs
 from hansa.artifacts.saved_run import read_run
 from hansa.config import registry
-from hansa.core.capabilities import OPTIONS, DataDescription, check_components, list_requirements
+from hansa.core.capabilities import OPTIONS, DataDescription, Requirements, check_components, list_requirements
 from hansa.core.capabilities.data_options import Option
 from hansa.core.examples import Examples, Shard
 from hansa.core.pipeline_typing import compose
@@ -77,7 +77,8 @@ def test_new_option_is_rejected_by_built_in_components_only(monkeypatch):
         pass
 
     class Declared(hs.FedAvg):
-        supported_options = ("weight",)
+        def requirements(self):
+            return Requirements(data_options=("weight",))
 
     monkeypatch.setitem(OPTIONS, "strata", Option("strata=", "remove it"))
     data = DataDescription(options=["strata"])

@@ -272,13 +272,17 @@ def test_fedlc_rejects_data_that_only_the_users_code_can_read() -> None:
 
 @dataclass(frozen=True)
 class Undeclared:
-    """A learner of another package, which knows none of the fields that ``LocalWork`` gained after 0.3.0."""
+    """A wrapper from another package, which runs neither step rules nor logit offsets."""
 
     optimizer: Any = MLP.optimizer
     batch_size: int = 32
     epochs: int = 1
     hidden_decay: float = 0.0
-    trains_parts = True
+
+    def __getattr__(self, name: str) -> Any:
+        if name != "capabilities":
+            raise AttributeError(name)
+        return MLP.capabilities
 
     def init(self, rng: Any, example: Any) -> Any:
         return MLP.init(rng, example)
@@ -303,11 +307,11 @@ class UndeclaredWithGradients(Undeclared):
     representation_vjp = MLP.representation_vjp
 
 
-@pytest.mark.slow(except_for=["PFedMe-Undeclared-settings1", "PerFedAvg-UndeclaredWithGradients-settings1"])
+@pytest.mark.slow(except_for=["PerFedAvg-UndeclaredWithGradients-settings1"])
 @pytest.mark.parametrize("settings", [{}, {"epochs": 2, "batch_size": 7}])
 @pytest.mark.parametrize(
     ("kind", "make_learner"),
-    [*((kind, UndeclaredWithGradients) for kind in RULED), (hs.PFedMe, Undeclared), (hs.FedLC, Undeclared)],
+    [*((kind, UndeclaredWithGradients) for kind in RULED), (hs.FedLC, Undeclared)],
 )
 def test_a_learner_of_another_package_trains_as_a_built_in_one(kind: Any, make_learner: Any, settings: Any) -> None:
     protocol = kind(**COMMON, **({"inner_steps": 2} if kind is hs.PFedMe else {}))

@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import hansa as hs
 from hansa.config import registry
+from hansa.core.capabilities import get_capabilities
 from hansa.core.examples import Examples, Shard
 from hansa.errors import ConfigError, DataError, PlanError
 from hansa.horizontal import Evaluation, PersonalizationBaselines
@@ -189,7 +190,7 @@ def test_pair_completes_or_is_rejected_before_round_one(name, is_lazy, tmp_path,
         completed.add(protocol_name)
     assert not problems, "\n".join(f"{protocol}: {cause}" for protocol, cause in problems.items())
     assert ("driver" in completed) == ("fedavg" in completed)
-    if is_lazy and getattr(learner, "reads_local_data", False):
+    if is_lazy and get_capabilities(learner).lazy_data in ("supported", "preferred"):
         assert completed >= {"fedavg", "cyclic", "fedbuff", "hierarchical", "cross_site"}
     if name == "torch_loop":
         assert completed >= {"scaffold", "ditto", "dpsgd", "gosgd", "cyclic", "fedbuff", "hierarchical", "cross_site"}

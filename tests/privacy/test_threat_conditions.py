@@ -76,20 +76,13 @@ def test_a_prominent_statement_is_shown_whatever_its_words(adjusts, shown, monke
     assert paragraphs == [f"{model.text} Reworded."] * shown
 
 
-def test_an_extension_keeps_its_conditions_by_first_words(monkeypatch):
+def test_promise_of_an_extension_excludes_submitted_code(monkeypatch):
     extension = ModuleType("extension")
     monkeypatch.setitem(sys.modules, "extension", extension)
     secure = Situation(None, None, True, 3)
 
-    extension.THREAT_MODEL = ThreatModel(
-        "Heads never leave. Without masks, all is seen.",
-        if_exact="Counts are exact. Under masks, too.",
-        only_if={("Without", "Absent"): lambda run: not run.is_secure, "Under": lambda run: run.is_secure},
-    )
-    assert threat_model("extension", situation=secure) == ["Heads never leave. Counts are exact. Under masks, too."]
-    assert extension.THREAT_MODEL.describe(True, None) == "Heads never leave. Without masks, all is seen."
-
     extension.THREAT_MODEL = ThreatModel("Semi-honest. Heads never leave.")
+    assert threat_model("extension", situation=secure) == ["Semi-honest. Heads never leave."]
     assert threat_model("extension", situation=secure._replace(runs_submitted_code=True)) == ["Semi-honest."]
 
 
@@ -102,5 +95,4 @@ def test_no_built_in_model_relies_on_its_words():
     submitted = Situation(None, None, False, None, runs_submitted_code=True)
     for file in files:
         model = importlib.import_module(".".join(file.relative_to(root.parent).with_suffix("").parts)).THREAT_MODEL
-        assert not model.only_if and not model.if_exact, file
         assert "never leave" not in model.describe(False, submitted), file

@@ -165,7 +165,7 @@ class Query(ABC):
     def facts(self) -> QueryFacts:
         """Return what a node's policy and the output checker need to know about the query's settings.
 
-        An override must at least declare ``analysed_columns``. For a plugin without one, Hansa derives the record from settings
+        An override must at least declare ``analysed_columns``. For a plugin without one, Hansa adds the settings
         that have the names of the built-in queries' settings, such as ``columns`` and ``by``.
         """
         return QueryFacts()

@@ -25,7 +25,7 @@ def get_field_values(component: object) -> dict[str, Any]:
 
 
 def is_built_in(component: object) -> bool:
-    """Return whether a component's class is Hansa's own. Any other may have been written for an earlier release."""
+    """Return whether a component's class is Hansa's own."""
     return type(component).__module__.startswith("hansa.")
 
 
@@ -51,7 +51,7 @@ def _list_members(interface: object) -> tuple[str, ...]:
 def find_declaration[Record](component: Any, method: str, kind: type[Record]) -> Record | None:
     """Return the record that a method of the component's class returns, or None if it has no such method.
 
-    A class that predates the contract may use the method's name for a field, or for a method with another purpose.
+    A user's class may use the method's name for a field, or for a method with another purpose.
     """
     if not callable(getattr(type(component), method, None)):
         return None

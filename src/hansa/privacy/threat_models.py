@@ -5,9 +5,10 @@ from __future__ import annotations
 import importlib
 import inspect
 import re
+from dataclasses import replace
 from typing import Final
 
-from hansa.core.privacy.threat_model import UPGRADE_THREAT_MODEL, Leak, SiteOutput, Situation, ThreatModel
+from hansa.core.privacy.threat_model import Leak, SiteOutput, Situation, ThreatModel, ThreatStatement
 from hansa.core.protocol import Protocol, get_protocol_facts
 
 THREAT_MODEL: Final = re.compile(r"\*?Threat model\*?:\s*(.*?)(?:\n\n|\Z)", re.DOTALL)
@@ -79,14 +80,30 @@ def _read_declaration(module: str) -> ThreatModel | None:
     if not isinstance(declared, ThreatModel):
         declared = _parse_threat_model(inspect.getdoc(imported) or "")
 
-    # An extension's plain text may promise that something stays at a site, and rely on Hansa to add the condition.
     if declared is not None and not module.startswith("hansa."):
-        return UPGRADE_THREAT_MODEL.load()(declared)
+        return _limit_promises(declared)
     return declared
 
 
+def _limit_promises(model: ThreatModel) -> ThreatModel:
+    """Return an extension's threat model in which a promise that something stays at a site excludes submitted code.
+
+    Such code decides what an update contains, and the plain text of a docstring cannot state that condition.
+    """
+    statements = []
+    for sentence in filter(None, re.split(r"(?<=\.) ", model.text.strip())):
+        condition = _runs_no_submitted_code if "never leave" in sentence else None
+        statements.append(ThreatStatement(sentence, when=condition))
+
+    return replace(model, text="", statements=(*statements, *model.statements))
+
+
+def _runs_no_submitted_code(situation: Situation) -> bool:
+    return not situation.runs_submitted_code
+
+
 def _parse_threat_model(docstring: str) -> ThreatModel | None:
-    """Return the threat model in a module docstring, where extensions written for 0.2.0 state it."""
+    """Return the threat model in the paragraph of a module docstring that begins with "Threat model:"."""
     paragraph = THREAT_MODEL.search(docstring)
     if paragraph is None:
         return None

@@ -1,5 +1,6 @@
-"""Each protocol declares what its settings say, and a plugin of an earlier release gets its facts from its attributes."""
+"""Each protocol declares what its settings say, and a plugin that declares nothing inherits its facts."""
 
+import copy
 from dataclasses import dataclass, replace
 
 import pytest
@@ -7,10 +8,10 @@ from msgspec import structs
 
 import hansa as hs
 from hansa import plan as plans
-from hansa._compat.facts.protocols import derive_protocol_facts
 from hansa.algorithms import Synchronous
 from hansa.cli.local.simulate import TABLES
 from hansa.config import schema
+from hansa.core.introspection import get_field_values
 from hansa.core.message import encode
 from hansa.core.protocol import BatchFacts, Protocol, ProtocolFacts, get_protocol_facts
 from hansa.core.protocol.role import find_row_dependence
@@ -25,28 +26,34 @@ def build(name):
     return schema.read(Protocol, get_recipe(name).protocol, "protocol", lambda *mistake: pytest.fail(str(mistake)))
 
 
-def select_settings(facts):
-    """Return the facts that repeat a setting or a method, which the adapter can therefore derive independently."""
-    return replace(
-        facts,
-        batches=facts.batches and facts.batches.size,
-        trains_once=None,
-        noise=facts.noise and replace(facts.noise, bounds_persons=None, with_evaluation=None, with_setup_share=None),
-        vertical=replace(facts.vertical, uses_labels=None),
-        analysis=replace(
-            facts.analysis,
-            list_subqueries=facts.analysis.list_subqueries(),
-            count_analyses=facts.analysis.count_analyses(),
-        ),
-    )
-
-
 @pytest.mark.parametrize("name", NAMES)
 def test_declared_facts_agree_with_the_settings(name):
     protocol = build(name)
-    declared = protocol.facts()
+    facts = protocol.facts()
+    settings = get_field_values(protocol)
 
-    assert select_settings(declared) == select_settings(derive_protocol_facts(protocol, declared))
+    quorums = [settings[setting] for setting in ("quorum", "edge_quorum") if setting in settings]
+    assert facts.lowest_quorum == min(quorums, default=facts.lowest_quorum)
+    assert facts.cohort == settings.get("cohort", facts.cohort)
+    assert facts.over_selection == settings.get("over_selection", 1.0)
+    assert facts.vertical.label_epsilon == getattr(protocol, "label_epsilon", None)
+    assert (facts.noise and facts.noise.budget) == getattr(protocol, "record_level_dp", None)
+    if isinstance(settings.get("batch_size"), int):
+        assert facts.batches.size == settings["batch_size"]
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_subclass_inherits_the_protections_and_no_relaxation(name):
+    protocol = build(name)
+    subclass = copy.copy(protocol)
+    object.__setattr__(subclass, "__class__", type("Subclass", (type(protocol),), {"__module__": __name__}))
+    declared, inherited = protocol.facts(), get_protocol_facts(subclass)
+
+    for field in ("lowest_quorum", "cohort", "needs_secure_sum", "key_level", "constructions", "adds_noise"):
+        assert getattr(inherited, field) == getattr(declared, field), field
+    assert inherited.vertical.uses_labels
+    assert inherited.batches is None or inherited.batches.sampling == "epochs"
+    assert inherited.noise is None or not inherited.noise.bounds_persons
 
 
 class Averaging(Synchronous):
@@ -55,17 +62,17 @@ class Averaging(Synchronous):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Former(Averaging):
+class Undeclared(Averaging):
     edge_quorum: float = 0.25
     batch_size: int = 3
 
 
 @dataclass(frozen=True, kw_only=True)
-class FormerWithSetting(Former):
+class UndeclaredWithSetting(Undeclared):
     facts: str = "unrelated"
 
 
-class FormerWithMethod(Former):
+class UndeclaredWithMethod(Undeclared):
     def facts(self, topic):
         return [topic]
 
@@ -75,7 +82,7 @@ class Declaring(Averaging):
         return replace(super().facts(), lowest_quorum=0.25, batches=BatchFacts(size=3))
 
 
-@pytest.mark.parametrize("kind", [Former, FormerWithSetting, FormerWithMethod, Declaring])
+@pytest.mark.parametrize("kind", [Undeclared, UndeclaredWithSetting, UndeclaredWithMethod, Declaring])
 def test_plugin_has_its_own_and_its_inherited_facts(kind):
     facts = get_protocol_facts(kind(rounds=2, cohort=4))
 

@@ -64,7 +64,6 @@ class PowerSGD(Codec[V, Encoded[V]]):
     effect: ClassVar[str] = "each weight matrix's update is sent as a rank-{rank} approximation, with error feedback"
     is_stateful: ClassVar[bool] = True
     shaped: ClassVar[bool] = True
-    biased: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         coerce_fields(self)
@@ -75,7 +74,7 @@ class PowerSGD(Codec[V, Encoded[V]]):
         return Requirements(update_handling=UpdateHandling("delayed"))
 
     def facts(self) -> StageFacts:
-        return replace(super().facts(), is_biased=self.biased)
+        return replace(super().facts(), is_biased=True)
 
     def bound_after(self, before: float | None) -> float | None:
         """Return the L2 bound on the output, given that on the input."""

@@ -54,13 +54,12 @@ class SignSGD(Codec[V, Encoded[V]]):
     ordering_hint: ClassVar[str] = "it takes the signs of an individual party's update"
     effect: ClassVar[str] = "only the sign of each coordinate and a scale per bucket are sent, with error feedback"
     is_stateful: ClassVar[bool] = True
-    biased: ClassVar[bool] = True
 
     def requirements(self) -> Requirements:
         return Requirements(update_handling=UpdateHandling("delayed"))
 
     def facts(self) -> StageFacts:
-        return replace(super().facts(), is_biased=self.biased)
+        return replace(super().facts(), is_biased=True)
 
     def bound_after(self, before: float | None) -> float | None:
         """Return the L2 bound on the output, given that on the input."""

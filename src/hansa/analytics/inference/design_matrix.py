@@ -390,11 +390,6 @@ class RegressionQuery(Groupable, Weightable, FactorQuery, Refittable):
 
     # Columns that the others determine, once a few people are left out.
 
-    @property
-    def left_out(self) -> tuple[str, ...]:
-        """Always empty, because the output checker removes no variable from a model. See the answer's ``fit.left_out``."""
-        return ()
-
     def _is_redundant(self, identity: LinearIdentity) -> bool:
         """Return whether the fit is the same without the last column of an identity that all rows satisfy."""
         needs_intercept = identity.constant != 0 and not self._formula.has_intercept

@@ -47,8 +47,8 @@ class Capabilities:
             the user. The text continues a sentence whose subject is the learner.
         predicts: whether it has the method ``predict``. Hansa fills this in.
         limited_by: the setting without which it would support more, such as ``"dp_sgd"``; error messages name it.
-        assumed: what earlier releases took for granted of a learner that declares nothing: features, data options and
-            ``"lazy"``. Using them gives a warning in place of an error. Hansa fills this in.
+        assumed: what Hansa takes for granted of a learner that declares nothing: features, data options and ``"lazy"``.
+            Using them gives a warning in place of an error. Hansa fills this in.
         emulated: the features that such a learner ignores, and that the engine provides from outside it. This needs arrays;
             see :mod:`hansa.horizontal.engine.emulation`. Hansa fills this in.
         name: the learner's name in messages; by default that of its class.
@@ -93,8 +93,8 @@ class Requirements:
 
     Args:
         features: the requests that it makes of the learner.
-        deferred_features: further requests, which are compared only when a run starts and its data is known. Earlier releases
-            stored plans whose learner lacks them, and those must still load.
+        deferred_features: further requests, which are compared only when a run starts and its data is known. A stored
+            plan whose learner lacks them can therefore still be read.
         optimizer: the optimizers for which it is correct; None for any.
         proximal_terms: the coefficient of its proximal term by the name of the setting that holds it, such as ``{"mu": 0.1}``.
             SGD diverges if that is too large for the learning rate.

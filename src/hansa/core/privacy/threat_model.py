@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any, Final, Literal, NamedTuple, TypeAlias, final
-
-from hansa.core.services import Service
 
 THE_SERVER: Final = "the server's operator"
 THE_GUEST: Final = "the guest"
@@ -132,24 +130,15 @@ class ThreatModel:
         statements: the rest of the paragraph, in order.
         reveals: the same in plain words, for an owner's first screen. If a protocol neither has nor extends any, owners are
             told to assume the worst.
-        if_exact, only_if: the former way to state conditions: further sentences for exact answers, and conditions by a
-            sentence's first words. Use ``statements`` instead.
     """
 
     text: str = ""
     extends: str = ""
-    if_exact: str = field(default="", kw_only=True)
-    only_if: Mapping[str | tuple[str, ...], Callable[[Situation], object]] = field(
-        default_factory=dict, kw_only=True, compare=False
-    )
     reveals: tuple[Leak | SiteOutput, ...] = field(default=(), kw_only=True, compare=False)
     statements: Sequence[ThreatStatement] = field(default=(), kw_only=True)
 
     def select(self, has_noise: bool, situation: Situation | None) -> list[ThreatStatement]:
         """Return the statements that concern a plan in this situation, beginning with the opening."""
-        if self.if_exact or self.only_if:
-            return UPGRADE_THREAT_MODEL.load()(self).select(has_noise, situation)
-
         statements = [ThreatStatement(self.text), *self.statements] if self.text else list(self.statements)
         if has_noise:
             statements = [statement for statement in statements if not statement.if_exact]
@@ -158,7 +147,3 @@ class ThreatModel:
     def describe(self, has_noise: bool, situation: Situation | None) -> str:
         """Return the sentences that concern a plan in this situation."""
         return " ".join(statement.text for statement in self.select(has_noise, situation))
-
-
-UPGRADE_THREAT_MODEL: Final[Service[Callable[[ThreatModel], ThreatModel]]] = Service("hansa._compat.threat_models")
-"""Turns the prose of a threat model that was written for a release up to 0.7.0 into statements."""

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from hansa.core.capabilities import Capabilities, Feature, get_capabilities, list_requirements
 from hansa.core.capabilities.feature_conflicts import list_emulated_features
 from hansa.core.examples import Examples
-from hansa.core.learner import Learner, LocalWork, SupportsGradients, make_frozen_mask
+from hansa.core.learner import Learner, LocalWork, make_frozen_mask
 from hansa.core.learner.work import apply_start_value
 from hansa.core.params import Params
 from hansa.core.rng import Key
@@ -130,7 +130,7 @@ class _Emulation:
         batch_size = self.capabilities.get_setting("batch_size") or _DEFAULT_BATCH_SIZE
         epochs = self.capabilities.get_setting("epochs") or 1
         schedule = minibatches(len(data), work, batch_size=batch_size, epochs=epochs, steps=None, drop_last=False)
-        objective = _Objective(self.learner, isinstance(self.learner, SupportsGradients), params, data, rng)
+        objective = _Objective(self.learner, params, data)
 
         assert work.step_rule is not None
         runner = RuleRunner(
@@ -166,24 +166,16 @@ class _Emulation:
 @final
 @dataclass(frozen=True, eq=False)
 class _Objective:
-    """One party's loss, through the methods that a learner has."""
+    """One party's loss, through the learner's gradients and representations."""
 
     learner: Any
-    has_gradients: bool
     params: Params
     data: Examples
-    rng: Key
 
     def compute_gradient(self, flat: Array, batch: StepBatch) -> Array:
         model = self.params.replaced(flat.copy())  # the loop goes on to change ``flat``
         examples = self.data.subset(batch.indices)
-        if self.has_gradients:
-            return np.asarray(self.learner.gradient(model, examples))
-
-        # One step of plain SGD moves the model by the gradient times the learning rate.
-        key = self.rng.child("inner", batch.step)
-        update: Update = self.learner.fit(model, examples, LocalWork(steps=1, full_batch=True), key)
-        return np.asarray(update.delta.array / -self.learner.optimizer.learning_rate)
+        return np.asarray(self.learner.gradient(model, examples))
 
     def represent(self, flat: Array, batch: StepBatch) -> Array:
         x = self.data.subset(batch.indices).x
